@@ -102,7 +102,7 @@ class NodeProcess:
             if time.monotonic() > give_up:
                 raise NodeFailed(f"the node did not listen within {timeout_s:g} s:\n{self.log_tail()}")
             time.sleep(0.005)
-        self.url = json.loads(out)["url"]
+        self.url = str(json.loads(out)["url"])
         return self.url
 
     def start(self, timeout_s: float = START_S_MAX) -> str:

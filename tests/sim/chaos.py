@@ -342,7 +342,7 @@ class ChaosClients(Clients):
                 for creation, _, _ in made:
                     self._lost(creation, cut)
                 continue
-            results = answer["results"] if status == 200 else [{"status": status}] * len(made)
+            results: list[dict[str, Any]] = answer["results"] if status == 200 else [{"status": status}] * len(made)
             for (creation, _, beat), result in zip(made, results, strict=True):
                 if result["status"] in (200, 201):
                     creation.known = Known.DONE

@@ -165,7 +165,7 @@ def set_(session: Session, name: str, unset: tuple[str, ...], if_version: int | 
       wheelsched schedules set report --cron "30 9 * * MON-FRI"
       wheelsched schedules set poll --timeout 10m --unset end_at
     """
-    changes = said(options) | dict.fromkeys(unset)
+    changes: dict[str, Any] = said(options) | dict.fromkeys(unset)
     if not changes:
         raise click.UsageError('nothing to change; give at least one option, such as --cron "30 9 * * *"')
     _tell(session, session.remote.asked(session.client.schedules.set, name, if_version=if_version, **changes))
@@ -251,7 +251,7 @@ def preview(session: Session, expression: str | None, local: bool, count: int, n
     """
     if expression is not None and options["cron"] is not None:
         raise click.UsageError("the expression is given twice; leave --cron out")
-    spec = said(options) | ({"cron": expression} if expression is not None else {})
+    spec: dict[str, Any] = said(options) | ({"cron": expression} if expression is not None else {})
     if "cron" not in spec and "every_s" not in spec:
         raise click.UsageError('EXPR is missing: wheelsched schedules preview "0 9 * * *"')
     if local:

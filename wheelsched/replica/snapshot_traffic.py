@@ -115,7 +115,8 @@ class SnapshotTraffic:
         incoming = member.incoming = IncomingSnapshot(
             self._store, member.raft.node_id, member.group, small_rows_max=self._settings.small_snapshot_rows
         )
-        installed = member.installed = asyncio.get_running_loop().create_future()
+        installed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        member.installed = installed
         is_whole = False
         try:
             async for chunk in chunks:
