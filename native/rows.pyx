@@ -123,19 +123,20 @@ def create_rows(
     list tallies not None,
 ):
     """States of the jobs made by the creates without a key that stand one behind the other from `start` on, as `jobs.create` makes
-    them; their job and index rows go into the dictionaries, and how many there are, as (tenant, queue, priority, count), into `tallies`.
+    them; their job and index rows go into the dictionaries, and how many there are, as (tenant, queue, priority, count, bytes), into
+    `tallies`.
 
     `stamps`: group, stamp, time that dates rows, watermark, order of the job made last. `kinds`: Create, JobState. `calls`:
     `decode_spec`, `queue_prefix`, `spread_hash`.
     """
     cdef int group
-    cdef int64_t stamp_ms, watermark_ms, base_ms, fire_at_ms, window_ms, spread_ms, run_at_ms, made = 0
+    cdef int64_t stamp_ms, watermark_ms, base_ms, fire_at_ms, window_ms, spread_ms, run_at_ms, stored_bytes, made = 0, made_bytes = 0
     cdef uint64_t spread, order, now_order, serial
     cdef Py_ssize_t place
     cdef int lane, priority, flags = 0, counted_priority = -1
     cdef bint held
     cdef const char* raw_id
-    cdef bytes spec_bytes = None, prefix = None, job_id
+    cdef bytes spec_bytes = None, prefix = None, job_id, payload
     cdef str tenant = None, queue = None
     cdef list states = []
     cdef Py_ssize_t made_at = 0
@@ -155,8 +156,8 @@ def create_rows(
             if command.tenant != tenant or command.queue != queue:
                 prefix = <bytes?>queue_prefix(group, command.tenant, command.queue)
                 if made:
-                    tallies.append((tenant, queue, counted_priority, made))
-                    made = 0
+                    tallies.append((tenant, queue, counted_priority, made, made_bytes))
+                    made = made_bytes = 0
             tenant, queue = <str?>command.tenant, <str?>command.queue
         new_spec = command.spec
         if spec_bytes is None or new_spec != spec_bytes:
@@ -186,16 +187,19 @@ def create_rows(
             raise ValueError(f"priority {priority} is none")
         order = max(order + 1, <uint64_t>command.order or now_order)
         serial = order << 10 | partition_of(raw_id)
+        payload = <bytes?>command.payload
+        stored_bytes = PyBytes_GET_SIZE(spec_bytes) + PyBytes_GET_SIZE(payload)
         states.append(state_type(
             job_id, scheduled, one, tenant, queue, lane, priority, fire_at_ms, now, now, True if held else never,
             zero, zero, zero, zero, zero, zero, zero, zero, zero, zero, zero, empty_text, empty, zero,
             max_attempts, initial_ms, max_ms, timeout_ms, deadline_ms, base_ms, serial,
         ))  # fmt: skip
+        field_set(states[made_at], places_of(state_type).stored_bytes, stored_bytes)
         if flags & CALLBACK:
             field_set(states[made_at], places_of(state_type).callback, True)
         made_at += 1
         job_rows[job_key(group, lane, fire_at_ms, serial, raw_id)] = job_row(
-            tenant, queue, 1, priority, flags | (HELD if held else 0), spec_bytes, <bytes?>command.payload
+            tenant, queue, 1, priority, flags | (HELD if held else 0), spec_bytes, payload
         )
         value = index_values[lane * PRIORITIES + priority]
         if value is None:
@@ -203,12 +207,13 @@ def create_rows(
         index_rows[place_key(prefix, fire_at_ms, serial, raw_id)] = value
         if priority != counted_priority:
             if made:
-                tallies.append((tenant, queue, counted_priority, made))
-                made = 0
+                tallies.append((tenant, queue, counted_priority, made, made_bytes))
+                made = made_bytes = 0
             counted_priority = priority
         made += 1
+        made_bytes += stored_bytes
     if made:
-        tallies.append((tenant, queue, counted_priority, made))
+        tallies.append((tenant, queue, counted_priority, made, made_bytes))
     return states
 
 
@@ -266,7 +271,7 @@ def sort_created(list states not None, int64_t watermark_ms, int64_t loaded_prec
     cdef Py_ssize_t[4] used
     cdef int64_t[2] earliest
     cdef int64_t[2] loaded
-    cdef int64_t fire_at_ms, made = 0, first_ms = 0
+    cdef int64_t fire_at_ms, made = 0, made_bytes = 0, first_ms = 0
     cdef uint32_t number = 0
     cdef int priority, lane, place, counted_priority = -1
     cdef str tenant = None, queue = None
@@ -285,14 +290,15 @@ def sort_created(list states not None, int64_t watermark_ms, int64_t loaded_prec
         if new_tenant is not tenant or new_queue is not queue or priority != counted_priority:
             if new_tenant != tenant or new_queue != queue or priority != counted_priority:
                 if made:
-                    tallies.append((tenant, queue, counted_priority, made, first_ms))
-                    made = 0
+                    tallies.append((tenant, queue, counted_priority, made, made_bytes, first_ms))
+                    made = made_bytes = 0
                 if new_tenant != tenant or new_queue != queue:
                     number = number_of(new_tenant, new_queue)
             tenant, queue, counted_priority = <str?>new_tenant, <str?>new_queue, priority
         if not made or fire_at_ms < first_ms:
             first_ms = fire_at_ms
         made += 1
+        made_bytes += <int64_t>field(state, at.stored_bytes)
         if earliest[lane] < 0 or fire_at_ms < earliest[lane]:
             earliest[lane] = fire_at_ms
         if field(state, at.held) is not False or <int64_t>field(state, at.start_deadline_ms) >= 0:
@@ -314,7 +320,7 @@ def sort_created(list states not None, int64_t watermark_ms, int64_t loaded_prec
             has_callbacks = True
         used[place] += RECORD_BYTES
     if made:
-        tallies.append((tenant, queue, counted_priority, made, first_ms))
+        tallies.append((tenant, queue, counted_priority, made, made_bytes, first_ms))
     cut = [b"" if rooms[place] is None else cut_to(<bytes>rooms[place], used[place]) for place in range(4)]
     return tallies, (cut[0], cut[1]), (cut[2], cut[3]), (earliest[0], earliest[1]), odd, has_callbacks
 
@@ -336,7 +342,7 @@ cdef class _Places:
     cdef object kind
     cdef Py_ssize_t job_id, status, version, tenant, queue, lane, priority, fire_at_ms, updated_at_ms, held, attempt, fencing, lease_ms
     cdef Py_ssize_t lease_expires_at_ms, next_attempt_at_ms, first_started_at_ms, started_at_ms, finished_at_ms, outcome, worker
-    cdef Py_ssize_t fingerprint, keep_until_ms, start_deadline_ms, run, serial, callback
+    cdef Py_ssize_t fingerprint, keep_until_ms, start_deadline_ms, run, serial, callback, stored_bytes
 
     def __cinit__(self, kind):
         self.kind = kind
@@ -351,7 +357,7 @@ cdef class _Places:
         self.started_at_ms, self.finished_at_ms = place_of(kind, "started_at_ms"), place_of(kind, "finished_at_ms")
         self.outcome, self.worker = place_of(kind, "outcome"), place_of(kind, "worker")
         self.fingerprint, self.keep_until_ms = place_of(kind, "fingerprint"), place_of(kind, "keep_until_ms")
-        self.start_deadline_ms = place_of(kind, "start_deadline_ms")
+        self.start_deadline_ms, self.stored_bytes = place_of(kind, "start_deadline_ms"), place_of(kind, "stored_bytes")
         self.run, self.serial, self.callback = place_of(kind, "run"), place_of(kind, "serial"), place_of(kind, "callback")
 
 
@@ -503,6 +509,8 @@ def succeed_rows(
         field_set(after, at.outcome, outcome)
         field_set(after, at.updated_at_ms, now)
         field_set(after, at.finished_at_ms, now)
+        if command.result:
+            field_set(after, at.stored_bytes, field(before, at.stored_bytes) + len(command.result))
         if field(before, at.fingerprint) and field(before, at.keep_until_ms) < keep_until:
             field_set(after, at.keep_until_ms, keep_until)
         new_tenant, new_queue = field(before, at.tenant), field(before, at.queue)
@@ -527,10 +535,10 @@ def succeed_rows(
 
 
 def tally_moves(list befores not None, list afters not None, kind):
-    """How many states moved alike, one behind the other: (tenant, queue, status before, after, priority, lane, count)."""
+    """How many states moved alike, one behind the other: (tenant, queue, status before, after, priority, lane, count, bytes more)."""
     cdef _Places at = places_of(kind)
     cdef Py_ssize_t place, count = len(befores)
-    cdef int64_t made = 0
+    cdef int64_t made = 0, made_bytes = 0
     cdef int old, new, priority, lane, last_old = -1, last_new = -1, last_priority = -1, last_lane = -1
     cdef str tenant = None, queue = None
     cdef list tallies = []
@@ -545,12 +553,13 @@ def tally_moves(list befores not None, list afters not None, kind):
         new_tenant, new_queue = field(before, at.tenant), field(before, at.queue)
         if old != last_old or new != last_new or priority != last_priority or lane != last_lane or new_queue != queue or new_tenant != tenant:
             if made:
-                tallies.append((tenant, queue, last_old, last_new, last_priority, last_lane, made))
-                made = 0
+                tallies.append((tenant, queue, last_old, last_new, last_priority, last_lane, made, made_bytes))
+                made = made_bytes = 0
             tenant, queue, last_old, last_new, last_priority, last_lane = new_tenant, new_queue, old, new, priority, lane
         made += 1
+        made_bytes += <int64_t>field(after, at.stored_bytes) - <int64_t>field(before, at.stored_bytes)
     if made:
-        tallies.append((tenant, queue, last_old, last_new, last_priority, last_lane, made))
+        tallies.append((tenant, queue, last_old, last_new, last_priority, last_lane, made, made_bytes))
     return tallies
 
 

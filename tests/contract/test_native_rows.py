@@ -290,7 +290,7 @@ async def memories(batches: list[list[Create]], *, one_by_one: bool) -> Any:
 def memory_of(dispatcher: Dispatcher) -> Any:
     queues = [
         (
-            queue.tenant, queue.name, list(queue.cells), list(queue.queued), list(queue.retrying),
+            queue.tenant, queue.name, list(queue.cells), queue.stored_bytes, list(queue.queued), list(queue.retrying),
             [(lane, priority, len(ready), ready.head()) for lane, priority, ready in queue.ready_queues() if len(ready)],
         )
         for queue in dispatcher.queues

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 
 from tests.harness.node import DirectNode
@@ -22,6 +23,7 @@ from wheelsched.model.rows import (
     is_final,
     job_key_of,
     run_instant_ms,
+    split_job,
 )
 from wheelsched.model.schedules import Course, Definition, Phase
 from wheelsched.model.states import Status
@@ -64,7 +66,19 @@ def check_rows(store: Store, group_count: int) -> dict[bytes, JobState]:
             cells = counted.setdefault(keys.counts_key(groups[state.job_id], state.tenant, state.queue), [0] * 30)
             cells[state.status * 3 + state.priority] += 1
     assert {key: decode_counts(row).cells for key, row in rows[keys.COUNTS].items()} == counted
+    check_stored_bytes(rows)
     return states
+
+
+def check_stored_bytes(rows: Mapping[str, Mapping[bytes, bytes]]) -> None:
+    """The sums in the counts rows are what the rows of the jobs hold."""
+    jobs = [(key, row, 0) for key, row in rows[keys.JOBS].items()]
+    jobs += [(key, done.job, len(done.error + done.result)) for key, row in rows[keys.DONE].items() if (done := decode_done(row)).job]
+    summed: Counter[bytes] = Counter()
+    for key, row, outcome_bytes in jobs:
+        header = decode_header(row)
+        summed[keys.counts_key(int.from_bytes(key[:2]), header.tenant, header.queue)] += sum(map(len, split_job(row))) + outcome_bytes
+    assert {key: decode_counts(row).stored_bytes for key, row in rows[keys.COUNTS].items()} == summed
 
 
 def _same(family: str, rows: Mapping[bytes, bytes], wanted: set[bytes]) -> None:

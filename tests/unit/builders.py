@@ -10,6 +10,7 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from tests.harness.checks import check_stored_bytes
 from wheelsched.engine import GroupMachine, Transaction, prefetch_job_keys, prefetch_state_keys
 from wheelsched.model import keys
 from wheelsched.model.commands import COMMAND_VERSION, AnyCommand, Claim, Complete, Create, EntryPayload, Fire, Reply
@@ -223,6 +224,7 @@ class EngineGroup:
                 cells = counted.setdefault(keys.counts_key(self.group, state.tenant, state.queue), [0] * 30)
                 cells[state.status * 3 + state.priority] += 1
         assert {key: decode_counts(row).cells for key, row in self.reader.families[keys.COUNTS].items()} == counted
+        check_stored_bytes(self.reader.families)
 
 
 def must(reply: Reply) -> JobState:

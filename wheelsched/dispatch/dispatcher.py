@@ -208,9 +208,10 @@ class Dispatcher:
         start, end = keys.group_prefix(group), keys.prefix_end(keys.group_prefix(group))
         while rows := self._store.scan(keys.COUNTS, start, end, 1_000):
             for key, row in rows:
-                cells = self.queues.ensure(*keys.parse_counts_key(key)).cells
-                for place, count in enumerate(decode_counts(row).cells):
-                    cells[place] += sign * count
+                queue, counts = self.queues.ensure(*keys.parse_counts_key(key)), decode_counts(row)
+                queue.stored_bytes += sign * counts.stored_bytes
+                for place, count in enumerate(counts.cells):
+                    queue.cells[place] += sign * count
             start = rows[-1][0] + b"\0"
 
     def read_settings(self) -> None:
@@ -327,6 +328,7 @@ class Dispatcher:
         if before is not None:
             if before.status != _DISCARDED:
                 queue.cells[before.status * 3 + before.priority] -= 1
+                queue.stored_bytes -= before.stored_bytes
             if before.status <= _CANCEL_REQUESTED:
                 self._leave(group, cause, before, after, queue, watermark_ms, touched)
             if before.status in _LEASED and (after is None or after.status not in _LEASED):
@@ -334,6 +336,7 @@ class Dispatcher:
         if after is not None:
             if after.status != _DISCARDED:
                 queue.cells[after.status * 3 + after.priority] += 1
+                queue.stored_bytes += after.stored_bytes
             if after.status <= _CANCEL_REQUESTED:
                 self._enter(group, before, after, queue, watermark_ms, ready)
         self._count(before, after, queue)
@@ -347,9 +350,10 @@ class Dispatcher:
         tallies, due, timers, first_ms, odd, has_callbacks = sorted_out
         if has_callbacks:
             self.callbacks.are_there.set()
-        for tenant, name, priority, count, at_ms in tallies:
+        for tenant, name, priority, count, stored_bytes, at_ms in tallies:
             queue = self.queues.ensure(tenant, name)
             queue.cells[priority] += count  # SCHEDULED is status 0
+            queue.stored_bytes += stored_bytes
             prefix = queue.index_prefix(group)
             if self._heads.lower_bound(keys.INDEX, prefix) is not prefix:
                 self._heads.note_put(keys.INDEX, prefix, prefix + keys.time_prefix(at_ms))
@@ -371,10 +375,11 @@ class Dispatcher:
     def _moved(self, group: int, change: JobsChanged, touched: dict[QueueMemory, None]) -> None:
         """As `_job_changed` for jobs that were claimed or have succeeded, with what they share done once."""
         is_claim = change.cause == "claim"
-        for tenant, name, before_status, after_status, priority, lane, count in change.tallies:
+        for tenant, name, before_status, after_status, priority, lane, count, grown_bytes in change.tallies:
             queue = self.queues.ensure(tenant, name)
             queue.cells[before_status * 3 + priority] -= count
             queue.cells[after_status * 3 + priority] += count
+            queue.stored_bytes += grown_bytes
             if is_claim:
                 queue.leave_queued(group, priority, count)
             else:

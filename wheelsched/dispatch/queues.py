@@ -80,7 +80,8 @@ class QueueMemory:
     __slots__ = (
         "_callbacks", "_clock", "_index_prefixes", "_is_odd_for_callbacks", "_queued_of", "_ready", "_ready_max", "_shares", "_spilling",
         "_tokens", "_tokens_at_ms", "allowance", "calling", "cells", "epoch", "has_callbacks", "is_recalled", "lateness", "name", "number",
-        "places", "queued", "reserved", "retrying", "settings", "sharing", "tenant", "tokens_until_ms", "waiters", "wanted_elsewhere",
+        "places", "queued", "reserved", "retrying", "settings", "sharing", "stored_bytes", "tenant", "tokens_until_ms", "waiters",
+        "wanted_elsewhere",
     )  # fmt: skip
 
     def __init__(self, tenant: str, name: str, number: int, clock: Clock, ready_max: int, spilling: dict[QueueMemory, None]) -> None:
@@ -90,6 +91,7 @@ class QueueMemory:
         self.number = number
         self.settings = QueueSettings()
         self.cells = [0] * CELL_COUNT  # stored jobs by status and priority, all groups of this node
+        self.stored_bytes = 0  # of them
         self.retrying = [0] * PRIORITY_COUNT  # of them: retries whose time has not come
         self.reserved = 0  # taken from a ready queue, and not yet told what became of the claim
         # QUEUED jobs, spilled ones included: one more with each record made ready, one less with each job that leaves. Records whose

@@ -107,17 +107,21 @@ class Context:
     def change(self, cause: str, before: JobState | None, after: JobState) -> None:
         """Store the state row, keep the counts and tell the leader."""
         self.txn.put_state(after.job_id, after)
-        cells = self.txn.counts(after.tenant, after.queue).cells
+        counts = self.txn.counts(after.tenant, after.queue)
         if before is not None:
-            cells[before.status * _PRIORITIES + before.priority] -= 1
-        cells[after.status * _PRIORITIES + after.priority] += 1
+            counts.cells[before.status * _PRIORITIES + before.priority] -= 1
+            counts.stored_bytes -= before.stored_bytes
+        counts.cells[after.status * _PRIORITIES + after.priority] += 1
+        counts.stored_bytes += after.stored_bytes
         self.effects.append(JobsChanged(cause, [] if before is None else [before], [after]))
 
     def forget(self, cause: str, before: JobState) -> None:
         """Delete the state row of a job that is gone."""
         self.txn.put_state(before.job_id, None)
         self.drop_run(before)
-        self.txn.counts(before.tenant, before.queue).cells[before.status * _PRIORITIES + before.priority] -= 1
+        counts = self.txn.counts(before.tenant, before.queue)
+        counts.cells[before.status * _PRIORITIES + before.priority] -= 1
+        counts.stored_bytes -= before.stored_bytes
         self.effects.append(JobsChanged(cause, [before], []))
 
     def put_job(self, state: JobState, spec: bytes, payload: bytes) -> None:
@@ -167,6 +171,8 @@ class Context:
         txn.delete(keys.INDEX, index_key_of(group, before))
         if after.fingerprint:
             after = replace(after, keep_until_ms=max(after.keep_until_ms, after.finished_at_ms + limits.KEEP_KEYED_MS))
+        if error or result:
+            after = replace(after, stored_bytes=after.stored_bytes + len(error) + len(result))
         done_key = done_key_of(group, after)
         txn.put(keys.DONE, done_key, encode_row(DoneRow(after, job, error, result)))
         self.change(cause, before, after)

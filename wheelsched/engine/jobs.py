@@ -71,6 +71,7 @@ def create(context: Context, command: Create) -> Reply:
         max_attempts=spec.max_attempts, initial_backoff_ms=spec.initial_backoff_ms, max_backoff_ms=spec.max_backoff_ms,
         timeout_ms=spec.timeout_ms, start_deadline_ms=spec.start_deadline_ms, run_at_ms=base_ms,
         serial=context.new_serial(job_id, command.order), callback=bool(spec.target),
+        stored_bytes=len(command.spec) + len(command.payload),
     )  # fmt: skip
     context.put_job(state, command.spec, command.payload)
     context.change("create", None, state)
@@ -107,9 +108,11 @@ def update(context: Context, command: Update) -> Reply:
         # It may have started, and not fired yet: it counts no more. Overlap is decided when its new time comes, and it is held until then.
         schedules.run_ended(context, before)
         after = replace(after, held=True, run=replace(before.run, phase=_SET))
-    after = replace(after, version=before.version + 1, updated_at_ms=context.time_ms, change=command.number)
+    spec_bytes = encode_spec(new_spec)
+    stored_bytes = len(spec_bytes) + len(new_payload)
+    after = replace(after, version=before.version + 1, updated_at_ms=context.time_ms, change=command.number, stored_bytes=stored_bytes)
     context.drop_job(before)
-    context.put_job(after, encode_spec(new_spec), new_payload)
+    context.put_job(after, spec_bytes, new_payload)
     context.record_event("update", before, after, actor=command.actor)
     context.change("update", before, after)
     return Reply(state=after)
@@ -253,6 +256,7 @@ def redrive(context: Context, command: Redrive) -> Reply:
         next_attempt_at_ms=0,
         attempt_base=before.attempt,
         key_at_ms=idempotency_instant_ms(before),
+        stored_bytes=before.stored_bytes - len(done.error) - len(done.result),
         change=command.number,
     )
     if after.run is not None:

@@ -53,10 +53,12 @@ def _create_run(context: Context, commands: Sequence[AnyCommand], start: int) ->
             txn.put_state(state.job_id, state)
     else:
         states, tallies = txn.create_many(commands, start, stamps)
-    for tenant, queue, priority, count in tallies:
+    for tenant, queue, priority, count, stored_bytes in tallies:
         # SCHEDULED is status 0: its cells come first.
         assert priority < _PRIORITIES
-        txn.counts(tenant, queue).cells[priority] += count
+        counts = txn.counts(tenant, queue)
+        counts.cells[priority] += count
+        counts.stored_bytes += stored_bytes
     if states:
         group.order = order_of(states[-1].serial)
         context.effects.append(JobsChanged("create", [], states))
@@ -98,10 +100,11 @@ def _succeed_run(context: Context, commands: Sequence[AnyCommand], start: int) -
 def _changed(context: Context, cause: str, befores: list[JobState], afters: list[JobState]) -> None:
     """What `Context.change` does beside storing the row, for many whose rows are stored."""
     tallies = context.txn.tally_moves(befores, afters)
-    for tenant, queue, before, after, priority, _, count in tallies:
-        cells = context.txn.counts(tenant, queue).cells
-        cells[before * _PRIORITIES + priority] -= count
-        cells[after * _PRIORITIES + priority] += count
+    for tenant, queue, before, after, priority, _, count, grown_bytes in tallies:
+        counts = context.txn.counts(tenant, queue)
+        counts.stored_bytes += grown_bytes
+        counts.cells[before * _PRIORITIES + priority] -= count
+        counts.cells[after * _PRIORITIES + priority] += count
     context.effects.append(JobsChanged(cause, befores, afters, tallies))
 
 

@@ -332,6 +332,7 @@ def _create_run(
     spec = decode_spec(definition.spec)
     lane, _ = placed(job_id, fire_at_ms, definition.window_ms)
     now_ms = context.time_ms
+    payload = definition.payload if payload is None else payload
     state = JobState(
         job_id,
         SCHEDULED,
@@ -355,8 +356,9 @@ def _create_run(
         run=run,
         serial=context.new_serial(job_id),
         callback=bool(spec.target),
+        stored_bytes=len(definition.spec) + len(payload),
     )
-    context.put_job(state, definition.spec, definition.payload if payload is None else payload)
+    context.put_job(state, definition.spec, payload)
     context.change("create", None, state)
     return state
 

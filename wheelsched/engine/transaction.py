@@ -160,11 +160,11 @@ class Transaction:
 
     def create_many(
         self, commands: Sequence[AnyCommand], start: int, stamps: tuple[int, int, int, int]
-    ) -> tuple[list[JobState], list[tuple[str, str, int, int]]]:
-        """(states made, how many as (tenant, queue, priority, count)). `stamps`: stamp, time that dates rows, watermark, order of the
-        job made last."""
+    ) -> tuple[list[JobState], list[tuple[str, str, int, int, int]]]:
+        """(states made, how many as (tenant, queue, priority, count, bytes)). `stamps`: stamp, time that dates rows, watermark, order of
+        the job made last."""
         assert self.compiled is not None
-        tallies: list[tuple[str, str, int, int]] = []
+        tallies: list[tuple[str, str, int, int, int]] = []
         writes = self.writes
         states: list[JobState] = self.compiled.create_rows(
             commands, start, (self.group, *stamps), (Create, JobState), _CREATE_CALLS, writes[keys.JOBS], writes[keys.INDEX], tallies
@@ -201,10 +201,10 @@ class Transaction:
         )  # fmt: skip
         return befores, afters
 
-    def tally_moves(self, befores: list[JobState], afters: list[JobState]) -> list[tuple[str, str, int, int, int, int, int]]:
-        """How many states moved alike, one behind the other: (tenant, queue, status before, after, priority, lane, count)."""
+    def tally_moves(self, befores: list[JobState], afters: list[JobState]) -> list[tuple[str, str, int, int, int, int, int, int]]:
+        """How many states moved alike, one behind the other: (tenant, queue, status before, after, priority, lane, count, bytes more)."""
         assert self.compiled is not None
-        tallies: list[tuple[str, str, int, int, int, int, int]] = self.compiled.tally_moves(befores, afters, JobState)
+        tallies: list[tuple[str, str, int, int, int, int, int, int]] = self.compiled.tally_moves(befores, afters, JobState)
         return tallies
 
     def counts(self, tenant: str, queue: str) -> QueueCounts:

@@ -18,13 +18,13 @@ class JobsChanged(msgspec.Struct, frozen=True, gc=False):
     """Jobs changed for one cause, one behind the other. No `befores`: they were created; no `afters`: they are gone (purged, discarded).
 
     Specs and payloads are not carried: read the rows. `tallies` of many that moved with nothing unusual about any (compiled runs alone tell
-    them): how many moved alike, as (tenant, queue, status before, after, priority, lane, count).
+    them): how many moved alike, as (tenant, queue, status before, after, priority, lane, count, bytes that they grew by).
     """
 
     cause: str  # as in states.MOVES, or "create", "purge"
     befores: list[JobState]
     afters: list[JobState]
-    tallies: Sequence[tuple[str, str, int, int, int, int, int]] = ()
+    tallies: Sequence[tuple[str, str, int, int, int, int, int, int]] = ()
 
     def pairs(self) -> Iterator[tuple[JobState | None, JobState | None]]:
         """(before, after) of each job."""

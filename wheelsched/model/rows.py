@@ -87,6 +87,7 @@ class JobState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     run: Run | None = None  # of a schedule
     change: int = 0  # number of the last change that somebody asked for by `Update`, `RunNow` or `Redrive`
     callback: bool = False  # its spec has a target that the cluster calls
+    stored_bytes: int = 0  # of spec and payload, and once it has finished of result and error
 
 
 class JobSpec(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -136,6 +137,7 @@ class QueueCounts(msgspec.Struct, array_like=True, gc=False):
     """Jobs by stored status and priority of one queue in one group: `cells[status * 3 + priority]`."""
 
     cells: list[int] = msgspec.field(default_factory=lambda: [0] * 30)
+    stored_bytes: int = 0  # of all of them
 
 
 class GroupState(msgspec.Struct, array_like=True, gc=False):
