@@ -23,6 +23,7 @@ from wheelsched.engine.context import (
     not_found,
     placed,
 )
+from wheelsched.engine.minutes import count_due
 from wheelsched.engine.purge import drop_attempts
 from wheelsched.model import keys
 from wheelsched.model.commands import Cancel, Create, Discard, Fire, Redrive, Reply, RunNow, Update
@@ -51,19 +52,20 @@ _WAITING: Final = (SCHEDULED, RETRYING)
 def create(context: Context, command: Create) -> Reply:
     """Insert a job. A key seen before: the job it made, or a refusal where the body is another."""
     job_id, fingerprint = command.job_id, command.fingerprint
-    if fingerprint:
-        existing = context.txn.state(job_id)
-        if existing is not None and existing.status == DISCARDED and existing.keep_until_ms <= context.stamp_ms:
-            # The tombstone's day is over, and the purge has not come by yet.
-            context.txn.delete(keys.DONE, done_key_of(context.group, existing))
-        elif existing is not None:
-            return created_again(existing, fingerprint)
+    existing = context.txn.state(job_id) if fingerprint else None
+    if existing is not None and (existing.status != DISCARDED or existing.keep_until_ms > context.stamp_ms):
+        return created_again(existing, fingerprint)
     spec = decode_spec(command.spec)
     base_ms = command.run_at_ms if command.run_at_ms != -1 else context.stamp_ms + command.delay_ms
     if command.spread_ms > 0:
         base_ms += spread_hash(job_id) % command.spread_ms
     lane, fire_at_ms = placed(job_id, base_ms, command.window_ms)
     fire_at_ms, held = context.settle_due(fire_at_ms)
+    if command.minute_max and (refusal := count_due(context, command.tenant, fire_at_ms, command.minute_max)):
+        return refusal
+    if existing is not None:
+        # The tombstone's day is over, and the purge has not come by yet.
+        context.txn.delete(keys.DONE, done_key_of(context.group, existing))
     now_ms = context.time_ms
     state = JobState(
         job_id, SCHEDULED, 1, command.tenant, command.queue, lane, command.priority, fire_at_ms, now_ms, now_ms, held,

@@ -27,10 +27,10 @@ def apply_run(context: Context, commands: Sequence[AnyCommand], start: int) -> l
     """Apply the run that begins at `start`; a reply for each of its commands, none where the first one is for its handler."""
     if context.txn.compiled is None:
         return []
-    kind = type(commands[start])
-    if kind is Create:
-        return _create_run(context, commands, start)
-    return _succeed_run(context, commands, start) if kind is Complete else []
+    first = commands[start]
+    if type(first) is Create:
+        return [] if first.minute_max else _create_run(context, commands, start)
+    return _succeed_run(context, commands, start) if type(first) is Complete else []
 
 
 def _create_run(context: Context, commands: Sequence[AnyCommand], start: int) -> list[Reply]:
@@ -69,7 +69,7 @@ def _new_ones(context: Context, commands: Sequence[AnyCommand], start: int) -> l
     """Keyed creates from `start` on, up to one whose key has made a job, be it in this very run."""
     found: dict[bytes, Create] = {}
     for command in islice(commands, start, None):
-        if type(command) is not Create or not command.fingerprint:
+        if type(command) is not Create or not command.fingerprint or command.minute_max:
             break
         if command.job_id in found or context.txn.state(command.job_id) is not None:
             break

@@ -37,6 +37,7 @@ class Create(Command, frozen=True, tag="c"):
     payload: bytes
     fingerprint: bytes = b""
     order: int = 0  # among all that the node which took the request has made jobs of; 0: the entry's time says enough
+    minute_max: int = 0  # the group's part of its tenant's `max_due_per_minute`; 0: no limit
 
 
 class Update(Command, frozen=True, tag="u"):

@@ -1,0 +1,48 @@
+"""A tenant's `max_due_per_minute`: how many jobs this group has accepted for each UTC minute of `fire_at`.
+
+meta   group m tenant NUL minute    the count, 8 bytes
+
+A group does not see the meta group's rows at the same point of its log on every replica, so its part of the limit comes with each command.
+Only tenants that have the limit have rows.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from wheelsched.core.instants import format_instant
+from wheelsched.engine.context import Context
+from wheelsched.model import keys
+from wheelsched.model.commands import Reply
+
+_MINUTE_MS: Final = 60_000
+_FORGOTTEN_AT_ONCE: Final = 4
+
+
+def count_due(context: Context, tenant: str, fire_at_ms: int, most: int) -> Reply | None:
+    """Count a new job; where its minute has `most` already, a refusal whose detail is that minute."""
+    prefix, minute = _prefix(context, tenant), fire_at_ms // _MINUTE_MS
+    key = prefix + keys.time_prefix(minute)
+    count = int.from_bytes(context.txn.get(keys.META, key) or b"")
+    if count >= most:
+        return Reply("quota-exceeded", format_instant(minute * _MINUTE_MS))
+    if not count:  # minutes that are over go with new ones
+        _forget(context, prefix, prefix + keys.time_prefix(context.stamp_ms // _MINUTE_MS), _FORGOTTEN_AT_ONCE)
+    context.txn.put(keys.META, key, (count + 1).to_bytes(8))
+    return None
+
+
+def wipe_minutes(context: Context, tenant: str, limit: int) -> int:
+    prefix = _prefix(context, tenant)
+    return _forget(context, prefix, keys.prefix_end(prefix), limit)
+
+
+def _prefix(context: Context, tenant: str) -> bytes:
+    return b"%bm%b\0" % (keys.group_prefix(context.group), tenant.encode())
+
+
+def _forget(context: Context, start: bytes, end: bytes, limit: int) -> int:
+    rows = context.txn.scan(keys.META, start, end, limit)
+    for key, _ in rows:
+        context.txn.delete(keys.META, key)
+    return len(rows)
