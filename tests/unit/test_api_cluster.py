@@ -65,6 +65,7 @@ async def test_the_view_shows_nodes_groups_and_who_lags() -> None:
         await cluster.ticks(2)
         info = await view(api)
         assert node_of(info, "n3").up is False and node_of(info, "n3").uptime_s is None
+        assert (node_of(info, "n3").ready, node_of(info, "n3").disk_free_bytes) == (False, None)
         assert [(replica.up, replica.lag) for replica in info.groups[2].replicas if replica.node == "n3"] == [(False, None)]
 
 
@@ -159,7 +160,8 @@ def a_document(**states: tuple[str, int, int]) -> dict[str, Any]:
     nodes = [
         shapes.ClusterMember(
             id=name, state=state, http=f"{name}:80", peer=f"{name}:70", up=True, leads=leads, holds=holds, leaves=False, lost=False,  # type: ignore[arg-type]
-            release="1", uptime_s=5.0, clock_offset_s=0.004, clock_off=False,
+            release="1", uptime_s=5.0, clock_offset_s=0.004, clock_off=False, ready=True, reasons=[],
+            disk_free_bytes=1, dispatch_lag_s=0, time_zone_data="2026a",
         )
         for name, (state, leads, holds) in states.items()
     ]  # fmt: skip

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
+
+from msgspec import UNSET, Raw
 
 from wheelsched.api import jobs
 from wheelsched.api.request import Request, Response, ok
 from wheelsched.contract import shapes
+from wheelsched.contract.bodies import encode, shown
 from wheelsched.contract.problem import invalid
 from wheelsched.core import limits
 from wheelsched.core.instants import format_instant
 from wheelsched.node import Node
+from wheelsched.node.forecast import by_turns
 from wheelsched.node.views import MinuteForecast
 
+TOP_MAX: Final = 10_000
 _MINUTE_MS: Final = 60_000
 _HOURS_DEFAULT: Final = 24
 
@@ -28,10 +33,25 @@ async def forecast(node: Node, request: Request) -> Response:
         raise invalid("?to", "to is not after from")
     if to_ms - from_ms > limits.FORECAST_S_MAX * 1000:
         raise invalid("?to", f"to is more than {limits.FORECAST_S_MAX // 86_400} days after from; ask for a shorter stretch")
-    minutes = await node.forecasts.minutes(request.tenant, from_ms=from_ms, to_ms=to_ms)
-    return ok(shapes.Forecast(from_=format_instant(from_ms), to=format_instant(to_ms), minutes=[_minute(minute) for minute in minutes]))
+    top = _top(request)
+    found = await node.forecasts.minutes(request.tenant, from_ms=from_ms, to_ms=to_ms, top=top)
+    minutes: list[Any] = [Raw(encode(_minute(minute, top))) async for minute in by_turns(found, lambda minute: minute.queues)]
+    return ok(shapes.Forecast(from_=format_instant(from_ms), to=format_instant(to_ms), minutes=minutes))
 
 
-def _minute(minute: MinuteForecast) -> shapes.MinuteDue:
-    queues = [shapes.QueueDue(queue=queue, jobs=count) for queue, count in minute.queues]
-    return shapes.MinuteDue(at=format_instant(minute.at_ms), jobs=sum(count for _, count in minute.queues), queues=queues)
+def _top(request: Request) -> int | None:
+    if "top" not in request.query:
+        return None
+    text = request.query["top"][0]
+    if not (text.isascii() and text.isdigit() and len(text) <= 9 and 1 <= int(text) <= TOP_MAX):
+        raise invalid("?top", f"top {shown(text)} is out of its bounds: a whole number of 1 to {TOP_MAX}; leave it out for all queues")
+    return int(text)
+
+
+def _minute(minute: MinuteForecast, top: int | None) -> shapes.MinuteDue:
+    return shapes.MinuteDue(
+        at=format_instant(minute.at_ms),
+        jobs=sum(count for _, count in minute.queues) + minute.other_jobs,
+        queues=[shapes.QueueDue(queue=queue, jobs=count) for queue, count in minute.queues],
+        other_jobs=UNSET if top is None else minute.other_jobs,
+    )

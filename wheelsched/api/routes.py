@@ -142,6 +142,7 @@ _AUDIT: Final = (
 _FORECAST: Final = (
     Param("from", _INSTANT, "The minute to begin with; now by default."),
     Param("to", _INSTANT, "The minute to end before, at most seven days later; a day by default."),
+    Param("top", {"type": "integer", "minimum": 1, "maximum": forecast.TOP_MAX}, "Only so many of the busiest queues of each minute."),
 )
 _QUEUE: Final = Param("queue", _NAME, "Schedules whose runs go to this queue.")
 _PREFIX: Final = Param("prefix", _NAME, "Those whose names begin with this.")

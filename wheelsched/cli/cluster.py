@@ -61,6 +61,9 @@ def _show(session: Session, found: Cluster) -> None:
         title=f"cluster {found['name']}, {found['replication_factor']} replicas a group",
     )
     session.output.table(("GROUP", "LEADER", ">TERM", ">COMMIT", "VOTERS", "LEARNERS", "UNDER WAY"), map(_group_cells, found["groups"]))
+    for node in found["nodes"]:
+        if node["up"] and node["reasons"]:
+            session.output.say(f"{node['id']} is not ready: {'; '.join(node['reasons'])}")
 
 
 def _node_cells(node: dict[str, Any]) -> tuple[object, ...]:

@@ -267,9 +267,13 @@ class AsyncClient:
 
     # The node
 
-    async def forecast(self, *, from_at: datetime | str | None = None, to_at: datetime | str | None = None) -> Forecast:
-        """Jobs that will be due, by minute and queue; the next day by default, at most seven."""
+    async def forecast(
+        self, *, from_at: datetime | str | None = None, to_at: datetime | str | None = None, top: int | None = None
+    ) -> Forecast:
+        """Jobs that will be due, by minute and queue; the next day by default, at most seven. `top`: only so many of the busiest queues
+        of each minute."""
         query = [(name, format_instant(at)) for name, at in (("from", from_at), ("to", to_at)) if at is not None]
+        query += [] if top is None else [("top", str(top))]
         return await self._calls.ask("GET", "/v1/forecast", Forecast, query=query)
 
     async def reload_zones(self) -> ZonesReloaded:

@@ -365,11 +365,12 @@ class QueueForecast(_Record, frozen=True, kw_only=True):
 
 
 class MinuteForecast(_Record, frozen=True, kw_only=True):
-    """Jobs due in the minute that begins at `at`."""
+    """Jobs due in the minute that begins at `at`. `other_jobs`: those of the queues that `top` left out."""
 
     at: datetime
     jobs: int
     queues: tuple[QueueForecast, ...] = ()
+    other_jobs: int = 0
 
 
 class Forecast(_Record, frozen=True, kw_only=True):

@@ -731,11 +731,12 @@ class QueueDue(Answer, kw_only=True):
 
 
 class MinuteDue(Answer, kw_only=True):
-    """Jobs due in the minute that begins at `at`."""
+    """Jobs due in the minute that begins at `at`. `other_jobs`, with `top`: those of the queues that are left out."""
 
     at: Instant
     jobs: int
     queues: list[QueueDue]
+    other_jobs: int | UnsetType = UNSET
 
 
 class Forecast(Answer, kw_only=True):
@@ -828,7 +829,7 @@ class GroupTransfer(Model, kw_only=True):
 
 class ClusterMember(msgspec.Struct, kw_only=True):
     """`leaves`: it is removed once it holds nothing. `lost`: it never comes back. `leads`, `holds`: groups, the meta group not counted.
-    `clock_offset_s`: how far its clock is ahead of the node that answers."""
+    `clock_offset_s`: how far its clock is ahead of the node that answers. `ready`, `reasons`: what its `/readyz` says."""
 
     id: str
     state: Literal["joining", "active", "draining", "removed"]
@@ -843,6 +844,11 @@ class ClusterMember(msgspec.Struct, kw_only=True):
     uptime_s: float | None
     clock_offset_s: float | None
     clock_off: bool
+    ready: bool
+    reasons: list[str]
+    disk_free_bytes: int | None
+    dispatch_lag_s: float | None
+    time_zone_data: str | None
 
 
 class GroupReplica(msgspec.Struct, kw_only=True):

@@ -9,7 +9,7 @@ from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable
 from wheelsched.members.members import MemberChanges, MemberTable, group_name, state_name
 from wheelsched.members.membership import Membership
 from wheelsched.members.planning import Picture
-from wheelsched.members.reports import GroupReport, Order, OrderKind
+from wheelsched.members.reports import GroupReport, Health, Order, OrderKind
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.members import GroupRow, MemberRow
 
@@ -33,6 +33,7 @@ class MemberView:
     holds: int
     clock_offset_ms: int | None
     is_clock_off: bool
+    health: Health | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,6 +158,7 @@ class ClusterAdmin:
             report.release if report is not None else "", report.uptime_ms if report is not None else None, leads,
             sum(group_name(group) != "meta" for group in self._table.held(row.raft_id)),
             0 if row.raft_id == self._own_id else self._offset_ms(row.raft_id), report is not None and report.is_clock_off,
+            report.health if report is not None else None,
         )  # fmt: skip
 
     def _group(self, row: GroupRow, picture: Picture, fault: str) -> GroupView:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NoReturn
 
 from wheelsched.core.clock import Clock
@@ -10,6 +10,7 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.settings import Settings
 from wheelsched.members.admin import ClusterView, GroupView, MemberView, ReplicaView
 from wheelsched.members.members import group_name
+from wheelsched.members.reports import Health
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.keys import META_GROUP
 from wheelsched.replica.raft_replicas import RaftReplicas
@@ -23,12 +24,15 @@ _REMEDY: Final = (
 class ClusterOfOne:
     """As `ClusterAdmin`: there is a view, and nothing to change."""
 
-    def __init__(self, settings: Settings, replicas: RaftReplicas, groups: Sequence[int], clock: Clock, *, release: str) -> None:
+    def __init__(
+        self, settings: Settings, replicas: RaftReplicas, groups: Sequence[int], clock: Clock, *, release: str, health: Callable[[], Health]
+    ) -> None:
         self._settings = settings
         self._replicas = replicas
         self._groups = groups
         self._clock = clock
         self._release = release
+        self._health = health
         self._started_mono_ms = clock.mono_ms()
 
     async def view(self) -> ClusterView:
@@ -37,7 +41,7 @@ class ClusterOfOne:
         member = MemberView(
             name, self._replicas.node_id, "active", f"{http.host}:{http.port}", "", leaves=False, is_gone=False, is_up=True,
             release=self._release, uptime_ms=self._clock.mono_ms() - self._started_mono_ms, leads=held, holds=held, clock_offset_ms=0,
-            is_clock_off=False,
+            is_clock_off=False, health=self._health(),
         )  # fmt: skip
         return ClusterView(b"", 1, 1, (member,), tuple(self._group(group, name) for group in sorted(self._groups)))
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from wheelsched.core.clock import Clock
@@ -12,7 +12,7 @@ from wheelsched.members.bootstrap import BootstrapAnswers
 from wheelsched.members.identity import LocalIdentity
 from wheelsched.members.members import MemberChanges, MemberTable, Propose
 from wheelsched.members.membership import Membership
-from wheelsched.members.reports import LocalGroups
+from wheelsched.members.reports import Health, LocalGroups
 from wheelsched.model.keys import META_GROUP
 from wheelsched.peers.transport import Transport
 from wheelsched.replica.raft_replicas import RaftReplicas
@@ -37,6 +37,7 @@ class MembershipParts:
         *,
         release: str,
         nodes: Sequence[NodeAddress],
+        health: Callable[[], Health],
     ) -> None:
         """`groups`: all, the meta group included. `propose(command)`: its reply, through the log of the meta group wherever that is led.
         `nodes`: as in the settings, this one among them. From here on nodes that were added may join through this one, and the transport
@@ -46,7 +47,7 @@ class MembershipParts:
         self.table = MemberTable(store)
         self._nodes = nodes
         own = next(node for node in nodes if node.id == identity.name)
-        self.local = LocalGroups(replicas, groups, clock, release=release, statistics=transport.statistics, address=own)
+        self.local = LocalGroups(replicas, groups, clock, release=release, statistics=transport.statistics, address=own, health=health)
         self.changes = MemberChanges(self.table, propose, clock, is_connected=transport.is_connected)
         self.driver = Membership(
             self.table,

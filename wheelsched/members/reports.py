@@ -64,6 +64,15 @@ class GroupReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return lag is not None and lag <= entries_max and any(replica.node == node and replica.match for replica in self.replicas)
 
 
+class Health(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """How a node is, by its own word. `reasons`: why it is not ready; none where it is."""
+
+    reasons: tuple[str, ...]
+    disk_free_bytes: int
+    dispatch_lag_ms: int
+    time_zone_data: str
+
+
 class NodeReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """`led`: the groups this node leads. `offsets`: (node, how far its clock is ahead, None where that is not known).
 
@@ -81,6 +90,7 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     faults: tuple[tuple[int, str], ...] = ()
     http: str = ""
     peer: str = ""
+    health: Health | None = None
 
 
 class OrderKind(StrEnum):
@@ -118,12 +128,14 @@ class LocalGroups:
         release: str,
         statistics: Callable[[], TransportStatistics],
         address: NodeAddress,
+        health: Callable[[], Health],
     ) -> None:
         self._replicas = replicas
         self._groups = groups
         self._clock = clock
         self._release = release
         self._address = address
+        self._health = health
         self._statistics = statistics
         self._started_mono_ms = clock.mono_ms()
         self.faults: dict[int, str] = {}  # written by the driver
@@ -154,6 +166,7 @@ class LocalGroups:
             tuple(sorted(self.faults.items())),
             self._address.http,
             self._address.peer,
+            self._health(),
         )
 
     def _report_of(self, group: int) -> GroupReport:

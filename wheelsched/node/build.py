@@ -133,7 +133,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = ()) -> N
         node.join(
             MembershipParts(
                 store, identity, transport, node.replicas, _groups(settings), clock, node.propose_meta, gate.bootstrap,
-                release=__version__, nodes=settings.cluster.nodes,
+                release=__version__, nodes=settings.cluster.nodes, health=node.health,
             )
         )  # fmt: skip
         gate.node = node

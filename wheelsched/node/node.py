@@ -25,6 +25,7 @@ from wheelsched.members.admin import ClusterAdmin
 from wheelsched.members.alone import ClusterOfOne
 from wheelsched.members.membership import Removed
 from wheelsched.members.parts import MembershipParts
+from wheelsched.members.reports import Health
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, Backfill, Complete, Extend, PutSchedule, Release, ReleaseHold, Reply, StartRun
@@ -159,7 +160,9 @@ class Node:
         self.zones = Zones(store, self.dispatcher, self._propose_to, read_zones, interval_s=settings.scheduler.zone_check_interval_s)
         self.views = Views(store)
         self.membership: MembershipParts | None = None  # of one that is not alone: set before `run`
-        self._alone = ClusterOfOne(settings, self.replicas, (*range(self._group_count), keys.META_GROUP), clock, release=__version__)
+        self._alone = ClusterOfOne(
+            settings, self.replicas, (*range(self._group_count), keys.META_GROUP), clock, release=__version__, health=self.health
+        )
         self.backups = Backups(
             settings, clock, rng, self._read_backup, cluster_id=lambda: b"" if self.membership is None else self.membership.cluster_id
         )
@@ -615,6 +618,11 @@ class Node:
         if missing := [group for group in (keys.META_GROUP, *range(self._group_count)) if self.leaders.leader_of(group) is None]:
             reasons.append(f"{len(missing)} groups have no leader that this node knows of")
         return Readiness(not reasons, tuple(reasons))
+
+    def health(self) -> Health:
+        """What any node shows of this one."""
+        free_bytes = self._store.statistics().disk_free_bytes
+        return Health(self.readiness().reasons, free_bytes, self.dispatcher.firing.lag_ms(), self.zones.version)
 
     def status(self) -> dict[str, Any]:
         """The JSON of `/status`."""

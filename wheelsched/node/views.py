@@ -121,10 +121,11 @@ class BackfillCounts:
 
 
 class MinuteForecast(msgspec.Struct, frozen=True, gc=False):
-    """One minute to come. `queues`: jobs due by queue, the most first."""
+    """One minute to come. `queues`: jobs due by queue, the most first; `other_jobs`: those of queues that are left out."""
 
     at_ms: int
     queues: tuple[tuple[str, int], ...]
+    other_jobs: int
 
 
 @dataclass(frozen=True, slots=True)
