@@ -46,6 +46,10 @@ class DictReader:
         self.families: dict[str, dict[bytes, bytes]] = {family: {} for family in keys.STATE_FAMILIES}
         self.get_count = 0
 
+    def without_feed(self) -> dict[str, dict[bytes, bytes]]:
+        """The feed outlives its jobs, and its rows are cut as the entries were."""
+        return self.families | {keys.META: {key: row for key, row in self.families[keys.META].items() if key[2:3] != b"e"}}
+
     def get(self, family: str, key: bytes) -> bytes | None:
         self.get_count += 1
         return self.families[family].get(key)

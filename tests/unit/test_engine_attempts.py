@@ -49,11 +49,11 @@ def test_a_claim_counts_the_attempt_and_mints_a_token(group: EngineGroup) -> Non
     assert group.attempts(state) == []
 
 
-def test_a_claim_writes_one_row_and_the_counts(group: EngineGroup) -> None:
+def test_a_claim_writes_one_row_the_counts_and_its_event(group: EngineGroup) -> None:
     group.claim(group.create())
     assert group.last is not None
     written = {family: len(rows) for family, rows in group.last.writes.items() if rows}
-    assert written == {keys.STATE: 1, keys.COUNTS: 1}
+    assert written == {keys.STATE: 1, keys.COUNTS: 1, keys.META: 1}
 
 
 def test_a_job_is_claimed_once(group: EngineGroup) -> None:

@@ -150,7 +150,7 @@ def test_keyed_creates_of_one_entry_are_made_as_one_by_one(group: EngineGroup) -
     replies = group.apply(*creates)
     assert [reply.replayed for reply in replies] == [False, False, True, False, True, False, False]
     assert [must(reply) for reply in replies] == [must(alone.do(create)) for create in creates]
-    assert group.reader.families == alone.reader.families
+    assert group.reader.without_feed() == alone.reader.without_feed()
 
 
 def test_the_same_key_with_another_body_is_refused(group: EngineGroup) -> None:
@@ -405,7 +405,7 @@ def test_a_discarded_job_is_gone(group: EngineGroup) -> None:
     dead = group.dead()
     must(group.do(Discard(dead.job_id, "acme")))
     assert group.changes() == [("discard", dead, None)]
-    assert not any(group.reader.families.values())
+    assert not any(group.reader.without_feed().values())
 
 
 def test_a_discarded_jobs_key_is_refused_for_a_day(group: EngineGroup) -> None:
@@ -420,5 +420,5 @@ def test_a_discarded_jobs_key_is_refused_for_a_day(group: EngineGroup) -> None:
     assert group.do(purge).count == 0
     group.advance(1)
     assert group.do(purge).count == 1 and group.effects == []
-    assert not any(group.reader.families.values())
+    assert not any(group.reader.without_feed().values())
     assert group.create(fingerprint=b"other").version == 1

@@ -28,7 +28,7 @@ def test_two_replicas_hold_the_same_bytes(steps: list[Step]) -> None:
     story = told(steps)
     for entries, prefetch in ((story.entries, False), (merged(story.entries), True), (merged(story.entries), False)):
         group, effects = play_again(entries, prefetch=prefetch)
-        assert group.reader.families == story.group.reader.families
+        assert group.reader.without_feed() == story.group.reader.without_feed()
         assert group.state == story.group.state
         assert one_by_one(effects) == one_by_one(story.all_effects)
 

@@ -53,7 +53,7 @@ def test_a_purge_removes_what_ended_before_and_nothing_else() -> None:
     assert group.counts() == {(Status.SUCCEEDED, 1): 2}
     assert [(cause, after) for cause, _, after in group.changes()] == [("purge", None)] * 3
     assert group.do(a_purge(before_ms=NOW_MS + 5)).count == 2
-    assert not any(group.reader.families.values()), "no row of any family is left"
+    assert not any(group.reader.without_feed().values()), "no row of any family is left"
 
 
 def test_a_purge_goes_on_where_the_last_one_stopped() -> None:
@@ -106,7 +106,7 @@ def test_attempts_of_a_purged_job_go_with_it() -> None:
     assert len(group.attempts(dead)) == 4 and len(group.attempts(cancelled)) == 1
     for status in (Status.DEAD, Status.CANCELLED):
         assert group.do(a_purge(status)).count == 1
-    assert not any(group.reader.families.values())
+    assert not any(group.reader.without_feed().values())
 
 
 def test_a_job_purged_and_made_again_in_one_entry_is_there() -> None:

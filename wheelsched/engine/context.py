@@ -54,7 +54,7 @@ _FORGOTTEN_AT_ONCE: Final = 4
 class Context:
     """One entry under way. `stamp_ms` decides what is due; `time_ms` dates rows and events."""
 
-    __slots__ = ("_on_run_end", "effects", "group", "group_state", "stamp_ms", "time_ms", "txn")
+    __slots__ = ("_on_run_end", "effects", "group", "group_state", "records", "stamp_ms", "time_ms", "txn")
 
     def __init__(
         self, group: int, group_state: GroupState, txn: Transaction, stamp_ms: int, on_run_end: Callable[[Context, JobState], None]
@@ -67,6 +67,8 @@ class Context:
         self.stamp_ms = stamp_ms
         self.time_ms = group_state.time_ms = max(group_state.time_ms, stamp_ms)
         self.effects: list[Effect] = []
+        # What the feed tells of a change beyond the state that it left, by (job id, version before, cause).
+        self.records: dict[tuple[bytes, int, str], AttemptRow] = {}
 
     def new_serial(self, job_id: bytes, order: int = 0) -> int:
         """Of a job that is made now. `order`: where the node that took the request saw it among all; 0: it comes with the entry."""
@@ -115,8 +117,11 @@ class Context:
         counts.stored_bytes += after.stored_bytes
         self.effects.append(JobsChanged(cause, [] if before is None else [before], [after]))
 
-    def forget(self, cause: str, before: JobState) -> None:
+    def forget(self, cause: str, before: JobState, *, actor: str = "") -> None:
         """Delete the state row of a job that is gone."""
+        if cause != "purge":
+            record = AttemptRow(self.time_ms, cause, int(self.seen(before)), DISCARDED, before.attempt, actor=actor)
+            self.records[before.job_id, before.version, cause] = record
         self.txn.put_state(before.job_id, None)
         self.drop_run(before)
         counts = self.txn.counts(before.tenant, before.queue)
@@ -190,7 +195,7 @@ class Context:
             self.time_ms if outcome == Outcome.LEASE_EXPIRED else before.lease_expires_at_ms,
             before.fencing, error, "", detail, after.next_attempt_at_ms,
         )  # fmt: skip
-        self.txn.put(keys.ATTEMPTS, keys.attempt_key(self.group, before.job_id, after.version), encode_row(row))
+        self._record(before, after, row)
 
     def record_event(self, cause: str, before: JobState, after: JobState, *, actor: str = "", error: bytes = b"", detail: str = "") -> None:
         """Write a transition that ended no attempt."""
@@ -205,7 +210,11 @@ class Context:
             actor=actor,
             detail=detail,
         )
+        self._record(before, after, row)
+
+    def _record(self, before: JobState, after: JobState, row: AttemptRow) -> None:
         self.txn.put(keys.ATTEMPTS, keys.attempt_key(self.group, before.job_id, after.version), encode_row(row))
+        self.records[before.job_id, before.version, row.cause] = row
 
     def find(self, job_id: bytes, tenant: str) -> JobState | None:
         """The job as this tenant may see it: another tenant's and a discarded one look like none."""

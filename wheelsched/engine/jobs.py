@@ -280,7 +280,7 @@ def discard(context: Context, command: Discard) -> Reply:
         return finished(before, "discarded")
     _take_done(context, before)
     drop_attempts(context, before)
-    context.forget("discard", before)
+    context.forget("discard", before, actor=command.author.name)
     if before.fingerprint:
         tombstone = replace(
             before,

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from wheelsched.core.invariants import invariant
-from wheelsched.engine import answers, attempts, jobs, meta, meta_access, meta_members, meta_signing, purge, runs, schedules, wiping
+from wheelsched.engine import answers, attempts, feed, jobs, meta, meta_access, meta_members, meta_signing, purge, runs, schedules, wiping
 from wheelsched.engine.context import CANCEL_REQUESTED, RETRYING, RUNNING, SCHEDULED, Context
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import commands as c
@@ -81,6 +81,7 @@ class GroupMachine:
             else:
                 command = commands[start]
                 replies.append(_HANDLERS[type(command)](context, command))
+        feed.write_events(context)
         return replies, context.effects
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from wheelsched.engine.context import Context
+from wheelsched.engine.feed import wipe_feed
 from wheelsched.engine.minutes import wipe_minutes
 from wheelsched.engine.purge import forget_finished
 from wheelsched.engine.schedules import forget_schedule, withdraw
@@ -17,7 +18,9 @@ def wipe_tenant(context: Context, command: WipeTenant) -> Reply:
     """Remove the next `limit` schedules, jobs and finished jobs, or, of the meta group, queues, tokens and then the tenant itself. `count`
     says how many; fewer than asked for: nothing is left."""
     count = 0
-    for wipe in (_wipe_settings,) if context.group == keys.META_GROUP else (_wipe_schedules, _wipe_jobs, _wipe_history, wipe_minutes):
+    for wipe in (
+        (_wipe_settings,) if context.group == keys.META_GROUP else (_wipe_schedules, _wipe_jobs, _wipe_history, wipe_minutes, wipe_feed)
+    ):
         if count < command.limit:
             count += wipe(context, command.tenant, command.limit - count)
     return Reply(count=count)

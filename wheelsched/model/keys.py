@@ -18,7 +18,7 @@ DONE: Final = "done"
 INDEX: Final = "index"
 COUNTS: Final = "counts"
 SCHEDULES: Final = "schedules"
-META: Final = "meta"  # the meta group's rows: queues and their settings
+META: Final = "meta"  # by a letter behind the group: the meta group's settings; of any group its audit and feed
 RAFT_LOG: Final = "raft_log"
 RAFT_META: Final = "raft_meta"
 

@@ -155,6 +155,7 @@ class GroupState(msgspec.Struct, array_like=True, gc=False):
     checked_index: int = 0  # 0: the last window was not whole
     checked_digest: int = 0
     order: int = 0  # of the job made last: see `serial_of` in core/ids.py
+    event_count: int = 0  # of the feed, ever
 
 
 class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):

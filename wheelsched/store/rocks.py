@@ -23,7 +23,7 @@ import msgspec
 import rocksdict
 
 from wheelsched.core.settings import StoreSettings
-from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, INDEX, JOBS, RAFT_LOG, RAFT_META, STATE
+from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, INDEX, JOBS, META, RAFT_LOG, RAFT_META, STATE
 from wheelsched.store import Rows, StoreStatistics
 from wheelsched.store.directory import IDENTITY_KEY, DataDirectory, DirectoryIdentity
 from wheelsched.store.disk import DiskSpace, measure_disk
@@ -400,7 +400,7 @@ def _family_options(family: str, settings: StoreSettings, cache: Any) -> Any:
         table.set_data_block_index_type(rocksdict.DataBlockIndexType.binary_and_hash())
         table.set_data_block_hash_ratio(0.75)
     options.set_block_based_table_factory(table)
-    compressed = family in (JOBS, DONE, ATTEMPTS, RAFT_LOG)
+    compressed = family in (JOBS, DONE, ATTEMPTS, META, RAFT_LOG)
     options.set_compression_type(rocksdict.DBCompressionType.lz4() if compressed else rocksdict.DBCompressionType.none())
     if family in (JOBS, INDEX, RAFT_LOG):
         # Files full of deleted rows are compacted without waiting for a level to fill: a seek over 1M of them took 200 ms.

@@ -1,0 +1,69 @@
+"""The event feed's rows: made of an entry's effects and written in its batch, so they survive whatever the jobs survive."""
+
+from __future__ import annotations
+
+from operator import attrgetter
+from typing import Final
+
+from wheelsched.engine.context import Context
+from wheelsched.model import keys
+from wheelsched.model.access import SYSTEM
+from wheelsched.model.effects import JobsChanged
+from wheelsched.model.feed import POSITION, FeedRow, encode, feed_prefix, trimmed_key
+from wheelsched.model.rows import AttemptRow, JobState
+
+_tenant_of: Final = attrgetter("tenant")
+
+
+def write_events(context: Context) -> None:
+    """At the end of an entry: an event for each new version of a job, and for each job that was removed.
+
+    Hot. The first job of an effect stands for all, and the bytes do not depend on how jobs fall into effects: replicas with and without
+    compiled runs write the same.
+    """
+    states: list[JobState] = []
+    records: dict[int, AttemptRow] = {}
+    recorded = context.records
+    for effect in context.effects:
+        if type(effect) is not JobsChanged:
+            continue
+        befores, afters = effect.befores, effect.afters
+        if befores:
+            before = befores[0]
+            if afters[0].version == before.version if afters else effect.cause == "purge":
+                continue
+            if recorded and (record := recorded.get((before.job_id, before.version, effect.cause))) is not None:
+                records[len(states)] = record
+        states += afters or befores
+    if not states:
+        return
+    if len(states) == 1 or len(set(map(_tenant_of, states))) == 1:
+        _append(context, states[0].tenant, FeedRow(states, records), len(states))
+        return
+    for tenant, row in _by_tenant(states, records).items():
+        _append(context, tenant, row, len(row.states))
+
+
+def _by_tenant(states: list[JobState], records: dict[int, AttemptRow]) -> dict[str, FeedRow]:
+    rows = {tenant: FeedRow([], {}) for tenant in dict.fromkeys(map(_tenant_of, states))}
+    for index, state in enumerate(states):
+        row = rows[state.tenant]
+        if index in records:
+            row.records[len(row.states)] = records[index]
+        row.states.append(state)
+    return rows
+
+
+def _append(context: Context, tenant: str, row: FeedRow, event_count: int) -> None:
+    if tenant != SYSTEM:
+        group = context.group_state
+        group.event_count += event_count
+        context.txn.put(keys.META, feed_prefix(context.group, tenant) + POSITION.pack(context.time_ms, group.event_count), encode(row))
+
+
+def wipe_feed(context: Context, tenant: str, _limit: int) -> int:
+    """All at once, so it counts for nothing. What jobs that go in this entry add is gone with the last pass, which finds no job."""
+    for prefix in (feed_prefix(context.group, tenant), trimmed_key(context.group, tenant)):
+        if context.txn.scan(keys.META, prefix, keys.prefix_end(prefix), 1):
+            context.txn.delete_range(keys.META, prefix, keys.prefix_end(prefix))
+    return 0
