@@ -1,7 +1,7 @@
 # make setup | test | soak | demo | chaos | bench | lint | clean. Everything lives in .venv; nothing outside the tree is touched.
 
-SHELL := /bin/bash
-.SHELLFLAGS := -eu -o pipefail -c
+# Not .SHELLFLAGS: the make of macOS (3.81) does not know it.
+SHELL := /bin/bash -eu -o pipefail
 .DELETE_ON_ERROR:
 
 VENV := .venv

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import os
+import platform
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -15,6 +16,7 @@ from hypothesis import HealthCheck, settings
 
 from tests.harness.virtual_loop import VirtualLoop
 from wheelsched.runtime.clock import VirtualClock
+from wheelsched.runtime.process import allow_open_files
 
 # No deadline: two shared cores make one example in a thousand slow, which says nothing about the code. `print_blob` gives the
 # line that replays a failure; a failing example of CI can so be run anywhere. CI draws the same examples each time, so that what it
@@ -41,9 +43,16 @@ def pytest_configure(config: pytest.Config) -> None:
         "markers", "virtual_time: on a loop that jumps to the next timer instead of waiting for it; (False): not this test of the file"
     )
     config.addinivalue_line("markers", "blocking_allowed: this test may block the event loop")
+    config.addinivalue_line("markers", "linux: needs /proc, /dev/full, a tmpfs or loopback addresses beside 127.0.0.1; skipped elsewhere")
+    allow_open_files()
     # Also where pytest runs without the project's own configuration.
     if getattr(config.option, "asyncio_mode", None) is None:
         config.option.asyncio_mode = "auto"
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("linux") and platform.system() != "Linux":
+        pytest.skip("needs Linux")
 
 
 def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:

@@ -102,6 +102,7 @@ def statuses(http: Http, job_ids: list[str]) -> set[str]:
     return {http.get(f"/v1/jobs/{job_id}")["status"] for job_id in job_ids}
 
 
+@pytest.mark.linux
 def test_a_callback_arrives_without_any_setting_and_is_signed(make_node: MakeNode, receiver: Receiver) -> None:
     node = make_node()
     with Http(node.start()) as http:
@@ -117,6 +118,7 @@ def test_a_callback_arrives_without_any_setting_and_is_signed(make_node: MakeNod
     assert (code, took_s < 5) == (0, True)
 
 
+@pytest.mark.linux
 def test_calls_of_an_executor_that_is_killed_are_made_again(node: NodeProcess, receiver: Receiver) -> None:
     receiver.may_answer.clear()
     with Http(node.url) as http:
@@ -150,6 +152,7 @@ def test_a_node_that_stops_gives_back_what_it_broke_off(make_node: MakeNode, rec
 
 @pytest.mark.slow
 @pytest.mark.timeout(60 + 30 * ROUNDS)
+@pytest.mark.linux
 def test_whoever_is_killed_every_job_ends_and_no_process_is_left(node: NodeProcess, receiver: Receiver) -> None:
     """Rounds of SIGKILL under load, of the executor or of the node: one key for each job, whatever happens."""
     rng = random.Random(7)

@@ -180,6 +180,7 @@ def open_files(pid: int) -> int:
 
 @pytest.mark.slow
 @pytest.mark.timeout(60 + FUZZ_ROUNDS)
+@pytest.mark.linux
 def test_mutated_requests_leave_nothing_behind(node: NodeProcess, http: Http) -> None:
     """No 500, no connection that stays, no memory that grows with what was refused."""
     seed = random.SystemRandom().randrange(10**6)

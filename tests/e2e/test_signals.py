@@ -176,6 +176,7 @@ def test_a_directory_in_use_is_refused_with_the_owner(node: NodeProcess, http: H
     assert http.create()["status"] == "QUEUED"
 
 
+@pytest.mark.linux
 def test_a_node_of_a_cluster_listens_where_its_settings_say(tmp_path: Path, make_node: MakeNode) -> None:
     """The others reach it by another address, that of a proxy: it listens on the one that was checked. 127.0.0.2 plays the outside."""
     with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:

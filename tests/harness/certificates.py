@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import shutil
+import re
 import ssl
 import subprocess
 from dataclasses import dataclass
@@ -12,6 +12,12 @@ from typing import Final
 import pytest
 
 _KEY: Final = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes")
+
+
+def need_openssl() -> None:
+    """Skip the test without it. What macOS has under that name is LibreSSL, which lacks options and writes other keys."""
+    if not re.match(r"OpenSSL [3-9]", subprocess.getoutput("openssl version")):
+        pytest.skip("no OpenSSL 3 to make certificates with")
 
 
 @dataclass(frozen=True)
@@ -27,8 +33,7 @@ class Authority:
     """`ca_file` is what to believe."""
 
     def __init__(self, folder: Path, name: str = "ca") -> None:
-        if shutil.which("openssl") is None:
-            pytest.skip("no openssl to make certificates with")
+        need_openssl()
         self._folder, self._name = folder, name
         self.ca_file = str(folder / f"{name}.pem")
         own = ("-subj", f"/CN={name}", "-days", "2", "-addext", "keyUsage=critical,keyCertSign")

@@ -183,7 +183,8 @@ def _be_node(
 ) -> None:
     """The forked process, from here on the node."""
     # Whoever started us may be killed as well, with no chance to clean up.
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     os.setsid()
     for descriptor, path in zip((1, 2), files, strict=True):
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)

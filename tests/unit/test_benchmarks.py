@@ -22,6 +22,7 @@ LOADS = sorted(path.stem for path in (ROOT / "benchmarks").glob("load_*.py"))
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("name", names())
+@pytest.mark.linux
 def test_small_size_runs_and_writes_its_rows(name: str, tmp_path: Path) -> None:
     """What the benchmarks check of their own work (counts, checksums, order) fails the run."""
     results = tmp_path / "results.json"
@@ -47,6 +48,7 @@ def test_load_scripts_explain_themselves(name: str) -> None:
 
 
 @pytest.mark.timeout(120)
+@pytest.mark.linux
 def test_a_load_script_measures_and_checks_its_bounds() -> None:
     """One of them end to end, tiny; its figures on a busy machine are nobody's fault, so without `--check`."""
     command = [sys.executable, "-m", "benchmarks.load_lateness", "--rate", "20", "--seconds", "1", "--workers", "4"]

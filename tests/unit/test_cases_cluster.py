@@ -500,6 +500,7 @@ async def test_nodes_that_come_back_at_other_addresses_find_each_other(monkeypat
             await cluster.kill(name)
 
 
+@pytest.mark.linux
 async def test_a_name_is_resolved_anew_for_each_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """With names in place of addresses: a node that comes back elsewhere under its name is found."""
     loop = asyncio.get_running_loop()

@@ -75,6 +75,7 @@ async def test_a_command_goes_on_when_nobody_reads_it_any_more(tmp_path: Path) -
         assert len((await asyncio.to_thread(Remote(node.url).get, "/v1/schedules"))["schedules"]) == 9
 
 
+@pytest.mark.linux
 async def test_a_command_goes_on_when_its_output_finds_no_room() -> None:
     async with open_test_node(serve=True) as node:
         jobs = [await node.create("mail", delay_s=60) for _ in range(3)]

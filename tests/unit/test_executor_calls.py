@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 from receivers import OK, SECRET, Receiver, a_callback, answer, secret
 
+from tests.harness.certificates import need_openssl
 from wheelsched.executor import caller as caller_module
 from wheelsched.executor.addresses import networks
 from wheelsched.executor.caller import Caller
@@ -363,8 +364,7 @@ async def test_with_a_proxy_names_are_the_proxys_and_literal_addresses_are_still
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """An authority, `ca`; by it `server` and `expired` for 127.0.0.1, `foreign` and `shop` for other hosts, `client`; `own`, by itself."""
-    if shutil.which("openssl") is None:
-        pytest.skip("no openssl to make certificates with")
+    need_openssl()
     folder = tmp_path_factory.mktemp("tls")
 
     def openssl(*arguments: str) -> None:

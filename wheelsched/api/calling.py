@@ -19,7 +19,7 @@ from wheelsched.node.callbacks import CallbackService
 from wheelsched.node.executor import END_S, ExecutorProcess
 
 # Of a Unix socket's address, with the byte that ends it (unix(7)).
-_PATH_BYTES_MAX: Final = 107
+_PATH_BYTES_MAX: Final = 103  # of macOS; Linux has 107
 
 log = structlog.get_logger(__name__)
 

@@ -78,9 +78,11 @@ class HandedOut:
 def was_reset(transport: asyncio.Transport | None) -> bool:
     """Whether a reset came in after the end of file, where nobody reads any more. False where the system does not tell."""
     sock = transport.get_extra_info("socket") if transport is not None else None
-    if sock is None or _TCP_INFO is None:
+    if sock is None:
         return False
     try:
+        if _TCP_INFO is None:  # macOS: the reset is left as the socket's error
+            return bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
         return bytes(sock.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, 1))[0] == _TCP_CLOSE
     except (OSError, IndexError):
         return False

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import platform
-import resource
 import shutil
 import socket
 import statistics
@@ -23,6 +22,7 @@ from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
 from wheelsched.core.settings import Settings
 from wheelsched.runtime.config import data_dir, load_settings
+from wheelsched.runtime.process import allow_open_files
 from wheelsched.timers import NATIVE
 
 _FSYNCS: Final = 30
@@ -175,12 +175,12 @@ def measure_fsync_ms(folder: Path) -> list[float]:
 
 
 def _check_files(settings: Settings) -> Finding:
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    allowed = allow_open_files()  # as a node does
     wanted = settings.http.connections_max + _FILES_BESIDE_CONNECTIONS
-    found = f"{soft:,} open files (hard limit {hard:,})" if hard != resource.RLIM_INFINITY else f"{soft:,} open files"
-    if soft != resource.RLIM_INFINITY and soft < _FILES_BESIDE_CONNECTIONS:
+    found = f"{allowed:,} open files"
+    if allowed < _FILES_BESIDE_CONNECTIONS:
         return Finding("file limit", "bad", found, f"run `ulimit -n {wanted}` first, or LimitNOFILE={wanted} in the systemd unit")
-    if soft != resource.RLIM_INFINITY and soft < wanted:
+    if allowed < wanted:
         return Finding("file limit", "warning", found, f"http.connections_max needs {wanted:,}: `ulimit -n {wanted}`, or lower it")
     return Finding("file limit", "good", found)
 

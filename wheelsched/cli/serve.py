@@ -28,6 +28,7 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.core.settings import Settings, own_address
 from wheelsched.runtime.config import Row, Value, data_dir, load_settings
 from wheelsched.runtime.logs import setup_logs
+from wheelsched.runtime.process import allow_open_files
 
 if TYPE_CHECKING:
     from wheelsched.api import Executors
@@ -109,6 +110,7 @@ def serve(output: Output, file: Path, node_id: str | None, without: tuple[str, .
 def run_node(load: Callable[[], Settings], output: Output, *, without: tuple[str, ...] = ()) -> int:
     """Run a node until a signal asks it to stop; the exit code. `load` reads its settings, now and at each SIGHUP."""
     settings = load()
+    allow_open_files()
     setup_logs(level=settings.logging.level, format=settings.logging.format)
     return run_loop(lambda: _serve(settings, load, output, without))
 

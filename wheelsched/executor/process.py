@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
-import resource
 import signal
 import sys
 from collections.abc import Callable
@@ -22,6 +21,7 @@ from wheelsched.executor.names import Names
 from wheelsched.executor.protocol import ExecutorSettings, NodeTransport
 from wheelsched.executor.runner import Executor
 from wheelsched.runtime.logs import setup_logs
+from wheelsched.runtime.process import allow_open_files
 
 log = structlog.get_logger("wheelsched.executor")
 
@@ -33,7 +33,7 @@ def run(line: bytes) -> None:
     """Make callbacks until SIGTERM; `line`: an `ExecutorSettings`."""
     settings = msgspec.json.decode(line, type=ExecutorSettings)
     setup_logs(level=settings.log_level, format=settings.log_format)
-    files_max = _allow_open_files()
+    files_max = allow_open_files()  # each call under way is one
     if files_max < settings.max_concurrency + _OTHER_FILES:
         log.warning("open_files_limited", open_files=files_max, max_concurrency=settings.max_concurrency)
         settings = msgspec.structs.replace(settings, max_concurrency=max(1, files_max - _OTHER_FILES))
@@ -64,13 +64,6 @@ async def _run(settings: ExecutorSettings) -> None:
     # Ctrl-C reaches every process of the terminal. The node decides what it means, and says so by SIGTERM.
     loop.add_signal_handler(signal.SIGINT, lambda: None)
     await executor.run()
-
-
-def _allow_open_files() -> int:
-    """As many as the system lets this process have, for each call under way is one; how many that are."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    return sys.maxsize if most == resource.RLIM_INFINITY else most
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:

@@ -66,7 +66,11 @@ class DiskSpace:
             return
         try:
             with ballast.open("wb") as file:
-                os.posix_fallocate(file.fileno(), 0, size_bytes)  # a sparse file would give nothing back
+                # A sparse file would give nothing back.
+                if hasattr(os, "posix_fallocate"):
+                    os.posix_fallocate(file.fileno(), 0, size_bytes)
+                else:  # macOS
+                    file.write(bytes(size_bytes))
         except OSError as error:
             log.warning("ballast_not_made", file=str(ballast), error=str(error))
             ballast.unlink(missing_ok=True)
