@@ -62,6 +62,7 @@ async def test_a_schedule_is_made_with_its_defaults_and_tells_its_next_runs() ->
         assert made.pop("schedule_id").startswith("sch_")
         assert made.pop("time_zone_data")
         assert made == {
+            "words": "At 09:00", "pause": None,
             "name": "report", "cron": "0 9 * * *", "time_zone": "Europe/Berlin",
             "job_template": {
                 "queue": "reports", "timing": {"class": "precise"}, "priority": "default", "target": {"type": "task"}, "payload": None,

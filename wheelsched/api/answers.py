@@ -19,10 +19,11 @@ from wheelsched.contract.names import MissedPolicy, OutcomeShown, OverlapPolicy,
 from wheelsched.contract.targets import decode_target
 from wheelsched.core.ids import format_job_id, format_schedule_id, format_token
 from wheelsched.core.instants import format_instant, to_seconds
+from wheelsched.model.audit import Pause
 from wheelsched.model.rows import JobSpec, JobState, decode_spec, idempotency_instant_ms
 from wheelsched.model.schedules import REASONS, Cause, Definition, Missed, Overlap, Run, SkipRow
 from wheelsched.model.states import Outcome, Status
-from wheelsched.node.views import ClaimedJob, JobRecord, Preview, QueueView, ScheduleRecord
+from wheelsched.node.views import ClaimedJob, JobRecord, Preview, QueueView, RecentRun, ScheduleRecord
 
 PRIORITY_NAMES: Final = cast(tuple[PriorityName, ...], ("critical", "default", "bulk"))
 STATUS_NAMES: Final = cast(tuple[StatusName, ...], tuple(status.name for status in Status))
@@ -214,6 +215,7 @@ def schedule(record: ScheduleRecord) -> shapes.Schedule:
     shown = shapes.Schedule(
         schedule_id=format_schedule_id(definition.schedule_id),
         name=definition.name,
+        words=record.words,
         job_template=_template(definition),
         jitter_s=to_seconds(definition.jitter_ms),
         missed_runs=shapes.MissedRunsInfo(
@@ -225,6 +227,7 @@ def schedule(record: ScheduleRecord) -> shapes.Schedule:
         start_at=format_instant(definition.start_ms) if definition.start_ms >= 0 else None,
         end_at=format_instant(definition.end_ms) if definition.end_ms >= 0 else None,
         paused=definition.paused,
+        pause=pause(definition.pause),
         shadow=definition.shadow,
         **_upcoming(record.preview),
         last_run=None if record.last_run is None else _last_run(record.last_run),
@@ -258,6 +261,19 @@ def _last_run(record: JobRecord) -> shapes.LastRun:
         fire_at=format_instant(state.fire_at_ms),
         finished_at=_instant_if(state.finished_at_ms),
     )
+
+
+def recent_run(run: RecentRun) -> shapes.RecentRun:
+    return shapes.RecentRun(
+        scheduled_for=format_instant(run.scheduled_for_ms) if run.scheduled_for_ms >= 0 else None,
+        status=STATUS_NAMES[run.status],
+        job_id=format_job_id(run.job_id) if run.job_id else UNSET,
+        reason=run.reason or UNSET,
+    )
+
+
+def pause(row: Pause | None) -> shapes.PauseInfo | None:
+    return None if row is None else shapes.PauseInfo(at=format_instant(row.at_ms), by=row.by or None, note=row.note or None)
 
 
 def preview(found: Preview) -> shapes.PreviewInfo:

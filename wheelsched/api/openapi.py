@@ -54,6 +54,7 @@ _EXAMPLES: Final[dict[str, Any]] = {
     "ScheduleBatch": {"schedules": [{"name": "feeds", "every_s": 900, "job_template": {"queue": "feeds"}}]},
     "JobTemplate": {"queue": "billing", "payload": {"kind": "invoice"}},
     "RunCreate": {"payload": {"kind": "invoice", "month": "2026-01"}},
+    "PauseRequest": {"note": "the target is moving"},
     "BackfillRequest": {"from": "2026-01-01T00:00:00Z", "to": "2026-02-01T00:00:00Z"},
     "NodeAdd": {"id": "n4", "http": "10.0.0.4:8080", "peer": "10.0.0.4:7080"},
     "GroupTransfer": {"to": "n2"},

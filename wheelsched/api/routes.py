@@ -146,6 +146,9 @@ _FORECAST: Final = (
 )
 _QUEUE: Final = Param("queue", _NAME, "Schedules whose runs go to this queue.")
 _PREFIX: Final = Param("prefix", _NAME, "Those whose names begin with this.")
+_RECENT: Final = Param(
+    "recent", {"type": "integer", "minimum": 0, "maximum": limits.RECENT_RUNS_MAX, "default": 0}, "Each with so many `recent_runs`."
+)
 _TARGET_STATE: Final = Param("state", {"enum": list(get_args(TargetStateName))}, "Targets in this state.")
 _HOST: Final = Param("host", _STRING, "Without scheme and port; a name outside ASCII in its xn-- form.")
 _FORCE: Final = Param(
@@ -253,7 +256,7 @@ ROUTES: Final = (
           headers=(_KEY,), creates=True, group=_of_schedule, is_safe=False),
     Route(method="GET", path="/v1/schedules", scope=_READ, keeps=keeping.query,
           handler=schedules.list_schedules, tag="schedules", summary="List schedules by name.",
-          answers={200: shapes.SchedulePage}, query=(_QUEUE, _PREFIX, *_PAGING)),
+          answers={200: shapes.SchedulePage}, query=(_QUEUE, _PREFIX, _RECENT, *_PAGING)),
     Route(method="POST", path="/v1/schedules:batch", scope=_OPERATE, keeps=keeping.by_handler,
           handler=schedules.put_batch, tag="schedules",
           summary="Create or replace up to 1,000 schedules; each has its own result.", body=shapes.ScheduleBatch,
@@ -281,7 +284,7 @@ ROUTES: Final = (
           group=_of_schedule, is_safe=False),
     Route(method="POST", path="/v1/schedules/{schedule}:pause", scope=_OPERATE, keeps=keeping.schedule,
           handler=schedules.pause, tag="schedules", summary="Fire no more runs.",
-          body=shapes.Nothing, body_optional=True, answers={200: shapes.Schedule}, errors=(404, 415), group=_of_schedule),
+          body=shapes.PauseRequest, body_optional=True, answers={200: shapes.Schedule}, errors=(404, 413, 415), group=_of_schedule),
     Route(method="POST", path="/v1/schedules/{schedule}:resume", scope=_OPERATE, keeps=keeping.schedule,
           handler=schedules.resume, tag="schedules",
           summary="Go on from now; what was missed while paused does not run.", body=shapes.Nothing, body_optional=True,

@@ -34,6 +34,7 @@ _POLICIES: Final = {missed.name.lower(): int(missed) for missed in Missed}
 _TRIES: Final = 5
 # So many items of a batch are decoded, or checked for their next runs, before other connections get their turn: a millisecond or two.
 _DECODED_AT_ONCE, _CHECKED_AT_ONCE = 100, 10
+_SHOWN_AT_ONCE: Final = 25
 
 Item = tuple[str, bytes]  # name and body of one schedule among many
 Model = shapes.ScheduleCreate | shapes.SchedulePut | shapes.SchedulePatch | shapes.SchedulePreview
@@ -368,14 +369,29 @@ async def get(node: Node, request: Request) -> Response:
 async def list_schedules(node: Node, request: Request) -> Response:
     queue, prefix = jobs.name_in(request, "queue"), jobs.name_in(request, "prefix")
     limit = cursors.limit_of(request.query)
+    recent = _recent_of(request)
     # No name holds a blank.
     seal = cursors.Seal(node.settings.cluster.name, "schedules", f"{request.tenant} {queue} {prefix}")
     position = cursors.position_of(request.query, seal)
     records, after = await node.schedules.page(
-        request.tenant, queue=queue, prefix=prefix, after=position.decode() if position else "", limit=limit
+        request.tenant, queue=queue, prefix=prefix, after=position.decode() if position else "", limit=limit, recent=recent
     )
     next_cursor = seal.cursor(after.encode() if after is not None else None)
-    return ok(shapes.SchedulePage(schedules=[answers.schedule(record) for record in records], next_cursor=next_cursor))
+    shown = []
+    for record in records:
+        shown.append(answers.schedule(record))
+        if recent:
+            shown[-1].recent_runs = [answers.recent_run(run) for run in record.recent_runs if not run.job_id or request.may_name(run.queue)]
+        if len(shown) % _SHOWN_AT_ONCE == 0:
+            await asyncio.sleep(0)
+    return ok(shapes.SchedulePage(schedules=shown, next_cursor=next_cursor))
+
+
+def _recent_of(request: Request) -> int:
+    text = request.query.get("recent", ["0"])[0]
+    if text not in map(str, range(limits.RECENT_RUNS_MAX + 1)):
+        raise invalid("?recent", f"recent {bodies.shown(text)} is not a number from 0 to {limits.RECENT_RUNS_MAX}")
+    return int(text)
 
 
 async def delete(node: Node, request: Request) -> Response:
@@ -384,16 +400,16 @@ async def delete(node: Node, request: Request) -> Response:
 
 
 async def pause(node: Node, request: Request) -> Response:
-    return await _pause(node, request, True)
+    return await _pause(node, request, True, bodies.decode(shapes.PauseRequest, request.body).note)
 
 
 async def resume(node: Node, request: Request) -> Response:
     return await _pause(node, request, False)
 
 
-async def _pause(node: Node, request: Request, paused: bool) -> Response:
+async def _pause(node: Node, request: Request, paused: bool, note: str = "") -> Response:
     name = name_of(request)
-    return _answer(200, await node.schedules.pause(request.tenant, name, paused, author=request.author))
+    return _answer(200, await node.schedules.pause(request.tenant, name, paused, note=note, author=request.author))
 
 
 async def preview(node: Node, request: Request) -> Response:
@@ -458,7 +474,7 @@ async def backfill(node: Node, request: Request) -> Response:
         faults += ({"pointer": "/from", "detail": detail}, {"pointer": "/to", "detail": detail})
     if faults:
         raise refuse(faults)
-    counts = await node.schedules.backfill(request.tenant, name, from_ms=from_ms, to_ms=to_ms, author=request.author)
+    counts = await node.schedules.backfill(request.tenant, name, from_ms=from_ms, to_ms=to_ms, dry_run=model.dry_run, author=request.author)
     return ok(shapes.BackfillInfo(created=counts.created, skipped=counts.skipped, existing=counts.existing))
 
 

@@ -14,7 +14,7 @@ from wheelsched.cli.jobs import COLUMNS as JOB_COLUMNS
 from wheelsched.cli.jobs import job_cells
 from wheelsched.cli.many import each, lines_of, once, send, tell_lines
 from wheelsched.cli.options import DURATION, JSON, KEY, Session, callback_option, remote_options, said, work_options
-from wheelsched.core.limits import DELAY_S_MAX, EVERY_S_MIN, NEXT_RUNS, PAGE_MAX, PREVIEW_MAX, RUN_MS_MAX
+from wheelsched.core.limits import DELAY_S_MAX, EVERY_S_MIN, NEXT_RUNS, PAGE_MAX, PREVIEW_MAX, RECENT_RUNS_MAX, RUN_MS_MAX
 
 POLICIES: Final = ("run_latest", "run_all", "skip")
 OVERLAPS: Final = ("allow", "forbid", "replace", "buffer_one")
@@ -201,8 +201,9 @@ def _both(found: Mapping[str, Any], index: int) -> str:
 @click.option("--prefix", help="Only those whose names begin with this.")
 @click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="At most so many.")
 @click.option("--all", "everything", is_flag=True, help="No limit.")
+@click.option("--recent", type=click.IntRange(0, RECENT_RUNS_MAX), default=0, help="Show what became of so many of the last runs.")
 @remote_options
-def list_(session: Session, queue: str | None, prefix: str | None, limit: int, everything: bool) -> None:
+def list_(session: Session, queue: str | None, prefix: str | None, recent: int, limit: int, everything: bool) -> None:
     """List schedules by name.
 
     \b
@@ -210,11 +211,16 @@ def list_(session: Session, queue: str | None, prefix: str | None, limit: int, e
       wheelsched schedules list --queue reports
     """
     most = None if everything else limit
-    found = list(session.remote.pages(session.client.schedules.list, key="schedules", limit=most, queue=queue, prefix=prefix))
+    found = list(
+        session.remote.pages(session.client.schedules.list, key="schedules", limit=most, queue=queue, prefix=prefix, recent=recent)
+    )
     if session.output.as_json:
         session.output.document({"schedules": found})
         return
     session.output.table(COLUMNS, map(schedule_cells, found))
+    if recent:
+        rows = ((one["name"], run["scheduled_for"], run["status"], run.get("reason")) for one in found for run in one["recent_runs"])
+        session.output.table(("SCHEDULE", "SCHEDULED FOR", "STATUS", "REASON"), rows, title="recent runs")
     if len(found) == limit and not everything:
         session.output.say(f"the first {limit}; --all shows the rest")
 
@@ -367,15 +373,16 @@ def delete(session: Session, names: tuple[str, ...]) -> int:
 
 @schedules.command()
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
+@click.option("--note", help="Why, for whoever finds them paused.")
 @remote_options
-def pause(session: Session, names: tuple[str, ...]) -> int:
+def pause(session: Session, names: tuple[str, ...], note: str | None) -> int:
     """Fire no more runs of these schedules.
 
     \b
     Example:
-      wheelsched schedules pause report
+      wheelsched schedules pause report --note "the target is moving"
     """
-    return _each(session, names, session.client.schedules.pause)
+    return _each(session, names, lambda name: session.client.schedules.pause(name, note=note))
 
 
 @schedules.command()
@@ -428,8 +435,9 @@ def run(session: Session, name: str, key: str | None, **options: Any) -> None:
 @click.argument("name")
 @click.option("--from", "from_", metavar="INSTANT", required=True, help="Occurrences at or after this.")
 @click.option("--to", metavar="INSTANT", default=None, help="Occurrences before this; now by default.")
+@click.option("--dry-run", is_flag=True, help="Only count.")
 @remote_options
-def backfill(session: Session, name: str, from_: str, to: str | None) -> None:
+def backfill(session: Session, name: str, from_: str, to: str | None, dry_run: bool) -> None:
     """A run for each occurrence of a stretch that has none yet.
 
     \b
@@ -437,11 +445,12 @@ def backfill(session: Session, name: str, from_: str, to: str | None) -> None:
       wheelsched schedules backfill report --from 2026-01-01T00:00:00Z --to 2026-02-01T00:00:00Z
     """
     until = to or datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    counts = session.remote.asked(session.client.schedules.backfill, name, from_, until)
+    counts = session.remote.asked(session.client.schedules.backfill, name, from_, until, dry_run=dry_run)
     if session.output.as_json:
         session.output.document(counts)
     else:
-        session.output.say(f"{counts['created']} runs made, {counts['existing']} there already, {counts['skipped']} left out (overlap)")
+        made = "would be made" if dry_run else "made"
+        session.output.say(f"{counts['created']} runs {made}, {counts['existing']} there already, {counts['skipped']} left out (overlap)")
 
 
 @schedules.command("reload-zones")

@@ -213,10 +213,13 @@ class Schedules:
         return await self._schedule("GET", _path(name))
 
     async def list(
-        self, *, queue: str | None = None, prefix: str | None = None, limit: int | None = None, cursor: str | None = None
+        self, *, queue: str | None = None, prefix: str | None = None, recent: int = 0, limit: int | None = None, cursor: str | None = None
     ) -> Page[Schedule]:
-        """One page of schedules by name: those whose runs go to `queue`, and whose names begin with `prefix`, where these are given."""
-        query = [(name, value) for name, value in (("queue", queue), ("prefix", prefix)) if value]
+        """One page of schedules by name: those whose runs go to `queue`, and whose names begin with `prefix`, where these are given.
+
+        Each has its last `recent` runs (up to 20) in `recent_runs`.
+        """
+        query = [(name, str(value)) for name, value in (("queue", queue), ("prefix", prefix), ("recent", recent)) if value]
         page = await self._calls.ask("GET", "/v1/schedules", _SchedulePage, query=query + paging(limit, cursor))
         return Page(items=tuple(map(schedule_of, page.schedules)), next_cursor=page.next_cursor)
 
@@ -224,9 +227,9 @@ class Schedules:
         """Delete a schedule and withdraw its waiting run; runs that were fired go on. Raises `NotFound`."""
         await self._calls.transport.call("DELETE", _path(name), echo=NotFound)
 
-    async def pause(self, name: str) -> Schedule:
-        """Fire no more runs. Raises `NotFound`."""
-        return await self._schedule("POST", _path(name) + ":pause")
+    async def pause(self, name: str, *, note: str | None = None) -> Schedule:
+        """Fire no more runs; `note` tells others why. Raises `NotFound`."""
+        return await self._schedule("POST", _path(name) + ":pause", body=encode_object(given(note=note)))
 
     async def resume(self, name: str) -> Schedule:
         """Go on from now; what was missed while paused does not run. Raises `NotFound`."""
@@ -255,9 +258,9 @@ class Schedules:
         body = time_of(run_at, delay_s) | {name: msgspec.Raw(encode_json(value)) for name, value in payload.items()}
         return await self._calls.ask("POST", _path(name) + "/runs", Job, body=encode_object(body), **self._calls.once(idempotency_key))
 
-    async def backfill(self, name: str, from_at: datetime | str, to_at: datetime | str) -> Backfilled:
-        """A run for each occurrence from `from_at` up to `to_at` (exclusive) that has no job. Raises `NotFound`."""
-        body = encode_object({"from": format_instant(from_at), "to": format_instant(to_at)})
+    async def backfill(self, name: str, from_at: datetime | str, to_at: datetime | str, *, dry_run: bool = False) -> Backfilled:
+        """A run for each occurrence from `from_at` up to `to_at` (exclusive) that has no job; `dry_run` only counts. Raises `NotFound`."""
+        body = encode_object({"from": format_instant(from_at), "to": format_instant(to_at), **given(dry_run=dry_run or None)})
         # Repeated it makes nothing twice, but would count what the first one made as existing.
         return await self._calls.ask(
             "POST", _path(name) + ":backfill", Backfilled, body=body, repeat=Repeat.REFUSED, timeout_s=self._calls.long_s

@@ -216,6 +216,23 @@ class LastRun(_Record, frozen=True, kw_only=True):
     finished_at: datetime | None = None
 
 
+class RecentRun(_Record, frozen=True, kw_only=True):
+    """What became of an occurrence. `job_id` is None where it was left out without a job; `reason` says why it was SKIPPED."""
+
+    status: str
+    scheduled_for: datetime | None = None
+    job_id: str | None = None
+    reason: str | None = None
+
+
+class Pause(_Record, frozen=True, kw_only=True):
+    """When a queue or a schedule was paused, by which token, and why."""
+
+    at: datetime
+    by: str | None = None
+    note: str | None = None
+
+
 class Schedule(_Record, frozen=True, kw_only=True):
     """A schedule as it was when the server answered, with the fields of `NewSchedule` and what became of it.
 
@@ -238,6 +255,7 @@ class Schedule(_Record, frozen=True, kw_only=True):
     overlap: str = "allow"
     max_concurrency: int | None = None
     paused: bool = False
+    pause: Pause | None = None
     shadow: bool = False
     payload_raw: msgspec.Raw = field(name="payload", default=_NULL)
     payload_ref: str | None = None
@@ -251,7 +269,9 @@ class Schedule(_Record, frozen=True, kw_only=True):
     next_runs: tuple[datetime, ...] = ()
     next_runs_local: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    words: str = ""
     last_run: LastRun | None = None
+    recent_runs: tuple[RecentRun, ...] = ()
     skipped: Mapping[str, int] = {}
     created_at: datetime | None = None
     updated_at: datetime | None = None

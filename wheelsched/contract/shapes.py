@@ -394,6 +394,11 @@ class RunCreate(Model, kw_only=True):
 class BackfillRequest(Model, kw_only=True):
     from_: Annotated[Instant, Meta(description="Inclusive.")] = msgspec.field(name="from")
     to: Annotated[Instant, Meta(description="Exclusive.")]
+    dry_run: Annotated[bool, Meta(description="The same answer, and nothing is made.")] = False
+
+
+class PauseRequest(Model, kw_only=True):
+    note: Annotated[str, Meta(max_length=limits.NOTE_LENGTH_MAX, description="Why, for whoever finds it paused.")] = ""
 
 
 class DeadSelection(Model, kw_only=True):
@@ -610,6 +615,14 @@ class QueueSettingsInfo(Answer, kw_only=True):
     weights: WeightsInfo
 
 
+class PauseInfo(Answer, kw_only=True):
+    """`by`: the name of the token; null where calls need none."""
+
+    at: Instant
+    by: str | None
+    note: str | None
+
+
 class LatenessInfo(Answer, kw_only=True):
     p50_s: float | None
     p99_s: float | None
@@ -656,6 +669,15 @@ class LastRun(Answer, kw_only=True):
     finished_at: Instant | UnsetType = UNSET
 
 
+class RecentRun(Answer, kw_only=True):
+    """`scheduled_for` null: a run by hand. `job_id`: unless it was left out without a job. `reason`: why it was SKIPPED."""
+
+    scheduled_for: Instant | None
+    status: StatusName
+    job_id: str | UnsetType = UNSET
+    reason: str | UnsetType = UNSET
+
+
 class Schedule(Answer, kw_only=True):
     """`cron` with `time_zone`, or `every_s` with `anchor_at`, or neither."""
 
@@ -665,6 +687,7 @@ class Schedule(Answer, kw_only=True):
     time_zone: str | UnsetType = UNSET
     every_s: float | UnsetType = UNSET
     anchor_at: Instant | UnsetType = UNSET
+    words: Annotated[str, Meta(description="When it runs, in English.")]
     job_template: JobTemplateInfo
     jitter_s: float
     missed_runs: MissedRunsInfo
@@ -673,11 +696,13 @@ class Schedule(Answer, kw_only=True):
     start_at: Instant | None
     end_at: Instant | None
     paused: bool
+    pause: PauseInfo | None
     shadow: bool
     next_runs: Annotated[list[Instant], Meta(description="The next five instants, without jitter; none while it is paused.")]
     next_runs_local: Annotated[list[str], Meta(description="The same as the zone's clock shows them, with its offset.")]
     warnings: list[str]
     last_run: LastRun | None
+    recent_runs: Annotated[list[RecentRun], Meta(description="In a list with `recent`; newest first.")] | UnsetType = UNSET
     skipped: Annotated[dict[str, int], Meta(description="Occurrences that did not run, by reason.")]
     version: int
     created_at: Instant

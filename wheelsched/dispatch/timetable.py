@@ -92,12 +92,12 @@ class Timetable:
             at_ms = timing.next_after(after_ms)
             if at_ms == -1:
                 break
-            if not check or not self._has_job(definition, at_ms, besides):
+            if not check or not self.has_job(definition, at_ms, besides):
                 return NextRun(at_ms, timing.nominal(at_ms), version, digest)
             after_ms = at_ms
         return NextRun(-1, "", version, digest)
 
-    def _has_job(self, definition: Definition, at_ms: int, besides: bytes) -> bool:
+    def has_job(self, definition: Definition, at_ms: int, besides: bytes = b"") -> bool:
         job_id = occurrence_id(definition.schedule_id, at_ms)
         key = keys.state_key(group_of(job_id, self._group_count), job_id)
         return job_id != besides and self._store.get(keys.STATE, key) is not None

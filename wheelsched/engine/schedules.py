@@ -22,6 +22,7 @@ from wheelsched.core.invariants import invariant
 from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, RUNNING, SCHEDULED, SKIPPED, Context, created_again, placed
 from wheelsched.engine.purge import drop_attempts
 from wheelsched.model import keys
+from wheelsched.model.audit import Pause
 from wheelsched.model.commands import Backfill, DropSchedule, Occur, PauseSchedule, PutSchedule, Reply, Rezone, RunNow, StartRun
 from wheelsched.model.effects import JobsChanged, OccurrencesSkipped, ScheduleChanged
 from wheelsched.model.rows import JobState, decode_definition, decode_spec, encode_row, is_final, run_instant_ms, split_job
@@ -109,6 +110,7 @@ def put_schedule(context: Context, command: PutSchedule) -> Reply:
         created_at_ms=existing.created_at_ms,
         updated_at_ms=context.time_ms,
         paused=paused,
+        pause=(existing.pause or Pause(context.time_ms, command.author.name)) if paused else None,
         key_digest=existing.key_digest,
         fingerprint=existing.fingerprint,
     )
@@ -120,7 +122,8 @@ def put_schedule(context: Context, command: PutSchedule) -> Reply:
 def _create(context: Context, command: PutSchedule, wanted: Definition) -> Reply:
     if command.if_version:
         return _no_schedule(wanted.name)
-    definition = replace(wanted, version=1, created_at_ms=context.time_ms, updated_at_ms=context.time_ms, paused=command.paused == 1)
+    pause = Pause(context.time_ms, command.author.name) if command.paused == 1 else None
+    definition = replace(wanted, version=1, created_at_ms=context.time_ms, updated_at_ms=context.time_ms, paused=bool(pause), pause=pause)
     course = Course(definition.schedule_id, 1, context.stamp_ms)
     _store(context, definition, course, command.next)
     context.note(command.author, definition.tenant, definition.name)
@@ -192,7 +195,8 @@ def pause_schedule(context: Context, command: PauseSchedule) -> Reply:
         if command.left_out is not None:
             _leave_out(context, definition, course, *command.left_out, int(Reason.PAUSED))
         _pass_until_now(context, course, command.next.at_ms)
-    definition = replace(definition, paused=command.paused, version=definition.version + 1, updated_at_ms=context.time_ms)
+    pause = Pause(context.time_ms, command.author.name, command.note) if command.paused else None
+    definition = replace(definition, paused=command.paused, pause=pause, version=definition.version + 1, updated_at_ms=context.time_ms)
     _store(context, definition, course, command.next)
     context.note(command.author, command.tenant, command.name)
     return Reply()
@@ -612,6 +616,17 @@ def backfill(context: Context, command: Backfill) -> Reply:
     if made:
         context.note(command.author, command.tenant, command.name)
     return Reply(counts=(made, left_out, had))
+
+
+def backfill_room(definition: Definition, course: Course, wanted: int) -> int:
+    """How many of `wanted` runs a backfill would make now; `_offer` leaves out the others."""
+    if definition.shadow:
+        return 0
+    if definition.overlap == _FORBID:
+        return 0 if course.runs else min(wanted, 1)
+    if definition.overlap == _BUFFER_ONE:
+        return 0 if course.buffered else min(wanted, 1 if course.runs else 2)
+    return wanted
 
 
 # --- what was left out ----------------------------------------------------------------------------------------------------------

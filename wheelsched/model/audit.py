@@ -34,6 +34,14 @@ class Author(msgspec.Struct, array_like=True, frozen=True, gc=False):
 NOBODY: Final = Author()
 
 
+class Pause(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Who stopped a queue or a schedule, and why; each empty where it was not said."""
+
+    at_ms: int
+    by: str = ""
+    note: str = ""
+
+
 class AuditRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """`tenant` empty: it concerned the cluster. `thing`: the name or id of what was changed."""
 

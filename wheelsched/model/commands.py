@@ -227,6 +227,7 @@ class PauseSchedule(Command, frozen=True, tag="P"):
     next: NextRun = NextRun()
     left_out: tuple[int, int, int] | None = None  # (first, last, count)
     author: Author = NOBODY
+    note: str = ""
 
 
 class Occur(Command, frozen=True, tag="O"):

@@ -11,6 +11,8 @@ from typing import Final
 
 import msgspec
 
+from wheelsched.model.audit import Pause
+
 
 class Overlap(IntEnum):
     ALLOW = 0
@@ -111,6 +113,7 @@ class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
     payload: bytes = b"null"
     key_digest: bytes = b""  # of the Idempotency-Key it was made with
     fingerprint: bytes = b""  # of that request's body
+    pause: Pause | None = None  # while it is paused
 
 
 class Course(msgspec.Struct, array_like=True, gc=False):
@@ -175,7 +178,7 @@ def same_timing(one: Definition, other: Definition) -> bool:
 
 
 _TIMING: Final = ("cron", "zone", "every_ms", "anchor_ms", "start_ms", "end_ms")
-_KEPT: Final = frozenset({"schedule_id", "version", "created_at_ms", "updated_at_ms", "paused", "key_digest", "fingerprint"})
+_KEPT: Final = frozenset({"schedule_id", "version", "created_at_ms", "updated_at_ms", "paused", "pause", "key_digest", "fingerprint"})
 _ASKED: Final = tuple(name for name in Definition.__struct_fields__ if name not in _KEPT)
 
 

@@ -18,8 +18,9 @@ from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import BY_CODE, InvalidRequest, NotFound, Unavailable, WheelschedError
 from wheelsched.core.ids import group_of, keyed_run_id, new_run_id, new_schedule_id
 from wheelsched.cron import Timing
+from wheelsched.cron.words import in_words
 from wheelsched.dispatch import Dispatcher
-from wheelsched.engine.schedules import OCCURRENCE_DUE, OUTDATED
+from wheelsched.engine.schedules import OCCURRENCE_DUE, OUTDATED, backfill_room
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import (
@@ -40,6 +41,7 @@ from wheelsched.node.calls import Call
 from wheelsched.node.forecast import MINUTE_MS, due_in_minute
 from wheelsched.node.leaders import Leaders
 from wheelsched.node.pages import Room, merged
+from wheelsched.node.recent_runs import recent_runs
 from wheelsched.node.views import BackfillCounts, JobRecord, Preview, RunPage, ScheduleRecord
 from wheelsched.replica import RaftReplicas
 from wheelsched.store import Store
@@ -58,13 +60,15 @@ TRIES_MAX: Final = 50
 BACKFILL_MAX: Final = 100_000
 _BACKFILL_SLICE: Final = 50
 _SCAN: Final = 200
+# With its recent runs, and words that are not known yet, a schedule takes a millisecond.
+_RECORDS_AT_ONCE: Final = 4
 
 log = structlog.get_logger()
 
 Propose = Callable[[int, AnyCommand], Awaitable[Reply]]
 
 LIST_SCHEDULES: Call[tuple[list[ScheduleRecord], str | None]] = Call(
-    "list_schedules", tuple[str, list[int], str, str, str, int], tuple[list[ScheduleRecord], str | None], is_safe=True
+    "list_schedules", tuple[str, list[int], str, str, str, int, int], tuple[list[ScheduleRecord], str | None], is_safe=True
 )
 
 
@@ -192,7 +196,7 @@ class Schedules:
             raise _no_schedule(name)
         return record
 
-    def _record(self, definition: Definition, course: Course) -> ScheduleRecord:
+    def _record(self, definition: Definition, course: Course, recent: int = 0) -> ScheduleRecord:
         last_run = None
         if course.last_job:
             row = self._store.get(keys.STATE, keys.state_key(group_of(course.last_job, self._group_count), course.last_job))
@@ -202,7 +206,11 @@ class Schedules:
             preview = Preview((), (), preview.warnings)
         elif course.next_at_ms != -1 and (not preview.next_runs or course.next_at_ms != preview.next_runs[0]):
             preview = self._from_next(definition, course, preview)
-        return ScheduleRecord(definition, course, preview, last_run)
+        timing, runs = self._timetable.timing(definition), []
+        if recent:
+            group = self._group(definition.tenant, definition.name)
+            runs = recent_runs(self._store, self._complete, group, course.schedule_id, timing, now_ms=self._clock.wall_ms(), count=recent)
+        return ScheduleRecord(definition, course, preview, last_run, in_words(timing), runs)
 
     def _from_next(self, definition: Definition, course: Course, preview: Preview) -> Preview:
         """The next runs begin with the occurrence that waits: one before it was taken away, or it is due this very moment."""
@@ -215,14 +223,14 @@ class Schedules:
         """Raises NotFound."""
         await self._settle(tenant, name, lambda: DropSchedule(tenant, name, author))
 
-    async def pause(self, tenant: str, name: str, paused: bool, *, author: Author = NOBODY) -> ScheduleRecord:
+    async def pause(self, tenant: str, name: str, paused: bool, *, note: str = "", author: Author = NOBODY) -> ScheduleRecord:
         """Raises NotFound."""
         group = self._group(tenant, name)
 
         def command() -> PauseSchedule:
             found = self._timetable.read(group, tenant, name)
             if paused or found is None or not found[0].paused:
-                return PauseSchedule(tenant, name, paused, author=author)
+                return PauseSchedule(tenant, name, paused, author=author, note=note)
             following = self._first_run(found[0], found)
             return PauseSchedule(tenant, name, False, found[0].version, following, self._left_out_by_pause(*found, found[0]), author)
 
@@ -230,15 +238,15 @@ class Schedules:
         return self._required(tenant, name)
 
     async def page(
-        self, tenant: str, *, queue: str = "", prefix: str = "", after: str, limit: int
+        self, tenant: str, *, queue: str = "", prefix: str = "", after: str, limit: int, recent: int = 0
     ) -> tuple[list[ScheduleRecord], str | None]:
         """By name from the first after `after`, of one queue and with one beginning where these are not empty; the name to go on after,
-        None at the end."""
-        pages = await self._leaders.ask_all(LIST_SCHEDULES, lambda groups: (tenant, groups, queue, prefix, after, limit))
+        None at the end. Each has its last `recent` runs."""
+        pages = await self._leaders.ask_all(LIST_SCHEDULES, lambda groups: (tenant, groups, queue, prefix, after, limit, recent))
         return merged(pages, lambda record: record.definition.name, limit)
 
     async def _page_here(
-        self, tenant: str, groups: Sequence[int], queue: str, prefix: str, after: str, limit: int
+        self, tenant: str, groups: Sequence[int], queue: str, prefix: str, after: str, limit: int, recent: int
     ) -> tuple[list[ScheduleRecord], str | None]:
         """The same of groups that are led here: at most `limit`, or as many as one answer holds."""
         self._leaders.require(*groups)
@@ -253,9 +261,11 @@ class Schedules:
             row = self._store.get(keys.SCHEDULES, keys.course_key(self._group(tenant, definition.name), tenant, definition.name))
             if row is None:
                 continue
-            if len(records) == limit or not room.takes(record := self._record(definition, decode_course(row))):
+            if len(records) == limit or not room.takes(record := self._record(definition, decode_course(row), recent)):
                 return records, records[-1].definition.name
             records.append(record)
+            if len(records) % _RECORDS_AT_ONCE == 0:
+                await asyncio.sleep(0)
         return records, None
 
     def _definitions(self, group: int, tenant: str, prefix: str, after: str) -> Iterator[Definition]:
@@ -278,7 +288,9 @@ class Schedules:
         command = StartRun(job_id, tenant, name, run_at_ms, delay_ms, payload, fingerprint if key else b"", actor)
         return await self._propose(self._group(tenant, name), command)
 
-    async def backfill(self, tenant: str, name: str, *, from_ms: int, to_ms: int, author: Author = NOBODY) -> BackfillCounts:
+    async def backfill(
+        self, tenant: str, name: str, *, from_ms: int, to_ms: int, dry_run: bool = False, author: Author = NOBODY
+    ) -> BackfillCounts:
         """A run for each occurrence in [from, to) without a job. Raises NotFound, or InvalidRequest for a range too large."""
         group = self._group(tenant, name)
         totals = [0, 0, 0]
@@ -294,6 +306,8 @@ class Schedules:
             if done_ms < from_ms and (count := timing.count(from_ms, until_ms)) > BACKFILL_MAX:
                 detail = f"the range holds {count} occurrences, above {BACKFILL_MAX}; backfill it in parts"
                 raise InvalidRequest(detail, errors=({"pointer": "/to", "detail": detail},))
+            if dry_run:
+                return await self._count_backfill(*found, from_ms, until_ms)
             instants = self._slice(timing, from_ms, done_ms, until_ms)
             if not instants:
                 return BackfillCounts(*totals)
@@ -307,6 +321,17 @@ class Schedules:
             if totals[0]:
                 author = NOBODY  # it is on record
             done_ms = instants[-1][0]
+
+    async def _count_backfill(self, definition: Definition, course: Course, from_ms: int, until_ms: int) -> BackfillCounts:
+        timing = self._timetable.timing(definition)
+        existing, done_ms = 0, from_ms - 1
+        while instants := self._slice(timing, from_ms, done_ms, until_ms):
+            existing += sum(self._timetable.has_job(definition, at_ms) for at_ms, _, _ in instants)
+            done_ms = instants[-1][0]
+            await asyncio.sleep(0)
+        wanted = timing.count(from_ms, until_ms) - existing
+        created = backfill_room(definition, course, wanted)
+        return BackfillCounts(created, wanted - created, existing)
 
     @staticmethod
     def _slice(timing: Timing, from_ms: int, done_ms: int, until_ms: int) -> list[tuple[int, int, str]]:

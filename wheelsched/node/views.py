@@ -14,7 +14,7 @@ from wheelsched.model.states import Status
 
 __all__ = [
     "BackfillCounts", "Beat", "ClaimedJob", "HeartbeatReply", "JobFilter", "JobPage", "JobRecord", "MinuteForecast", "Preview",
-    "QueueView", "Readiness", "RunPage", "ScheduleRecord", "ZonesReloaded",
+    "QueueView", "Readiness", "RecentRun", "RunPage", "ScheduleRecord", "ZonesReloaded",
 ]  # fmt: skip
 
 
@@ -93,6 +93,18 @@ class Preview:
 
 
 @dataclass(frozen=True, slots=True)
+class RecentRun:
+    """What became of an occurrence, or of a run by hand (`scheduled_for_ms` -1). `reason`: why it was skipped. `job_id` may be empty."""
+
+    fire_at_ms: int
+    scheduled_for_ms: int
+    status: Status
+    reason: str
+    job_id: bytes = b""
+    queue: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class ScheduleRecord:
     """A schedule as it is now. `last_run`: the job of its last run, None before the first or once that is purged."""
 
@@ -100,6 +112,8 @@ class ScheduleRecord:
     course: Course
     preview: Preview
     last_run: JobRecord | None
+    words: str
+    recent_runs: list[RecentRun]
 
 
 @dataclass(frozen=True, slots=True)

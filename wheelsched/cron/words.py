@@ -1,0 +1,35 @@
+"""When a schedule runs, in English. Not imported by the package itself: cron-descriptor takes a tenth of a second to load."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final
+
+from cron_descriptor import Options, get_description
+
+from wheelsched.cron.timing import Timing
+
+_OPTIONS: Final = Options(locale_code="en_US", use_24hour_time_format=True)
+_UNITS: Final = (("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), ("second", 1_000))
+
+
+def in_words(timing: Timing) -> str:
+    """`At 07:30, Monday through Friday`, `Every 15 minutes` or `By hand only`."""
+    if timing.expression is not None:
+        return _of_cron(timing.expression.resolved)
+    if not timing.every_ms:
+        return "By hand only"
+    unit, unit_ms = next((pair for pair in _UNITS if timing.every_ms % pair[1] == 0), _UNITS[-1])
+    return f"Every {unit}" if timing.every_ms == unit_ms else f"Every {timing.every_ms / unit_ms:.12g} {unit}s"
+
+
+@lru_cache(maxsize=20_000)  # one takes 0.7 ms
+def _of_cron(resolved: str) -> str:
+    try:
+        return str(get_description(resolved, _OPTIONS))
+    except Exception:
+        # Its grammar is not ours, and a schedule that it cannot put into words is valid all the same.
+        return resolved
+
+
+_of_cron("0 0 * 1 1")  # the first one reads locale data for 30 ms: now, not on the event loop
