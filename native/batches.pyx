@@ -1107,47 +1107,64 @@ cdef Text read_end(Text start, int64_t result_max, int64_t error_max, tuple outc
 
 
 def scan_completions(bytes body not None, int64_t result_max, int64_t error_max, tuple outcomes not None):
-    """The items of a batch of completions, each (job id, attempt, fencing, outcome, error, result, retry_after ms), or its bytes where it
-    has to be decoded by itself; None where the decoder has to look at the body. `outcomes`: the numbers of succeeded, retryable_failure,
-    fatal_failure, cancelled."""
-    cdef Text at = skip_space(<Text>PyBytes_AS_STRING(body))
-    cdef Text end = <Text>PyBytes_AS_STRING(body) + PyBytes_GET_SIZE(body)
-    cdef Text key
+    """(the items of a body's `completions`, the body without them; empty where it has no other member). None where it has none, or the
+    decoder has to look at all of it.
+
+    An item is (job id, attempt, fencing, outcome, error, result, retry_after ms), or its bytes where it has to be decoded by itself.
+    `outcomes`: the numbers of succeeded, retryable_failure, fatal_failure, cancelled."""
+    cdef Text start = <Text>PyBytes_AS_STRING(body)
+    cdef Text at = skip_space(start)
+    cdef Text key, first = NULL, last = NULL
+    cdef bint is_wanted, has_others = False
     cdef list items = []
     if at[0] != b"{":
         return None
-    at = skip_space(at + 1)
-    if at[0] != b'"':
-        return None
-    key = at + 1
-    at = skip_string(key)
-    if at == NULL or not is_word(key, at - 1, "completions", 11):
-        return None
-    at = skip_space(at)
-    if at[0] != b":":
-        return None
-    at = skip_space(at + 1)
-    if at[0] != b"[":
-        return None
-    at = skip_space(at + 1)
     while True:
-        at = read_end(at, result_max, error_max, outcomes, items)
+        at = skip_space(at + 1)
+        if at[0] != b'"':
+            return None
+        key = at + 1
+        at = skip_string(key)
+        if at == NULL:
+            return None
+        is_wanted = first == NULL and is_word(key, at - 1, "completions", 11)
+        at = skip_space(at)
+        if at[0] != b":":
+            return None
+        at = skip_space(at + 1)
+        if is_wanted:
+            first = at
+            at = last = read_ends(at, result_max, error_max, outcomes, items)
+        else:
+            at, has_others = skip_value(at, DEPTH_MAX), True
         if at == NULL:
             return None
         at = skip_space(at)
-        if at[0] == b"]":
+        if at[0] != b",":
             break
-        if at[0] != b"," or len(items) >= ITEMS_MAX:
-            return None
-        at = skip_space(at + 1)
-    at = skip_space(at + 1)
-    if at[0] != b"}" or skip_space(at + 1) != end:
+    if first == NULL or at[0] != b"}" or skip_space(at + 1) != start + PyBytes_GET_SIZE(body):
         return None
-    return items
+    return items, body[: first - start] + b"[]" + body[last - start :] if has_others else b""
 
 
-def ended_json(list replies not None, list others not None, tuple status_names not None, int retrying):
-    """The answer to a batch of completions: for each item what `others` has, else what its reply says the job has become."""
+cdef Text read_ends(Text at, int64_t result_max, int64_t error_max, tuple outcomes, list items) except? NULL:
+    """From the opening bracket to behind the closing one."""
+    if at[0] != b"[":
+        return NULL
+    while True:
+        at = read_end(skip_space(at + 1), result_max, error_max, outcomes, items)
+        if at == NULL:
+            return NULL
+        at = skip_space(at)
+        if at[0] == b"]":
+            return at + 1
+        if at[0] != b"," or len(items) >= ITEMS_MAX:
+            return NULL
+
+
+def ended_json(list replies not None, other, tuple status_names not None, int retrying):
+    """The answer to a batch of completions: what each reply says its job has become. `other(reply)` writes those that are errors,
+    refusals or repetitions."""
     cdef Out out = Out(64 + 128 * len(replies))
     cdef Py_ssize_t place
     cdef int status
@@ -1156,11 +1173,11 @@ def ended_json(list replies not None, list others not None, tuple status_names n
     for place in range(len(replies)):
         if place:
             out.add(",", 1)
-        other = others[place]
-        if other is not None:
-            out.add_bytes(<bytes?>other)
+        reply = replies[place]
+        if isinstance(reply, Exception) or reply.refusal or reply.replayed:
+            out.add_bytes(<bytes?>other(reply))
             continue
-        state = replies[place].state
+        state = reply.state
         status = state.status
         job_id = <bytes?>state.job_id
         out.add('{"status":200,"job_id":"job_', 28)

@@ -88,10 +88,9 @@ def ended(reply: Reply) -> bytes:
 @SETTINGS
 @given(made=st.lists(states(3, 5, 6, 7), max_size=6), data=st.data())
 def test_answers_to_completions(made: list[JobState], data: st.DataObject) -> None:
-    replies = [Reply(state=state) for state in made]
-    others = [data.draw(st.sampled_from([None, b'{"status":409}'])) for _ in made]
-    told = [other or ended(reply) for other, reply in zip(others, replies, strict=True)]
-    assert native.ended_json(replies, others, answers.STATUS_NAMES, int(Status.RETRYING)) == results_json(told)
+    replies = [data.draw(st.sampled_from([Reply(state=state), Reply("stale-lease"), ValueError()])) for state in made]
+    told = [ended(reply) if isinstance(reply, Reply) and reply.state else b"other" for reply in replies]
+    assert native.ended_json(replies, lambda _: b"other", answers.STATUS_NAMES, int(Status.RETRYING)) == results_json(told)
 
 
 def test_drafts_with_keys_and_without() -> None:
@@ -153,4 +152,4 @@ def test_what_is_no_json_has_no_canonical_form(body: bytes) -> None:
 @given(ms=st.one_of(st.integers(0, 253_402_300_799_999), st.sampled_from([0, 999, 951_782_399_999, 951_782_400_000, 4_107_542_400_000])))
 def test_instants_are_written_as_everywhere(ms: int) -> None:
     state = JobState(bytes(16), 3, 1, "t", "q", 0, 1, 0, 0, 0, next_attempt_at_ms=ms)
-    assert native.ended_json([Reply(state=state)], [None], answers.STATUS_NAMES, 3) == results_json([ended(Reply(state=state))])
+    assert native.ended_json([Reply(state=state)], None, answers.STATUS_NAMES, 3) == results_json([ended(Reply(state=state))])

@@ -279,6 +279,11 @@ class FakeServer:
     async def _claim(self, request: web.Request) -> web.Response:
         body = json.loads(await request.read())
         queues = body.get("queues") or [request.match_info["queue"]]
+        tail = b"}"
+        if "completions" in body:
+            if any(path.endswith(":complete") for path in (*self._scripts, *self._always)):
+                return problem(503, "unavailable")  # the test is about reports that go by themselves
+            tail = b"," + (await self._completes(request)).body[1:]
         deadline_s = time.monotonic() + body.get("wait_s", 0)
         assert self._news is not None
         try:
@@ -298,7 +303,7 @@ class FakeServer:
             job.status, job.attempt, job.lease_s = "RUNNING", job.attempt + 1, body.get("lease_s", 45.0)
             job.token, job.lease_ends_s = f"att_{job.job_id}_{job.attempt}", time.monotonic() + job.lease_s
         await self._changed()
-        return answer(b'{"jobs":[' + b",".join(map(claimed, chosen)) + b"]}")
+        return answer(b'{"jobs":[' + b",".join(map(claimed, chosen)) + b"]" + tail)
 
     def _ready_jobs(self, queues: list[str]) -> list[FakeJob]:
         for job in self.jobs.values():

@@ -23,6 +23,7 @@ from wheelsched.api import attempts, jobs
 from wheelsched.api.app import Api
 from wheelsched.api.batches import BATCHES
 from wheelsched.api.request import Request
+from wheelsched.contract.shapes import CompletionBatch
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.ids import format_token
 from wheelsched.node import Node
@@ -157,6 +158,16 @@ def told(item: Any) -> Any:
     return item
 
 
+async def ends_scanned(node: Any, request: Request) -> Any:
+    return (await attempts.read_ends(node, request.body, CompletionBatch))[1]
+
+
+async def ends_decoded(node: Any, request: Request) -> Any:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(attempts, "BATCHES", None)
+        return await ends_scanned(node, request)
+
+
 def check(scanned: Way, decoded: Way, path: str, body: bytes, traceparent: str = "") -> bool:
     """Both ways agree; whether the first read the body at all. The bytes were found to be UTF-8 before either sees them."""
     try:
@@ -180,7 +191,7 @@ def test_jobs_read_in_one_pass_are_those_read_item_by_item(body: bytes, tracepar
 @settings(max_examples=300, deadline=None)
 @given(body=bodies("completions", END))
 def test_completions_read_in_one_pass_are_those_read_item_by_item(body: bytes) -> None:
-    check(attempts._scanned, attempts._decoded, "/v1/attempts:complete", body)
+    check(ends_scanned, ends_decoded, "/v1/attempts:complete", body)
 
 
 @pytest.mark.parametrize("name", sorted(JOB_VALUES))
@@ -198,7 +209,7 @@ def test_a_completion_with_one_member_more(name: str) -> None:
     for value in [*END_VALUES[name], *VALUES]:
         for extra in ("", f',"{name}":{value}'):
             body = f'{{"completions":[{{{needed}"{name}":{value}{extra}}}]}}'.encode()
-            check(attempts._scanned, attempts._decoded, "/v1/attempts:complete", body)
+            check(ends_scanned, ends_decoded, "/v1/attempts:complete", body)
 
 
 JSON = st.recursive(
@@ -230,7 +241,7 @@ def test_what_is_usual_is_read_in_one_pass() -> None:
     items, spread_ms = BATCHES.scan_jobs(body, 65_536, 2**52, jobs._specs)
     assert spread_ms == 60_000 and all(len(item) == 6 for item in items)
     end = f'{{"token":"{TOKEN}","outcome":"fatal_failure","error":{{"code":"x"}},"retry_after_s":1.5}}'
-    (item,) = BATCHES.scan_completions(f'{{"completions":[{end}]}}'.encode(), 100, 100, (2, 3, 4, 5))
+    (item,), _ = BATCHES.scan_completions(f'{{"completions":[{end}]}}'.encode(), 100, 100, (2, 3, 4, 5))
     assert item == (bytes(range(16)), 3, 77, 4, b'{"code":"x"}', b"", 1_500)
 
 

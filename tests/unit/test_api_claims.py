@@ -387,3 +387,40 @@ async def test_draining_ends_waiting_claims_empty_handed() -> None:
         assert answer.headers["connection"] == "close"
         with pytest.raises(ConnectionRefusedError):
             await api.call("GET", "/livez")
+
+
+async def _claim_after(api: ServedNode, jobs: list[dict[str, Any]], outcome: str = "succeeded", **more: Any) -> Any:
+    ends = [{"token": job["lease_token"], "outcome": outcome, **more} for job in jobs]
+    return (await api.call("POST", "/v1/claims", {"queues": ["mail", "other"], "completions": ends, "max": 1})).json
+
+
+async def test_a_claim_ends_attempts_and_shares_their_fsync() -> None:
+    async with serving() as api:
+        await api.call("POST", "/v1/jobs:batch", {"jobs": [{"queue": "mail"}] * 2})
+        first = await _claim_after(api, [])
+        assert first["results"] == []
+        syncs = api.node.status()["store"]["syncs"]
+        second = await _claim_after(api, first["jobs"])
+        assert second["results"] == [{"status": 200, "job_id": first["jobs"][0]["job_id"], "job_status": "SUCCEEDED"}]
+        assert api.node.status()["store"]["syncs"] == syncs + 1
+        last = await _claim_after(api, [{"lease_token": "none"}, *second["jobs"], {"lease_token": 1}, *first["jobs"]])
+        assert (last["jobs"], [result["status"] for result in last["results"]]) == ([], [409, 200, 400, 200])
+
+
+async def test_the_ends_of_a_claim_count_before_its_jobs_are_chosen() -> None:
+    """The place that one frees under a cap goes to the preferred queue, though another has a job ready."""
+    async with serving() as api:
+        await api.call("PUT", "/v1/queues/mail", {"max_concurrency": 1})
+        await api.call("POST", "/v1/jobs:batch", {"jobs": [{"queue": "mail"}, {"queue": "mail"}, {"queue": "other"}]})
+        second = await _claim_after(api, (await _claim_after(api, []))["jobs"])
+        assert [job["queue"] for job in second["jobs"]] == ["mail"]
+
+
+@pytest.mark.parametrize("other", [b'"max":0', b'"completions":[]', b'"unknown":1', b'"worker":"no name"'])
+async def test_a_claim_that_is_refused_ends_nothing(other: bytes) -> None:
+    async with serving() as api:
+        await api.call("POST", "/v1/jobs", {"queue": "mail"})
+        (job,) = (await _claim_after(api, []))["jobs"]
+        body = b'{"completions":[{"token":"%b","outcome":"succeeded"}],%b}' % (job["lease_token"].encode(), other)
+        assert (await api.call("POST", "/v1/queues/mail:claim", body)).status == 400
+        assert (await api.call("GET", f"/v1/jobs/{job['job_id']}")).json["status"] == "RUNNING"

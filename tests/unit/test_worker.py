@@ -277,6 +277,22 @@ def test_each_job_of_a_batch_has_its_own_outcome(server: FakeServer) -> None:
     assert all(len(job.reports) == 1 for job in jobs)
 
 
+def test_a_busy_worker_reports_with_its_next_claim(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("wheelsched.worker.reporter.LINGER_S", 3_600)  # so that none goes by itself
+    app = app_of(server, slots=1)
+    jobs = [server.add("mail") for _ in range(3)]
+
+    @app.task("mail")
+    async def work(job: Job) -> None:
+        pass
+
+    with running(app):
+        server.wait(lambda: server.count("/v1/claims") >= 5, "the claim that waits for more")
+    assert [job.status for job in jobs] == ["SUCCEEDED"] * 3
+    claims = [(len(body.get("completions", ())), body["wait_s"] > 0) for body in server.bodies("/v1/claims")]
+    assert claims[:5] == [(0, True), (1, False), (1, False), (1, False), (0, True)]
+
+
 def test_a_report_is_repeated_until_the_server_answers(server: FakeServer) -> None:
     app = app_of(server)
     server.script(":complete", Fault(503, code="unavailable"), Fault(0), Fault(504, then=True))
@@ -794,8 +810,8 @@ def test_jobs_claimed_in_the_instant_of_the_stop_are_given_back(server: FakeServ
     app.task("mail")(worker_tasks.quick)
     poll = runner_module.Runner._poll
 
-    async def poll_and_stop(self: Any, lane: Any) -> Any:
-        jobs = await poll(self, lane)
+    async def poll_and_stop(self: Any, lane: Any, **options: Any) -> Any:
+        jobs = await poll(self, lane, **options)
         self._begin_stop()
         return jobs
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-from typing import Any, Final, Literal
+from collections.abc import Sequence
+from typing import Any, Final, Literal, TypeVar, cast
 
 from msgspec import UNSET, UnsetType
 
@@ -26,7 +26,9 @@ from wheelsched.node import Node
 from wheelsched.node.views import Beat, HeartbeatReply
 
 Token = tuple[bytes, int, int]
-CompletionArgs = tuple[bytes, int, int, int, bytes, bytes, int]
+# (job id, attempt, fencing, outcome, error, result, retry_after ms), or why an item is none.
+End = tuple[bytes, int, int, int, bytes, bytes, int] | WheelschedError
+Envelope = TypeVar("Envelope", bound=shapes.CompletionBatch | shapes.ClaimRequest)
 
 _OUTCOMES: Final = {
     "succeeded": int(Outcome.SUCCEEDED),
@@ -141,25 +143,28 @@ def _ended(reply: Reply) -> shapes.CompletionInfo:
 
 
 async def complete_batch(node: Node, request: Request) -> Response:
-    bodies.check_utf8(request.body)
-    parsed = await _scanned(node, request) or await _decoded(node, request)
-    good = [arguments for arguments in parsed if not isinstance(arguments, WheelschedError)]
-    given = iter(await node.complete_many(good, tenant=request.tenant) if good else ())
-    replies: list[Reply | None] = []
-    results: list[bytes | None] = []
-    for arguments in parsed:
-        if isinstance(arguments, WheelschedError):
-            replies.append(None)
-            results.append(encode(refused(shapes.CompletionResult, arguments, request.request_id)))
-            continue
-        reply = next(given)
-        replies.append(reply)
-        if BATCHES is not None and not reply.refusal and not reply.replayed:
-            results.append(None)  # written with its likes below
-        else:
-            results.append(encode(end_result(reply, request.request_id)))
-    body = results_json(results) if BATCHES is None else BATCHES.ended_json(replies, results, answers.STATUS_NAMES, _RETRYING)
-    return Response(200, body)
+    _, ends = await read_ends(node, request.body, shapes.CompletionBatch)
+    return Response(200, await complete_all(node, request, ends))
+
+
+async def complete_all(node: Node, request: Request, ends: list[End]) -> bytes:
+    """End the attempts; `{"results": […]}`."""
+    good = [end for end in ends if type(end) is tuple]
+    replies: Sequence[Reply | WheelschedError] = await node.complete_many(good, tenant=request.tenant) if good else []
+    if len(good) < len(ends):
+        given = iter(replies)
+        replies = [end if isinstance(end, WheelschedError) else next(given) for end in ends]
+    return ended_json(replies, request.request_id)
+
+
+def ended_json(replies: Sequence[Reply | WheelschedError], request_id: str) -> bytes:
+    def result(reply: Reply | WheelschedError) -> bytes:
+        return encode(end_result(reply, request_id) if isinstance(reply, Reply) else refused(shapes.CompletionResult, reply, request_id))
+
+    if BATCHES is None:
+        return results_json([*map(result, replies)])
+    body: bytes = BATCHES.ended_json(replies, result, answers.STATUS_NAMES, _RETRYING)
+    return body
 
 
 def end_result(reply: Reply, request_id: str) -> shapes.CompletionResult:
@@ -169,33 +174,29 @@ def end_result(reply: Reply, request_id: str) -> shapes.CompletionResult:
     return shapes.CompletionResult(status=200, job_id=ended.job_id, job_status=ended.status, next_attempt_at=ended.next_attempt_at)
 
 
-async def _scanned(node: Node, request: Request) -> list[CompletionArgs | WheelschedError] | None:
-    """The items of a body in which nothing is unusual but single items; None for another body."""
-    if BATCHES is None or len(request.body) > _SCAN_BYTES_MAX:
-        return None
-    most = node.settings.limits.payload_bytes
-    items: list[Any] | None = BATCHES.scan_completions(request.body, most, limits.ERROR_BYTES_MAX, _OUTCOME_NUMBERS)
-    if items is None:
-        return None
-    odd = [place for place, item in enumerate(items) if type(item) is not tuple]
-    for count, place in enumerate(odd):
-        if count % _ITEMS_AT_ONCE == _ITEMS_AT_ONCE - 1:
-            await asyncio.sleep(0)
-        items[place] = _item(node, items[place])
-    return items
+async def read_ends(node: Node, body: bytes, kind: type[Envelope]) -> tuple[Envelope, list[End]]:
+    """A body that may have `completions`, and those: each checked, or refused by itself."""
+    bodies.check_utf8(body)
+    scanned = None
+    if BATCHES is not None and len(body) <= _SCAN_BYTES_MAX:
+        scanned = BATCHES.scan_completions(body, node.settings.limits.payload_bytes, limits.ERROR_BYTES_MAX, _OUTCOME_NUMBERS)
+    items: list[Any]
+    model: shapes.CompletionBatch | shapes.ClaimRequest
+    if scanned is not None and issubclass(kind, shapes.ClaimRequest):
+        items, model = scanned[0], bodies.decode_part(kind, scanned[1] or b'{"completions":[]}')
+    elif scanned is not None and not scanned[1]:
+        items, model = scanned[0], kind(completions=[])
+    else:
+        model = await decode_envelope(kind, body, _BATCH_OPAQUE)
+        items = [*(model.completions or ())]
+        shapes.check_item_count(items, "completions")
+    if odd := [place for place, item in enumerate(items) if type(item) is not tuple]:
+        async for number, item in in_turns([items[place] for place in odd], _ITEMS_AT_ONCE):
+            items[odd[number]] = _item(node, item)
+    return cast(Envelope, model), items
 
 
-async def _decoded(node: Node, request: Request) -> list[CompletionArgs | WheelschedError]:
-    """The items of any body, decoded one by one."""
-    batch = await decode_envelope(shapes.CompletionBatch, request.body, _BATCH_OPAQUE)
-    shapes.check_item_count(batch.completions, "completions")
-    parsed: list[CompletionArgs | WheelschedError] = []
-    async for _, body in in_turns(batch.completions, _ITEMS_AT_ONCE):
-        parsed.append(_item(node, body))
-    return parsed
-
-
-def _item(node: Node, body: bytes) -> CompletionArgs | WheelschedError:
+def _item(node: Node, body: bytes) -> End:
     bodies.check_depth(body, around=2)
     try:
         model = bodies.decode_part(shapes.BatchCompletion, body)

@@ -1,64 +1,114 @@
-"""Claims: what a worker calls to get work."""
+"""Claims: what a worker calls to get work, and to say in the same call how the last ended."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
 
 from msgspec import UNSET
 
-from wheelsched.api import answers
+from wheelsched.api import answers, attempts
+from wheelsched.api.attempts import End
 from wheelsched.api.request import Request, Response
-from wheelsched.contract import bodies, shapes
+from wheelsched.contract import shapes
 from wheelsched.contract.shapes import given, ms_of
-from wheelsched.core.errors import Unauthenticated
-
-if TYPE_CHECKING:
-    from wheelsched.node import Node
-    from wheelsched.node.views import ClaimedJob
+from wheelsched.core.errors import Unauthenticated, Unavailable, WheelschedError
+from wheelsched.model.states import Outcome
+from wheelsched.node import Node
+from wheelsched.node.views import ClaimedJob
 
 _NO_JOBS: Final = b'{"jobs":[]}'
+_SUCCEEDED: Final = int(Outcome.SUCCEEDED)
+
+Claim = Callable[..., Awaitable[list[ClaimedJob]]]  # `Node.claim`, with all but `wait_ms`
 
 
 async def claim_queue(node: Node, request: Request) -> Response:
     shapes.check_name(request.name, "", "queue")
-    model = bodies.decode(shapes.ClaimRequest, request.body)
-    return await _claim(node, request, (request.name,), model)
+    model, ends = await attempts.read_ends(node, request.body, shapes.ClaimRequest)
+    return await _claim(node, request, (request.name,), model, ends)
 
 
 async def claim_queues(node: Node, request: Request) -> Response:
-    model = bodies.decode(shapes.ClaimMany, request.body)
+    model, ends = await attempts.read_ends(node, request.body, shapes.ClaimMany)
     for index, queue in enumerate(model.queues):
         shapes.check_name(queue, f"/queues/{index}", "queue")
         request.check_queue(queue)
     # Named twice is preferred where it stands first.
-    return await _claim(node, request, tuple(dict.fromkeys(model.queues)), model)
+    return await _claim(node, request, tuple(dict.fromkeys(model.queues)), model, ends)
 
 
-async def _claim(node: Node, request: Request, queues: Sequence[str], model: shapes.ClaimRequest) -> Response:
-    lease_ms, wait_ms, jobs_max = ms_of(model.lease_s, None), ms_of(model.wait_s, 0), given(model.max, 1)
-    worker = given(model.worker, "")
+async def _claim(node: Node, request: Request, queues: Sequence[str], model: shapes.ClaimRequest, ends: list[End]) -> Response:
+    wait_ms, jobs_max, worker = ms_of(model.wait_s, 0), given(model.max, 1), given(model.worker, "")
     if model.worker is not UNSET:
         shapes.check_name(worker, "/worker", "worker")
-    # It comes in its turn, and does not keep others from theirs: whether it finds work or waits for it, nobody knows yet.
-    turns = request.front.turns
-    if not turns.enter(request.tenant, jobs_max):
-        await turns.wait(request.tenant, jobs_max)
-    turns.leave(jobs_max)
-    node.access.check_valid(request.caller)  # its turn may have been long in coming
-    if wait_ms == 0:
-        jobs = await node.claim(request.tenant, queues, jobs_max=jobs_max, lease_ms=lease_ms, wait_ms=0, worker=worker)
-    else:
-        jobs = await _poll(node, request, queues, jobs_max, lease_ms, wait_ms, worker)
-    if not jobs:
-        return Response(200, _NO_JOBS)
-    return Response(200, answers.claimed(jobs), hand_out=jobs)
+    claim = partial(node.claim, request.tenant, queues, jobs_max=jobs_max, lease_ms=ms_of(model.lease_s, None), worker=worker)
+    jobs: list[ClaimedJob] = []
+    results = b""
+    # It comes in its turn, and does not keep others from theirs while it waits for work.
+    turns, size = request.front.turns, max(jobs_max, len(ends))
+    if not turns.enter(request.tenant, size):
+        await turns.wait(request.tenant, size)
+    try:
+        node.access.check_valid(request.caller)  # its turn may have been long in coming
+        if ends and _are_independent(node, request.tenant, queues, jobs_max, ends):
+            jobs, results = await _claim_beside(node, claim, _complete(node, request, ends))
+        elif model.completions is not UNSET:
+            results = await _complete(node, request, ends)
+    finally:
+        turns.leave(size)
+    try:
+        jobs = jobs or await (_poll(node, request, claim, wait_ms) if wait_ms else claim(wait_ms=0))
+    except Unavailable:
+        if not ends:
+            raise  # with them, 503 would say that nothing was accepted
+    body = answers.claimed(jobs) if jobs else _NO_JOBS
+    return Response(200, b",".join((memoryview(body)[:-1], memoryview(results)[1:])) if results else body, hand_out=jobs or None)
 
 
-async def _poll(
-    node: Node, request: Request, queues: Sequence[str], jobs_max: int, lease_ms: int | None, wait_ms: int, worker: str
-) -> list[ClaimedJob]:
+async def _complete(node: Node, request: Request, ends: list[End]) -> bytes:
+    """What cannot be ended now is told item by item, and does not take the claim's jobs with it."""
+    try:
+        return await attempts.complete_all(node, request, ends)
+    except WheelschedError as error:
+        return attempts.ended_json([end if isinstance(end, WheelschedError) else error for end in ends], request.request_id)
+
+
+def _are_independent(node: Node, tenant: str, queues: Sequence[str], jobs_max: int, ends: list[End]) -> bool:
+    """Whether the claim gets the same jobs before these ends as after them: enough are ready here, no cap holds any back, and no end
+    makes one due, as that of a failure, of a schedule's run or of a flow's task may."""
+    ready = 0
+    for queue in node.queues.claimed_from(tenant, queues):
+        if queue.may_take() < jobs_max:
+            return False
+        ready += queue.ready_count
+    if ready < jobs_max:
+        return False
+    lease_of = node.dispatcher.leases.get
+    for end in ends:
+        if type(end) is not tuple or end[3] != _SUCCEEDED or (lease := lease_of(end[0])) is None or lease.state.run is not None:
+            return False
+    return True
+
+
+async def _claim_beside(node: Node, claim: Claim, completing: Awaitable[bytes]) -> tuple[list[ClaimedJob], bytes]:
+    """Both share an fsync, so a busy worker waits for the disk once a job."""
+    results = asyncio.ensure_future(completing)
+    jobs: list[ClaimedJob] = []
+    try:
+        with suppress(Unavailable):
+            jobs = await claim(wait_ms=0)
+        return jobs, await results
+    except BaseException:
+        results.cancel()  # what it has proposed stays
+        node.give_back(jobs)
+        raise
+
+
+async def _poll(node: Node, request: Request, claim: Claim, wait_ms: int) -> list[ClaimedJob]:
     """Wait for work, but neither past the end of this node (`Front.end_polls` lets every waiting call answer empty-handed at once) nor past
     that of the caller's token."""
     polls = node.access.polls
@@ -69,7 +119,7 @@ async def _poll(
             if request.front.draining:
                 # Began after the others were ended.
                 wait_ms = 0
-            jobs = await node.claim(request.tenant, queues, jobs_max=jobs_max, lease_ms=lease_ms, wait_ms=wait_ms, worker=worker)
+            jobs = await claim(wait_ms=wait_ms)
     except TimeoutError:
         if not scope.expired():
             raise

@@ -12,7 +12,7 @@ from msgspec import UNSET
 
 from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.callbacks import SigningSecrets, Targets
-from wheelsched.client.calls import Calls, Valued, batch_values, chunks, given, item_error
+from wheelsched.client.calls import Calls, Valued, batch_values, chunks, decoded, given, item_error
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
 from wheelsched.client.jobs import Jobs
 from wheelsched.client.queues import DeadLetters, Queues
@@ -200,23 +200,38 @@ class AsyncClient:
         Waits up to `wait_s` (60) for the first one. Never repeated once it was sent: jobs of a lost answer come back when their
         lease ends, and a repetition would take further ones. Cancelling the call gives back what was being claimed.
         """
+        answer = await self._claim(queues, jobs_max, wait_s, given(lease_s=lease_s, worker=worker))
+        return decoded(answer, _Claimed).jobs
+
+    async def complete_and_claim(
+        self,
+        completions: Sequence[Completion],
+        queues: str | Sequence[str],
+        *,
+        jobs_max: int = 1,
+        lease_s: float | None = None,
+        wait_s: float = 0.0,
+        worker: str | None = None,
+    ) -> tuple[tuple[Completed | WheelschedError, ...], tuple[ClaimedJob, ...]]:
+        """`complete_many` of up to 1,000 and `claim` in one call: what each of them returns. The ends count at once, however long the claim
+        waits. Where it raises they may not have: report them again."""
+        ends = msgspec.Raw(b"[%b]" % b",".join([encode_object(completion.body()) for completion in completions]))
+        answer = await self._claim(queues, jobs_max, wait_s, given(lease_s=lease_s, worker=worker, completions=ends))
+        return tuple(batch_values(answer, _Ended, len(completions))), decoded(answer, _Claimed).jobs
+
+    async def _claim(self, queues: str | Sequence[str], jobs_max: int, wait_s: float, members: dict[str, Any]) -> bytes:
         if not 1 <= jobs_max <= CLAIM_JOBS_MAX:
             raise ValueError(f"jobs_max {jobs_max} is not between 1 and {CLAIM_JOBS_MAX}; claim more often instead")
-        body = {"max": jobs_max, "wait_s": wait_s, **given(lease_s=lease_s, worker=worker)}
+        body = {"max": jobs_max, "wait_s": wait_s, **members}
         if isinstance(queues, str):
             path = f"/v1/queues/{path_segment(queues)}:claim"
         else:
             path, body["queues"] = "/v1/claims", [*queues]
-        claimed = await self._calls.ask(
-            "POST",
-            path,
-            _Claimed,
-            body=encode_object(body),
-            repeat=Repeat.REFUSED,
-            timeout_s=wait_s + self._transport.timeout_s,
-            is_claim=True,
+        timeout_s = wait_s + self._transport.timeout_s
+        answer = await self._transport.call(
+            "POST", path, body=encode_object(body), repeat=Repeat.REFUSED, timeout_s=timeout_s, is_claim=True
         )
-        return claimed.jobs
+        return answer.body
 
     async def heartbeat(self, token: str, *, lease_s: float | None = None, progress: Any = UNSET) -> Lease:
         """Extend a lease from now, by the claim's length or `lease_s`. Raises `StaleLease`: stop, the job is another's."""

@@ -171,6 +171,7 @@ class Client(_Blocking[AsyncClient]):
     close = _blocking(AsyncClient.close)
     request = _blocking(AsyncClient.request)
     claim = _blocking(AsyncClient.claim)
+    complete_and_claim = _blocking(AsyncClient.complete_and_claim)
     heartbeat = _blocking(AsyncClient.heartbeat)
     heartbeat_many = _blocking(AsyncClient.heartbeat_many)
     complete = _blocking(AsyncClient.complete)

@@ -191,6 +191,9 @@ class Nothing(Model, kw_only=True):
     """A call without a body, or with an empty object."""
 
 
+_COMPLETIONS: Final = {"maxItems": limits.BATCH_ITEMS_MAX, "items": {"$ref": "#/components/schemas/BatchCompletion"}}
+
+
 class ClaimRequest(Model, kw_only=True):
     max: Annotated[int, Meta(ge=1, le=limits.CLAIM_JOBS_MAX, extra_json_schema={"default": 1})] | UnsetType = UNSET
     lease_s: LeaseS | UnsetType = UNSET
@@ -202,6 +205,9 @@ class ClaimRequest(Model, kw_only=True):
         | UnsetType
     ) = UNSET
     worker: Name | UnsetType = UNSET
+    completions: (
+        Annotated[list[Raw], Meta(description="Attempts to end before jobs are chosen.", extra_json_schema=_COMPLETIONS)] | UnsetType
+    ) = UNSET
 
 
 CLAIM_QUEUES_MAX: Final = 100
@@ -244,12 +250,7 @@ class HeartbeatBatch(Model, kw_only=True):
 
 
 class CompletionBatch(Model, kw_only=True):
-    completions: Annotated[
-        list[Raw],
-        Meta(
-            min_length=1, extra_json_schema={"maxItems": limits.BATCH_ITEMS_MAX, "items": {"$ref": "#/components/schemas/BatchCompletion"}}
-        ),
-    ]
+    completions: Annotated[list[Raw], Meta(min_length=1, extra_json_schema=_COMPLETIONS)]
 
 
 def _weight(default: int) -> Meta:
@@ -564,6 +565,7 @@ class ClaimedJobInfo(Answer, kw_only=True):
 
 class Claimed(Answer, kw_only=True):
     jobs: list[ClaimedJobInfo]
+    results: list[CompletionResult] | UnsetType = UNSET
 
 
 class HeartbeatInfo(Answer, kw_only=True):

@@ -1,4 +1,4 @@
-"""Bringing the ends of attempts home: in batches, repeated until the server has answered.
+"""Bringing the ends of attempts home: with the next claim or in batches, repeated until the server has answered.
 
 A lease that is over by this worker's count is no reason to throw away work that was finished before. A node that was down grants each
 running attempt one full lease anew, and takes the report; where the job is another's meanwhile, the token is refused and nothing changes.
@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from random import Random
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 from wheelsched.client import Backoff, Completed, Completion
 from wheelsched.core.errors import InvalidRequest, NotFound, PayloadTooLarge, StaleLease, WheelschedError
@@ -25,6 +25,7 @@ BATCHES_IN_FLIGHT_MAX: Final = 4
 # those of groups that are well.
 BEYOND_LEASE_S: Final = 300.0
 
+T = TypeVar("T")
 Answer = Completed | WheelschedError
 Send = Callable[[Sequence[Completion]], Awaitable[Sequence[Answer]]]
 
@@ -56,18 +57,25 @@ class _Line:
         self._filled = asyncio.Event()
         self.room = asyncio.Semaphore(batches_max)
 
+    def __len__(self) -> int:
+        return len(self._reports)
+
     def put(self, report: _Report) -> None:
         self._reports.append(report)
         self._filled.set()
 
     async def wait_batch(self) -> list[_Report]:
-        """The next batch, with room for it taken; a report that spoilt one before goes alone."""
+        """The next batch, with room for it taken; empty where a claim has taken it along."""
         await self._filled.wait()
         if len(self._reports) < BATCH_MAX:
             await asyncio.sleep(LINGER_S)
         await self.room.acquire()
-        batch = [self._reports.popleft()]
-        while not batch[0].alone and self._reports and len(batch) < BATCH_MAX and not self._reports[0].alone:
+        return self.take_batch()
+
+    def take_batch(self) -> list[_Report]:
+        """A report that spoilt a batch before goes alone."""
+        batch = [self._reports.popleft()] if self._reports else []
+        while self._reports and not batch[0].alone and len(batch) < BATCH_MAX and not self._reports[0].alone:
             batch.append(self._reports.popleft())
         if not self._reports:
             self._filled.clear()
@@ -93,6 +101,23 @@ class Reporter:
         self.pending += 1
         self._settled.clear()
         self._first.put(_Report(completion, asyncio.get_running_loop().time()))
+
+    @property
+    def has_unsent(self) -> bool:
+        return bool(self._first)
+
+    async def send_along(self, call: Callable[[Sequence[Completion]], Awaitable[tuple[Sequence[Answer], T]]]) -> T:
+        """Let another call carry the reports that wait; what else it answers. Where it fails they go by themselves."""
+        batch = self._first.take_batch()
+        try:
+            answers, rest = await call([report.completion for report in batch])
+        except BaseException:
+            for report in batch:
+                self._again.put(report)
+            raise
+        for report, answer in zip(batch, answers, strict=True):
+            self._on_answer(report, answer, of_batch=False)
+        return rest
 
     async def wait_settled(self) -> None:
         """Return when every report has had its last word."""

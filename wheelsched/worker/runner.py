@@ -229,16 +229,16 @@ class Runner:
         while not self._stopping.done():
             if not await self._wait_slots(lane):
                 return
-            asked_at_ms = mono_ms()
+            asked_at_ms, reports = mono_ms(), self._reporter.has_unsent
             try:
-                jobs = await self._poll(lane)
+                jobs = await self._poll(lane, reports=reports)
             except WheelschedError as error:
                 failures += 1
                 self._count("claim_errors")
                 log.warning("claim_failed", lane=lane.name, error=str(error), code=error.code)
                 await self._pause(self._backoff.wait_s(failures, self._rng, retry_after_s=error.retry_after_s))
                 continue
-            if not jobs and mono_ms() - asked_at_ms < EMPTY_ANSWER_MS_MIN:
+            if not jobs and not reports and mono_ms() - asked_at_ms < EMPTY_ANSWER_MS_MIN:
                 failures += 1
                 await self._pause(self._backoff.wait_s(failures, self._rng))
                 continue
@@ -262,19 +262,20 @@ class Runner:
                 log.warning("slots_exhausted", lane=lane.name, slots=lane.slots, waited_s=SLOTS_WARNING_S)
         return not self._stopping.done()
 
-    async def _poll(self, lane: _Lane) -> Sequence[ClaimedJob]:
+    async def _poll(self, lane: _Lane, *, reports: bool) -> Sequence[ClaimedJob]:
         """The jobs of one claim; () also when the shutdown broke it off, whose jobs the server takes back as those of a client
-        that hung up."""
-        jobs = await self._unless_stopped(
-            self._client.claim(
-                lane.queues,
-                jobs_max=min(CLAIM_JOBS_MAX, lane.slots - lane.running),
-                lease_s=self._settings.lease_s,
-                wait_s=self._settings.wait_s,
-                worker=self._settings.worker,
-            )
-        )
-        return jobs or ()
+        that hung up. One that carries `reports` does not wait for work: the word on them would wait as long."""
+        settings, client = self._settings, self._client
+        wanted: dict[str, Any] = {
+            "jobs_max": min(CLAIM_JOBS_MAX, lane.slots - lane.running),
+            "lease_s": settings.lease_s,
+            "worker": settings.worker,
+        }
+        if reports:
+            call = self._reporter.send_along(lambda ends: client.complete_and_claim(ends, lane.queues, **wanted))
+        else:
+            call = client.claim(lane.queues, wait_s=settings.wait_s, **wanted)
+        return await self._unless_stopped(call) or ()
 
     async def _unless_stopped(self, call: Coroutine[Any, Any, T]) -> T | None:
         """What a call returns; None where the shutdown broke it off."""
