@@ -17,6 +17,8 @@ DEFAULTS = {
     "max_concurrency": None,
     "rate_per_s": None,
     "lease_s": 45,
+    "late_after_s": 60,
+    "private": False,
     "retention_s": 2_592_000,
     "weights": {"critical": 70, "default": 25, "bulk": 5},
 }
@@ -31,7 +33,21 @@ async def test_a_queue_exists_from_its_first_job() -> None:
         answer = await api.call("GET", "/v1/queues/mail")
         view = answer.json
         msgspec.json.decode(answer.body, type=shapes.Queue)
-        assert list(view) == ["name", "depth", "oldest_ready_age_s", "running", "lateness", "paused", "settings"]
+        assert list(view) == [
+            "name",
+            "depth",
+            "oldest_ready_age_s",
+            "running",
+            "lateness",
+            "paused",
+            "pause",
+            "waiting_workers",
+            "last_claim_at",
+            "starts_per_s",
+            "empty_in_s",
+            "trouble",
+            "settings",
+        ]
         assert view["depth"]["SCHEDULED"] == {"critical": 0, "default": 0, "bulk": 1} and view["depth"]["RUNNING"]["default"] == 1
         assert "DISCARDED" not in view["depth"]
         assert (view["running"], view["paused"], view["settings"]) == (1, False, DEFAULTS)
@@ -44,6 +60,8 @@ async def test_put_replaces_and_what_is_left_out_returns_to_its_default() -> Non
             "max_concurrency": 5,
             "rate_per_s": 0.5,
             "lease_s": 1.5,
+            "late_after_s": 60,
+            "private": False,
             "retention_s": 60,
             "weights": {"critical": 1, "default": 1, "bulk": 1},
         }

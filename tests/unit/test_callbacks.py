@@ -454,9 +454,9 @@ def test_jobs_that_wait_for_thousands_of_hosts_are_not_all_looked_at_at_once(mon
         known.sweep()
         known.let_back()
         assert looks <= targets.SWEPT
-    assert known.oldest_parked_ms(queue, lambda lane, at: True) == 10_001 - 3 * targets.SWEPT
+    assert known.oldest_parked(queue, lambda lane, at: at[0]) == (10_001 - 3 * targets.SWEPT, 0)
     looks = 0
-    assert known.oldest_parked_ms(queue, lambda lane, at: False) is None
+    assert known.oldest_parked(queue, lambda lane, at: None) is None
     assert looks <= targets.DROPPED
     assert known.has_parked(queue)
     assert known.statistics()[0] == 3 * targets.SWEPT - 1

@@ -146,11 +146,13 @@ def test_a_queue_becomes_known_once(meta: EngineGroup) -> None:
 
 
 def test_settings_are_replaced_and_a_pause_outlives_them(meta: EngineGroup) -> None:
-    meta.do(PauseQueue("acme", "mail", True))
+    meta.do(PauseQueue("acme", "mail", True, note="moving"))
+    pause = settings_of(meta).pause
+    assert pause is not None and pause.note == "moving"
     meta.do(PutQueue("acme", "mail", encode_row(QueueSettings(lease_ms=7))))
-    assert settings_of(meta) == QueueSettings(lease_ms=7, paused=True)
+    assert settings_of(meta) == QueueSettings(lease_ms=7, pause=pause)
     meta.do(PutQueue("acme", "mail"))
-    assert settings_of(meta) == QueueSettings(lease_ms=7, paused=True) and meta.effects == []
+    assert settings_of(meta) == QueueSettings(lease_ms=7, pause=pause) and meta.effects == []
     meta.do(PauseQueue("acme", "mail", False))
     assert settings_of(meta) == QueueSettings(lease_ms=7)
     meta.do(PauseQueue("acme", "mail", False))

@@ -12,7 +12,7 @@ from tests.harness.replicas import replicas_alone
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.dispatch import leases, purging
-from wheelsched.dispatch.queues import LATENESS_WINDOW_MS
+from wheelsched.dispatch.activity import LATENESS_WINDOW_MS
 from wheelsched.dispatch.timers import Due, Special, Timers
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand
@@ -164,11 +164,11 @@ async def test_lateness_is_remembered_for_its_window_only() -> None:
             for job in await node.claim():
                 await node.complete(job)
         queue = node.node.dispatcher.queues.ensure("default", "default")
-        assert len(queue.lateness) == 3
+        assert len(queue.activity.lateness) == 3
         await node.advance(ms=LATENESS_WINDOW_MS + 1)
         await node.create()
         await node.claim()
-        assert len(queue.lateness) == 1
+        assert len(queue.activity.lateness) == 1
 
 
 async def test_the_start_deadline_of_a_job_that_started_is_forgotten_and_proposes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:

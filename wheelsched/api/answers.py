@@ -19,10 +19,12 @@ from wheelsched.contract.names import MissedPolicy, OutcomeShown, OverlapPolicy,
 from wheelsched.contract.targets import decode_target
 from wheelsched.core.ids import format_job_id, format_schedule_id, format_token
 from wheelsched.core.instants import format_instant, to_seconds
+from wheelsched.dispatch.activity import Quantiles
 from wheelsched.model.audit import Pause
 from wheelsched.model.rows import JobSpec, JobState, decode_spec, idempotency_instant_ms
 from wheelsched.model.schedules import REASONS, Cause, Definition, Missed, Overlap, Run, SkipRow
 from wheelsched.model.states import Outcome, Status
+from wheelsched.node.trouble import trouble_of
 from wheelsched.node.views import ClaimedJob, JobRecord, Preview, QueueView, RecentRun, ScheduleRecord
 
 PRIORITY_NAMES: Final = cast(tuple[PriorityName, ...], ("critical", "default", "bulk"))
@@ -187,23 +189,36 @@ def claimed_members(item: ClaimedJob) -> dict[str, Any]:
 
 def queue(view: QueueView) -> shapes.Queue:
     zeros = (0, 0, 0)
-    settings = view.settings
+    settings, load = view.settings, view.load
     critical, default, bulk = settings.weights
     return shapes.Queue(
         name=view.name,
         depth={status.name: dict(zip(PRIORITY_NAMES, view.depth.get(status, zeros), strict=True)) for status in _SHOWN_STATUSES},
         oldest_ready_age_s=view.oldest_ready_age_s,
         running=view.running,
-        lateness=shapes.LatenessInfo(p50_s=view.lateness_p50_s, p99_s=view.lateness_p99_s),
+        lateness=lateness(view.lateness),
         paused=settings.paused,
+        pause=pause(settings.pause),
+        waiting_workers=load.waiting_workers,
+        last_claim_at=format_instant(load.last_claim_at_ms) if load.last_claim_at_ms else None,
+        starts_per_s=round(view.starts_per_s, 3),
+        empty_in_s=round(load.ready / view.starts_per_s, 3) if view.starts_per_s and not settings.paused else None,
+        trouble=[trouble.code for trouble in trouble_of(load, settings, view.now_ms)],
         settings=shapes.QueueSettingsInfo(
             max_concurrency=None if settings.max_concurrency < 0 else settings.max_concurrency,
             rate_per_s=None if settings.rate_per_s < 0 else settings.rate_per_s,
             lease_s=to_seconds(settings.lease_ms),
             retention_s=to_seconds(settings.retention_ms),
             weights=shapes.WeightsInfo(critical=critical, default=default, bulk=bulk),
+            late_after_s=to_seconds(settings.late_after_ms),
+            private=settings.private,
         ),
     )
+
+
+def lateness(quantiles: Quantiles | None) -> shapes.LatenessInfo:
+    p50_s, p99_s = quantiles or (None, None)
+    return shapes.LatenessInfo(p50_s=p50_s, p99_s=p99_s)
 
 
 # --- schedules ------------------------------------------------------------------------------------------------------------------

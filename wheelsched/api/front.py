@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from wheelsched.api.cache import AnswerCache
 from wheelsched.api.counters import Counters
 from wheelsched.api.turns import Turns
 from wheelsched.core.clock import Clock
@@ -16,7 +17,7 @@ class Front:
     """`turns`: whose call is next. `orders`: places in the order of creation. `document()`: the bytes of `/openapi.json`.
     `ask(request, method, path, body)`: the response to another request on behalf of one, wherever it is answered (`passing.py`)."""
 
-    __slots__ = ("_access", "ask", "counters", "document", "draining", "orders", "turns")
+    __slots__ = ("_access", "ask", "cache", "counters", "document", "draining", "orders", "turns")
 
     ask: Callable[..., Awaitable[Any]]
 
@@ -25,6 +26,7 @@ class Front:
     ) -> None:
         self.orders = Orders(clock)
         self.turns = Turns(access.weight_of, on_waited_s=on_waited_s)
+        self.cache = AnswerCache()
         self.counters = counters
         self.document = document
         self.draining = False

@@ -444,6 +444,14 @@ def name_in(request: Request, parameter: str) -> str:
     return name
 
 
+def choice_in(request: Request, parameter: str, *choices: str) -> str:
+    """Which of these the query gives; the first where it gives none."""
+    (text,) = request.query.get(parameter, choices[:1])
+    if text not in choices:
+        raise invalid(f"?{parameter}", f"{parameter} {bodies.shown(text)} is none; it is {' or '.join(choices)}")
+    return text
+
+
 def bound_of(query: dict[str, list[str]], name: str, default: int) -> int:
     if name not in query:
         return default

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
@@ -12,7 +11,8 @@ from msgspec.structs import replace
 
 from wheelsched.api import answers, cursors
 from wheelsched.api.idempotency import fingerprint, header_key
-from wheelsched.api.jobs import name_in
+from wheelsched.api.jobs import choice_in, name_in
+from wheelsched.api.overview import KEEP_S
 from wheelsched.api.request import Request, Response, ok
 from wheelsched.contract import bodies, shapes
 from wheelsched.contract.bodies import encode
@@ -25,6 +25,7 @@ from wheelsched.model.commands import Discard, KeepAnswer, Redrive
 from wheelsched.model.rows import QueueSettings
 from wheelsched.model.states import Status
 from wheelsched.node import Node
+from wheelsched.node.pages import in_slices
 from wheelsched.node.views import JobFilter, JobRecord
 
 _DEAD: Final = frozenset({Status.DEAD})
@@ -40,18 +41,30 @@ def _queue(request: Request) -> str:
 
 
 async def list_queues(node: Node, request: Request) -> Response:
-    limit = cursors.limit_of(request.query)
-    prefix = name_in(request, "prefix")
-    seal = cursors.Seal(node.settings.cluster.name, "queues", f"{request.tenant} {prefix}")
-    position = cursors.position_of(request.query, seal)
-    views, after = await node.queues.page(request.tenant, prefix=prefix, after=position.decode() if position else "", limit=limit)
-    next_cursor = seal.cursor(after.encode() if after is not None else None)
-    shown = []
-    for place, view in enumerate(view for view in views if request.may_name(view.name)):
-        shown.append(answers.queue(view))
-        if place % _VIEWS_AT_ONCE == _VIEWS_AT_ONCE - 1:
-            await asyncio.sleep(0)
-    return ok(shapes.QueuePage(queues=shown, next_cursor=next_cursor))
+    tenant, limit = request.tenant, cursors.limit_of(request.query)
+    prefix, order = name_in(request, "prefix"), choice_in(request, "order", "name", "trouble")
+    seal = cursors.Seal(node.settings.cluster.name, "queues", f"{tenant} {prefix} {order}")
+    after = (cursors.position_of(request.query, seal) or b"").decode()
+
+    async def make() -> bytes:
+        if order == "name":
+            views, last = await node.queues.page(tenant, prefix=prefix, after=after, limit=limit)
+        else:
+            places = [place for place in await _by_trouble(node, request, prefix) if place > after]
+            views = await node.queues.views(tenant, [place.rpartition(" ")[2] for place in places[:limit]])
+            last = places[limit - 1] if len(places) > limit else None
+        shown = [answers.queue(view) async for some in in_slices(views, _VIEWS_AT_ONCE) for view in some if request.may_name(view.name)]
+        return encode(shapes.QueuePage(queues=shown, next_cursor=seal.cursor(None if last is None else last.encode())))
+
+    key = ("queues", tenant, request.caller.queues, prefix, after, limit)
+    return Response(200, await (make() if order == "name" else request.front.cache.get(key, KEEP_S, make)))
+
+
+async def _by_trouble(node: Node, request: Request, prefix: str) -> list[str]:
+    """The queues' places, which sort as their worst trouble does and end in their names."""
+    ranks = {trouble.queue: "%d %020d" % trouble.rank()[:2] for trouble in reversed(await node.queues.trouble(request.tenant))}  # noqa: UP031
+    names = await node.queues.names(request.tenant, prefix=prefix)
+    return sorted(f"{ranks.get(name, 'well')} {name}" for name in names if request.may_name(name))
 
 
 async def get(node: Node, request: Request) -> Response:
@@ -80,20 +93,22 @@ def _settings(model: shapes.QueuePut) -> QueueSettings:
         lease_ms=ms_of(model.lease_s, usual.lease_ms),
         retention_ms=ms_of(model.retention_s, usual.retention_ms),
         weights=(given(weights.critical, critical), given(weights.default, default), given(weights.bulk, bulk)),
+        late_after_ms=ms_of(model.late_after_s, usual.late_after_ms),
+        private=model.private,
     )
 
 
 async def pause(node: Node, request: Request) -> Response:
-    return await _pause(node, request, True)
+    return await _pause(node, request, True, bodies.decode(shapes.PauseRequest, request.body).note)
 
 
 async def resume(node: Node, request: Request) -> Response:
     return await _pause(node, request, False)
 
 
-async def _pause(node: Node, request: Request, paused: bool) -> Response:
+async def _pause(node: Node, request: Request, paused: bool, note: str = "") -> Response:
     queue = _queue(request)
-    return ok(answers.queue(await node.queues.pause(request.tenant, queue, paused, author=request.author)))
+    return ok(answers.queue(await node.queues.pause(request.tenant, queue, paused, author=request.author, note=note)))
 
 
 # --- dead letters ---------------------------------------------------------------------------------------------------------------

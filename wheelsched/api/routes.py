@@ -17,13 +17,14 @@ from wheelsched.api import (
     forecast,
     jobs,
     keeping,
+    overview,
     queues,
     schedules,
     tenants,
     tokens,
 )
 from wheelsched.api.request import Request, Response
-from wheelsched.contract import access, shapes
+from wheelsched.contract import access, insight, shapes
 from wheelsched.contract.names import StatusName, TargetStateName
 from wheelsched.core import limits
 from wheelsched.core.ids import group_of
@@ -149,6 +150,7 @@ _PREFIX: Final = Param("prefix", _NAME, "Those whose names begin with this.")
 _RECENT: Final = Param(
     "recent", {"type": "integer", "minimum": 0, "maximum": limits.RECENT_RUNS_MAX, "default": 0}, "Each with so many `recent_runs`."
 )
+_QUEUE_ORDER: Final = Param("order", {"enum": ["name", "trouble"], "default": "name"}, "`trouble`: the worst first, up to 2 s old.")
 _TARGET_STATE: Final = Param("state", {"enum": list(get_args(TargetStateName))}, "Targets in this state.")
 _HOST: Final = Param("host", _STRING, "Without scheme and port; a name outside ASCII in its xn-- form.")
 _FORCE: Final = Param(
@@ -198,9 +200,12 @@ ROUTES: Final = (
     Route(method="POST", path="/v1/jobs/{job_id}:discard", scope=_OPERATE, keeps=keeping.job_elsewhere,
           handler=jobs.discard, tag="jobs", summary="Forget a DEAD job.",
           body=shapes.Nothing, body_optional=True, answers={200: shapes.Discarded}, errors=(404, 409, 415)),
+    Route(method="GET", path="/v1/overview", scope=_READ,
+          handler=overview.overview, tag="queues", summary="What needs a look, sums of all queues, and the last hour; up to 2 s old.",
+          answers={200: insight.Overview}),
     Route(method="GET", path="/v1/queues", scope=_READ, keeps=keeping.by_handler,
-          handler=queues.list_queues, tag="queues", summary="List queues by name.",
-          answers={200: shapes.QueuePage}, query=(_PREFIX, *_PAGING)),
+          handler=queues.list_queues, tag="queues", summary="List queues, by name or the worst first.",
+          answers={200: shapes.QueuePage}, query=(_PREFIX, _QUEUE_ORDER, *_PAGING)),
     Route(method="GET", path="/v1/queues/{queue}", scope=_READ, keeps=keeping.queue,
           handler=queues.get, tag="queues", summary="Depth, lateness and settings of a queue.",
           answers={200: shapes.Queue}, errors=(404,)),
@@ -209,7 +214,7 @@ ROUTES: Final = (
           body=shapes.QueuePut, answers={200: shapes.Queue}, errors=(413, 415, 429), group=_of_settings),
     Route(method="POST", path="/v1/queues/{queue}:pause", scope=_OPERATE, keeps=keeping.queue,
           handler=queues.pause, tag="queues", summary="Stop claims of a queue.",
-          body=shapes.Nothing, body_optional=True, answers={200: shapes.Queue}, errors=(415, 429), group=_of_settings),
+          body=shapes.PauseRequest, body_optional=True, answers={200: shapes.Queue}, errors=(413, 415, 429), group=_of_settings),
     Route(method="POST", path="/v1/queues/{queue}:resume", scope=_OPERATE, keeps=keeping.queue,
           handler=queues.resume, tag="queues", summary="Let claims go on.",
           body=shapes.Nothing, body_optional=True, answers={200: shapes.Queue}, errors=(415, 429), group=_of_settings),

@@ -128,6 +128,8 @@ class QueueSettings(_Record, frozen=True, kw_only=True):
     lease_s: float | None = None
     retention_s: float | None = None
     weights: Mapping[str, int] = {}
+    late_after_s: float | None = None
+    private: bool = False
 
 
 class Queue(_Record, frozen=True, kw_only=True):
@@ -139,6 +141,12 @@ class Queue(_Record, frozen=True, kw_only=True):
     running: int = 0
     lateness: Lateness | None = None
     paused: bool = False
+    pause: Pause | None = None
+    waiting_workers: int = 0
+    last_claim_at: datetime | None = None
+    starts_per_s: float = 0.0
+    empty_in_s: float | None = None
+    trouble: tuple[str, ...] = ()
     settings: QueueSettings = QueueSettings()
 
 

@@ -24,3 +24,8 @@ TriggerName = Literal["on_time", "catch_up", "manual", "backfill"]
 
 # What a token may do; `admin` includes the others.
 ScopeName = Literal["produce", "work", "read", "operate", "admin"]
+
+# What needs a look: of a queue, then of the cluster.
+TroubleCode = Literal[
+    "paused", "at-cap", "no-worker", "late", "dying", "node-down", "no-leader", "disk-low", "clock-off", "dispatch-late", "held"
+]

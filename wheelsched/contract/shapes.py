@@ -24,6 +24,7 @@ from wheelsched.contract.names import (
     StatusName,
     TargetStateName,
     TriggerName,
+    TroubleCode,
 )
 from wheelsched.contract.problem import Fault, Problem, invalid
 from wheelsched.core import limits
@@ -274,6 +275,8 @@ class QueuePut(Model, kw_only=True):
     lease_s: LeaseS | UnsetType = UNSET
     retention_s: Annotated[float, Meta(ge=0, le=RETENTION_S_MAX)] | UnsetType = UNSET
     weights: Weights | UnsetType = UNSET
+    late_after_s: Annotated[float, Meta(ge=1, le=86_400, description="When `late` and `no-worker` begin.")] | UnsetType = UNSET
+    private: Annotated[bool, Meta(description="Payloads, results, progress and errors are shown to scope `operate` alone.")] = False
 
 
 StartingDeadlineS = Annotated[
@@ -615,6 +618,8 @@ class QueueSettingsInfo(Answer, kw_only=True):
     lease_s: float
     retention_s: float
     weights: WeightsInfo
+    late_after_s: float
+    private: bool
 
 
 class PauseInfo(Answer, kw_only=True):
@@ -637,6 +642,12 @@ class Queue(Answer, kw_only=True):
     running: int
     lateness: LatenessInfo
     paused: bool
+    pause: PauseInfo | None
+    waiting_workers: Annotated[int, Meta(description="Claims that wait for a job now.")]
+    last_claim_at: Annotated[Instant, Meta(description="When a worker last asked, be it in vain.")] | None
+    starts_per_s: Annotated[float, Meta(description="In the last minute.")]
+    empty_in_s: Annotated[float, Meta(description="How long the QUEUED jobs take at that rate.")] | None
+    trouble: list[TroubleCode]
     settings: QueueSettingsInfo
 
 

@@ -12,10 +12,11 @@ from dataclasses import dataclass
 from wheelsched._native import compiled
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import Unavailable
-from wheelsched.core.ids import PARTITION_COUNT, group_of, group_of_serial, schedule_partition
+from wheelsched.core.ids import PARTITION_COUNT, group_of, schedule_partition
 from wheelsched.core.settings import SchedulerSettings
 from wheelsched.cron import ZoneData
 from wheelsched.dispatch.audit import Audit
+from wheelsched.dispatch.backlog import Backlog
 from wheelsched.dispatch.callbacks import Callbacks
 from wheelsched.dispatch.caps import Caps
 from wheelsched.dispatch.claims import Claims
@@ -58,12 +59,12 @@ _CANCEL_REQUESTED, _DEAD, _DISCARDED = int(Status.CANCEL_REQUESTED), int(Status.
 _LEASED = (int(Status.RUNNING), int(Status.CANCEL_REQUESTED))
 _QUEUED = Status.QUEUED
 _LEASE_EXPIRED, _SUCCEEDED = int(Outcome.LEASE_EXPIRED), int(Outcome.SUCCEEDED)
+_FAILURES = frozenset({Outcome.RETRYABLE_FAILURE, Outcome.FATAL_FAILURE, Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT})
 
 _ROWS = compiled("rows")  # None: each job is put where it belongs by itself
 
 # A refill reads this many index rows and their states: about 4 ms.
 REFILL_ROWS = 512
-STALE_HEADS_MAX = 100
 REFILL_INTERVAL_S = 0.02
 
 
@@ -130,6 +131,7 @@ class Dispatcher:
             on_callback=self.callbacks.are_there.set,
         )
         self.places = Places(self.leases, self.timers, self.loader, replicas.watermark_ms, group_count=group_count)
+        self.backlog = Backlog(store, self.callbacks.targets, replicas.watermark_ms, self._on_stale, group_count=group_count)
         self.timetable = Timetable(store, zones, group_count=group_count)
         self.occurrences = Occurrences(
             store,
@@ -514,6 +516,12 @@ class Dispatcher:
         for queue in self.caps.unpark_all():
             self.claims.serve(queue)
 
+    def _on_stale(self) -> None:
+        """Ready records were dropped unclaimed. One that had been let back leaves its place to the next, which nothing else would wake."""
+        self.callbacks.on_stale()
+        for queue in self.caps.unpark_all():
+            self.claims.serve(queue)
+
     def find_lease(self, job_id: bytes) -> Lease | None:
         """The lease of a running attempt of a group that this node leads."""
         return self.leases.get(job_id) or self.loader.find_lease(group_of(job_id, self._group_count), job_id)
@@ -561,12 +569,17 @@ class Dispatcher:
 
     def _on_started(self, queue: QueueMemory, states: list[JobState]) -> None:
         """Attempts were handed out: the first one says how late a job is."""
+        if not states:
+            return
+        hour = self.queues.hours[queue.tenant]
+        hour.add("started", states[0].started_at_ms, len(states))
+        queue.activity.starts.add(states[0].started_at_ms, len(states))
         starts = Counter([(state.lane, state.started_at_ms, state.fire_at_ms) for state in states if state.attempt == 1])
         for (lane, started_at_ms, fire_at_ms), count in starts.items():
             late_ms = max(started_at_ms - fire_at_ms, 0)
             self._metrics.lateness.observe(lane, late_ms / 1000, count)
-            for _ in range(count):
-                queue.note_lateness(started_at_ms, late_ms)
+            queue.activity.lateness.add(started_at_ms, late_ms, count)
+            hour.lateness[lane].add(started_at_ms, late_ms, count)
 
     def _count(self, before: JobState | None, after: JobState | None, queue: QueueMemory) -> None:
         if before is None:
@@ -577,9 +590,15 @@ class Dispatcher:
             outcome = after.outcome
             self._metrics.attempts[outcome] += 1
             self._metrics.run_duration.observe(max(after.updated_at_ms - before.started_at_ms, 0) / 1000)
+            if outcome in _FAILURES:
+                self.queues.hours[queue.tenant].add("failed", after.updated_at_ms)
             if outcome == _LEASE_EXPIRED:
                 self._metrics.lease_expired += 1
         if before.status <= _CANCEL_REQUESTED < after.status:
+            if after.status == _DEAD:
+                self.queues.hours[queue.tenant].add("dead", after.updated_at_ms)
+                queue.activity.deaths.add(after.updated_at_ms)
+                queue.activity.last_dead_id = after.job_id
             self._metrics.jobs_finished.add(queue.tenant, queue.name, after.status)
 
     def statistics(self) -> DispatchStatistics:
@@ -594,36 +613,6 @@ class Dispatcher:
             waiters=self.claims.waiter_count,
             audit_repairs=self._metrics.audit_repairs,
         )
-
-    def oldest_ready_at_ms(self, queue: QueueMemory) -> int | None:
-        """`fire_at` of the oldest QUEUED job in memory. Records that jobs left behind, in front of it, are dropped on the way."""
-        if not any(queue.queued):
-            return None
-        heads = []
-        if queue.has_callbacks and (parked_ms := self.callbacks.targets.oldest_parked_ms(queue, self._is_ready)) is not None:
-            heads.append(parked_ms)
-        for lane, shelf, ready in queue.ready_queues():
-            for _ in range(STALE_HEADS_MAX):
-                head = ready.head()
-                if head is None:
-                    break
-                # Only where more records are at hand than jobs can some be stale. Both kinds are counted together.
-                if (not queue.has_callbacks and len(ready) <= queue.queued[shelf]) or self._is_ready(lane, head):
-                    heads.append(head[0])
-                    break
-                ready.take(1)
-        return min(heads, default=None)
-
-    def _is_ready(self, lane: int, head: tuple[int, int]) -> bool:
-        """Whether the job at this place, (fire_at, serial), is QUEUED."""
-        fire_at_ms, serial = head
-        group = group_of_serial(serial, self._group_count)
-        seek = keys.job_seek(group, lane, fire_at_ms, serial)
-        row = self._store.cursor(keys.JOBS).seek(seek)
-        if row is None or not row[0].startswith(seek):
-            return False
-        state_row = self._store.get(keys.STATE, keys.state_key(group, keys.parse_job_key(row[0])[4]))
-        return state_row is not None and status_of(decode_state(state_row), self._replicas.watermark_ms(group)) is _QUEUED
 
     def depth(self, queue: QueueMemory) -> dict[Status, tuple[int, int, int]]:
         """Jobs by seen status and priority. QUEUED is what the ready queues hold, the rest of the waiting ones is SCHEDULED."""

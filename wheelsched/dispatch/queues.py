@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections import deque
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final, Protocol, Self
 
 from wheelsched.core.clock import Clock
+from wheelsched.dispatch.activity import Activity, LastHour
 from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model import keys
 from wheelsched.model.rows import CALLBACK_SHELF, QueueSettings
@@ -22,9 +23,6 @@ from wheelsched.timers import PriorityShares, ReadyQueue, without_partitions
 PRIORITY_COUNT = 3
 CELL_COUNT = 30  # statuses x priorities, as in QueueCounts
 RECORD_BYTES = 24
-LATENESS_WINDOW_MS = 300_000
-# Some 120 bytes each, and queues come in thousands: 4,096 would be half a megabyte of each. The p99 stands on ten of these.
-_LATENESS_SAMPLES_MAX = 1_024
 UNLIMITED: Final = 1 << 30
 
 
@@ -78,9 +76,36 @@ class QueueMemory:
     """What the leader knows of one queue of one tenant. `number` is this process's number of it, carried by timers."""
 
     __slots__ = (
-        "_callbacks", "_clock", "_index_prefixes", "_is_odd_for_callbacks", "_queued_of", "_ready", "_ready_max", "_shares", "_spilling",
-        "_tokens", "_tokens_at_ms", "allowance", "calling", "cells", "epoch", "has_callbacks", "is_recalled", "lateness", "name", "number",
-        "places", "queued", "reserved", "retrying", "settings", "sharing", "stored_bytes", "tenant", "tokens_until_ms", "waiters",
+        "_callbacks",
+        "_clock",
+        "_index_prefixes",
+        "_is_odd_for_callbacks",
+        "_queued_of",
+        "_ready",
+        "_ready_max",
+        "_shares",
+        "_spilling",
+        "_tokens",
+        "_tokens_at_ms",
+        "activity",
+        "allowance",
+        "calling",
+        "cells",
+        "epoch",
+        "has_callbacks",
+        "is_recalled",
+        "name",
+        "number",
+        "places",
+        "queued",
+        "reserved",
+        "retrying",
+        "settings",
+        "sharing",
+        "stored_bytes",
+        "tenant",
+        "tokens_until_ms",
+        "waiters",
         "wanted_elsewhere",
     )  # fmt: skip
 
@@ -101,7 +126,7 @@ class QueueMemory:
         self.waiters: dict[Waiter, None] = {}  # in order of arrival
         self.places = 0  # jobs that they take, all together
         self.wanted_elsewhere = 0  # nodes with waiters that jobs of this one may be offered to
-        self.lateness: deque[tuple[int, int]] = deque(maxlen=_LATENESS_SAMPLES_MAX)  # (started, lateness) ms
+        self.activity = Activity()
         self._ready: list[ReadyQueue | None] = [None] * (2 * PRIORITY_COUNT)  # tasks
         self.has_callbacks = False  # or ever had any
         self._callbacks: list[ReadyQueue | None] = []
@@ -131,6 +156,7 @@ class QueueMemory:
         return prefix
 
     def set_settings(self, settings: QueueSettings) -> None:
+        self.activity.no_room_at_ms = 0
         if settings.weights != self.settings.weights:
             self._shares = PriorityShares(settings.weights)
         if settings.rate_per_s != self.settings.rate_per_s:
@@ -146,6 +172,13 @@ class QueueMemory:
     def running(self) -> int:
         """Leased jobs, RUNNING or CANCEL_REQUESTED."""
         return sum(self.cells[6:9]) + sum(self.cells[12:15])
+
+    def sums(self) -> tuple[int, int, int, int, int]:
+        """Jobs that are seen (SCHEDULED, QUEUED, leased, RETRYING, DEAD): `Dispatcher.depth` at a tenth of its cost."""
+        cells, retrying = self.cells, sum(self.retrying)
+        waiting = sum(cells[0:3]) + sum(cells[9:12]) - retrying
+        queued = min(max(sum(self.queued), 0), waiting)
+        return waiting - queued, queued, self.running, retrying, sum(cells[18:21])
 
     def ready_queue(self, lane: int, shelf: int) -> ReadyQueue:
         """`shelf` as of `model.rows.shelf_of`."""
@@ -224,6 +257,8 @@ class QueueMemory:
         room = UNLIMITED
         if settings.max_concurrency >= 0:
             room = min(settings.max_concurrency, self.allowance) - self.running - self.reserved
+            if room <= 0 < self.running:
+                self.activity.no_room_at_ms = self._clock.wall_ms()
         if settings.rate_per_s >= 0:
             self._refill()
             room = min(room, int(self._tokens))
@@ -400,18 +435,9 @@ class QueueMemory:
         queue.push_batch(records)
         self._note_spill(queue)
 
-    def note_lateness(self, started_at_ms: int, lateness_ms: int) -> None:
-        samples = self.lateness
-        while samples and samples[0][0] < started_at_ms - LATENESS_WINDOW_MS:
-            samples.popleft()
-        samples.append((started_at_ms, lateness_ms))
-
-    def lateness_quantiles_s(self, now_ms: int) -> tuple[float, float] | None:
-        """(p50, p99) seconds over the last five minutes (at most the latest 1,024 starts)."""
-        recent = sorted(late for started, late in self.lateness if started >= now_ms - LATENESS_WINDOW_MS)
-        if not recent:
-            return None
-        return recent[len(recent) // 2] / 1000, recent[min(len(recent) - 1, len(recent) * 99 // 100)] / 1000
+    def note_claim(self) -> None:
+        """A worker asks, or has waited until now."""
+        self.activity.last_claim_at_ms = self._clock.wall_ms()
 
 
 class Waiter:
@@ -450,6 +476,7 @@ class Waiter:
             for queue in self.queues:
                 queue.waiters.pop(self, None)
                 queue.places -= self.jobs_max
+                queue.note_claim()
 
     def come_back(self) -> None:
         """Stand where it stood before it left. O(waiters), for a promise that came to nothing."""
@@ -469,6 +496,7 @@ class Queues:
         self._by_name: dict[tuple[str, str], QueueMemory] = {}
         self._by_tenant: dict[str, dict[str, QueueMemory]] = {}
         self._by_number: list[QueueMemory] = []
+        self.hours: defaultdict[str, LastHour] = defaultdict(LastHour)  # by tenant
         # Those with jobs on disk alone, and maybe some that had: whoever refills looks at these, for all of them may be 100,000.
         self._spilling: dict[QueueMemory, None] = {}
         self._sharing: Sharing | None = None
@@ -496,6 +524,8 @@ class Queues:
             queue.calling = self.calling
             self._by_name[(tenant, name)] = self._by_tenant.setdefault(tenant, {})[name] = queue
             self._by_number.append(queue)
+            if tenant not in self.hours:
+                self.hours[tenant] = LastHour()
             if self._sharing is not None:
                 self._begin_sharing(queue, self._sharing)
         return queue
@@ -506,6 +536,7 @@ class Queues:
             del self._by_tenant[tenant][name]
             if not self._by_tenant[tenant]:
                 del self._by_tenant[tenant]
+                del self.hours[tenant]
 
     def of_tenant(self, tenant: str) -> Collection[QueueMemory]:
         return self._by_tenant.get(tenant, {}).values()

@@ -292,9 +292,9 @@ class Targets:
         self._left_in_round, self._next_oldest = 0, {}
         self._find_oldest(len(self._parked))
 
-    def oldest_parked_ms(self, queue: QueueMemory, is_ready: Callable[[int, tuple[int, int]], bool]) -> int | None:
-        """When the job was due that has waited longest among those put aside of a queue, known within a second for each `SWEPT` targets.
-        What has moved on is dropped on the way; `is_ready(lane, (fire_at, serial))` tells."""
+    def oldest_parked(self, queue: QueueMemory, due_at_ms: Callable[[int, tuple[int, int]], int | None]) -> tuple[int, int] | None:
+        """(when it was due, lane) of the job that has waited longest among those put aside of a queue, known within a second for each
+        `SWEPT` targets. What has moved on is dropped on the way: `due_at_ms(lane, (fire_at, serial))` is None of that."""
         for _ in range(DROPPED):
             found = self._oldest.get(queue)
             if found is None:
@@ -302,9 +302,8 @@ class Targets:
             _, target, place = found
             if place not in target.parked:
                 return None  # the next round finds another
-            first = target.parked.first(place)
-            if is_ready(place.lane, first):
-                return first[0]
+            if (due_ms := due_at_ms(place.lane, target.parked.first(place))) is not None:
+                return due_ms, place.lane
             target.parked.drop_first(place)
             self._parked_count -= 1
             if not target.parked:

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from wheelsched.engine.context import Context
 from wheelsched.model import keys
+from wheelsched.model.audit import Pause
 from wheelsched.model.commands import PauseQueue, PutQueue, RecordChange, ReleaseHold, Reply
 from wheelsched.model.effects import HoldReleased, QueueChanged
 from wheelsched.model.rows import QueueSettings, decode_queue, encode_row
@@ -17,14 +18,16 @@ def put_queue(context: Context, command: PutQueue) -> Reply:
     if not command.settings:
         wanted = existing or QueueSettings()
     else:
-        wanted = replace(decode_queue(command.settings), paused=existing is not None and existing.paused)
+        wanted = replace(decode_queue(command.settings), pause=None if existing is None else existing.pause)
     return _write(context, command, existing, wanted)
 
 
 def pause_queue(context: Context, command: PauseQueue) -> Reply:
     """Stop or go on with claims. A queue may be paused before its first job: pausing makes it known."""
     existing = _read(context, command.tenant, command.queue)
-    return _write(context, command, existing, replace(existing or QueueSettings(), paused=command.paused))
+    settings = existing or QueueSettings()
+    pause = (settings.pause or Pause(context.time_ms, command.author.name, command.note)) if command.paused else None
+    return _write(context, command, existing, replace(settings, pause=pause))
 
 
 def release_hold(context: Context, command: ReleaseHold) -> Reply:

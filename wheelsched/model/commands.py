@@ -191,6 +191,7 @@ class PauseQueue(Command, frozen=True, tag="z"):
     queue: str
     paused: bool
     author: Author = NOBODY
+    note: str = ""
 
 
 # Schedules. Instants need time zones, so the leader computes them and they travel in the command; what a command was computed from

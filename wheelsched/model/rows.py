@@ -15,6 +15,7 @@ import msgspec
 from wheelsched.core.invariants import broken, invariant
 from wheelsched.core.limits import LEASE_MS_DEFAULT, RETENTION_MS_DEFAULT
 from wheelsched.model import keys
+from wheelsched.model.audit import Pause
 from wheelsched.model.schedules import Course, Definition, Run, SkipRow
 from wheelsched.model.states import Outcome, Status
 
@@ -166,7 +167,13 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
     lease_ms: int = LEASE_MS_DEFAULT
     retention_ms: int = RETENTION_MS_DEFAULT
     weights: tuple[int, int, int] = (70, 25, 5)
-    paused: bool = False
+    pause: Pause | None = None
+    late_after_ms: int = 60_000
+    private: bool = False
+
+    @property
+    def paused(self) -> bool:
+        return self.pause is not None
 
 
 _encode = msgspec.msgpack.Encoder().encode

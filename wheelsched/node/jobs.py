@@ -64,9 +64,12 @@ class Jobs:
 
     async def read(self, tenant: str, job_id: bytes) -> JobRecord | None:
         """None: no such job, another tenant's, or discarded. Raises `NotLeader`."""
-        group = group_of(job_id, self._group_count)
-        await self._replicas.read_barrier(group)
-        row = self._store.get(keys.STATE, keys.state_key(group, job_id))
+        await self._replicas.read_barrier(group_of(job_id, self._group_count))
+        return self.read_here(tenant, job_id)
+
+    def read_here(self, tenant: str, job_id: bytes) -> JobRecord | None:
+        """The same of a group that is known to be led here."""
+        row = self._store.get(keys.STATE, keys.state_key(group_of(job_id, self._group_count), job_id))
         state = None if row is None else decode_state(row)
         return None if state is None or state.tenant != tenant else self.record_of(state)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Any, Final, TypeVar
@@ -234,6 +234,19 @@ class Leaders:
                 if self._is_vain(until_s):
                     raise
             await asyncio.sleep(LOOK_AGAIN_S)
+
+    async def ask_everyone(
+        self, call: Call[Result], *arguments: Any, but: Collection[int | None] = (), timeout_ms: int = 1_000
+    ) -> dict[int, Result]:
+        """The answers of all nodes that give one soon, leading or not, by their ids; this node's first."""
+
+        async def ask(node: int) -> list[tuple[int, Result]]:
+            with suppress(WheelschedError):
+                return [(node, await self.ask_node(node, call, *arguments, timeout_ms=timeout_ms))]
+            return []
+
+        asked = [ask(node) for node in (self.own_id, *self.peers()) if node not in but]
+        return dict(answer for answers in await asyncio.gather(*asked) for answer in answers)
 
     async def ask_each(
         self, groups: Sequence[int], ask: Callable[[int | None, list[int]], Awaitable[Sequence[Result]]], is_open: Callable[[Result], bool]

@@ -40,6 +40,7 @@ from wheelsched.node.forecast import Forecasts
 from wheelsched.node.jobs import Jobs
 from wheelsched.node.leaders import AGAIN, LOOK_AGAIN_S, NO_LEADER, Leaders, Request, nobody
 from wheelsched.node.offers import CLAIM_NOW
+from wheelsched.node.overview import HELD, Overviews
 from wheelsched.node.queues import QueueAdmin
 from wheelsched.node.quotas import Quotas
 from wheelsched.node.remote_claims import RemoteClaims
@@ -67,7 +68,6 @@ TRIM_PREFIXES: Final = 2
 STUCK_MS: Final = 5_000
 # A node that can talk but not write is worse than none: whoever waits for it would wait for ever.
 SYNC_STALL_MS: Final = 30_000
-HELD: Final = "restored and held: nothing is dispatched; look, then `wheelsched cluster release` (POST /v1/hold:release)"
 # Steps of a virtual clock without getting anywhere mean a bug, not a busy year.
 STANDSTILL_STEPS_MAX: Final = 100_000
 FITNESS_LOOK_S: Final = 0.1
@@ -140,7 +140,12 @@ class Node:
         request, peers = (network.request, network.peers) if network is not None else (nobody, tuple)
         self.leaders = Leaders(self.replicas, self._group_count, lambda: self.dispatcher.led, request, peers)
         self.jobs = Jobs(store, self._heads, self.replicas, self.dispatcher, self.leaders, clock, group_count=self._group_count)
-        self.queues = QueueAdmin(store, self.dispatcher, self.leaders, clock, group_count=self._group_count)
+        self.queues = QueueAdmin(store, self.dispatcher, self.jobs, self.leaders, clock, group_count=self._group_count)
+        guard = None if network is None else network.clock_guard
+        self.overviews = Overviews(
+            store, self.dispatcher, self.queues, self.leaders, clock, group_count=self._group_count, name_of=self._name_of,
+            is_clock_off=lambda: guard is not None and guard.is_off,
+        )  # fmt: skip
         self.schedules = Schedules(
             store,
             self.replicas,
@@ -200,6 +205,11 @@ class Node:
         self.leaders.serve_raw(claims.METHODS, claims.answer)
         self.leaders.serve_raw(self.allowances.METHODS, self.allowances.answer)
 
+    def _name_of(self, node: int) -> str:
+        if self._network is None or node == self.leaders.own_id:
+            return self.settings.node.id
+        return next((peer.name for peer in self._network.statistics() if peer.node == node), str(node))
+
     def _weight_of(self, tenant: str) -> int:
         return self.access.weight_of(tenant)
 
@@ -256,6 +266,7 @@ class Node:
     def _work(self, *, settles: bool) -> Iterable[tuple[str, Coroutine[Any, Any, None]]]:
         """What goes on until the node stops."""
         yield "dispatcher", self.dispatcher.run()
+        yield "overview", self.overviews.run()
         yield "lag", self._lag.run()
         yield "upkeep", self._upkeep()
         yield "time zones", self.zones.run()

@@ -6,7 +6,8 @@ is in memory whole.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -52,3 +53,11 @@ def merged(
         complete = complete[:limit]
         read_to = complete[-1][0]
     return [record for _, record in complete], read_to
+
+
+async def in_slices(records: Sequence[Record], size: int) -> AsyncIterator[Sequence[Record]]:
+    """So many at a time; between them others have their turn."""
+    for start in range(0, len(records), size):
+        if start:
+            await asyncio.sleep(0)
+        yield records[start : start + size]

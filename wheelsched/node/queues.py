@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from wheelsched.core.clock import Clock
-from wheelsched.core.errors import NotFound, QuotaExceeded, WheelschedError
+from wheelsched.core.errors import NotFound, QuotaExceeded
+from wheelsched.core.ids import group_of
 from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.activity import Quantiles
 from wheelsched.dispatch.queues import QueueMemory
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
@@ -21,19 +21,29 @@ from wheelsched.model.effects import Effect, QueueChanged
 from wheelsched.model.rows import QueueSettings, decode_queue, encode_row
 from wheelsched.model.states import Status
 from wheelsched.node.calls import Call
+from wheelsched.node.failures import error_pattern
+from wheelsched.node.jobs import Jobs
 from wheelsched.node.leaders import Leaders
+from wheelsched.node.pages import in_slices
+from wheelsched.node.trouble import LATELY_MS, Load, Trouble, trouble_of
 from wheelsched.node.views import QueueView
 from wheelsched.runtime.metrics import QUEUE_LABELS_MAX, QueueGauges
 from wheelsched.store import Store
 
+Result = TypeVar("Result")
+
 # A queue costs memory from its first name on, and names are the clients' to choose.
 QUEUES_MAX: Final = 100_000
 QUEUES_OF_TENANT_MAX: Final = 10_000
-_VIEWS_AT_ONCE: Final = 50
+# Two milliseconds or so of each, where all are busy.
+_VIEWS_AT_ONCE, _LOADS_AT_ONCE = 20, 100
+# The first starts after a quiet minute are not taken for a rate.
+_RATE_SPAN_MS_MIN: Final = 10_000
 # A call whose answer is only good to have.
 GLANCE_MS: Final = 500
 
 QUEUE_VIEWS: Call[list[QueueView]] = Call("queue_views", tuple[str, list[str]], list[QueueView], is_safe=True)
+QUEUE_LOADS: Call[list[Load]] = Call("queue_loads", tuple[str], list[Load], is_safe=True)
 QUEUE_NAMES: Call[list[str]] = Call("queue_names", tuple[str, str, str, int], list[str], is_safe=True)
 TENANT_USAGE: Call[tuple[int, int]] = Call("tenant_usage", tuple[str], tuple[int, int], is_safe=True)
 
@@ -41,14 +51,16 @@ _UNFINISHED: Final = int(Status.SUCCEEDED)  # statuses before it, each with thre
 
 
 class QueueAdmin:
-    def __init__(self, store: Store, dispatcher: Dispatcher, leaders: Leaders, clock: Clock, *, group_count: int) -> None:
+    def __init__(self, store: Store, dispatcher: Dispatcher, jobs: Jobs, leaders: Leaders, clock: Clock, *, group_count: int) -> None:
         self._store = store
         self._dispatcher = dispatcher
+        self._jobs = jobs
         self._leaders = leaders
         self._clock = clock
         self._group_count = group_count
         self._recorded: defaultdict[str, set[str]] = defaultdict(set)  # names by tenant
         leaders.serve(QUEUE_VIEWS, self._views_here)
+        leaders.serve(QUEUE_LOADS, self.loads_here)
         leaders.serve(QUEUE_NAMES, self._names_here)
         leaders.serve(TENANT_USAGE, self._usage_here)
 
@@ -95,52 +107,111 @@ class QueueAdmin:
         for name in dict.fromkeys(names):
             self.note(tenant, name)
             found.append(self._dispatcher.queues.ensure(tenant, name))
+            found[-1].note_claim()
         return found
+
+    def settings(self, tenant: str, name: str) -> QueueSettings:
+        """As this node knows them."""
+        queue = self._dispatcher.queues.get(tenant, name)
+        return QueueSettings() if queue is None else queue.settings
+
+    # Trouble.
+
+    async def trouble(self, tenant: str) -> list[Trouble]:
+        """What is wrong with a tenant's queues, the worst first. Raises `Unavailable` where some group has no leader."""
+        return sorted(await self.judge(tenant, await self._ask_all(QUEUE_LOADS, tenant)), key=Trouble.rank)
+
+    async def judge(self, tenant: str, parts: Sequence[list[Load]]) -> list[Trouble]:
+        """The same, in no order, of what each node said by `loads_here`."""
+        by_name = {load.name: load for load in parts[0]}
+        async for loads in in_slices([load for part in parts[1:] for load in part], 10 * _LOADS_AT_ONCE):
+            for load in loads:
+                if (first := by_name.setdefault(load.name, load)) is not load:
+                    first.add(load)
+        found, now_ms = [], self._clock.wall_ms()
+        async for loads in in_slices([load for load in by_name.values() if load.ready or load.deaths], 5 * _LOADS_AT_ONCE):
+            found += [trouble for load in loads for trouble in trouble_of(load, self.settings(tenant, load.name), now_ms)]
+        return found
+
+    async def loads_here(self, tenant: str) -> list[Load]:
+        loads, now_ms = [], self._clock.wall_ms()
+        async for queues in in_slices(list(self._dispatcher.queues.of_tenant(tenant)), _LOADS_AT_ONCE):
+            loads += [self._load(queue, now_ms) for queue in queues]
+        return loads
+
+    def _load(self, queue: QueueMemory, now_ms: int) -> Load:
+        activity = queue.activity
+        load = Load(
+            queue.name, max(sum(queue.queued), 0), queue.running, len(queue.waiters), activity.last_claim_at_ms, activity.starts.last_at_ms
+        )
+        if queue.settings.rate_per_s >= 0:
+            load.starts_peak = activity.starts.peak(now_ms - LATELY_MS)
+        if load.ready:
+            load.no_room_at_ms = activity.no_room_at_ms
+            for due_at_ms, lane, is_callback in self._dispatcher.backlog.heads(queue):
+                load.note_due(due_at_ms, is_task=not is_callback, is_precise=not lane)
+        deaths, first_at_ms = activity.deaths.read(now_ms)
+        if deaths:
+            load.deaths, load.first_death_at_ms = deaths, first_at_ms
+            load.last_death = activity.deaths.last_at_ms, self._last_error(queue)
+        return load
+
+    def _last_error(self, queue: QueueMemory) -> str:
+        """What the last job died of; read once, when somebody asks."""
+        activity = queue.activity
+        job_id, activity.last_dead_id = activity.last_dead_id, b""
+        if job_id and group_of(job_id, self._group_count) in self._dispatcher.led:
+            record = self._jobs.read_here(queue.tenant, job_id)
+            activity.last_error = "" if record is None else error_pattern(record.error)
+        return activity.last_error
+
+    async def _ask_all(self, call: Call[Result], *arguments: Any) -> list[Result]:
+        """Every leader, for the jobs; and whoever else answers at once, for workers may wait there."""
+        found = await self._leaders.ask_all(call, lambda _: arguments)
+        leading = set(map(self._leaders.leader_of, range(self._group_count)))
+        return [*found, *(await self._leaders.ask_everyone(call, *arguments, but=leading, timeout_ms=GLANCE_MS)).values()]
 
     # Views.
 
     async def view(self, tenant: str, queue: str) -> QueueView | None:
-        views = await self._views(tenant, [queue])
+        views = await self.views(tenant, [queue])
         return views[0] if views else None
 
-    async def page(self, tenant: str, *, prefix: str = "", after: str, limit: int) -> tuple[list[QueueView], str | None]:
-        """By name from the first after `after`, of those that begin with `prefix`; the name to go on after, None at the end."""
-        found = await self._leaders.ask_all(QUEUE_NAMES, lambda _: (tenant, prefix, after, limit + 1))
-        names = sorted({name for names in found for name in names})
-        views = await self._views(tenant, names[:limit])
-        return views, views[-1].name if len(names) > limit else None
+    async def glance(self, tenant: str, queue: str) -> QueueView | None:
+        """The same of the nodes that answer at once: it never fails, and may lack jobs."""
+        found = await self._leaders.ask_everyone(QUEUE_VIEWS, tenant, [queue], timeout_ms=GLANCE_MS)
+        views = [view for views in found.values() for view in views]
+        return _summed(views) if views else None
 
-    async def _views(self, tenant: str, names: list[str]) -> list[QueueView]:
+    async def names(self, tenant: str, *, prefix: str = "", after: str = "", limit: int = QUEUES_OF_TENANT_MAX) -> list[str]:
+        """In order from the first after `after`, of those that begin with `prefix`."""
+        found = await self._leaders.ask_all(QUEUE_NAMES, lambda _: (tenant, prefix, after, limit))
+        return sorted(dict.fromkeys(name for names in found for name in names))[:limit]
+
+    async def page(self, tenant: str, *, prefix: str = "", after: str, limit: int) -> tuple[list[QueueView], str | None]:
+        """Views of `names`; the name to go on after, None at the end."""
+        names = await self.names(tenant, prefix=prefix, after=after, limit=limit + 1)
+        return await self.views(tenant, names[:limit]), names[limit - 1] if len(names) > limit else None
+
+    async def views(self, tenant: str, names: list[str]) -> list[QueueView]:
+        """Of those that there are."""
         by_name: dict[str, list[QueueView]] = {}
-        for views in await self._leaders.ask_all(QUEUE_VIEWS, lambda _: (tenant, names)):
+        for views in await self._ask_all(QUEUE_VIEWS, tenant, names):
             for view in views:
                 by_name.setdefault(view.name, []).append(view)
-        return [_summed(by_name[name]) for name in names if name in by_name]
+        return [_summed(by_name[name]) async for some in in_slices(names, _LOADS_AT_ONCE) for name in some if name in by_name]
 
     async def _views_here(self, tenant: str, names: Sequence[str]) -> list[QueueView]:
-        """Of the queues that there are, as this node sees them. Yields to the loop on the way: 1,000 take 20 ms."""
-        views = []
-        for place, name in enumerate(names):
-            if (queue := self._dispatcher.queues.get(tenant, name)) is not None:
-                views.append(self._view(queue))
-            if place % _VIEWS_AT_ONCE == _VIEWS_AT_ONCE - 1:
-                await asyncio.sleep(0)
-        return views
+        queues = [queue for name in names if (queue := self._dispatcher.queues.get(tenant, name)) is not None]
+        return [self._view(queue) async for some in in_slices(queues, _VIEWS_AT_ONCE) for queue in some]
 
     def _view(self, queue: QueueMemory) -> QueueView:
         now_ms = self._clock.wall_ms()
-        oldest = self._dispatcher.oldest_ready_at_ms(queue)
-        quantiles = queue.lateness_quantiles_s(now_ms)
+        starts, first_at_ms = queue.activity.starts.read(now_ms)
         return QueueView(
-            queue.tenant,
-            queue.name,
-            queue.settings,
-            self._dispatcher.depth(queue),
-            queue.running,
-            None if oldest is None else max(now_ms - oldest, 0) / 1000,
-            quantiles[0] if quantiles else None,
-            quantiles[1] if quantiles else None,
-        )
+            queue.name, now_ms, queue.settings, self._dispatcher.depth(queue), self._load(queue, now_ms),
+            queue.activity.lateness.quantiles(now_ms), starts * 1000 / max(now_ms - first_at_ms, _RATE_SPAN_MS_MIN),
+        )  # fmt: skip
 
     async def _names_here(self, tenant: str, prefix: str, after: str, limit: int) -> list[str]:
         names = (queue.name for queue in self._dispatcher.queues.of_tenant(tenant) if queue.name > after)
@@ -165,7 +236,7 @@ class QueueAdmin:
         # As many as get a label of their own: each costs some 60 us, and names are the clients' to choose.
         for queue in islice(self._dispatcher.queues, QUEUE_LABELS_MAX):
             depth = {status: sum(counts) for status, counts in self._dispatcher.depth(queue).items()}
-            oldest = self._dispatcher.oldest_ready_at_ms(queue)
+            oldest = self._dispatcher.backlog.oldest_ms(queue)
             age_s = None if oldest is None else max(self._clock.wall_ms() - oldest, 0) / 1000
             yield QueueGauges(queue.tenant, queue.name, depth, age_s)
 
@@ -174,30 +245,24 @@ class QueueAdmin:
     async def put(self, tenant: str, queue: str, settings: QueueSettings, *, author: Author = NOBODY) -> QueueView:
         return await self._change(tenant, queue, PutQueue(tenant, queue, encode_row(settings), author))
 
-    async def pause(self, tenant: str, queue: str, paused: bool, *, author: Author = NOBODY) -> QueueView:
-        return await self._change(tenant, queue, PauseQueue(tenant, queue, paused, author))
+    async def pause(self, tenant: str, queue: str, paused: bool, *, author: Author = NOBODY, note: str = "") -> QueueView:
+        return await self._change(tenant, queue, PauseQueue(tenant, queue, paused, author, note))
 
     async def _change(self, tenant: str, queue: str, command: AnyCommand) -> QueueView:
         self.note(tenant, queue)
         await self._leaders.propose([(keys.META_GROUP, command)])
         row = self._store.get(keys.META, keys.queue_row_key(tenant, queue))
-        if row is None:
-            raise NotFound(f"no queue {queue}")
         # The change is made, and is not refused because somebody cannot say how many jobs there are: they are counted where that is known.
-        nodes = {self._leaders.own_id, *map(self._leaders.leader_of, range(self._group_count))}
-        found = await asyncio.gather(*(self._view_of(node, tenant, queue) for node in nodes if node is not None))
+        view = await self.glance(tenant, queue)
+        if row is None or view is None:
+            raise NotFound(f"no queue {queue}")
         # The other nodes learn it by their replica of the meta group, within a moment; the caller sees it now.
-        return replace(_summed([view for views in found for view in views]), settings=decode_queue(row))
-
-    async def _view_of(self, node: int, tenant: str, queue: str) -> list[QueueView]:
-        """A queue as a node sees it that answers at once; else nothing."""
-        with suppress(WheelschedError):
-            return await self._leaders.ask_node(node, QUEUE_VIEWS, tenant, [queue], timeout_ms=GLANCE_MS)
-        return []
+        return replace(view, settings=decode_queue(row))
 
 
-def _highest(values: Iterable[float | None]) -> float | None:
-    return max((value for value in values if value is not None), default=None)
+def worst_quantiles(parts: Iterable[Quantiles | None]) -> Quantiles | None:
+    known = [part for part in parts if part is not None]
+    return (max(p50 for p50, _ in known), max(p99 for _, p99 in known)) if known else None
 
 
 def _summed(views: Sequence[QueueView]) -> QueueView:
@@ -209,14 +274,7 @@ def _summed(views: Sequence[QueueView]) -> QueueView:
         for status, counts in view.depth.items():
             before = depth.get(status, (0, 0, 0))
             depth[status] = (before[0] + counts[0], before[1] + counts[1], before[2] + counts[2])
-    first = views[0]
-    return QueueView(
-        first.tenant,
-        first.name,
-        first.settings,
-        depth,
-        sum(view.running for view in views),
-        _highest(view.oldest_ready_age_s for view in views),
-        _highest(view.lateness_p50_s for view in views),
-        _highest(view.lateness_p99_s for view in views),
-    )
+    for view in views[1:]:
+        views[0].load.add(view.load)
+    lateness = worst_quantiles(view.lateness for view in views)
+    return replace(views[0], depth=depth, lateness=lateness, starts_per_s=sum(view.starts_per_s for view in views))

@@ -2,23 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from wheelsched.core.clock import Clock
-from wheelsched.core.errors import WheelschedError
 from wheelsched.dispatch.breaker import BreakerState
 from wheelsched.dispatch.callbacks import Callbacks
 from wheelsched.dispatch.targets import Target
 from wheelsched.node.calls import Call
 from wheelsched.node.leaders import Leaders
-
-# A node that does not answer within this has nobody called either, as far as anybody knows.
-GLANCE_MS: Final = 1_000
 
 
 class TargetView(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -48,24 +42,15 @@ class TargetAdmin:
     async def all(self, tenant: str) -> Sequence[TargetView]:
         """Those that were called lately or are not well, by name."""
         by_name: dict[str, list[TargetView]] = {}
-        for views in await self._ask_each(TARGET_VIEWS, tenant):
+        for views in (await self._leaders.ask_everyone(TARGET_VIEWS, tenant)).values():
             for view in views:
                 by_name.setdefault(view.target, []).append(view)
         return [_together(by_name[name]) for name in sorted(by_name)]
 
     async def reset(self, tenant: str, target: str) -> TargetView | None:
         """Close its breaker on all nodes; None where none knows it."""
-        views = [view for view in await self._ask_each(RESET_TARGET, tenant, target) if view is not None]
+        views = [view for view in (await self._leaders.ask_everyone(RESET_TARGET, tenant, target)).values() if view is not None]
         return _together(views) if views else None
-
-    async def _ask_each(self, call: Call[Any], *arguments: str) -> list[Any]:
-        async def ask(node: int) -> list[Any]:
-            with suppress(WheelschedError):
-                return [await self._leaders.ask_node(node, call, *arguments, timeout_ms=GLANCE_MS)]
-            return []
-
-        nodes = [self._leaders.own_id, *self._leaders.peers()]
-        return [answer for answers in await asyncio.gather(*map(ask, nodes)) for answer in answers]
 
     async def _views_here(self, tenant: str) -> list[TargetView]:
         return [self._view(target) for target in self._callbacks.targets if target.tenant == tenant]

@@ -7,10 +7,12 @@ from dataclasses import dataclass
 import msgspec
 
 from wheelsched.core.errors import BY_CODE, OutcomeUnknown, Unavailable
+from wheelsched.dispatch.activity import Quantiles
 from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.rows import JobSpec, JobState, QueueSettings
 from wheelsched.model.schedules import Course, Definition, SkipRow
 from wheelsched.model.states import Status
+from wheelsched.node.trouble import Load, age_s
 
 __all__ = [
     "BackfillCounts", "Beat", "ClaimedJob", "HeartbeatReply", "JobFilter", "JobPage", "JobRecord", "MinuteForecast", "Preview",
@@ -53,16 +55,23 @@ class JobPage:
 
 @dataclass(frozen=True, slots=True)
 class QueueView:
-    """Depth by seen status and priority (critical, default, bulk); ages and lateness in seconds, None where nothing is known."""
+    """Depth by seen status and priority (critical, default, bulk)."""
 
-    tenant: str
     name: str
+    now_ms: int
     settings: QueueSettings
     depth: dict[Status, tuple[int, int, int]]
-    running: int
-    oldest_ready_age_s: float | None
-    lateness_p50_s: float | None
-    lateness_p99_s: float | None
+    load: Load
+    lateness: Quantiles | None
+    starts_per_s: float
+
+    @property
+    def running(self) -> int:
+        return self.load.running
+
+    @property
+    def oldest_ready_age_s(self) -> float | None:
+        return age_s(self.load.due_at_ms, self.now_ms)
 
 
 Beat = tuple[bytes, int, int, int | None, bytes | None]  # (job id, attempt, fencing, lease ms or as it is, progress or as it is)

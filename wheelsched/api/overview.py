@@ -1,0 +1,41 @@
+"""What needs a look."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from wheelsched.api import answers
+from wheelsched.api.request import Request, Response
+from wheelsched.contract import insight
+from wheelsched.contract.bodies import encode
+from wheelsched.core.instants import format_instant
+from wheelsched.dispatch.activity import STEP_MS
+from wheelsched.node import Node
+from wheelsched.node.trouble import Trouble, age_s
+
+KEEP_S: Final = 2.0
+
+
+async def overview(node: Node, request: Request) -> Response:
+    return Response(200, await request.front.cache.get(("overview", request.tenant), KEEP_S, lambda: _make(node, request.tenant)))
+
+
+async def _make(node: Node, tenant: str) -> bytes:
+    view = await node.overviews.read(tenant)
+    return encode(
+        insight.Overview(
+            now=format_instant(view.now_ms),
+            oldest_ready_age_s=age_s(view.oldest_due_at_ms, view.now_ms),
+            lateness=insight.LatenessByTiming(*map(answers.lateness, view.lateness)),
+            jobs=insight.JobSums(*view.jobs),
+            trouble=list(map(_trouble, view.trouble)),
+            history=insight.HistoryInfo(format_instant(view.history_from_ms), STEP_MS // 1000, *view.history),
+        )
+    )
+
+
+def _trouble(found: Trouble) -> insight.TroubleInfo:
+    return insight.TroubleInfo(
+        code=found.code, severity=found.severity, queue=found.queue or None, count=found.count, since=format_instant(found.since_ms),
+        detail=found.detail,
+    )  # fmt: skip

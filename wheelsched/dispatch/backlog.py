@@ -1,0 +1,64 @@
+"""Since when the QUEUED jobs of a queue have been waiting: read off the heads of its ready queues."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from wheelsched.core.ids import group_of_serial
+from wheelsched.dispatch.queues import QueueMemory
+from wheelsched.dispatch.targets import Targets
+from wheelsched.model import keys
+from wheelsched.model.rows import CALLBACK_SHELF, decode_state
+from wheelsched.model.states import Status, due_at_ms, status_of
+from wheelsched.store import Store
+
+_STALE_HEADS_MAX: Final = 100
+_RETRIES: Final = slice(3 * Status.RETRYING, 3 * Status.RETRYING + 3)
+
+
+class Backlog:
+    def __init__(
+        self, store: Store, targets: Targets, watermark_ms: Callable[[int], int], on_stale: Callable[[], None], *, group_count: int
+    ) -> None:
+        self._on_stale = on_stale
+        self._store = store
+        self._targets = targets
+        self._watermark_ms = watermark_ms
+        self._group_count = group_count
+
+    def oldest_ms(self, queue: QueueMemory) -> int | None:
+        """When the job became due that has waited longest."""
+        return min((due_ms for due_ms, _, _ in self.heads(queue)), default=None)
+
+    def heads(self, queue: QueueMemory) -> Iterator[tuple[int, int, bool]]:
+        """(when it became due, lane, whether it is a callback) of the first job of each ready queue. Records that jobs left behind, in
+        front of it, are dropped on the way."""
+        if not any(queue.queued):
+            return
+        if queue.has_callbacks and (parked := self._targets.oldest_parked(queue, self._due_at_ms)) is not None:
+            yield (*parked, True)
+        # A record says it all unless some may be stale, or of retries: those stand at their `fire_at`, and have not waited since then.
+        is_plain = not queue.has_callbacks and queue.ready_count == sum(queue.queued) and queue.cells[_RETRIES] == queue.retrying
+        has_dropped = False
+        for lane, shelf, ready in queue.ready_queues():
+            for _ in range(_STALE_HEADS_MAX):
+                if (head := ready.head()) is None:
+                    break
+                if (due_ms := head[0] if is_plain else self._due_at_ms(lane, head)) is not None:
+                    yield due_ms, lane, shelf >= CALLBACK_SHELF
+                    break
+                ready.take(1)
+                has_dropped = True
+        if has_dropped:
+            self._on_stale()
+
+    def _due_at_ms(self, lane: int, place: tuple[int, int]) -> int | None:
+        """Of the job at (fire_at, serial); None where that is not QUEUED."""
+        group = group_of_serial(place[1], self._group_count)
+        seek = keys.job_seek(group, lane, *place)
+        for key, _ in self._store.scan(keys.JOBS, seek, keys.prefix_end(seek), 1):
+            row = self._store.get(keys.STATE, keys.state_key(group, keys.parse_job_key(key)[4]))
+            if row is not None and status_of(state := decode_state(row), self._watermark_ms(group)) is Status.QUEUED:
+                return due_at_ms(state)
+        return None

@@ -1,0 +1,141 @@
+"""What can be wrong with a queue: one list of words, for the queue's answer, the overview and events.
+
+Trouble is not kept anywhere. It follows from a queue's `Load`, the sum of what all nodes know of it, so each node tells the same.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+import msgspec
+
+from wheelsched.contract.names import TroubleCode
+from wheelsched.model.rows import QueueSettings
+
+NEVER: Final = 1 << 62
+AT_CAP_MS: Final = 10_000
+# A limit counts as reached for this long after it was: between one job's end and the next claim there is always room.
+LATELY_MS: Final = 2_000
+# Somebody meant it, or jobs start on time all the same.
+_WARNINGS: Final = frozenset({"paused", "at-cap", "dying", "clock-off"})
+
+
+class Trouble(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """`queue` empty: of the cluster. `count`: jobs; of the cluster, nodes or groups."""
+
+    code: TroubleCode
+    queue: str
+    count: int
+    since_ms: int
+    detail: str
+
+    @property
+    def severity(self) -> Literal["error", "warning"]:
+        return "warning" if self.code in _WARNINGS else "error"
+
+    def rank(self) -> tuple[bool, int, str]:
+        """Errors first, then the oldest."""
+        return self.code in _WARNINGS, self.since_ms, self.queue
+
+
+class Load(msgspec.Struct, array_like=True, gc=False):
+    """What waits in a queue, and who works on it; see `dispatch.activity.Activity`."""
+
+    name: str
+    ready: int
+    running: int
+    waiting_workers: int
+    last_claim_at_ms: int
+    last_start_at_ms: int
+    no_room_at_ms: int = 0
+    starts_peak: int = 0  # in one second, lately; of a queue with a rate
+    due_at_ms: int = NEVER  # of the job that has waited longest,
+    task_due_at_ms: int = NEVER  # of those that wait for a worker,
+    precise_due_at_ms: int = NEVER  # and of the precise ones
+    deaths: int = 0
+    first_death_at_ms: int = NEVER
+    last_death: tuple[int, str] = (0, "")  # when, and of what
+
+    def note_due(self, at_ms: int, *, is_task: bool, is_precise: bool) -> None:
+        self.due_at_ms = min(self.due_at_ms, at_ms)
+        if is_task:
+            self.task_due_at_ms = min(self.task_due_at_ms, at_ms)
+        if is_precise:
+            self.precise_due_at_ms = min(self.precise_due_at_ms, at_ms)
+
+    def add(self, part: Load) -> None:
+        """What another node knows of the same queue."""
+        self.ready += part.ready
+        self.running += part.running
+        self.waiting_workers += part.waiting_workers
+        self.last_claim_at_ms = max(self.last_claim_at_ms, part.last_claim_at_ms)
+        self.last_start_at_ms = max(self.last_start_at_ms, part.last_start_at_ms)
+        self.no_room_at_ms = max(self.no_room_at_ms, part.no_room_at_ms)
+        self.starts_peak += part.starts_peak
+        self.due_at_ms = min(self.due_at_ms, part.due_at_ms)
+        self.task_due_at_ms = min(self.task_due_at_ms, part.task_due_at_ms)
+        self.precise_due_at_ms = min(self.precise_due_at_ms, part.precise_due_at_ms)
+        self.deaths += part.deaths
+        self.first_death_at_ms = min(self.first_death_at_ms, part.first_death_at_ms)
+        self.last_death = max(self.last_death, part.last_death)
+
+    def is_at_cap(self, settings: QueueSettings, now_ms: int) -> bool:
+        return settings.max_concurrency >= 0 and (self.running >= settings.max_concurrency or now_ms - self.no_room_at_ms < LATELY_MS)
+
+    def is_at_rate(self, settings: QueueSettings, now_ms: int) -> bool:
+        """Judged by what started, for in a cluster a node has no tokens until it asks for some."""
+        rate = settings.rate_per_s
+        if rate < 1:
+            return rate > 0 and now_ms - self.last_start_at_ms < 1000 / rate + LATELY_MS
+        return self.starts_peak >= 0.8 * int(rate)
+
+    def is_deserted(self, settings: QueueSettings, now_ms: int) -> bool:
+        return not self.waiting_workers and now_ms - self.last_claim_at_ms >= settings.late_after_ms
+
+
+def trouble_of(load: Load, settings: QueueSettings, now_ms: int) -> list[Trouble]:
+    """Why its jobs wait, if that is worth a look; and whether they die."""
+    found = []
+    if load.ready and (cause := _cause(load, settings, now_ms)) is not None:
+        code, since_ms, why = cause
+        waiting = "1 job waits" if load.ready == 1 else f"{load.ready:,} jobs wait"
+        found.append(Trouble(code, load.name, load.ready, since_ms, f"{waiting}; {why}"))
+    if load.deaths:
+        error = "" if settings.private else load.last_death[1]
+        detail = ("1 job died" if load.deaths == 1 else f"{load.deaths:,} jobs died") + (error and f"; {error}")
+        found.append(Trouble("dying", load.name, load.deaths, load.first_death_at_ms, detail))
+    return found
+
+
+def _cause(load: Load, settings: QueueSettings, now_ms: int) -> tuple[TroubleCode, int, str] | None:
+    if settings.pause is not None:
+        return "paused", max(settings.pause.at_ms, 0 if load.due_at_ms == NEVER else load.due_at_ms), pause_words(settings)
+    if now_ms - load.due_at_ms >= AT_CAP_MS:
+        if load.is_at_cap(settings, now_ms):
+            return "at-cap", load.due_at_ms, cap_words(load, settings)
+        if load.is_at_rate(settings, now_ms):
+            return "at-cap", load.due_at_ms, rate_words(settings)
+    if now_ms - load.task_due_at_ms >= settings.late_after_ms and load.is_deserted(settings, now_ms):
+        return "no-worker", max(load.task_due_at_ms, load.last_claim_at_ms), "no worker asks"
+    if now_ms - load.precise_due_at_ms >= settings.late_after_ms:
+        why = "their targets do not take them in time" if load.task_due_at_ms == NEVER else "workers ask, but do not keep up"
+        return "late", load.precise_due_at_ms, why
+    return None
+
+
+def age_s(due_at_ms: int, now_ms: int) -> float | None:
+    return None if due_at_ms == NEVER else max(now_ms - due_at_ms, 0) / 1000
+
+
+def pause_words(settings: QueueSettings) -> str:
+    pause = settings.pause
+    assert pause is not None
+    return "the queue is paused" + (pause.by and f" by {pause.by}") + (pause.note and f": {pause.note}")
+
+
+def cap_words(load: Load, settings: QueueSettings) -> str:
+    return f"{load.running:,} of {settings.max_concurrency:,} jobs of the queue run (max_concurrency)"
+
+
+def rate_words(settings: QueueSettings) -> str:
+    return f"the queue starts at most {settings.rate_per_s:g} a second (rate_per_s)"
