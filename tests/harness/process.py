@@ -57,6 +57,7 @@ class NodeProcess:
         data_dir: Path,
         *,
         settings: Mapping[str, object] | None = None,
+        environment: Mapping[str, str] | None = None,
         arguments: Sequence[str] = (),
         command: Sequence[str] = (),
         notes: Path | None = None,
@@ -68,6 +69,7 @@ class NodeProcess:
         `slow_disk`: without notes; a file that says by how many milliseconds each fsync takes longer at present."""
         self.data_dir = data_dir
         self.settings = dict(settings or {})
+        self.environment = dict(environment or {})
         self.command = tuple(command) or ("dev", "--data-dir", str(data_dir), "--port", "0")
         self.arguments = tuple(arguments)
         self.notes = notes
@@ -85,7 +87,7 @@ class NodeProcess:
         _processes.set_forkserver_preload(["tests.harness.process", "wheelsched.cli.serve", "wheelsched.api", "wheelsched.node"])
         self.out_path.write_bytes(b"")
         settings = {"logging.format": "json", **self.settings}
-        environment = {"WHEELSCHED_" + name.upper().replace(".", "__"): str(value) for name, value in settings.items()}
+        environment = {"WHEELSCHED_" + name.upper().replace(".", "__"): str(value) for name, value in settings.items()} | self.environment
         arguments = [*self.command, "--json", *self.arguments]
         files = (str(self.out_path), str(self.log_path))
         watched = None if self.notes is None else (self.notes, self.sync_delay_s)

@@ -93,5 +93,5 @@ def test_changelog_tells_of_this_version() -> None:
 
 
 def test_no_page_or_setting_names_a_path_of_one_machine() -> None:
-    for path in [*PAGES, ROOT / "Makefile", ROOT / ".ci/run", *(ROOT / "conf").glob("*")]:
+    for path in [*PAGES, ROOT / "Makefile", ROOT / ".ci/run", *(ROOT / "conf").rglob("*.*")]:
         assert not re.search(r"/(work|home|root|Users)/", path.read_text(encoding="utf-8")), path

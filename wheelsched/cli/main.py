@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 import click
+from click.shell_completion import CompletionItem
 
 import wheelsched
 from wheelsched.cli.errors import FAILURE, run_and_report
@@ -42,6 +43,7 @@ COMMANDS: Final = {
     "worker": ("worker", "worker", "Run the handlers of an application."),
     "config": ("config", "config", "Check settings, print the reference."),
     "doctor": ("doctor", "doctor", "Check this machine and say what to do."),
+    "completion": ("completion", "completion", "Print the completion script for bash, zsh or fish."),
     "version": ("version", "version", "Print the version."),
 }
 
@@ -56,7 +58,15 @@ class _LazyGroup(click.Group):
         module, attribute, _ = COMMANDS[cmd_name]
         command = getattr(importlib.import_module(f"wheelsched.cli.{module}"), attribute)
         assert isinstance(command, click.Command)
+        if ctx.resilient_parsing:  # a shell asks what may follow
+            from wheelsched.cli.completion import offer_names
+
+            offer_names(command)
         return command
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        commands = [CompletionItem(name, help=text) for name, (_, _, text) in COMMANDS.items() if name.startswith(incomplete)]
+        return commands or super().shell_complete(ctx, incomplete)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):

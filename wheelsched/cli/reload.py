@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 from msgspec.structs import replace
 
+from wheelsched.cli.systemd import Systemd
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.settings import Settings, SettingsError, changed_settings
 from wheelsched.runtime.logs import setup_logs
@@ -48,22 +49,26 @@ class Reload:
             os.close(nowhere)
         self._wanted.set()
 
-    async def run(self, node: Node, reload_executors: Callable[[], None]) -> None:
+    async def run(self, node: Node, systemd: Systemd, reload_executors: Callable[[], None]) -> None:
         """Do what signals ask for, until cancelled. Of several nodes each is told by itself."""
         while True:
             await self._wanted.wait()
             self._wanted.clear()
-            node.files.look_soon()
-            reload_executors()
-            try:
-                self._take_up(node, await asyncio.to_thread(self._load))
-            except SettingsError as error:
-                faults = [str(fault) for fault in error.faults]
-                log.warning("settings_not_reloaded", faults=faults, remedy="mend them and send SIGHUP again; the old ones stay in use")
-            try:
-                await node.zones.reload()
-            except Unavailable as error:
-                log.warning("zones_not_reloaded", error=error.detail)
+            with systemd.reloading():
+                node.files.look_soon()
+                reload_executors()
+                await self._read_again(node)
+
+    async def _read_again(self, node: Node) -> None:
+        try:
+            self._take_up(node, await asyncio.to_thread(self._load))
+        except SettingsError as error:
+            faults = [str(fault) for fault in error.faults]
+            log.warning("settings_not_reloaded", faults=faults, remedy="mend them and send SIGHUP again; the old ones stay in use")
+        try:
+            await node.zones.reload()
+        except Unavailable as error:
+            log.warning("zones_not_reloaded", error=error.detail)
 
     def _take_up(self, node: Node, fresh: Settings) -> None:
         changed = changed_settings(self._settings, fresh)

@@ -24,6 +24,7 @@ from wheelsched.cli.errors import FAILURE, INTERRUPTED, OK, CommandFailed
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
 from wheelsched.cli.reload import Reload
+from wheelsched.cli.systemd import Systemd
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.settings import Settings, own_address
 from wheelsched.runtime.config import Row, Value, data_dir, load_settings
@@ -165,16 +166,16 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
     calm_gc()
     from wheelsched.api import Executors
 
-    executors = Executors(node)
+    executors, systemd = Executors(node), Systemd()
     async with asyncio.TaskGroup() as tasks:
         # `run` closes the store, however it ends: also where the port is taken.
         running = tasks.create_task(node.run(), name="node")
         beside = [
-            tasks.create_task(reload.run(node, executors.reload), name="reload"),
+            tasks.create_task(reload.run(node, systemd, executors.reload), name="reload"),
             tasks.create_task(executors.run(), name="executors"),
         ]
         try:
-            return await _answer_until_stopped(node, running, executors, settings, output, stop)
+            return await _answer_until_stopped(node, running, executors, settings, output, stop, systemd)
         finally:
             for task in beside:
                 task.cancel()
@@ -200,7 +201,7 @@ async def _open(settings: Settings, output: Output, without: tuple[str, ...]) ->
 
 
 async def _answer_until_stopped(
-    node: Node, running: asyncio.Task[None], executors: Executors, settings: Settings, output: Output, stop: _Stop
+    node: Node, running: asyncio.Task[None], executors: Executors, settings: Settings, output: Output, stop: _Stop, systemd: Systemd
 ) -> int:
     from wheelsched import api
 
@@ -210,7 +211,8 @@ async def _answer_until_stopped(
         raise _cannot_listen(settings, error) from error
     try:
         _announce(settings, server.port, output)
-        asked = await stop.wait_or(running)
+        async with systemd.serving(node):
+            asked = await stop.wait_or(running)
         if asked:
             output.say(f"stopping ({stop.signal_name}); once more quits at once")
         # No call is accepted any more and long polls are answered, while the node still finishes what it had accepted.

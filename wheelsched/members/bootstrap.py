@@ -24,6 +24,7 @@ from wheelsched.members.placement import Founding
 from wheelsched.model.members import MemberRow
 from wheelsched.peers.peer import PeerAddress
 from wheelsched.peers.transport import TransportStatistics
+from wheelsched.runtime.process import notify_systemd
 from wheelsched.store import StoreRefused
 
 log = structlog.get_logger(__name__)
@@ -303,6 +304,7 @@ class _Bootstrap:
     async def _report(self) -> None:
         """Tell every few seconds who is waited for: the usual reason is a node that was not started, or an address that is wrong."""
         while True:
+            notify_systemd(f"STATUS=waits for {', '.join(self._missing.values())}")
             await self._clock.sleep_until(self._clock.mono_ms() + self._report_ms)
             reasons = {peer.node: peer.last_refusal for peer in self._transport.statistics().peers}
             missing = {name: reasons.get(node) or "no answer yet" for node, name in self._missing.items()}

@@ -612,13 +612,17 @@ class Node:
 
     # What operators see.
 
+    @property
+    def is_stuck(self) -> bool:
+        return not self.clock_is_virtual and self.clock.mono_ms() - self.dispatcher.firing.swept_at_mono_ms > STUCK_MS
+
     def readiness(self) -> Readiness:
         reasons = []
         if self._draining:
             reasons.append("the node is shutting down")
         if not self._store.writable:
             reasons.append("the disk is nearly full: new jobs are refused")
-        if not self.clock_is_virtual and self.clock.mono_ms() - self.dispatcher.firing.swept_at_mono_ms > STUCK_MS:
+        if self.is_stuck:
             reasons.append("the dispatcher has not looked at its timers for 5 s")
         if not self._is_settled:
             reasons.append("what came due while the node was down is being decided")

@@ -1,0 +1,72 @@
+"""`wheelsched completion`: the script for a shell, and the names of queues and schedules that it offers."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from typing import Any, Final
+
+import click
+from click.shell_completion import CompletionItem, get_completion_class
+
+from wheelsched.cli.options import json_option
+from wheelsched.cli.output import Output
+from wheelsched.cli.remote import Remote
+from wheelsched.client.access import AccessOptions
+from wheelsched.core.addresses import DEFAULT_URL
+
+# Somebody's finger is on the Tab key.
+PATIENCE_S: Final = 0.3
+
+
+@click.command()
+@click.argument("shell", type=click.Choice(("bash", "zsh", "fish")))
+@json_option
+def completion(output: Output, shell: str) -> None:
+    """Print the script that completes commands, options, and the names of queues and schedules.
+
+    In ~/.bashrc (bash 4.4 or later) or ~/.zshrc: `eval "$(wheelsched completion bash)"`, or zsh.
+
+    \b
+    Example:
+      wheelsched completion fish > ~/.config/fish/completions/wheelsched.fish
+    """
+    kind = get_completion_class(shell)
+    assert kind is not None
+    script = kind(click.get_current_context().find_root().command, {}, "wheelsched", "_WHEELSCHED_COMPLETE").source()
+    if output.as_json:
+        output.document({"shell": shell, "script": script})
+    else:
+        click.echo(script)
+
+
+def offer_names(command: click.Command, *, within: str | None = None) -> None:
+    """Let each parameter that names a queue or a schedule be completed from the node."""
+    for parameter in command.params:
+        if parameter.name in ("queue", "queues"):
+            parameter.type = _Name("queues")
+        elif parameter.name == "schedule" or (within == "schedules" and parameter.name in ("name", "names")):
+            parameter.type = _Name("schedules")
+    if isinstance(command, click.Group):
+        for inner in command.commands.values():
+            offer_names(inner, within=command.name)
+
+
+class _Name(click.types.StringParamType):
+    def __init__(self, listing: str) -> None:
+        self._listing = listing
+
+    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
+        names: list[str] = []
+        # No timeout of a socket bounds the lookup of a name, or several nodes in a row.
+        asking = threading.Thread(target=lambda: names.extend(self._ask(ctx.params, incomplete)), daemon=True)
+        asking.start()
+        asking.join(PATIENCE_S)
+        return [CompletionItem(name) for name in names]
+
+    def _ask(self, options: dict[str, Any], prefix: str) -> list[str]:
+        with suppress(Exception):  # whatever was said would land in the middle of the user's line
+            access: Any = {name: options[name] for name in AccessOptions.__annotations__ if options.get(name)}
+            page = Remote(options.get("url") or DEFAULT_URL, access, retries=0).get(f"/v1/{self._listing}", {"prefix": prefix or None})
+            return [item["name"] for item in page[self._listing]]
+        return []
