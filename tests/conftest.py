@@ -45,6 +45,8 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "blocking_allowed: this test may block the event loop")
     config.addinivalue_line("markers", "linux: needs /proc, /dev/full, a tmpfs or loopback addresses beside 127.0.0.1; skipped elsewhere")
     allow_open_files()
+    if platform.system() == "Darwin":  # whose own temporary folder has so long a name that no socket fits below it
+        os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
     # Also where pytest runs without the project's own configuration.
     if getattr(config.option, "asyncio_mode", None) is None:
         config.option.asyncio_mode = "auto"

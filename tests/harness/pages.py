@@ -1,73 +1,213 @@
-"""Pages as their readers follow them: blocks of a page, and terminals in which they are pasted."""
+"""Pages as their readers follow them: the code blocks of a page, in order, in one folder, against one node.
+
+sh      pasted into one shell; a line that fails ends it. A block that ends with a node or a worker gets a terminal of its own.
+python  run in one namespace, `await` allowed; with `# name.py` as its first line it is saved under that name and imported.
+yaml    checked as settings; below `<!-- applied -->` the node is started anew with them.
+json    parsed.
+text    output, or a drawing; and so is `mermaid`.
+
+Any other block stands below `<!-- not run: the reason -->`. A page that does not start a node is given one.
+"""
 
 from __future__ import annotations
 
+import ast
+import asyncio
+import importlib
+import inspect
+import json
 import os
 import re
 import signal
 import subprocess
-from contextlib import suppress
+import sys
+import sysconfig
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import Final, Self
+from typing import Any, Final, NamedTuple
 
-BLOCK: Final = re.compile(r"^```(\w*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
-FILE_NAME: Final = re.compile(r"# (\S+\.py)\n")
+import pytest
 
-# Pasted before the lines of the page: the first one that fails ends the shell, and is named.
-STRICT: Final = """set -o pipefail; trap 'echo "the page fails at: $BASH_COMMAND" >&2; exit 1' ERR\n"""
+from tests.harness.links import free_ports
+from tests.harness.process import NodeProcess
+from wheelsched.cli.serve import DEV_GROUP_COUNT
+from wheelsched.runtime.config import check_settings
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+# Stands for 10.0.0. On Linux all of 127.0.0.0/8 is this machine; the process id keeps runs apart.
+OWN_NETWORK: Final = f"127.{1 + os.getpid() // 250 % 250}.{1 + os.getpid() % 250}."
+
+_BLOCK: Final = re.compile(r"^(?:<!-- ([^\n]*) -->\n+)?( *)```(\S*)\n(.*?)^\2```$", re.DOTALL | re.MULTILINE)
+_FILE_NAME: Final = re.compile(r"# (\S+\.py)\n")
+_STARTS_NODE: Final = re.compile(r"^wheelsched (dev|serve)\b", re.MULTILINE)
+_GOES_ON: Final = re.compile(r"^wheelsched (dev|serve|worker)\b[^&\n]*\n\Z", re.MULTILINE)
+_IS_UP: Final = "listens on http|worker_started"
+_STRICT: Final = """set -o pipefail; trap 'echo "the page fails at: $BASH_COMMAND" >&2; exit 1' ERR\n"""
+_PATIENCE_S: Final = 120
+
+
+class Block(NamedTuple):
+    place: str
+    language: str
+    text: str
+    remark: str
+
+
+def blocks_of(page: Path) -> Iterator[Block]:
+    """Those that are to be run."""
+    text = page.read_text(encoding="utf-8")
+    for found in _BLOCK.finditer(text):
+        remark, _, language, code = found.groups("")
+        if language not in ("text", "mermaid") and not remark.startswith("not run: "):
+            line = text.count("\n", 0, found.start(3)) + 1
+            yield Block(f"{page.name}:{line}", language, code, remark)
+
+
+@contextmanager
+def reading(folder: Path, venv: str | None = None) -> Iterator[Reader]:
+    """A reader in `folder`, which looks like a clone where `make` has nothing left to do."""
+    (folder / ".venv/bin").mkdir(parents=True)
+    (folder / ".venv/bin/activate").touch()
+    (folder / "Makefile").write_text("setup:\n")
+    (folder / ".curlrc").write_text("fail\nshow-error\n")
+    with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
+        reader = Reader(folder, stack)
+        for name in [name for name in os.environ if name.startswith(("WHEELSCHED_", "CURL_"))]:
+            patch.delenv(name)
+        patch.setenv("WHEELSCHED_URL", reader.url)
+        patch.setenv("PATH", f"{venv}/bin" if venv else sysconfig.get_path("scripts"), prepend=os.pathsep)
+        patch.syspath_prepend(folder)
+        patch.chdir(folder)
+        yield reader
+    assert "Traceback" not in reader.shown, reader.shown
+
+
+class Reader:
+    """Addresses of a page may be taken on this machine: each is replaced by a free one, in `conf/` too."""
+
+    def __init__(self, folder: Path, stack: ExitStack) -> None:
+        self._folder, self._stack = folder, stack
+        self._ports = dict(zip(("8080", "8081", "8082", "8083", "7081", "7082", "7083"), free_ports(7), strict=True))
+        self.url = f"http://127.0.0.1:{self._ports['8080']}"
+        self._node = NodeProcess(folder / "node", command=("dev",), settings={"http.port": self._ports["8080"]})
+        stack.callback(self._node.kill)
+        self._terminals: list[Terminal] = []  # the reader's own first, then those of nodes and workers
+        self._names: dict[str, Any] = {"__name__": "page"}
+        self._runner = stack.enter_context(asyncio.Runner(loop_factory=asyncio.new_event_loop))
+        (folder / "conf").mkdir()
+        for file in (ROOT / "conf").glob("*.yaml"):
+            (folder / "conf" / file.name).write_text(self._with_own_addresses(file.read_text(encoding="utf-8")), encoding="utf-8")
+
+    @property
+    def shown(self) -> str:
+        """By all terminals, and in the node's log."""
+        return "".join(terminal.shown for terminal in self._terminals) + self._node.log()
+
+    def follow(self, page: Path) -> None:
+        blocks = list(blocks_of(page))
+        code = "".join(block.text for block in blocks if block.language in ("sh", "python"))
+        if ("wheelsched" in code or "curl" in code) and not _STARTS_NODE.search(code):
+            self._node.start()
+        self._open_terminal()
+        for block in blocks:
+            try:
+                self._do(block._replace(text=self._with_own_addresses(block.text)))
+            except Exception as error:
+                error.add_note(f"in the block at {block.place}")
+                raise
+        self._wait_until_up()
+
+    def _with_own_addresses(self, text: str) -> str:
+        for port, own in self._ports.items():
+            text = re.sub(rf"(localhost|127\.0\.0\.1):{port}", f"127.0.0.1:{own}", text)
+        return text.replace("10.0.0.", OWN_NETWORK)
+
+    def _do(self, block: Block) -> None:
+        if block.language == "sh" and (command := _GOES_ON.search(block.text)):
+            port = f"export WHEELSCHED_HTTP__PORT={self._ports['8080']}\n" if command[1] == "dev" else ""
+            self._open_terminal().paste(port + block.text)
+            return
+        # Only now: the nodes of a cluster wait for each other.
+        self._wait_until_up()
+        match block.language:
+            case "sh":
+                self._terminals[0].paste(f"{{ {block.text}}} </dev/null\necho done with {block.place}.\n")
+                self._terminals[0].wait_for(re.escape(f"done with {block.place}."))
+            case "python":
+                self._run_python(block)
+            case "yaml":
+                self._take_settings(block)
+            case "json":
+                json.loads(block.text)
+            case other:
+                raise AssertionError(f"nobody runs a block of {other or 'no language'}; see tests/harness/pages.py")
+
+    def _run_python(self, block: Block) -> None:
+        if named := _FILE_NAME.match(block.text):
+            file = self._folder / named[1]
+            file.write_text(block.text, encoding="utf-8")
+            importlib.invalidate_caches()
+            self._stack.callback(sys.modules.pop, file.stem, None)
+            importlib.import_module(file.stem)
+            return
+        running = eval(compile(block.text, block.place, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), self._names)
+        if inspect.iscoroutine(running):
+            self._runner.run(running)
+
+    def _take_settings(self, block: Block) -> None:
+        file = self._folder / "settings.yaml"
+        file.write_text(block.text, encoding="utf-8")
+        check_settings(file)
+        if block.remark == "applied":
+            self._node.kill()
+            self._node.command = ("serve", "-c", str(file))
+            self._node.settings["cluster.group_count"] = DEV_GROUP_COUNT
+            self._node.start()
+
+    def _open_terminal(self) -> Terminal:
+        self._terminals.append(self._stack.enter_context(closing(Terminal(self._folder / f"terminal-{len(self._terminals)}"))))
+        return self._terminals[-1]
+
+    def _wait_until_up(self) -> None:
+        for terminal in self._terminals[1:]:
+            terminal.wait_for(_IS_UP)
 
 
 class Terminal:
-    """A fresh shell; what it shows is in `shown`. At the end of the block Ctrl-C is pressed."""
+    """A fresh shell; what it shows goes into the file `screen`."""
 
-    def __init__(self, folder: Path, name: str, **variables: str) -> None:
-        bare = {key: value for key, value in os.environ.items() if not key.startswith(("WHEELSCHED_", "CURL_"))}
-        self._shown = folder / f"{name}.shown"
-        with self._shown.open("w") as shown:
+    def __init__(self, screen: Path) -> None:
+        self._screen = screen
+        with screen.open("w") as shown:
             self._shell = subprocess.Popen(
                 ["bash", "--norc"],
-                cwd=folder,
-                env={**bare, "HOME": str(folder), **variables},
+                env={**os.environ, "HOME": str(screen.parent)},
                 start_new_session=True,
-                text=True,
+                bufsize=0,
                 stdin=subprocess.PIPE,
                 stdout=shown,
                 stderr=subprocess.STDOUT,
             )
-        self.paste(STRICT)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        try:
-            self.interrupt()
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(self._shell.pid, signal.SIGKILL)
+        self.paste(_STRICT)
 
     @property
     def shown(self) -> str:
-        return self._shown.read_text()
-
-    @property
-    def has_ended(self) -> bool:
-        return self._shell.poll() is not None
+        return self._screen.read_text(encoding="utf-8", errors="replace")
 
     def paste(self, lines: str) -> None:
         assert self._shell.stdin is not None
-        with suppress(BrokenPipeError):  # it has ended; `leave` says how
-            self._shell.stdin.write(lines)
-            self._shell.stdin.flush()
+        self._shell.stdin.write(lines.encode())
 
-    def leave(self) -> int:
-        """Close it behind the last line; 0 if each was a success."""
-        assert self._shell.stdin is not None
-        with suppress(BrokenPipeError):
-            self._shell.stdin.close()
-        return self._shell.wait(60)
+    def wait_for(self, pattern: str) -> None:
+        give_up = time.monotonic() + _PATIENCE_S
+        while not re.search(pattern, self.shown):
+            assert self._shell.poll() is None and time.monotonic() < give_up, self.shown[-3000:]
+            time.sleep(0.02)
 
-    def interrupt(self) -> None:
-        if not self.has_ended:
-            os.killpg(self._shell.pid, signal.SIGINT)
-            self.leave()
+    def close(self) -> None:
+        """With all that runs in it."""
+        with suppress(ProcessLookupError, PermissionError):  # the second is how macOS says that only zombies are left
+            os.killpg(self._shell.pid, signal.SIGKILL)
+        self._shell.communicate()

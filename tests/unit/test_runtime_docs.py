@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import importlib.util
 import re
@@ -60,13 +59,6 @@ def test_settings_and_metrics_named_in_pages_exist(page: Path) -> None:
         if metric in ("node", "client"):
             continue  # the fixtures for pytest
         assert f"wheelsched_{metric}" in body, metric
-
-
-def test_python_in_the_readme_is_python() -> None:
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(encoding="utf-8"), re.DOTALL)
-    assert len(blocks) >= 2
-    for block in blocks:
-        ast.parse(block)
 
 
 def test_commands_in_pages_exist() -> None:
