@@ -1,5 +1,6 @@
 """Builds the native modules. Each is optional: without a compiler the plain-Python twins are used."""
 
+import os
 import sys
 
 from setuptools import Extension, setup
@@ -9,13 +10,16 @@ try:
 except ImportError:
     cythonize = None
 
+# These come last on the command line, and would win over a level that the builder chose.
+OPTIMISATION = [] if "-O" in os.environ.get("CFLAGS", "") else ["-O3"]
+
 
 def native_modules() -> list[Extension]:
     # The records are little endian on the wire and in memory alike; a big-endian machine keeps the twins.
     if cythonize is None or sys.byteorder != "little":
         return []
     sources = [
-        Extension(f"wheelsched._native.{name}", [f"native/{name}.pyx"], extra_compile_args=["-O3"])
+        Extension(f"wheelsched._native.{name}", [f"native/{name}.pyx"], extra_compile_args=OPTIMISATION)
         for name in ("wheel", "ready", "batches", "rows")
     ]
     modules = cythonize(sources, include_path=["native"], build_dir="build/cython", language_level=3)

@@ -1,0 +1,7 @@
+apiVersion: v2
+name: wheelsched
+description: A durable job scheduler
+type: application
+version: 0.1.0
+appVersion: 0.1.0
+kubeVersion: ">=1.27.0-0"

@@ -1,0 +1,87 @@
+{{/* Short enough for the suffixes of pods and revisions. */}}
+{{- define "wheelsched.name" -}}
+{{- ternary .Release.Name (printf "%s-wheelsched" .Release.Name) (contains "wheelsched" .Release.Name) | trunc 50 | trimSuffix "-" -}}
+{{- end }}
+
+{{- define "wheelsched.labels" -}}
+app.kubernetes.io/name: wheelsched
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{- define "wheelsched.nodeLabels" -}}
+{{ include "wheelsched.labels" . }}
+app.kubernetes.io/component: node
+{{- end }}
+
+{{- define "wheelsched.metadata" -}}
+name: {{ include "wheelsched.name" . }}
+namespace: {{ .Release.Namespace | quote }}
+labels: {{- include "wheelsched.labels" . | nindent 2 }}
+{{- end }}
+
+{{- define "wheelsched.scheme" }}{{ if .Values.tlsSecret }}https{{ else }}http{{ end }}{{ end }}
+
+{{/* The name by which clients call, and what follows a pod's name in its own. */}}
+{{- define "wheelsched.host" }}{{ include "wheelsched.name" . }}.{{ .Release.Namespace }}.svc{{ end }}
+{{- define "wheelsched.domain" }}{{ include "wheelsched.name" . }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}{{ end }}
+
+{{- define "wheelsched.pod" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+terminationGracePeriodSeconds: 60
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{- define "wheelsched.container" -}}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{- define "wheelsched.ownSettings" -}}
+{{- $name := include "wheelsched.name" . }}
+{{- $domain := include "wheelsched.domain" . }}
+{{- $replicas := int .Values.replicas }}
+{{- if or (lt $replicas 1) (eq $replicas 2) }}{{ fail "replicas must be 1, or 3 and more: two nodes survive no failure" }}{{ end }}
+cluster:
+  name: {{ $name }}
+  {{- if gt $replicas 1 }}
+  nodes:
+    {{- range until $replicas }}
+    - {id: {{ $name }}-{{ . }}, http: "{{ $name }}-{{ . }}.{{ $domain }}:8080", peer: "{{ $name }}-{{ . }}.{{ $domain }}:7080"}
+    {{- end }}
+  {{- end }}
+  secret_file: /etc/wheelsched/secrets/cluster-secret
+  {{- if .Values.tlsSecret }}
+  tls: {cert_file: /etc/wheelsched/tls/tls.crt, key_file: /etc/wheelsched/tls/tls.key, ca_file: /etc/wheelsched/tls/ca.crt}
+  {{- end }}
+node:
+  data_dir: /var/lib/wheelsched/data
+  peer_listen: 0.0.0.0:7080
+http:
+  host: 0.0.0.0
+  {{- if .Values.tlsSecret }}
+  tls: {cert_file: /etc/wheelsched/tls/tls.crt, key_file: /etc/wheelsched/tls/tls.key}
+  {{- else }}
+  behind_proxy: true
+  {{- end }}
+auth:
+  mode: token
+  admin_token_file: /etc/wheelsched/secrets/admin-token
+logging:
+  format: json
+{{- end }}
+
+{{- define "wheelsched.settings" -}}
+{{ mergeOverwrite (include "wheelsched.ownSettings" . | fromYaml) .Values.settings | toYaml }}
+{{- end }}

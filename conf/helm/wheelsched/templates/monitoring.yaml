@@ -1,0 +1,33 @@
+{{- if .Values.podMonitor.enabled }}
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata: {{- include "wheelsched.metadata" . | nindent 2 }}
+  {{- with .Values.podMonitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+spec:
+  # The alerts ask for job="wheelsched".
+  jobLabel: app.kubernetes.io/name
+  selector:
+    matchLabels: {{- include "wheelsched.nodeLabels" . | nindent 6 }}
+  podMetricsEndpoints:
+    - port: api
+      scheme: {{ include "wheelsched.scheme" . }}
+      {{- if not (dig "http" "open_metrics" false .Values.settings) }}
+      authorization:
+        credentials:
+          name: {{ required "/metrics needs a token: set podMonitor.tokenSecret, or settings.http.open_metrics" .Values.podMonitor.tokenSecret }}
+          key: token
+      {{- end }}
+      {{- if .Values.tlsSecret }}
+      tlsConfig:
+        serverName: {{ include "wheelsched.host" . }}
+        ca: {secret: {name: {{ .Values.tlsSecret }}, key: ca.crt}}
+      {{- end }}
+{{- end }}
+{{- if .Values.prometheusRule.enabled }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata: {{- include "wheelsched.metadata" . | nindent 2 }}
+  {{- with .Values.prometheusRule.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+spec: {{- .Files.Get "alerts.yaml" | fromYaml | toYaml | nindent 2 }}
+{{- end }}

@@ -1,0 +1,109 @@
+{{- $name := include "wheelsched.name" . }}
+{{- $scheme := include "wheelsched.scheme" . | upper }}
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "wheelsched.metadata" . | nindent 2 }}
+data:
+  wheelsched.yaml: | {{- include "wheelsched.settings" . | nindent 4 }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {{- include "wheelsched.metadata" . | nindent 2 }}
+spec:
+  replicas: {{ .Values.replicas }}
+  serviceName: {{ $name }}-nodes
+  # At the first start no node is ready before all are there.
+  podManagementPolicy: Parallel
+  # Time for a node that is back to catch up before the next one goes.
+  minReadySeconds: 10
+  selector:
+    matchLabels: {{- include "wheelsched.nodeLabels" . | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "wheelsched.nodeLabels" . | nindent 8 }}
+      annotations:
+        checksum/settings: {{ include "wheelsched.settings" . | sha256sum | quote }}
+    spec:
+      {{- include "wheelsched.pod" . | nindent 6 }}
+      {{- range $key, $value := pick .Values "nodeSelector" "tolerations" "serviceAccountName" }}
+      {{- if $value }}
+      {{ $key }}: {{ toJson $value }}
+      {{- end }}
+      {{- end }}
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: {{ .Values.whenHostsAreShort }}
+          labelSelector:
+            matchLabels: {{- include "wheelsched.nodeLabels" . | nindent 14 }}
+      containers:
+        - name: node
+          image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+          args: [serve, -c, /etc/wheelsched/settings/wheelsched.yaml]
+          env:
+            - name: WHEELSCHED_NODE__ID
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            # For commands run by `kubectl exec`.
+            - {name: WHEELSCHED_TOKEN_FILE, value: /etc/wheelsched/secrets/admin-token}
+            {{- if .Values.tlsSecret }}
+            - {name: WHEELSCHED_URL, value: "https://$(WHEELSCHED_NODE__ID):8080"}
+            - {name: WHEELSCHED_CA_FILE, value: /etc/wheelsched/tls/ca.crt}
+            {{- end }}
+            {{- range .Values.env }}
+            - {{ toJson . }}
+            {{- end }}
+          ports:
+            - {name: api, containerPort: 8080}
+            - {name: peer, containerPort: 7080}
+          # The port opens when the log is replayed, and at the first start when all nodes have met.
+          startupProbe:
+            httpGet: {path: /livez, port: api, scheme: {{ $scheme }}}
+            periodSeconds: 2
+            failureThreshold: 300
+          livenessProbe:
+            httpGet: {path: /livez, port: api, scheme: {{ $scheme }}}
+            timeoutSeconds: 5
+          readinessProbe:
+            httpGet: {path: /readyz, port: api, scheme: {{ $scheme }}}
+            periodSeconds: 3
+            timeoutSeconds: 3
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          {{- include "wheelsched.container" . | nindent 10 }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/wheelsched}
+            - {name: tmp, mountPath: /tmp}
+            - {name: settings, mountPath: /etc/wheelsched/settings}
+            - {name: secrets, mountPath: /etc/wheelsched/secrets}
+            {{- if .Values.tlsSecret }}
+            - {name: tls, mountPath: /etc/wheelsched/tls}
+            {{- end }}
+            {{- range .Values.volumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
+      volumes:
+        - {name: tmp, emptyDir: {}}
+        - {name: settings, configMap: {name: {{ $name }}}}
+        - {name: secrets, secret: {secretName: {{ .Values.secret | default $name }}}}
+        {{- with .Values.tlsSecret }}
+        - {name: tls, secret: {secretName: {{ . }}}}
+        {{- end }}
+        {{- range .Values.volumes }}
+        - {{ toJson . }}
+        {{- end }}
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: {{ .Values.storage.size }}}}
+        {{- with .Values.storage.className }}
+        storageClassName: {{ . }}
+        {{- end }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {{- include "wheelsched.metadata" . | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "wheelsched.nodeLabels" . | nindent 6 }}

@@ -1,0 +1,143 @@
+"""The Helm chart, without Kubernetes: what it renders is valid, and nodes that are started as its pods would be form a cluster."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from http_calls import wait_until
+
+from tests.harness.certificates import Authority
+from tests.harness.pages import OWN_NETWORK, ROOT
+from tests.harness.process import MakeNode
+from wheelsched import __version__
+from wheelsched.client import Client
+from wheelsched.core.tokens import new_token
+from wheelsched.runtime.config import check_settings
+
+CHART = ROOT / "conf/helm/wheelsched"
+MANIFEST = list(yaml.safe_load_all((ROOT / "conf/kubernetes.yaml").read_text()))
+EVERYTHING = {
+    "tlsSecret": "tls",
+    "ingress": {"enabled": True, "host": "jobs.example.org", "className": "traefik", "tlsSecret": "public"},
+    "networkPolicy": {"enabled": True},
+    "podMonitor": {"enabled": True, "tokenSecret": "scraper", "labels": {"release": "prometheus"}},
+    "prometheusRule": {"enabled": True},
+    "workers": {"mailer": {"image": "shop:1", "app": "shop.tasks:app", "tokenSecret": "mailer", "env": [{"name": "A", "value": "1"}]}},
+    "nodeSelector": {"disk": "ssd"},
+    "volumes": [{"name": "backups", "emptyDir": {}}],
+    "volumeMounts": [{"name": "backups", "mountPath": "/backups"}],
+    # Helm reads numbers as floats, and may write a large one with an exponent.
+    "settings": {"store": {"log_bytes_max": 2**34}, "cluster": {"group_count": 4}},
+}
+VALUES = {"one": {"replicas": 1}, "three": {}, "five": {"replicas": 5}, "everything": EVERYTHING}
+
+
+def helm(*arguments: str, values: dict[str, Any]) -> str:
+    if not shutil.which("helm"):
+        pytest.skip("no helm")
+    done = subprocess.run(["helm", *arguments, CHART, "-n", "wheelsched", "-f-"], input=json.dumps(values), capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def rendered(values: dict[str, Any]) -> list[Any]:
+    return list(yaml.safe_load_all(helm("template", "wheelsched", values=values)))
+
+
+def the(kind: str, documents: list[Any]) -> Any:
+    (found,) = [document for document in documents if document["kind"] == kind]
+    return found
+
+
+@pytest.fixture(scope="module")
+def secrets(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, str]]:
+    """What the operator has created: files by the name of their Secret."""
+    authority = Authority(tmp_path_factory.mktemp("tls"))
+    issued = authority.issue("tls", *(f"DNS:wheelsched-{number},IP:{OWN_NETWORK}1{number}" for number in range(3)))
+    tls = {"tls.crt": issued.cert_file, "tls.key": issued.key_file, "ca.crt": authority.ca_file}
+    own = {"admin-token": new_token(), "cluster-secret": new_token()}
+    return {"wheelsched": own, "tls": {name: Path(file).read_text() for name, file in tls.items()}}
+
+
+def lay_out_pod(root: Path, number: int, documents: list[Any], secrets: dict[str, dict[str, str]]) -> list[str]:
+    """Play the kubelet: the pod's volumes below `root`, a loopback address for each pod. Returns the arguments of its command."""
+
+    def moved(text: str) -> str:
+        text = re.sub(r"wheelsched-(\d)\.wheelsched-nodes\.wheelsched\.svc\.cluster\.local", rf"{OWN_NETWORK}1\1", text)
+        return re.sub(r"/(etc|var/lib)/wheelsched", rf"{root}\g<0>", text).replace("0.0.0.0", f"{OWN_NETWORK}1{number}")
+
+    pod = the("StatefulSet", documents)["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    folders = {mount["name"]: root / mount["mountPath"][1:] for mount in container["volumeMounts"]}
+    for volume in pod["volumes"]:
+        folders[volume["name"]].mkdir(parents=True, exist_ok=True)
+        if "emptyDir" not in volume:
+            files = secrets[volume["secret"]["secretName"]] if "secret" in volume else the("ConfigMap", documents)["data"]
+            for name, text in files.items():
+                (folders[volume["name"]] / name).write_text(moved(text))
+    return [moved(argument) for argument in container["args"]]
+
+
+def test_the_chart_is_of_this_version() -> None:
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert chart["version"] == chart["appVersion"] == __version__
+
+
+def test_the_manifest_is_the_chart_with_its_defaults() -> None:
+    assert rendered({}) == MANIFEST, "run: make chart"
+
+
+@pytest.mark.parametrize("name", VALUES)
+def test_it_passes_lint_and_its_settings_pass_the_check(name: str, secrets: Any, tmp_path: Path) -> None:
+    helm("lint", "--strict", values=VALUES[name])
+    *_, file = lay_out_pod(tmp_path, 0, rendered(VALUES[name]), secrets)
+    as_in_the_pod = {
+        "WHEELSCHED_NODE__ID": "wheelsched-0",
+        "WHEELSCHED_HTTP__HOST": "0.0.0.0",
+        "WHEELSCHED_NODE__PEER_LISTEN": "0.0.0.0:7080",
+    }
+    settings = check_settings(Path(file), environment=as_in_the_pod)
+    assert (len(settings.cluster.nodes) or 1) == VALUES[name].get("replicas", 3)
+
+
+@pytest.mark.parametrize("name", VALUES)
+def test_kubernetes_knows_every_field(name: str) -> None:
+    validator = pytest.importorskip("kubernetes_validate", reason="no kubernetes-validate: make chart")
+    for document in rendered(VALUES[name]):
+        if not document["apiVersion"].startswith("monitoring.coreos.com"):
+            validator.validate(document, validator.latest_version(), strict=True)
+
+
+def test_the_operator_is_given_the_alerts_and_a_way_in() -> None:
+    documents = rendered(EVERYTHING)
+    assert the("PodMonitor", documents)["metadata"]["labels"]["release"] == "prometheus"
+    assert the("PodMonitor", documents)["spec"]["podMetricsEndpoints"] == [
+        {
+            "port": "api",
+            "scheme": "https",
+            "authorization": {"credentials": {"name": "scraper", "key": "token"}},
+            "tlsConfig": {"serverName": "wheelsched.wheelsched.svc", "ca": {"secret": {"name": "tls", "key": "ca.crt"}}},
+        }
+    ]
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("tls", [False, True], ids=["manifest", "tls"])
+def test_three_pods_form_a_cluster(tls: bool, secrets: Any, make_node: MakeNode, tmp_path: Path) -> None:
+    documents = rendered(EVERYTHING) if tls else MANIFEST
+    commands = [lay_out_pod(tmp_path / str(number), number, documents, secrets) for number in range(3)]
+    nodes = [make_node(str(number), command=commands[number], settings={"node.id": f"wheelsched-{number}"}) for number in range(3)]
+    for node in nodes:
+        node.spawn()
+    urls = [node.wait_ready() for node in nodes]
+    access = {"token": secrets["wheelsched"]["admin-token"], "ca_file": tmp_path / "0/etc/wheelsched/tls/ca.crt" if tls else None}
+    with Client(urls[0], **access) as first, Client(urls[2], **access) as third:
+        job = first.jobs.create("mail")
+        assert wait_until(lambda: third.claim("mail", wait_s=5))[0].job_id == job.job_id
