@@ -25,6 +25,7 @@ from wheelsched.store import StoreFailed
 TENANT = "default"
 
 pytestmark = pytest.mark.virtual_time
+of_queue_or_tenant = pytest.mark.parametrize("of", ["queues/q", f"tenants/{TENANT}"])
 
 
 class Capped:
@@ -100,11 +101,11 @@ class Capped:
 
 
 @asynccontextmanager
-async def open_capped(count: int = 3, **settings: Any) -> AsyncIterator[Capped]:
+async def open_capped(count: int = 3, *, of: str = "queues/q", **settings: Any) -> AsyncIterator[Capped]:
     async with open_test_cluster(count) as cluster:
         capped = Capped(cluster)
         try:
-            await capped.put_queue(**settings)
+            await call(cluster.face(1), "PUT", f"/v1/{of}", settings)
             yield capped
         finally:
             await capped.close()
@@ -123,8 +124,9 @@ async def spread(capped: Capped) -> None:
     await cluster.wait_led()
 
 
-async def test_three_leaders_keep_one_cap_and_all_jobs_run() -> None:
-    async with open_capped(max_concurrency=2) as capped:
+@of_queue_or_tenant
+async def test_three_leaders_keep_one_cap_and_all_jobs_run(of: str) -> None:
+    async with open_capped(of=of, max_concurrency=2) as capped:
         await spread(capped)
         await capped.create(60)
         async with asyncio.timeout(60):
@@ -133,8 +135,9 @@ async def test_three_leaders_keep_one_cap_and_all_jobs_run() -> None:
         assert capped.succeeded() == 60
 
 
-async def test_three_leaders_keep_one_cap_for_tasks_and_callbacks_together() -> None:
-    async with open_capped(max_concurrency=5) as capped:
+@of_queue_or_tenant
+async def test_three_leaders_keep_one_cap_for_tasks_and_callbacks_together(of: str) -> None:
+    async with open_capped(of=of, max_concurrency=5) as capped:
         await spread(capped)
         await capped.create(60)
         await capped.create(60, target=b'{"url":"http://a.example/"}')
@@ -160,8 +163,9 @@ async def test_three_leaders_keep_one_cap_for_tasks_and_callbacks_together() -> 
         assert called == 60
 
 
-async def test_a_cap_holds_while_leaders_die_and_hand_over() -> None:
-    async with open_capped(max_concurrency=3) as capped:
+@of_queue_or_tenant
+async def test_a_cap_holds_while_leaders_die_and_hand_over(of: str) -> None:
+    async with open_capped(of=of, max_concurrency=3) as capped:
         cluster = capped.cluster
         await spread(capped)
         await capped.create(150)
@@ -184,8 +188,9 @@ async def test_a_cap_holds_while_leaders_die_and_hand_over() -> None:
         assert 2 <= capped.most <= 3
 
 
-async def test_room_is_given_to_the_leader_that_has_the_jobs() -> None:
-    async with open_capped(max_concurrency=10) as capped:
+@of_queue_or_tenant
+async def test_room_is_given_to_the_leader_that_has_the_jobs(of: str) -> None:
+    async with open_capped(of=of, max_concurrency=10) as capped:
         await spread(capped)
         loop = asyncio.get_running_loop()
         held = []
@@ -206,8 +211,9 @@ async def test_room_is_given_to_the_leader_that_has_the_jobs() -> None:
         assert capped.most == 10
 
 
-async def test_all_of_a_cap_can_be_used_by_one_leader() -> None:
-    async with open_capped(max_concurrency=9) as capped:
+@of_queue_or_tenant
+async def test_all_of_a_cap_can_be_used_by_one_leader(of: str) -> None:
+    async with open_capped(of=of, max_concurrency=9) as capped:
         await spread(capped)
         await capped.create(20, group=1)
         jobs: list[ClaimedJob] = []

@@ -6,12 +6,13 @@ from typing import Any
 
 import pytest
 from builders import NOW_MS, EngineGroup, a_completion, a_create, must
+from msgspec.structs import replace
 
 from wheelsched.core.ids import spread_hash
 from wheelsched.core.limits import KEEP_KEYED_MS
 from wheelsched.model import keys
 from wheelsched.model.audit import Author
-from wheelsched.model.commands import Cancel, Claim, Discard, Fire, Purge, Redrive, RunNow, Update
+from wheelsched.model.commands import Cancel, Claim, Discard, Fire, Purge, Redrive, RunNow, Update, WipeTenant
 from wheelsched.model.effects import Fired
 from wheelsched.model.rows import JobState, decode_spec, idempotency_instant_ms, job_key_of, split_job
 from wheelsched.model.states import Lane, Outcome, Status
@@ -422,3 +423,15 @@ def test_a_discarded_jobs_key_is_refused_for_a_day(group: EngineGroup) -> None:
     assert group.do(purge).count == 1 and group.effects == []
     assert not any(group.reader.without_feed().values())
     assert group.create(fingerprint=b"other").version == 1
+
+
+def test_counts_of_minutes_go_when_they_are_over_and_with_their_tenant(group: EngineGroup) -> None:
+    def minutes() -> int:
+        return sum(key[2:3] == b"d" for key in group.reader.families[keys.META])
+
+    for minute in range(3):
+        first, second = (replace(a_create(f"{minute}{name}"), minute_max=1) for name in "ab")
+        assert (group.do(first).refusal, group.do(second).refusal, minutes()) == ("", "quota-exceeded", 1)
+        group.advance(60_000)
+    group.do(WipeTenant(first.tenant))
+    assert minutes() == 0

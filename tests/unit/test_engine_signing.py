@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.builders import EngineGroup
 from wheelsched.model import keys
-from wheelsched.model.commands import PutSigningKey
+from wheelsched.model.commands import DropTenant, PutSigningKey, PutTenant, WipeTenant
 from wheelsched.model.signing import KEY_BYTES, decode_signing, host_secret, live_keys, signing_row_key
 from wheelsched.webhooks import signed, verify
 
@@ -15,13 +15,22 @@ ONE, TWO, THREE = (bytes((number,)) * KEY_BYTES for number in (1, 2, 3))
 
 @pytest.fixture
 def group() -> EngineGroup:
-    return EngineGroup(group=keys.META_GROUP)
+    group = EngineGroup(group=keys.META_GROUP)
+    group.do(PutTenant("acme"))
+    return group
 
 
 def signing(group: EngineGroup, tenant: str = "acme") -> list[bytes]:
     """The keys that sign now."""
     row = group.reader.families[keys.META].get(signing_row_key(tenant))
     return [] if row is None else [key.key for key in live_keys(decode_signing(row), group.now_ms)]
+
+
+def test_a_late_call_leaves_no_key_of_a_deleted_tenant(group: EngineGroup) -> None:
+    for command in (DropTenant("acme"), WipeTenant("acme")):
+        group.do(command)
+        assert group.do(PutSigningKey("acme", ONE)).refusal == "not-found"
+    assert signing(group) == []
 
 
 def test_a_tenant_s_first_key_stays(group: EngineGroup) -> None:

@@ -1,16 +1,19 @@
-"""What a tenant may create: a rate and a number of unfinished jobs, on all nodes together."""
+"""What a tenant may create, store and run, on all nodes together."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+from collections import Counter
 from typing import Any
 
 import pytest
 
-from tests.harness.http import call
+from tests.harness.http import call, end
 from tests.harness.socket_cluster import SocketCluster, cluster_of, in_memory
+from wheelsched.contract import problem
 from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded
+from wheelsched.model.access import TenantRow
 from wheelsched.model.keys import META_GROUP
 from wheelsched.node import Node
 from wheelsched.node.quotas import Quotas
@@ -33,9 +36,19 @@ async def create(node: Node, size: int = 1, **headers: str) -> Any:
 
 
 async def limit(cluster: SocketCluster, **limits: int) -> None:
-    """Known on every node when it returns."""
     await call(cluster.nodes["n1"], "PUT", "/v1/tenants/acme", limits)
-    await asyncio.gather(*(call(node, "GET", "/v1/tenants/acme") for node in cluster.nodes.values()))
+
+
+async def usage(node: Node) -> Any:
+    return (await call(node, "GET", "/v1/tenants/acme"))["usage"]
+
+
+async def post(node: Node, path: str, body: Any) -> Any:
+    return await call(node, "POST", f"/v1/{path}", body, Wheelsched_Tenant="acme")
+
+
+async def succeed(node: Node, job: Any, **told: Any) -> None:
+    await post(node, f"attempts/{job['lease_token']}:complete", {"outcome": "succeeded", **told})
 
 
 @pytest.mark.parametrize("size", [1, 10])
@@ -156,3 +169,107 @@ async def test_whoever_hangs_up_leaves_the_others_an_answer() -> None:
             calls[place].cancel()
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
         assert sum(outcome is None for outcome in outcomes) >= 47
+
+
+async def test_a_limit_holds_where_every_count_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with cluster_of("n1") as cluster:
+        await limit(cluster, max_pending=1)
+        node = cluster.nodes["n1"]
+        stocks = node.quotas.usage.stocks
+
+        async def slowly(tenants: list[str]) -> Any:
+            await asyncio.sleep(0.5)
+            return await stocks(tenants)
+
+        monkeypatch.setattr(node.quotas.usage, "stocks", slowly)
+        await create(node)
+        await asyncio.sleep(0.5)
+        with pytest.raises(QuotaExceeded):
+            await create(node)
+
+
+async def test_results_count_as_stored_until_they_are_purged() -> None:
+    async with cluster_of(*NAMES) as cluster:
+        await limit(cluster, max_stored_bytes=3_000)
+        one, two, three = cluster.nodes.values()
+        await call(one, "PUT", "/v1/queues/mail", {"retention_s": 60}, Wheelsched_Tenant="acme")
+        await post(one, "jobs", JOB | {"payload": "x" * 2_000})
+        (job,) = (await post(two, "queues/mail:claim", {"wait_s": 5}))["jobs"]
+        assert await usage(three) == {"running": 1, "creates_per_s": 1, "pending": 1, "stored_bytes": pytest.approx(2_050, abs=50)}
+        await succeed(two, job, result="y" * 1_000)
+        with pytest.raises(QuotaExceeded, match=r"has 30\d\d bytes .* may have 3000 \(max_stored_bytes\)"):
+            await create(three)
+        await call(three, "POST", "/v1/jobs", JOB)  # another tenant's
+        await asyncio.sleep(61 + one.settings.scheduler.purge_interval_s)
+        assert set((await usage(three)).values()) == {0}
+        await create(three)
+
+
+async def test_a_full_minute_refuses_single_items_and_no_other_minute() -> None:
+    async with cluster_of(*NAMES) as cluster:
+        node = cluster.nodes["n2"]
+        await node.tenants.put("acme", TenantRow(max_due_per_minute=160))  # less than a call may set
+        first = await call(node, "POST", "/v1/jobs", JOB | {"delay_s": 600}, Wheelsched_Tenant="acme", Idempotency_Key="k")
+        due = JOB | {"run_at": first["fire_at"]}
+        results = (await post(node, "jobs:batch", {"jobs": [due] * 900 + [JOB]}))["results"]
+        assert Counter(result["status"] for result in results[:-1]) == {201: 175, 429: 725} and results[-1]["status"] == 201
+        assert results[-2]["problem"]["quota"] == "max_due_per_minute"
+        with pytest.raises(QuotaExceeded, match=rf"160 jobs due in the minute from {first['fire_at'][:17]}00.* window"):
+            await post(node, "jobs", due)
+        assert not problem.headers(node.quotas.minute_is_full("acme", "")), "waiting does not help"
+        await call(node, "POST", "/v1/jobs", JOB | {"delay_s": 600}, Wheelsched_Tenant="acme", Idempotency_Key="k")
+
+
+@pytest.mark.parametrize("names", [NAMES[:1], NAMES])
+async def test_queues_take_turns_under_their_tenant_s_cap(names: tuple[str, ...]) -> None:
+    """Each has more jobs than are worked off here: `a` has a cap of its own too, and those of `c` and `d` are callbacks."""
+    running = most = 0
+    done = Counter(dict.fromkeys("abcd", 0))
+
+    async def hold(count: int) -> None:
+        nonlocal running, most
+        running += count
+        most = max(most, running)
+        await asyncio.sleep(0.1)
+        running -= count
+
+    async def work(node: Node, queue: str) -> None:
+        while min(done.values()) < 5:
+            jobs = (await post(node, f"queues/{queue}:claim", {"max": 10, "wait_s": 1}))["jobs"]
+            await hold(len(jobs))
+            for job in jobs:
+                await succeed(node, job)
+                done[queue] += 1
+
+    async def make_calls(node: Node) -> None:
+        while min(done.values()) < 5:
+            jobs = await node.dispatcher.callbacks.claim(jobs_max=100, wait_ms=1_000, worker="executor")
+            await hold(len(jobs))
+            for job in jobs:
+                node.dispatcher.callbacks.end(job.state.job_id, job.state.fencing)
+                await end(node, job)
+                done[job.state.queue] += 1
+
+    async with cluster_of(*names) as cluster, asyncio.timeout(60):
+        await limit(cluster, max_concurrency=3)
+        nodes = list(cluster.nodes.values())
+        await call(nodes[0], "PUT", "/v1/queues/a", {"max_concurrency": 2}, Wheelsched_Tenant="acme")
+        target = {"target": {"type": "http", "url": "http://a.example/"}}
+        await post(nodes[0], "jobs:batch", {"jobs": [{"queue": queue} | (target if queue > "b" else {}) for queue in "abcd" * 200]})
+        await asyncio.gather(*(work(node, queue) for node in nodes for queue in "aabb"), *map(make_calls, nodes))
+    assert most == 3 and max(done.values()) < 100
+
+
+async def test_a_cap_counts_what_ran_before_it_and_who_waits_is_served_when_it_goes() -> None:
+    async with cluster_of(*NAMES) as cluster:
+        node = cluster.nodes["n2"]
+        await limit(cluster)
+        await create(node, 4)
+        await post(node, "queues/mail:claim", {"wait_s": 5})
+        for before, after in ((1, {"max_concurrency": 2}), (0, {})):
+            await limit(cluster, max_concurrency=before)
+            waiting = asyncio.ensure_future(post(node, "queues/mail:claim", {"wait_s": 5}))
+            await asyncio.sleep(2)
+            assert not waiting.done()
+            await limit(cluster, **after)
+            assert len((await waiting)["jobs"]) == 1

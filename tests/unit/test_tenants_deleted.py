@@ -44,7 +44,7 @@ async def test_nothing_of_a_deleted_tenant_is_left(tmp_path: Path) -> None:
         usage = (await callers.ok("GET", "/v1/tenants/acme"))["usage"]
         queues = (await callers.ok("GET", "/v1/queues", token=token))["queues"]
         unfinished = [counts for queue in queues for status, counts in queue["depth"].items() if status in UNFINISHED]
-        assert usage == {"running": 12, "pending": sum(sum(counts.values()) for counts in unfinished)}
+        assert (usage["running"], usage["pending"]) == (12, sum(sum(counts.values()) for counts in unfinished))
         assert (await callers.ok("DELETE", "/v1/tenants/acme"))["deleting"]
         assert (await callers.call("GET", "/v1/jobs", token=token)).status == 401
         assert (await callers.call("GET", "/v1/jobs", tenant="acme")).status == 404
@@ -53,7 +53,7 @@ async def test_nothing_of_a_deleted_tenant_is_left(tmp_path: Path) -> None:
         await callers.node.node.tenants.wipe()
         going = await callers.ok("GET", "/v1/tenants/acme")
         assert going["deleting"], "a call that was let in before may bring one more job"
-        assert going["usage"] == {"running": 0, "pending": 0}
+        assert going["usage"].items() >= {"running": 0, "pending": 0, "stored_bytes": 0}.items()
         await callers.node.advance(s=UNDER_WAY_MS / 1_000)
         await callers.node.node.tenants.wipe()
         assert (await callers.call("GET", "/v1/tenants/acme")).status == 404

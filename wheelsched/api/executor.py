@@ -155,7 +155,8 @@ class ExecutorApi:
         with suppress(TimeoutError, WheelschedError):
             async with asyncio.timeout(_FIRST_KEY_S):
                 for tenant in tenants - found.keys():
-                    found[tenant] = await signing.live(tenant)
+                    with suppress(NotFound):
+                        found[tenant] = await signing.live(tenant)
         return found
 
     async def _heartbeat(self, _name: str, raw: bytes) -> Response:

@@ -81,9 +81,8 @@ async def create(node: Node, request: Request) -> Response:
     model = bodies.decode(shapes.JobCreate, request.body)
     key = header_key(request)
     draft = _draft(node, request, model, request.body, key, spread_ms=0, order=request.front.orders.take())
-    if node.quotas.limits(request.tenant):
-        await admit(node, request, [draft.command.job_id if key else None])
-    return await _created(request, draft, await node.propose(draft.command))
+    (reply,) = await _propose(node, request, [draft.command])
+    return await _created(node, request, draft, reply)
 
 
 async def create_batch(node: Node, request: Request) -> Response:
@@ -92,9 +91,7 @@ async def create_batch(node: Node, request: Request) -> Response:
     bodies.check_utf8(request.body)
     drafts = await _scanned(node, request) or await _decoded(node, request)
     good = [draft.command for draft in drafts if type(draft) is Draft]
-    if good and node.quotas.limits(request.tenant):
-        await admit(node, request, [command.job_id if command.fingerprint else None for command in good])
-    replied = await node.propose_many(good) if good else []
+    replied = await _propose(node, request, good) if good else []
     if BATCHES is not None and len(replied) == len(drafts) and (body := BATCHES.created_json(drafts, replied, None)) is not None:
         return Response(200, body)
     given = iter(replied)
@@ -108,8 +105,13 @@ async def create_batch(node: Node, request: Request) -> Response:
             continue
         if index % _ITEMS_AT_ONCE == _ITEMS_AT_ONCE - 1:
             await asyncio.sleep(0)
-        results.append(encode(await _result(request, draft, reply)))
+        results.append(encode(await _result(node, request, draft, reply)))
     return Response(200, results_json(results) if BATCHES is None else BATCHES.created_json(drafts, replies, results))
+
+
+async def _propose(node: Node, request: Request, creates: list[Create]) -> list[Reply]:
+    await admit(node, request, [create.job_id if create.fingerprint else None for create in creates])
+    return await node.propose_many(node.quotas.with_minute_max(request.tenant, creates))
 
 
 async def admit(node: Node, request: Request, keyed_ids: list[bytes | None]) -> None:
@@ -199,13 +201,13 @@ def _item_draft(node: Node, request: Request, body: bytes, spread_ms: int, order
         return error
 
 
-async def _result(request: Request, draft: Draft | WheelschedError, reply: Reply | None) -> shapes.JobResult:
+async def _result(node: Node, request: Request, draft: Draft | WheelschedError, reply: Reply | None) -> shapes.JobResult:
     """What became of an item: an error, or the job that was made, perhaps by its key before."""
     if isinstance(draft, WheelschedError):
         return refused(shapes.JobResult, draft, request.request_id)
     assert reply is not None
     try:
-        response = await _created(request, draft, reply)
+        response = await _created(node, request, draft, reply)
     except WheelschedError as error:
         return refused(shapes.JobResult, error, request.request_id)
     return shapes.JobResult(status=response.status, job=cast(Any, msgspec.Raw(response.body)))
@@ -326,8 +328,10 @@ def _asked(model: shapes.JobTemplate | shapes.JobPatch, faults: list[Fault]) -> 
     return {name: value for name, value in members.items() if value is not None}
 
 
-async def _created(request: Request, draft: Draft, reply: Reply) -> Response:
+async def _created(node: Node, request: Request, draft: Draft, reply: Reply) -> Response:
     """The job: 201, or 200 where its key made it before. Raises what refused it."""
+    if reply.refusal == QuotaExceeded.code:
+        raise node.quotas.minute_is_full(request.tenant, reply.detail)
     if reply.refusal:
         raise refusal(reply)
     state = reply.state

@@ -443,8 +443,7 @@ async def start_run(node: Node, request: Request) -> Response:
     payload = None if isinstance(model.payload, UnsetType) else jobs.payload_of(node, model.payload)
     if faults:
         raise refuse(faults)
-    if node.quotas.limits(request.tenant):
-        await jobs.admit(node, request, [keyed_run_id(request.tenant, name, key) if key else None])
+    await jobs.admit(node, request, [keyed_run_id(request.tenant, name, key) if key else None])
     reply = await node.schedules.start_run(
         request.tenant,
         name,

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from msgspec import UnsetType
-from msgspec.structs import replace
+import asyncio
+from contextlib import suppress
+from typing import Any, Final
+
+from msgspec.structs import asdict, replace
 
 from wheelsched.api import cursors
 from wheelsched.api.request import Request, Response, ok
 from wheelsched.contract import bodies, shapes
 from wheelsched.contract.access import TenantInfo, TenantPage, TenantPut, TenantSettings, TenantUsage
 from wheelsched.contract.bodies import encode
-from wheelsched.contract.shapes import given
-from wheelsched.core.errors import InvalidRequest
+from wheelsched.core.errors import InvalidRequest, WheelschedError
 from wheelsched.model.access import DEFAULT, SYSTEM, TenantRow
 from wheelsched.node import Node
 from wheelsched.node.access import no_tenant
+
+_USAGE_S: Final = 2.0
 
 
 def _name(request: Request) -> str:
@@ -26,14 +30,10 @@ async def put(node: Node, request: Request) -> Response:
     name = _name(request)
     if name == SYSTEM:
         raise InvalidRequest(f"tenant {SYSTEM} is the cluster's own; take another name")
-    model = bodies.decode(TenantPut, request.body)
-    row = TenantRow(weight=given(model.weight, 1), creates_per_s=_limit(model.creates_per_s), max_pending=_limit(model.max_pending))
+    told = asdict(bodies.decode(TenantPut, request.body))
+    row = TenantRow(**{field: value for field, value in told.items() if isinstance(value, int)})
     is_new = await node.tenants.put(name, row, author=request.author)
-    return Response(201 if is_new else 200, encode(_told(name, row)))
-
-
-def _limit(told: int | UnsetType | None) -> int:
-    return -1 if told is None or isinstance(told, UnsetType) else told
+    return await _changed(node, 201 if is_new else 200, _told(name, row))
 
 
 async def get(node: Node, request: Request) -> Response:
@@ -42,8 +42,7 @@ async def get(node: Node, request: Request) -> Response:
     if row is None:
         raise no_tenant(name)
     told = _told(name, row)
-    running, pending = await node.queues.usage(name)
-    told.usage = TenantUsage(running=running, pending=pending)
+    await _add_usage(node, [told])
     return ok(told)
 
 
@@ -52,15 +51,9 @@ async def list_tenants(node: Node, request: Request) -> Response:
     seal = cursors.Seal(node.settings.cluster.name, "tenants", "")
     position = cursors.position_of(request.query, seal)
     tenants, after = await node.tenants.page(after=position.decode() if position else "", limit=limit)
-    return ok(
-        TenantPage(tenants=[_told(name, row) for name, row in tenants], next_cursor=seal.cursor(None if after is None else after.encode()))
-    )
-
-
-def _told(name: str, row: TenantRow) -> TenantInfo:
-    creates_per_s, max_pending = (None if limit < 0 else limit for limit in (row.creates_per_s, row.max_pending))
-    settings = TenantSettings(weight=row.weight, creates_per_s=creates_per_s, max_pending=max_pending)
-    return TenantInfo(name=name, settings=settings, deleting=row.deleted_at_ms > 0)
+    told = [_told(name, row) for name, row in tenants]
+    await _add_usage_if_known(node, told)
+    return ok(TenantPage(tenants=told, next_cursor=seal.cursor(None if after is None else after.encode())))
 
 
 async def delete(node: Node, request: Request) -> Response:
@@ -70,4 +63,28 @@ async def delete(node: Node, request: Request) -> Response:
         raise InvalidRequest(f"tenant {name} is always there; delete another")
     await node.tenants.delete(name, author=request.author)
     row = await node.tenants.get(name) or TenantRow()
-    return Response(202, encode(_told(name, replace(row, deleted_at_ms=1))))
+    return await _changed(node, 202, _told(name, replace(row, deleted_at_ms=1)))
+
+
+def _told(name: str, row: TenantRow) -> TenantInfo:
+    settings: dict[str, Any] = {field: None if value < 0 else value for field, value in asdict(row).items()}
+    is_deleted = settings.pop("deleted_at_ms") > 0
+    return TenantInfo(name=name, settings=TenantSettings(**settings), deleting=is_deleted)
+
+
+async def _changed(node: Node, status: int, told: TenantInfo) -> Response:
+    await _add_usage_if_known(node, [told])
+    return Response(status, encode(told))
+
+
+async def _add_usage(node: Node, tenants: list[TenantInfo]) -> None:
+    usage, names = node.quotas.usage, [tenant.name for tenant in tenants]
+    for tenant, rate, stock in zip(tenants, await usage.create_rates(names), await usage.stocks(names), strict=True):
+        tenant.usage = TenantUsage(creates_per_s=rate, **stock._asdict())
+
+
+async def _add_usage_if_known(node: Node, tenants: list[TenantInfo]) -> None:
+    """Tenants are made and listed also while a group of jobs has no leader."""
+    with suppress(WheelschedError, TimeoutError):
+        async with asyncio.timeout(_USAGE_S):
+            await _add_usage(node, tenants)

@@ -21,8 +21,11 @@ def tenants() -> None:
 @tenants.command()
 @click.argument("name")
 @click.option("--weight", type=click.IntRange(1, 1_000), help="Its part of what tenants share while it is short.  [default: 1]")
+@click.option("--max-concurrency", type=click.IntRange(0, 1_000_000), help="Jobs that may run at once.  [default: no limit]")
 @click.option("--creates-per-s", type=click.IntRange(0, 1_000_000), help="Jobs that it may create a second.  [default: no limit]")
 @click.option("--max-pending", type=click.IntRange(min=0), help="Unfinished jobs from which on it may create none.  [default: no limit]")
+@click.option("--max-stored-bytes", type=click.IntRange(min=0), help="Bytes in jobs from which on it may create none.  [default: no limit]")
+@click.option("--max-due-per-minute", type=click.IntRange(min=20_000), help="Jobs that it may create for one minute.  [default: no limit]")
 @remote_options
 def put(session: Session, name: str, **settings: int | None) -> None:
     """Make a tenant, or replace its settings; what is left out returns to its default.
@@ -64,11 +67,11 @@ def list_(session: Session, limit: int) -> None:
     found = list(session.remote.pages(session.client.tenants.list, key="tenants", limit=limit))
     if session.output.as_json:
         session.output.document({"tenants": found})
-    settings = ("weight", "creates_per_s", "max_pending")
+    settings = ("weight", "max_concurrency", "creates_per_s", "max_pending", "max_stored_bytes", "max_due_per_minute")
     rows = (
         (each["name"], *(each["settings"][name] for name in settings), "is being deleted" if each["deleting"] else None) for each in found
     )
-    session.output.table(("TENANT", ">WEIGHT", ">CREATES/S", ">MAX PENDING", "STATE"), rows)
+    session.output.table(("TENANT", ">WEIGHT", ">MAX RUNNING", ">CREATES/S", ">MAX PENDING", ">MAX BYTES", ">DUE/MIN", "STATE"), rows)
     if len(found) == limit:
         session.output.say(f"the first {limit}; --limit shows more")
 

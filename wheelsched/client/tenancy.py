@@ -104,10 +104,25 @@ class Tenants:
         self._calls = calls
 
     async def put(
-        self, name: str, *, weight: int | None = None, creates_per_s: int | None = None, max_pending: int | None = None
+        self,
+        name: str,
+        *,
+        weight: int | None = None,
+        max_concurrency: int | None = None,
+        creates_per_s: int | None = None,
+        max_pending: int | None = None,
+        max_stored_bytes: int | None = None,
+        max_due_per_minute: int | None = None,
     ) -> Tenant:
         """Make the tenant, or replace its settings (see `TenantSettings`); what is left out returns to its default."""
-        body = given(weight=weight, creates_per_s=creates_per_s, max_pending=max_pending)
+        body = given(
+            weight=weight,
+            max_concurrency=max_concurrency,
+            creates_per_s=creates_per_s,
+            max_pending=max_pending,
+            max_stored_bytes=max_stored_bytes,
+            max_due_per_minute=max_due_per_minute,
+        )
         return await self._calls.ask("PUT", _path(name), Tenant, body=encode_object(body))
 
     async def get(self, name: str) -> Tenant:

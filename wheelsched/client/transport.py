@@ -246,7 +246,9 @@ def is_repeatable(result: object, repeat: Repeat) -> bool:
     error = result if isinstance(result, WheelschedError) else None
     if error is None or repeat is Repeat.NEVER or (error.retry_after_s or 0.0) > RETRY_AFTER_S_MAX:
         return False
-    if isinstance(error, Unavailable | QuotaExceeded):
+    if isinstance(error, QuotaExceeded):
+        return error.quota != "max_due_per_minute"  # that minute stays full
+    if isinstance(error, Unavailable):
         return True
     return isinstance(error, OutcomeUnknown) and repeat is Repeat.ALWAYS
 

@@ -363,23 +363,28 @@ class AuditEntry(_Record, frozen=True, kw_only=True):
 
 
 class TenantSettings(_Record, frozen=True, kw_only=True):
-    """`weight`: its part of what tenants share while it is short. Limits, None for none: jobs that it may create a second, and have
-    unfinished."""
+    """`weight`: its part of what tenants share while it is short. Limits, None for none: jobs that run at once, are created a
+    second and are unfinished; bytes in jobs, finished ones included; jobs created for one UTC minute."""
 
     weight: int = 1
+    max_concurrency: int | None = None
     creates_per_s: int | None = None
     max_pending: int | None = None
+    max_stored_bytes: int | None = None
+    max_due_per_minute: int | None = None
 
 
 class TenantUsage(_Record, frozen=True, kw_only=True):
     """Jobs of a tenant: `pending` are all that have not finished."""
 
     running: int
+    creates_per_s: int
     pending: int
+    stored_bytes: int
 
 
 class Tenant(_Record, frozen=True, kw_only=True):
-    """`usage`: only where one was asked for. `deleting`: no other call knows it any more, and what it had is going."""
+    """`usage`: None while it cannot be counted. `deleting`: no other call knows it any more, and what it had is going."""
 
     name: str
     settings: TenantSettings = TenantSettings()

@@ -100,6 +100,10 @@ class AuditPage(Answer, kw_only=True):
     next_cursor: str | None
 
 
+def _limit(what: str, *, ge: int = 0, le: int = 1 << 53) -> Meta:
+    return Meta(ge=ge, le=le, description=f"{what}, on all nodes together; null: no limit.")
+
+
 class TenantPut(Model, kw_only=True):
     """What is left out has its default."""
 
@@ -109,33 +113,35 @@ class TenantPut(Model, kw_only=True):
         ]
         | UnsetType
     ) = UNSET
-    creates_per_s: (
-        Annotated[int, Meta(ge=0, le=1_000_000, description="Jobs that it may create a second, on all nodes together; null: no limit.")]
-        | UnsetType
-        | None
-    ) = UNSET
-    max_pending: (
-        Annotated[int, Meta(ge=0, le=1 << 53, description="Unfinished jobs from which on it may create none; null: no limit.")]
-        | UnsetType
-        | None
-    ) = UNSET
+    max_concurrency: Annotated[int, _limit("Jobs that may run at once, callbacks included", le=1_000_000)] | UnsetType | None = UNSET
+    creates_per_s: Annotated[int, _limit("Jobs that it may create a second", le=1_000_000)] | UnsetType | None = UNSET
+    max_pending: Annotated[int, _limit("Unfinished jobs from which on it may create none")] | UnsetType | None = UNSET
+    max_stored_bytes: Annotated[int, _limit("Bytes in jobs from which on it may create none")] | UnsetType | None = UNSET
+    # Each group keeps its part of it, and below that chance makes the parts too uneven.
+    max_due_per_minute: Annotated[int, _limit("Jobs that it may create for one UTC minute", ge=20_000)] | UnsetType | None = UNSET
 
 
 class TenantSettings(Answer, kw_only=True):
     weight: int
+    max_concurrency: int | None
     creates_per_s: int | None
     max_pending: int | None
+    max_stored_bytes: int | None
+    max_due_per_minute: int | None
 
 
 class TenantUsage(Answer, kw_only=True):
-    """`pending`: unfinished jobs, those that run and the next occurrences of schedules included."""
+    """`pending`: unfinished jobs, those that run and the next occurrences of schedules included. `stored_bytes`: of specs, payloads,
+    results and errors, until their jobs are purged."""
 
     running: int
+    creates_per_s: int
     pending: int
+    stored_bytes: int
 
 
 class TenantInfo(Answer, kw_only=True):
-    """`usage`: where one tenant is asked for. `deleting`: it is known to no other call, and what it had is going."""
+    """`usage`: left out while a group has no leader. `deleting`: it is known to no other call, and what it had is going."""
 
     name: Name
     settings: TenantSettings

@@ -72,7 +72,7 @@ def from_problem(problem: Mapping[str, Any], *, retry_after_s: float | None = No
 def headers(error: WheelschedError) -> tuple[bytes, ...]:
     """Header lines that go with an error: Retry-After where waiting helps, WWW-Authenticate with a 401, Allow with a 405."""
     lines = []
-    if error.retry_after_s is not None or error.status in (429, 503):
+    if error.retry_after_s is not None or error.status == 503:
         wait_s = RETRY_AFTER_S_DEFAULT if error.retry_after_s is None else max(1, math.ceil(error.retry_after_s))
         lines.append(b"Retry-After: %d\r\n" % wait_s)
     if error.status == 401:

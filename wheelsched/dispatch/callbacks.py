@@ -150,6 +150,8 @@ class Callbacks:
             available = {}
             for tenant, choices in by_tenant.items():
                 count = sum(min(choice.room[0], sum(_ready_in(choice.queue, lane))) for choice in choices)
+                if (cap := choices[0].queue.tenant_cap) is not None:
+                    count = min(count, cap.own_room())  # each of its queues was told all of that
                 if count := min(count, self.targets.tenant_room(tenant)):
                     available[tenant] = count
                     turns.add(tenant, self._weight_of(tenant))

@@ -18,7 +18,7 @@ from wheelsched.core.ids import group_of
 from wheelsched.dispatch.caps import Caps
 from wheelsched.dispatch.found import ClaimedJob, Found, hand_over, rows_found, seeks_of
 from wheelsched.dispatch.parked import Place
-from wheelsched.dispatch.queues import QueueMemory, Taken, Waiter
+from wheelsched.dispatch.queues import QueueMemory, Taken, TenantCap, Waiter
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Release, Reply
 from wheelsched.model.rows import TIMER, JobState, decode_spec, decode_state, shelf_of_word
@@ -214,8 +214,29 @@ class Claims:
         nodes may wait while those here are quicker. Not for ever: a node that has waited for a second gets the next job
         (`Elsewhere.serve_starved`), so each gets one a second at least while there are any.
         """
+        if queue.tenant_cap is not None:
+            self._serve_in_turn(queue.tenant_cap, queue)
+        elif self._open:
+            self._serve(queue)
+
+    def _serve_in_turn(self, cap: TenantCap, queue: QueueMemory) -> None:
+        """Room of a tenant goes first to the queues that found none: else a busy one would keep its places for ever."""
+        cap.recount(queue)
         if not self._open:
             return
+        for _ in range(len(cap.held_back)):
+            if not cap.held_back or not cap.own_room():
+                break
+            first = next(iter(cap.held_back))
+            del cap.held_back[first]
+            self._serve(first)
+            if first.callback_count and first not in cap.held_back:
+                self.serve_soon(queue)  # the executor takes its part in the next turn of the loop
+                return
+        self._serve(queue)
+        self._serve(cap)  # other nodes may wait for what is left
+
+    def _serve(self, queue: QueueMemory) -> None:
         if queue.is_recalled and queue.sharing is not None:
             queue.sharing.on_freed(queue)
         if queue.has_callbacks and self.calls is not None:

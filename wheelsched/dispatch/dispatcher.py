@@ -214,6 +214,8 @@ class Dispatcher:
                 queue.stored_bytes += sign * counts.stored_bytes
                 for place, count in enumerate(counts.cells):
                     queue.cells[place] += sign * count
+                if queue.tenant_cap is not None:
+                    queue.tenant_cap.recount(queue)
             start = rows[-1][0] + b"\0"
 
     def read_settings(self) -> None:

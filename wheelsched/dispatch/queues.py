@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, Protocol, Self
 
 from wheelsched.core.clock import Clock
@@ -24,6 +24,8 @@ PRIORITY_COUNT = 3
 CELL_COUNT = 30  # statuses x priorities, as in QueueCounts
 RECORD_BYTES = 24
 UNLIMITED: Final = 1 << 30
+# A tenant asks for room for so many of its queues at once: half a millisecond.
+_HELD_BACK_COUNTED: Final = 256
 
 
 class Taken(list[tuple[int, bytes]]):
@@ -104,6 +106,7 @@ class QueueMemory:
         "sharing",
         "stored_bytes",
         "tenant",
+        "tenant_cap",
         "tokens_until_ms",
         "waiters",
         "wanted_elsewhere",
@@ -147,6 +150,7 @@ class QueueMemory:
         self.epoch = 0
         self.is_recalled = False  # other nodes wait for what ends here
         self.tokens_until_ms = 0
+        self.tenant_cap: TenantCap | None = None
 
     def index_prefix(self, group: int) -> bytes:
         """Of the queue's rows in `index`; kept, since every create and end asks for it."""
@@ -167,6 +171,16 @@ class QueueMemory:
         self.settings = settings
         if self.sharing is not None:
             self.sharing.on_settings(self)
+
+    def begin_epoch(self) -> None:
+        """Other groups are led: the share of the cap was for those before."""
+        self.epoch += 1
+        self.allowance, self.is_recalled = 0, False
+
+    @property
+    def is_asked_for(self) -> bool:
+        """A worker waits for its jobs, at this node or another."""
+        return bool(self.waiters or self.wanted_elsewhere)
 
     @property
     def running(self) -> int:
@@ -250,6 +264,11 @@ class QueueMemory:
         return None
 
     def may_take(self) -> int:
+        """How many jobs its own settings and its tenant's allow now."""
+        room = self.own_room()
+        return room if self.tenant_cap is None else min(room, self.tenant_cap.own_room())
+
+    def own_room(self) -> int:
         """How many jobs pause, concurrency and rate allow now. O(1): a full cap costs nothing to skip."""
         settings = self.settings
         if settings.paused:
@@ -310,10 +329,7 @@ class QueueMemory:
         others = self.ready_count if callbacks else self.callback_count
         if not others:
             return room
-        if callbacks:
-            is_asked = bool(self.waiters or self.wanted_elsewhere)
-        else:
-            is_asked = self.calling is not None and self.calling.wants(self.tenant)
+        is_asked = self.is_asked_for if callbacks else self.calling is not None and self.calling.wants(self.tenant)
         if not is_asked:
             return room
         part = max((room + (self._is_odd_for_callbacks is callbacks)) // 2, room - others)
@@ -322,9 +338,11 @@ class QueueMemory:
 
     def callback_room(self) -> int:
         """How many callbacks pause, concurrency and rate allow now."""
-        room = self.may_take()
+        room = self.own_room()
         if not room and self.sharing is not None:
             self.sharing.on_no_room(self)
+        if self.tenant_cap is not None:
+            room = min(room, self.tenant_cap.room_for(self, min(room, 1)))
         return self._part_of(room, callbacks=True)
 
     def take_callbacks(self, lane: int, priority: int, count: int) -> bytes:
@@ -337,14 +355,16 @@ class QueueMemory:
     def take(self, jobs_max: int) -> Taken:
         """Reserve up to `jobs_max` ready tasks: (lane, packed records), precise before flexible, then by priority shares, then
         by fire_at. Each reservation ends with the answer to its claim, or by `put_back` or `drop_reserved`."""
-        room = self.may_take()
+        room = self.own_room()
+        if room < jobs_max and self.sharing is not None and self.ready_count > room:
+            self.sharing.on_no_room(self)
+        if self.tenant_cap is not None:
+            room = min(room, self.tenant_cap.room_for(self, min(room, jobs_max, self.ready_count)))
         if self.has_callbacks:
             room = self._part_of(room, callbacks=False)
         wanted = min(jobs_max, room)
         taken = Taken()
         taken.epoch = self.epoch
-        if wanted < jobs_max and self.sharing is not None and self.ready_count > wanted:
-            self.sharing.on_no_room(self)
         for lane in (Lane.PRECISE, Lane.FLEXIBLE):
             if wanted <= 0:
                 break
@@ -370,6 +390,8 @@ class QueueMemory:
 
     def _reserve(self, count: int) -> None:
         self.reserved += count
+        if self.tenant_cap is not None:
+            self.tenant_cap.recount(self)
         if self.settings.rate_per_s >= 0:
             self._tokens -= count
 
@@ -440,6 +462,57 @@ class QueueMemory:
         self.activity.last_claim_at_ms = self._clock.wall_ms()
 
 
+class TenantCap(QueueMemory):
+    """A tenant's `max_concurrency`, as a queue without name or jobs that has running and reserved what all its queues have. So a cluster
+    shares it out as it does a queue's.
+
+    A queue is counted anew when it reserves, when it is served, as it is after whatever frees a place, and when other groups are led.
+    """
+
+    __slots__ = ("_counted", "_queues", "_running", "held_back")
+
+    def __init__(self, tenant: str, clock: Clock, queues: Callable[[str], Collection[QueueMemory]]) -> None:
+        super().__init__(tenant, "", -1, clock, 0, {})
+        self.tenant_cap = self
+        self.held_back: dict[QueueMemory, None] = {}  # queues that found too little room, in the order of their turns
+        self._queues = queues
+        self._counted: dict[QueueMemory, tuple[int, int]] = {}
+        self._running = 0
+
+    @property
+    def running(self) -> int:
+        return self._running
+
+    @property
+    def is_asked_for(self) -> bool:
+        return bool(self.held_back)
+
+    @property
+    def wanting_count(self) -> int:
+        return sum(min(queue.wanting_count, queue.own_room()) for queue in itertools.islice(self.held_back, _HELD_BACK_COUNTED))
+
+    def room_for(self, queue: QueueMemory, wanted: int) -> int:
+        """How many more may run. Where that is less than wanted, the queue is served when there is more."""
+        room = self.own_room()
+        if room < wanted:
+            self.held_back[queue] = None
+            if self.sharing is not None:
+                self.sharing.on_no_room(self)
+        return room
+
+    def recount(self, queue: QueueMemory) -> None:
+        if queue is not self:
+            running, reserved = self._counted.get(queue, (0, 0))
+            now = self._counted[queue] = queue.running, queue.reserved
+            self._running += now[0] - running
+            self.reserved += now[1] - reserved
+
+    def begin_epoch(self) -> None:
+        super().begin_epoch()
+        for queue in self._queues(self.tenant):
+            queue.epoch += 1
+
+
 class Waiter:
     """A long poll: how many jobs it takes, from which queues, and where they are put for it: reserved ones, or leased ones that another
     node sent, or None when its time is over.
@@ -497,6 +570,7 @@ class Queues:
         self._by_tenant: dict[str, dict[str, QueueMemory]] = {}
         self._by_number: list[QueueMemory] = []
         self.hours: defaultdict[str, LastHour] = defaultdict(LastHour)  # by tenant
+        self._tenant_caps: dict[str, TenantCap] = {}
         # Those with jobs on disk alone, and maybe some that had: whoever refills looks at these, for all of them may be 100,000.
         self._spilling: dict[QueueMemory, None] = {}
         self._sharing: Sharing | None = None
@@ -505,7 +579,7 @@ class Queues:
     def share(self, sharing: Sharing) -> None:
         """From now on caps and rates are those of a cluster: this node starts only what it is allowed to."""
         self._sharing = sharing
-        for queue in self:
+        for queue in (*self, *self._tenant_caps.values()):
             self._begin_sharing(queue, sharing)
 
     @staticmethod
@@ -517,11 +591,32 @@ class Queues:
     def get(self, tenant: str, name: str) -> QueueMemory | None:
         return self._by_name.get((tenant, name))
 
+    def get_capped(self, tenant: str, name: str) -> QueueMemory | None:
+        """A queue; without a name, the tenant's cap."""
+        return self.get(tenant, name) if name else self._tenant_caps.get(tenant)
+
+    def cap_tenant(self, tenant: str, max_concurrency: int) -> list[QueueMemory]:
+        """Set a tenant's cap, -1 for none; returns the queues that the one before held back."""
+        cap = self._tenant_caps.get(tenant)
+        if max_concurrency == (-1 if cap is None else cap.settings.max_concurrency):
+            return []
+        if cap is None:
+            cap = self._tenant_caps[tenant] = TenantCap(tenant, self._clock, self.of_tenant)
+            if self._sharing is not None:
+                self._begin_sharing(cap, self._sharing)
+        elif max_concurrency < 0:
+            del self._tenant_caps[tenant]
+        for queue in self.of_tenant(tenant):
+            queue.tenant_cap = self._tenant_caps.get(tenant)
+            cap.recount(queue)
+        cap.set_settings(QueueSettings(max_concurrency=max_concurrency))
+        return list(cap.held_back)
+
     def ensure(self, tenant: str, name: str) -> QueueMemory:
         queue = self._by_name.get((tenant, name))
         if queue is None:
             queue = QueueMemory(tenant, name, len(self._by_number), self._clock, self._ready_max, self._spilling)
-            queue.calling = self.calling
+            queue.calling, queue.tenant_cap = self.calling, self._tenant_caps.get(tenant)
             self._by_name[(tenant, name)] = self._by_tenant.setdefault(tenant, {})[name] = queue
             self._by_number.append(queue)
             if tenant not in self.hours:

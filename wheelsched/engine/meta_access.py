@@ -21,7 +21,7 @@ def put_tenant(context: Context, command: PutTenant) -> Reply:
     existing = _tenant(context, tenant)
     if existing is not None and existing.deleted_at_ms:
         return Reply("name-taken", f"tenant {tenant} is being deleted; make it again once it is gone")
-    row = TenantRow(weight=command.weight, creates_per_s=command.creates_per_s, max_pending=command.max_pending)
+    row = command.settings
     if row == (existing or (TenantRow() if tenant == access.DEFAULT else None)):
         return Reply(replayed=True)
     _put_tenant(context, tenant, row)
@@ -51,8 +51,7 @@ def create_token(context: Context, command: CreateToken) -> Reply:
     tenant, now_ms = command.tenant, context.stamp_ms
     if _token(context, tenant, command.digest) is not None:
         return Reply(replayed=True)
-    existing = _tenant(context, tenant)
-    if tenant not in ("", access.DEFAULT) and (existing is None or existing.deleted_at_ms):
+    if tenant and not has_tenant(context, tenant):
         return Reply("not-found", f"no tenant {tenant}")
     if refusal := _make_room(context, tenant):
         return refusal
@@ -104,6 +103,12 @@ def note_tokens_used(context: Context, command: NoteTokensUsed) -> Reply:
         if row is not None and row.used_at_ms < command.hour_ms:
             _put(context, tenant, digest, replace(row, used_at_ms=command.hour_ms))
     return Reply()
+
+
+def has_tenant(context: Context, tenant: str) -> bool:
+    """Whether it is there, and not being deleted."""
+    row = _tenant(context, tenant)
+    return tenant == access.DEFAULT if row is None else not row.deleted_at_ms
 
 
 def _tenant(context: Context, tenant: str) -> TenantRow | None:

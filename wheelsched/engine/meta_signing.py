@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from wheelsched.engine.context import Context
+from wheelsched.engine.meta_access import has_tenant
 from wheelsched.model import keys
 from wheelsched.model.commands import PutSigningKey, Reply
 from wheelsched.model.signing import SigningKey, SigningRow, decode_signing, encode_signing, live_keys, signing_row_key
@@ -10,6 +11,8 @@ from wheelsched.model.signing import SigningKey, SigningRow, decode_signing, enc
 
 def put_signing_key(context: Context, command: PutSigningKey) -> Reply:
     """A new key signs from now on, the one before it too for the overlap. `counts`: when the newest was made; `replayed`: it was there."""
+    if not has_tenant(context, command.tenant):
+        return Reply("not-found", f"no tenant {command.tenant}")  # a later one of that name would inherit the key
     row_key, now_ms = signing_row_key(command.tenant), context.stamp_ms
     row = context.txn.get(keys.META, row_key)
     live = () if row is None else live_keys(decode_signing(row), now_ms)

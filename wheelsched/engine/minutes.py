@@ -1,6 +1,6 @@
 """A tenant's `max_due_per_minute`: how many jobs this group has accepted for each UTC minute of `fire_at`.
 
-meta   group m tenant NUL minute    the count, 8 bytes
+meta   group d tenant NUL minute    the count, 8 bytes
 
 A group does not see the meta group's rows at the same point of its log on every replica, so its part of the limit comes with each command.
 Only tenants that have the limit have rows.
@@ -38,7 +38,7 @@ def wipe_minutes(context: Context, tenant: str, limit: int) -> int:
 
 
 def _prefix(context: Context, tenant: str) -> bytes:
-    return b"%bm%b\0" % (keys.group_prefix(context.group), tenant.encode())
+    return b"%bd%b\0" % (keys.group_prefix(context.group), tenant.encode())
 
 
 def _forget(context: Context, start: bytes, end: bytes, limit: int) -> int:

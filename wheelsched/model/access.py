@@ -47,12 +47,15 @@ def scope_name(scope: Scope) -> str:
 
 class TenantRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """`deleted_at_ms` not 0: nobody knows it any more, and what it has goes. `weight`: its part of what tenants share while it is short.
-    Limits, -1 for none: jobs that it may create a second, and have unfinished."""
+    The others are limits, -1 for none: see `node/quotas.py`."""
 
     deleted_at_ms: int = 0
     weight: int = 1
     creates_per_s: int = -1
     max_pending: int = -1
+    max_concurrency: int = -1
+    max_stored_bytes: int = -1
+    max_due_per_minute: int = -1
 
 
 class TokenRow(msgspec.Struct, array_like=True, frozen=True, gc=False):

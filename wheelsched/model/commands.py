@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from wheelsched.model.access import TenantRow
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.members import GroupRow, MemberRow
 from wheelsched.model.rows import JobState
@@ -310,13 +311,11 @@ class PutSigningKey(Command, frozen=True, tag="signing"):
 
 
 class PutTenant(Command, frozen=True, tag="tenant"):
-    """Meta group: make a tenant, or change its settings, which are those of `TenantRow`."""
+    """Meta group: make a tenant, or change its settings."""
 
     tenant: str
     author: Author = NOBODY
-    weight: int = 1
-    creates_per_s: int = -1
-    max_pending: int = -1
+    settings: TenantRow = TenantRow()
 
 
 class DropTenant(Command, frozen=True, tag="-tenant"):

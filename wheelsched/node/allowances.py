@@ -3,7 +3,7 @@
 The coordinator is whoever leads the meta group: every node knows who that is, and settings reach it first. Each node reports to it what it
 has running, ready and allowed of queues with a cap or rate: when a job finds no room, when it is asked, when something changed within a
 second, and all of it when it wins or loses a group, or another node becomes the coordinator. A queue without either is nobody's concern
-here.
+here. A tenant's cap is one more queue, without a name (`TenantCap`).
 
 A node that starts does not know what was set while it was away: it hands out nothing before it has read that, for five seconds at most.
 """
@@ -158,9 +158,7 @@ class Allowances:
             self._led = list(self._dispatcher.led)
             self._epoch += 1
             for queue in self._uses:
-                queue.epoch += 1
-                queue.allowance = 0
-                queue.is_recalled = False
+                queue.begin_epoch()
         is_coordinator = self._replicas.leads(META_GROUP)
         if is_coordinator and self._coordinator is None and self._uses:
             self._begin_coordinating()
@@ -208,7 +206,7 @@ class Allowances:
         return answer
 
     def _limits(self, tenant: str, name: str) -> tuple[int, float]:
-        queue = self._dispatcher.queues.get(tenant, name)
+        queue = self._dispatcher.queues.get_capped(tenant, name)
         return (-1, -1.0) if queue is None else (queue.settings.max_concurrency, queue.settings.rate_per_s)
 
     async def _ask(self, node: int, names: Sequence[Name]) -> None:
@@ -217,7 +215,7 @@ class Allowances:
 
     def on_ask(self, names: Sequence[Name]) -> None:
         for name in names:
-            queue = self._dispatcher.queues.get(*name)
+            queue = self._dispatcher.queues.get_capped(*name)
             if queue is not None and queue in self._uses:
                 self._report_in(queue, 0)
         self._wake.set()
@@ -346,7 +344,7 @@ class Allowances:
 
     def _entry(self, queue: QueueMemory) -> QueueReport:
         settings, use = queue.settings, self._uses[queue]
-        is_wanted = use.found_no_room or queue.waiters or queue.wanted_elsewhere
+        is_wanted = use.found_no_room or queue.is_asked_for
         ready = min(queue.wanting_count, READY_MAX) if is_wanted and not settings.paused else 0
         returned = queue.drop_tokens() if settings.rate_per_s >= 0 and not ready else 0
         tokens = queue.tokens if settings.rate_per_s >= 0 else 0

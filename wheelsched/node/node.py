@@ -175,7 +175,7 @@ class Node:
         self.access = Access(store, clock, settings, self.files, metrics.auth_refusals, catch_up=self._catch_up, tell=self._tell_meta)
         self.tenants = Tenants(store, self.access, self.leaders, clock, group_count=self._group_count)
         self.audit = AuditLog(store, self.leaders, self.propose_meta)
-        self.quotas = Quotas(self.leaders, self.access.settings_of, self.queues.pending)
+        self.quotas = Quotas(self.leaders, self.access, self.dispatcher, group_count=self._group_count)
         self.leaders.serve(HEARTBEAT, self._beat_all)
         self.leaders.serve(READ_BACKUP, self._read_backup_here)
         self.leaders.serve(RELOAD_ZONES, self.zones.reload)
@@ -272,6 +272,7 @@ class Node:
         yield "time zones", self.zones.run()
         yield "files", self.files.run()
         yield "access", self.access.run()
+        yield "quotas", self.quotas.run()
         yield "deleted tenants", self.tenants.run()
         if settles and self.clock_is_virtual:
             yield "settling", self.settle()
@@ -362,6 +363,7 @@ class Node:
             self.dispatcher.on_effects(group, effects)
             if group == keys.META_GROUP:
                 self.access.on_effects(effects)
+                self.quotas.on_effects(effects)
                 self.queues.on_effects(effects)
 
     def on_lead(self, group: int) -> None:
@@ -390,6 +392,7 @@ class Node:
     def _read_settings(self) -> None:
         self.dispatcher.read_settings()
         self.access.read()
+        self.quotas.read()
 
     # Admission and commands.
 

@@ -45,9 +45,6 @@ GLANCE_MS: Final = 500
 QUEUE_VIEWS: Call[list[QueueView]] = Call("queue_views", tuple[str, list[str]], list[QueueView], is_safe=True)
 QUEUE_LOADS: Call[list[Load]] = Call("queue_loads", tuple[str], list[Load], is_safe=True)
 QUEUE_NAMES: Call[list[str]] = Call("queue_names", tuple[str, str, str, int], list[str], is_safe=True)
-TENANT_USAGE: Call[tuple[int, int]] = Call("tenant_usage", tuple[str], tuple[int, int], is_safe=True)
-
-_UNFINISHED: Final = int(Status.SUCCEEDED)  # statuses before it, each with three cells
 
 
 class QueueAdmin:
@@ -62,7 +59,6 @@ class QueueAdmin:
         leaders.serve(QUEUE_VIEWS, self._views_here)
         leaders.serve(QUEUE_LOADS, self.loads_here)
         leaders.serve(QUEUE_NAMES, self._names_here)
-        leaders.serve(TENANT_USAGE, self._usage_here)
 
     # Remembering them.
 
@@ -216,21 +212,6 @@ class QueueAdmin:
     async def _names_here(self, tenant: str, prefix: str, after: str, limit: int) -> list[str]:
         names = (queue.name for queue in self._dispatcher.queues.of_tenant(tenant) if queue.name > after)
         return sorted(name for name in names if name.startswith(prefix))[:limit]
-
-    async def usage(self, tenant: str) -> tuple[int, int]:
-        """Jobs of a tenant, of all its queues: (leased, unfinished)."""
-        found = await self._leaders.ask_all(TENANT_USAGE, lambda _: (tenant,))
-        return sum(running for running, _ in found), sum(pending for _, pending in found)
-
-    async def pending(self, tenant: str) -> int:
-        return (await self.usage(tenant))[1]
-
-    async def _usage_here(self, tenant: str) -> tuple[int, int]:
-        running = pending = 0
-        for queue in self._dispatcher.queues.of_tenant(tenant):
-            running += queue.running
-            pending += sum(queue.cells[: _UNFINISHED * 3])
-        return running, pending
 
     def gauges(self) -> Iterator[QueueGauges]:
         # As many as get a label of their own: each costs some 60 us, and names are the clients' to choose.

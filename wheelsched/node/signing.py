@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Awaitable, Callable
 
+from wheelsched.contract.problem import refusal
 from wheelsched.core.clock import Clock
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
@@ -25,9 +26,10 @@ class Signing:
         self._catch_up = catch_up
 
     async def live(self, tenant: str) -> tuple[SigningKey, ...]:
-        """The keys that a tenant's callbacks are signed with now, newest first; it gets its first one when somebody asks."""
+        """The keys that a tenant's callbacks are signed with now, newest first; it gets its first one when somebody asks. Raises
+        `NotFound` where it was deleted before."""
         if not (found := self.known(tenant)):
-            await self._propose_meta(PutSigningKey(tenant, secrets.token_bytes(KEY_BYTES)))
+            await self._put(PutSigningKey(tenant, secrets.token_bytes(KEY_BYTES)))
             await self._catch_up()  # or the first callbacks would have no signature
             found = self.known(tenant)
         return found
@@ -40,5 +42,10 @@ class Signing:
     async def rotate(self, tenant: str, *, overlap_ms: int, author: Author = NOBODY) -> int:
         """Sign with a new key from now on, with the old one too for the overlap; when the new one was made."""
         await self.live(tenant)  # or there is nothing that could overlap
-        reply = await self._propose_meta(PutSigningKey(tenant, secrets.token_bytes(KEY_BYTES), overlap_ms, author))
+        return await self._put(PutSigningKey(tenant, secrets.token_bytes(KEY_BYTES), overlap_ms, author))
+
+    async def _put(self, command: PutSigningKey) -> int:
+        reply = await self._propose_meta(command)
+        if reply.refusal:
+            raise refusal(reply)
         return reply.counts[0]

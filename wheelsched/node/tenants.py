@@ -17,12 +17,15 @@ from wheelsched.model.access import TenantRow, TokenRow
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, CreateToken, DropTenant, PutTenant, Reply, RevokeToken, RotateToken, WipeTenant
 from wheelsched.node.access import Access
+from wheelsched.node.calls import Call
 from wheelsched.node.leaders import Leaders
 from wheelsched.store import Store
 
 LOOK_S: Final = 1.0
 WIPED_AT_ONCE: Final = 100  # in one group: some milliseconds of its log
 UNDER_WAY_MS: Final = 15_000  # longer than a call of one node to another may take
+
+CATCH_UP: Final[Call[None]] = Call("catch_up", tuple[()], None, is_safe=True)
 
 Token = tuple[str, bytes, TokenRow]  # tenant, empty of a cluster token; digest
 
@@ -36,6 +39,7 @@ class Tenants:
         self._leaders = leaders
         self._clock = clock
         self._group_count = group_count
+        leaders.serve(CATCH_UP, known.catch_up)
 
     # Tokens.
 
@@ -97,13 +101,15 @@ class Tenants:
     # Tenants.
 
     async def put(self, tenant: str, settings: TenantRow, *, author: Author = NOBODY) -> bool:
-        """Whether it was made now."""
-        command = PutTenant(tenant, author, settings.weight, settings.creates_per_s, settings.max_pending)
-        return (await self._do(command)).count == 1
+        """Whether it was made now. Its limits count on every node that can be reached when this returns."""
+        reply = await self._do(PutTenant(tenant, author, settings))
+        await self._leaders.ask_everyone(CATCH_UP)
+        return reply.count == 1
 
     async def delete(self, tenant: str, *, author: Author = NOBODY) -> None:
         """From now on nobody knows it; `run` takes away what it has."""
         await self._do(DropTenant(tenant, author))
+        await self._leaders.ask_everyone(CATCH_UP)
 
     async def get(self, tenant: str) -> TenantRow | None:
         """Also of one that is being deleted."""
