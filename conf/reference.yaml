@@ -77,6 +77,8 @@ scheduler:
   time_zone_dir: ""
   # How often the time-zone data is looked at for a newer version. (above 0)
   zone_check_interval_s: 60.0
+  # How often each group runs a job of its own, to show that it works; 0: never.
+  canary_interval_s: 60.0
   # Event-loop lag above which new jobs and long polls are answered 503. (at least 10)
   loop_lag_max_ms: 500
 

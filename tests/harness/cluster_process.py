@@ -50,7 +50,7 @@ class ClusterProcesses:
         self.listen_ports = dict(zip(self.names, ports[2 * size :], strict=True)) if proxied else self.peer_ports
         self.file = folder / "cluster.yaml"
         self._replication_factor = min(3, size)
-        self._settings = dict(settings or {})
+        self._settings = {"scheduler.canary_interval_s": 0, **(settings or {})}  # tests count rows, and compare them at rest
         self.write_file()
         self.nodes = {name: self._make_node(name, dict(self._settings), (data_dirs or {}).get(name)) for name in self.names}
 

@@ -15,7 +15,7 @@ from tests.harness.http import call, open_api
 from tests.harness.virtual_loop import LoopClock
 from wheelsched.core.errors import NotFound, Unavailable
 from wheelsched.core.ids import format_job_id
-from wheelsched.core.settings import AuthSettings, ClusterSettings, NodeAddress, NodeSettings, Settings, StoreSettings
+from wheelsched.core.settings import AuthSettings, ClusterSettings, NodeAddress, NodeSettings, SchedulerSettings, Settings, StoreSettings
 from wheelsched.members.admin import ClusterView, MemberView
 from wheelsched.model.commands import Create
 from wheelsched.model.rows import JobSpec, encode_spec
@@ -58,7 +58,8 @@ def free_ports(count: int) -> list[int]:
 
 
 class SocketCluster:
-    def __init__(self, names: Sequence[str], auth: AuthSettings | None = None) -> None:
+    def __init__(self, names: Sequence[str], auth: AuthSettings | None = None, canary_interval_s: float = 0) -> None:
+        self._scheduler = SchedulerSettings(canary_interval_s=canary_interval_s)
         self._auth = auth or AuthSettings()
         self.ports = dict(zip(names, free_ports(len(names)), strict=True))
         self.nodes: dict[str, Node] = {}
@@ -67,7 +68,9 @@ class SocketCluster:
     def settings(self, name: str, names: Sequence[str]) -> Settings:
         nodes = tuple(NodeAddress(id=each, http=f"127.0.0.1:{self.ports[each]}", peer=f"127.0.0.1:{self.ports[each]}") for each in names)
         cluster = ClusterSettings(nodes=nodes, group_count=GROUPS)
-        return Settings(cluster=cluster, node=NodeSettings(id=name), store=StoreSettings(kind="memory"), auth=self._auth)
+        return Settings(
+            cluster=cluster, node=NodeSettings(id=name), store=StoreSettings(kind="memory"), auth=self._auth, scheduler=self._scheduler
+        )
 
     async def start(self, name: str, names: Sequence[str]) -> Node:
         node = self.nodes[name] = await open_node(self.settings(name, names))
@@ -118,8 +121,10 @@ def is_settled(view: ClusterView) -> bool:
 
 
 @contextlib.asynccontextmanager
-async def cluster_of(*names: str, spare: Sequence[str] = (), auth: AuthSettings | None = None) -> AsyncIterator[SocketCluster]:
-    cluster = SocketCluster((*names, *spare), auth)
+async def cluster_of(
+    *names: str, spare: Sequence[str] = (), auth: AuthSettings | None = None, canary_interval_s: float = 0
+) -> AsyncIterator[SocketCluster]:
+    cluster = SocketCluster((*names, *spare), auth, canary_interval_s)
     try:
         await asyncio.gather(*(cluster.start(name, names) for name in names))
         await cluster.wait(lambda view: is_settled(view) and len(view.members) == len(names) and all(m.is_up for m in view.members))

@@ -404,9 +404,9 @@ async def test_metrics_tell_calls_by_route_and_status() -> None:
         answer = await api.call("GET", "/metrics")
         text = answer.body.decode()
         assert answer.headers["content-type"].startswith("text/plain") and "\nwheelsched_jobs_created_total 1.0\n" in text
-        assert 'wheelsched_http_requests_total{method="POST",path="/v1/jobs",status="201"} 1\n' in text
-        assert 'wheelsched_http_requests_total{method="POST",path="/v1/jobs",status="400"} 1\n' in text
-        assert 'wheelsched_http_requests_total{method="",path="",status="404"} 1\n' in text
+        assert 'wheelsched_http_requests_total{method="POST",path="/v1/jobs",status="201"} 1.0\n' in text
+        assert 'wheelsched_http_requests_total{method="POST",path="/v1/jobs",status="400"} 1.0\n' in text
+        assert 'wheelsched_http_requests_total{method="",path="",status="404"} 1.0\n' in text
         names = {family.name for family in text_string_to_metric_families(text)}
         assert {"wheelsched_http_requests", "wheelsched_http_request_seconds", "wheelsched_http_connections"} <= names
 

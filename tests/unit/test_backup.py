@@ -152,7 +152,7 @@ async def test_a_backup_holds_what_was_acknowledged_before_it_and_one_instant_of
         await node.create_many([{"queue": "q", "payload": "x" * 20_000} for _ in range(300)])
         before = {record.state.job_id for record in await node.list_jobs("q")}
         slow = make_settings({"cluster": {"snapshot_mib_per_s": 10}})
-        node.node.backups = Backups(slow, node.clock, node.rng, node.node.views.read)
+        node.node.backups = Backups(slow, node.store, node.clock, node.rng, node.node.views.read)
         backup = asyncio.create_task(back_up(node, tmp_path / "b"))
         while not backup.done():
             for _ in range(10):
@@ -297,7 +297,7 @@ async def test_a_group_is_read_again_under_its_next_leader_and_after_a_lost_view
                 return await other.read(group, reader, sequence)  # a leader that never heard of it
             return await views.read(group, reader, sequence)
 
-        backups = Backups(node.settings, node.clock, node.rng, read)
+        backups = Backups(node.settings, node.store, node.clock, node.rng, read)
         record = await backups.take(str(tmp_path / "b"))
         assert asked.count((0, 0)) == asked.count((1, 0)) == 2
         assert max(sequence for _, sequence in asked) >= 1

@@ -113,7 +113,7 @@ async def test_a_stall_makes_runs_late_and_drops_none_without_a_deadline() -> No
         assert await told(node, "patient") == {START_MS + MINUTE_MS: "QUEUED", START_MS + 2 * MINUTE_MS: "SCHEDULED"}
         assert await told(node, "strict") == {START_MS + MINUTE_MS: "missed_deadline", START_MS + 2 * MINUTE_MS: "SCHEDULED"}
         assert (await node.schedule("strict")).course.skipped[Reason.MISSED_DEADLINE] == 1
-        assert b'wheelsched_occurrences_skipped_total{reason="missed_deadline"} 1.0' in (await node.node.render_metrics())[0]
+        assert b'wheelsched_occurrences_skipped_total{reason="missed_deadline"} 1.0' in await node.node.metrics.render()
         skipped, _ = (await node.runs("strict"))[0]
         (row,) = await node.attempts(skipped)
         assert (row.cause, row.detail, row.actor) == ("skip", "missed_deadline", "schedule strict")
@@ -315,7 +315,7 @@ async def test_new_zone_data_moves_what_waits_in_the_zones_that_changed_alone(tm
         assert (await node.schedule("paris")).course.next_at_ms == ms("2026-01-06T08:00:00")
         assert (await node.get(one_off)).state.fire_at_ms == ms("2026-01-06T08:00:00")
         assert node.node.status()["time_zone_data"] == "2099a"
-        assert b"2099a" in (await node.node.render_metrics())[0]
+        assert b"2099a" in await node.node.metrics.render()
         await node.advance(to=ms("2026-01-08T12:00:00"))
         berlin = [at_of(job) for job in (await node.runs("berlin"))[0] if job.status is Status.QUEUED]
         assert berlin == [ms(f"2026-01-{day:02}T00:00:00") for day in (6, 7, 8)], "neither an extra run nor a lost one"

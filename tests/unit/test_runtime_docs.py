@@ -54,7 +54,7 @@ def test_settings_and_metrics_named_in_pages_exist(page: Path) -> None:
     sections = "|".join(sorted({name.split(".")[0] for name in KEYS}))
     named = set(re.findall(rf"`((?:{sections})\.[a-z_]+)`", text)) - {"model.states.status_of", "node.client", "node.pem", "node.key"}
     assert named <= {*KEYS, *(name.rpartition(".")[0] for name in KEYS)}
-    body = asyncio.run(Metrics().render())[0].decode()
+    body = asyncio.run(Metrics().render()).decode()
     for metric in re.findall(r"wheelsched_([a-z_]+[a-z])\b", text):
         if metric in ("node", "client"):
             continue  # the fixtures for pytest

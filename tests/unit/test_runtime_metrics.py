@@ -11,12 +11,11 @@ from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 
 from wheelsched.model.states import Lane, Outcome, Status
-from wheelsched.runtime.metrics import Gauges, Histogram, Metrics, QueueGauges, QueueLabels
+from wheelsched.runtime.metrics import Histogram, Metrics, QueueLabels
 
 
 def samples_of(metrics: Metrics) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
-    body, content_type = asyncio.run(metrics.render())
-    assert content_type.startswith("text/plain")
+    body = asyncio.run(metrics.render())
     return {
         (sample.name, tuple(sorted(sample.labels.items()))): sample.value
         for family in text_string_to_metric_families(body.decode())
@@ -24,52 +23,8 @@ def samples_of(metrics: Metrics) -> dict[tuple[str, tuple[tuple[str, str], ...]]
     }
 
 
-EXPECTED = {
-    "jobs_created_total",
-    "jobs_fired_total",
-    "lease_expired_total",
-    "stale_completions_total",
-    "audit_repairs_total",
-    "jobs_finished_total",
-    "attempts_total",
-    "lateness_seconds_bucket",
-    "claim_wait_seconds_bucket",
-    "run_duration_seconds_bucket",
-    "fsync_seconds_bucket",
-    "commit_latency_seconds_bucket",
-    "queue_depth",
-    "queue_oldest_age_seconds",
-    "in_flight",
-    "dead_letters",
-    "timers_loaded",
-    "timers_due_backlog",
-    "dispatch_lag_seconds",
-    "store_writable",
-    "disk_free_bytes",
-    "certificate_end_timestamp_seconds",
-    "build_info",
-}
-
-
-@pytest.fixture
-def metrics() -> Metrics:
-    metrics = Metrics(version="9.9", native=True)
-    metrics.gauges = lambda: Gauges(
-        in_flight=7, timers_loaded=11, timers_due_backlog=1, dispatch_lag_s=0.25, store_writable=False, disk_free_bytes=5
-    )
-    metrics.queue_gauges = lambda: [
-        QueueGauges("acme", "mail", {Status.SCHEDULED: 4, Status.QUEUED: 2, Status.DEAD: 3, Status.SUCCEEDED: 100}, 1.5)
-    ]
-    return metrics
-
-
-def test_every_metric_is_there(metrics: Metrics) -> None:
-    metrics.jobs_finished.add("acme", "mail", Status.SUCCEEDED)
-    names = {name.removeprefix("wheelsched_") for name, _ in samples_of(metrics) if name.startswith("wheelsched_")}
-    assert names >= EXPECTED
-
-
-def test_what_is_counted_is_shown(metrics: Metrics) -> None:
+def test_what_is_counted_is_shown() -> None:
+    metrics = Metrics()
     metrics.jobs_created += 5
     metrics.jobs_finished.add("acme", "mail", Status.SUCCEEDED, 3)
     metrics.jobs_finished.add("acme", "mail", Status.DEAD)
@@ -86,17 +41,8 @@ def test_what_is_counted_is_shown(metrics: Metrics) -> None:
     assert seen["wheelsched_lateness_seconds_count", (("class", "precise"),)] == 0
 
 
-def test_gauges_are_asked_for_at_the_scrape(metrics: Metrics) -> None:
-    seen = samples_of(metrics)
-    assert seen["wheelsched_queue_depth", (("queue", "mail"), ("status", "QUEUED"), ("tenant", "acme"))] == 2
-    assert ("wheelsched_queue_depth", (("queue", "mail"), ("status", "SUCCEEDED"), ("tenant", "acme"))) not in seen
-    assert seen["wheelsched_dead_letters", (("queue", "mail"), ("tenant", "acme"))] == 3
-    assert seen["wheelsched_queue_oldest_age_seconds", (("queue", "mail"), ("tenant", "acme"))] == 1.5
-    assert seen["wheelsched_store_writable", ()] == 0
-    assert seen["wheelsched_in_flight", ()] == 7
-
-
-def test_build_info_names_version_python_and_native(metrics: Metrics) -> None:
+def test_build_info_names_version_python_and_native() -> None:
+    metrics = Metrics(version="9.9", native=True)
     labels = next(dict(labels) for name, labels in samples_of(metrics) if name == "wheelsched_build_info")
     assert (labels["version"], labels["native"]) == ("9.9", "true")
     assert labels["python"].startswith("3.")
@@ -107,7 +53,9 @@ def test_queue_labels_stop_at_their_bound() -> None:
     for number in range(10):
         metrics.jobs_finished.add("acme", f"q{number}", Status.SUCCEEDED)
     metrics.jobs_finished.add("acme", "q1", Status.SUCCEEDED)
-    shown = {labels[0][1]: value for (name, labels), value in samples_of(metrics).items() if name == "wheelsched_jobs_finished_total"}
+    shown = {
+        labels[0][1]: value for (name, labels), value in samples_of(metrics).items() if name == "wheelsched_jobs_finished_total" and value
+    }
     assert shown == {"q0": 1, "q1": 2, "q2": 1, "other": 7}
 
 

@@ -12,6 +12,7 @@ from wheelsched.contract.problem import Fault, invalid, refuse
 from wheelsched.core import instants
 from wheelsched.core.errors import NotFound
 from wheelsched.node import Node
+from wheelsched.runtime.metrics import CONTENT_TYPE
 
 
 async def livez(node: Node, request: Request) -> Response:
@@ -33,12 +34,7 @@ async def status(node: Node, request: Request) -> Response:
 
 
 async def metrics(node: Node, request: Request) -> Response:
-    body, content_type = await node.render_metrics()
-    own = request.front.counters.render()
-    # OpenMetrics ends in a mark of its own; what is added goes before it.
-    end = b"# EOF\n"
-    body = body.removesuffix(end) + own + end if body.endswith(end) else body + own
-    return Response(200, body, content_type.encode())
+    return Response(200, await node.metrics.render(request.front.counters.samples()), CONTENT_TYPE)
 
 
 async def openapi(node: Node, request: Request) -> Response:

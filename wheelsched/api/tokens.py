@@ -16,7 +16,7 @@ from wheelsched.contract.problem import invalid
 from wheelsched.contract.shapes import ms_of
 from wheelsched.core import instants, limits
 from wheelsched.core.errors import Forbidden
-from wheelsched.model.access import DEFAULT, Scope, format_token_id
+from wheelsched.model.access import DEFAULT, SYSTEM, Scope, format_token_id
 from wheelsched.node import Node
 from wheelsched.node.tenants import Token
 
@@ -44,6 +44,8 @@ def _tenant_of(request: Request, wanted: str | UnsetType | None) -> str:
     own = request.caller.tenant
     if own and wanted != own:
         raise Forbidden(f"a token of tenant {own} makes tokens of that tenant alone; leave tenant out")
+    if wanted == SYSTEM:
+        raise invalid("/tenant", f"tenant {SYSTEM} is the cluster's own and has no tokens; read it with a cluster token")
     return wanted or ""
 
 

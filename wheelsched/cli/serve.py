@@ -74,6 +74,7 @@ def dev(
         "cluster.group_count": DEV_GROUP_COUNT,
         # So that the first callback of a new user arrives, at a receiver on the same machine.
         "executor.allow_networks": tuple(Row("command line", network) for network in ("127.0.0.0/8", "::1/128")),
+        "scheduler.canary_interval_s": None if "WHEELSCHED_SCHEDULER__CANARY_INTERVAL_S" in os.environ else 0,
         "node.data_dir": None if data_dir is None else str(data_dir),
         "http.port": port,
         "clock.kind": clock,

@@ -75,6 +75,11 @@ def keyed_run_id(tenant: str, name: str, key: str) -> bytes:
     return _in_partition(int.from_bytes(digest, "big"), schedule_partition(tenant, name))
 
 
+def moved_to_group(job_id: bytes, group: int, group_count: int) -> bytes:
+    """The same id but for its partition, which is the first of the group."""
+    return _in_partition(int.from_bytes(job_id, "big"), group * PARTITION_COUNT // group_count)
+
+
 def _in_partition(number: int, partition: int) -> bytes:
     return (number & ~_PARTITION_MASK | partition).to_bytes(ID_BYTES, "big")
 

@@ -142,6 +142,9 @@ class SchedulerSettings(_Section, frozen=True):
         str, _doc("Folder of TZif files with tzdata.zi, the same on all nodes; empty: the installed tzdata package.")
     ] = ""
     zone_check_interval_s: Annotated[Positive, _doc("How often the time-zone data is looked at for a newer version.")] = 60.0
+    canary_interval_s: Annotated[
+        float, Meta(ge=0, le=86_400, description="How often each group runs a job of its own, to show that it works; 0: never.")
+    ] = 60.0
     loop_lag_max_ms: Annotated[int, Meta(ge=10, description="Event-loop lag above which new jobs and long polls are answered 503.")] = 500
 
 

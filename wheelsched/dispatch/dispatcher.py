@@ -30,8 +30,9 @@ from wheelsched.dispatch.queues import RECORD_BYTES, QueueMemory, Queues
 from wheelsched.dispatch.timers import Special, Timers, pack
 from wheelsched.dispatch.timetable import Timetable
 from wheelsched.model import keys
+from wheelsched.model.access import SYSTEM
 from wheelsched.model.commands import AnyCommand
-from wheelsched.model.effects import Effect, Fired, HoldReleased, JobsChanged, OccurrencesSkipped, QueueChanged, ScheduleChanged
+from wheelsched.model.effects import CaughtUp, Effect, Fired, HoldReleased, JobsChanged, OccurrencesSkipped, QueueChanged, ScheduleChanged
 from wheelsched.model.rows import (
     QUEUE_NUMBER_MAX,
     JobState,
@@ -296,6 +297,8 @@ class Dispatcher:
                     self._queue_changed(effect.tenant, effect.queue)
                 case OccurrencesSkipped():
                     self._metrics.occurrences_skipped[effect.reason] += effect.count
+                case CaughtUp():
+                    self._metrics.catch_up_runs += 1
                 case HoldReleased():
                     self._look_whether_held()
                 case ScheduleChanged():
@@ -343,7 +346,8 @@ class Dispatcher:
                 queue.stored_bytes += after.stored_bytes
             if after.status <= _CANCEL_REQUESTED:
                 self._enter(group, before, after, queue, watermark_ms, ready)
-        self._count(before, after, queue)
+        if queue.tenant != SYSTEM:
+            self._count(before, after, queue)
 
     def _created(self, group: int, states: list[JobState], ready: Ready, packed: tuple[list[bytes], list[bytes]]) -> None:
         """As `_job_changed` for each of them, with what they share done once."""
@@ -357,6 +361,7 @@ class Dispatcher:
         for tenant, name, priority, count, stored_bytes, at_ms in tallies:
             queue = self.queues.ensure(tenant, name)
             queue.cells[priority] += count  # SCHEDULED is status 0
+            self._metrics.jobs_created += count if tenant != SYSTEM else 0
             queue.stored_bytes += stored_bytes
             prefix = queue.index_prefix(group)
             if self._heads.lower_bound(keys.INDEX, prefix) is not prefix:
@@ -374,7 +379,6 @@ class Dispatcher:
                 self.firing.wake(first_ms[lane])
         for state in odd:
             self._enter(group, None, state, self.queues.ensure(state.tenant, state.queue), watermark_ms, ready)
-        self._metrics.jobs_created += len(states)
 
     def _moved(self, group: int, change: JobsChanged, touched: dict[QueueMemory, None]) -> None:
         """As `_job_changed` for jobs that were claimed or have succeeded, with what they share done once."""
@@ -395,9 +399,11 @@ class Dispatcher:
             self.leases.grant_many(change.afters)
             return
         self.leases.end_many(change.befores)
-        self._metrics.attempts[_SUCCEEDED] += len(change.afters)
         pairs = zip(change.befores, change.afters, strict=True)
-        for ran_ms, count in Counter([after.updated_at_ms - before.started_at_ms for before, after in pairs]).items():
+        for ran_ms, count in Counter(
+            [after.updated_at_ms - before.started_at_ms for before, after in pairs if after.tenant != SYSTEM]
+        ).items():
+            self._metrics.attempts[_SUCCEEDED] += count
             self._metrics.run_duration.observe_many(max(ran_ms, 0) / 1000, count)
 
     def _number_of(self, tenant: str, name: str) -> int:
@@ -477,16 +483,17 @@ class Dispatcher:
         queue.set_settings(decode_queue(row))
         self.claims.on_settings(queue)
 
-    def _ready(self, group: int, lane: int, records: bytes) -> None:
+    def _ready(self, group: int, lane: int, records: bytes, *, is_fired: bool = False) -> None:
         """QUEUED jobs of a group, packed: into their ready queues, and to whoever waits for them."""
         for key, batch in split_by_queue(records):
             queue = self.queues.by_number(key >> 2 & QUEUE_NUMBER_MAX)
             queue.make_ready(group, lane, shelf_of_word(key << 3), batch)
             self.claims.serve_soon(queue)
+            if is_fired and queue.tenant != SYSTEM:
+                self._metrics.jobs_fired += len(batch) // RECORD_BYTES
 
     def _on_fired(self, group: int, lane: int, records: bytes) -> None:
-        self._metrics.jobs_fired += len(records) // RECORD_BYTES
-        self._ready(group, lane, records)
+        self._ready(group, lane, records, is_fired=True)
 
     def _hold_again(self, group: int, named: Sequence[Special]) -> None:
         rows = self._store.multiget(keys.STATE, [keys.state_key(group, special.job_id) for special in named])
@@ -579,7 +586,8 @@ class Dispatcher:
         starts = Counter([(state.lane, state.started_at_ms, state.fire_at_ms) for state in states if state.attempt == 1])
         for (lane, started_at_ms, fire_at_ms), count in starts.items():
             late_ms = max(started_at_ms - fire_at_ms, 0)
-            self._metrics.lateness.observe(lane, late_ms / 1000, count)
+            if queue.tenant != SYSTEM:
+                self._metrics.lateness.observe(lane, late_ms / 1000, count)
             queue.activity.lateness.add(started_at_ms, late_ms, count)
             hour.lateness[lane].add(started_at_ms, late_ms, count)
 

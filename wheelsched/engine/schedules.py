@@ -24,7 +24,7 @@ from wheelsched.engine.purge import drop_attempts
 from wheelsched.model import keys
 from wheelsched.model.audit import Pause
 from wheelsched.model.commands import Backfill, DropSchedule, Occur, PauseSchedule, PutSchedule, Reply, Rezone, RunNow, StartRun
-from wheelsched.model.effects import JobsChanged, OccurrencesSkipped, ScheduleChanged
+from wheelsched.model.effects import CaughtUp, JobsChanged, OccurrencesSkipped, ScheduleChanged
 from wheelsched.model.rows import JobState, decode_definition, decode_spec, encode_row, is_final, run_instant_ms, split_job
 from wheelsched.model.schedules import (
     LATE_ALLOWED_MS,
@@ -303,6 +303,8 @@ def _offer(
         from_ms = course.covered_ms
     if before is not None and before.run is not None:
         nominal = before.run.nominal
+    if cause == _CATCH_UP:
+        context.effects.append(CaughtUp())
     run = Run(definition.schedule_id, definition.name, at_ms, phase, cause, from_ms, nominal)
     if before is None:
         job_id, fire_at_ms = occurrence_id(definition.schedule_id, at_ms), context.stamp_ms

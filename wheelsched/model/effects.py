@@ -62,6 +62,10 @@ class OccurrencesSkipped(msgspec.Struct, frozen=True, gc=False):
     to_ms: int
 
 
+class CaughtUp(msgspec.Struct, frozen=True, gc=False):
+    """An occurrence that was missed has got its run."""
+
+
 class HoldReleased(msgspec.Struct, frozen=True, gc=False):
     """The cluster was on hold after a restore and dispatches from now on; of the meta group."""
 
@@ -79,4 +83,4 @@ class TokenChanged(msgspec.Struct, frozen=True, gc=False):
     digest: bytes
 
 
-Effect = JobsChanged | Fired | QueueChanged | ScheduleChanged | OccurrencesSkipped | HoldReleased | TenantChanged | TokenChanged
+Effect = JobsChanged | Fired | QueueChanged | ScheduleChanged | OccurrencesSkipped | CaughtUp | HoldReleased | TenantChanged | TokenChanged

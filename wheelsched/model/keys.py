@@ -137,8 +137,9 @@ def definition_key(group: int, tenant: str, name: str) -> bytes:
     return b"%bd%b\0%b" % (_GROUP.pack(group), tenant.encode(), name.encode())
 
 
-def definitions_prefix(group: int, tenant: str) -> bytes:
-    return b"%bd%b\0" % (_GROUP.pack(group), tenant.encode())
+def definitions_prefix(group: int, tenant: str | None = None) -> bytes:
+    """`tenant` None: those of all."""
+    return _GROUP.pack(group) + b"d" + (b"" if tenant is None else tenant.encode() + b"\0")
 
 
 def course_key(group: int, tenant: str, name: str) -> bytes:

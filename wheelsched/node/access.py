@@ -214,7 +214,7 @@ class Access:
 
     def _has(self, tenant: str) -> bool:
         row = self._tenants.get(tenant)
-        return tenant == DEFAULT if row is None else not row.deleted_at_ms
+        return tenant in (DEFAULT, SYSTEM) if row is None else not row.deleted_at_ms
 
     def check_valid(self, caller: Principal) -> None:
         """Raise `Unauthenticated` where whoever was let in would not be so now."""

@@ -20,9 +20,12 @@ from wheelsched.core.errors import InvalidRequest, Unavailable, WheelschedError
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.instants import format_instant
 from wheelsched.core.settings import Settings
+from wheelsched.model import keys
+from wheelsched.store import Store
 
 RECENT_MAX: Final = 20
 MIB: Final = 1024 * 1024
+DONE_KEY: Final = b"B"  # raft_meta: when this node last finished one
 
 log = structlog.get_logger()
 
@@ -44,8 +47,11 @@ class BackupRecord:
 class Backups:
     """The backups of this node. `read`: a slice of a group, of whoever leads it; `cluster_id()`: empty of a node that is alone."""
 
-    def __init__(self, settings: Settings, clock: Clock, rng: Rng, read: Read, *, cluster_id: Callable[[], bytes] = lambda: b"") -> None:
+    def __init__(
+        self, settings: Settings, store: Store, clock: Clock, rng: Rng, read: Read, *, cluster_id: Callable[[], bytes] = lambda: b""
+    ) -> None:
         self._settings = settings
+        self._store = store
         self._clock = clock
         self._rng = rng
         self._read = read
@@ -56,6 +62,11 @@ class Backups:
     def recent(self) -> list[BackupRecord]:
         """The last ones, newest first; one may be running."""
         return list(reversed(self._recent))
+
+    @property
+    def done_at_ms(self) -> int:
+        """When this node last finished one, also before a restart: that is not to end the alert on backups that stopped. 0: never."""
+        return int.from_bytes(self._store.get(keys.RAFT_META, DONE_KEY) or b"", "big")
 
     def drain(self) -> None:
         """Give up what is running: the node is about to stop."""
@@ -81,6 +92,8 @@ class Backups:
             log.warning("backup_failed", path=path, error=record.error)
             raise
         record.state, record.ended_at_ms = "done", self._clock.wall_ms()
+        if not self._draining:  # else the store may be closed
+            self._store.write({keys.RAFT_META: {DONE_KEY: record.ended_at_ms.to_bytes(8, "big")}})
         log.info("backup_done", path=path, id=record.id, rows=record.progress.rows, bytes=record.progress.bytes)
         return record
 

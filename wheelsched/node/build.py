@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import secrets
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,10 +22,13 @@ from wheelsched.members.members import MemberTable
 from wheelsched.members.parts import MembershipParts, use_members
 from wheelsched.members.placement import Founding
 from wheelsched.model import keys
+from wheelsched.node.canaries import Canaries
 from wheelsched.node.clock_guard import ClockGuard
 from wheelsched.node.gate import Gate
+from wheelsched.node.gauges import Gauges
 from wheelsched.node.node import Network, Node
 from wheelsched.peers import Handlers, Transport, follow_tls, make_transport
+from wheelsched.peers.transport import PeerStatistics
 from wheelsched.raft import make_configuration
 from wheelsched.replica.peers import Nobody
 from wheelsched.replica.raft_replicas import RaftReplicas
@@ -80,6 +83,7 @@ async def open_alone(
             )  # fmt: skip
 
         node = Node(settings, opened, clock, rng, metrics, read_zones or (lambda: read_zone_data(settings)), make_replicas)
+        _observe(node, opened)
         await node.start()
     except BaseException:
         opened.close()
@@ -171,7 +175,15 @@ def _member(
         return [peer.node for peer in transport.statistics().peers]
 
     network = Network(transport.request, peers, running, guard, lambda: transport.statistics().peers)
-    return Node(settings, store, clock, rng, metrics, lambda: read_zone_data(settings), make_replicas, network)
+    node = Node(settings, store, clock, rng, metrics, lambda: read_zone_data(settings), make_replicas, network)
+    _observe(node, store, network.statistics)
+    return node
+
+
+def _observe(node: Node, store: Store, peers: Callable[[], Sequence[PeerStatistics]] = tuple) -> None:
+    canaries = Canaries(node)
+    node.services["canaries"] = canaries.run
+    node.metrics.sources += (Gauges(node, store, peers).samples, canaries.samples)
 
 
 async def _unless_ended(running: asyncio.Task[None], work: Coroutine[Any, Any, None]) -> None:

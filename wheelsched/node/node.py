@@ -55,8 +55,7 @@ from wheelsched.replica import RaftReplicas, propose_each
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.files import Files
 from wheelsched.runtime.lag import LoopLag
-from wheelsched.runtime.metrics import Gauges, Metrics
-from wheelsched.runtime.tls import certificate_end_s
+from wheelsched.runtime.metrics import Metrics
 from wheelsched.store import Store
 from wheelsched.store.failure import exit_now
 from wheelsched.store.heads import RangeHeads
@@ -169,7 +168,12 @@ class Node:
             settings, self.replicas, (*range(self._group_count), keys.META_GROUP), clock, release=__version__, health=self.health
         )
         self.backups = Backups(
-            settings, clock, rng, self._read_backup, cluster_id=lambda: b"" if self.membership is None else self.membership.cluster_id
+            settings,
+            store,
+            clock,
+            rng,
+            self._read_backup,
+            cluster_id=lambda: b"" if self.membership is None else self.membership.cluster_id,
         )
         self.files = Files()
         self.access = Access(store, clock, settings, self.files, metrics.auth_refusals, catch_up=self._catch_up, tell=self._tell_meta)
@@ -185,7 +189,7 @@ class Node:
         self.allowances: Allowances | None = None
         if network is not None:
             self._share(request, peers)
-        self._lag = LoopLag()
+        self.lag = LoopLag()
         self._started = False
         self._draining = False
         self._stop = asyncio.Event()
@@ -193,7 +197,7 @@ class Node:
         self._advancing = asyncio.Lock()
         self._is_settled = not self.clock_is_virtual  # what came due while the node was down is decided
         self._started_at = time.time()
-        metrics.gauges, metrics.queue_gauges = self._gauges, self.queues.gauges
+        self.services: dict[str, Callable[[], Coroutine[Any, Any, None]]] = {}  # what else runs as long as the node: set before `run`
 
     def _share(self, request: Request, peers: Callable[[], Sequence[int]]) -> None:
         clock, rng = self.clock, self.rng
@@ -267,13 +271,14 @@ class Node:
         """What goes on until the node stops."""
         yield "dispatcher", self.dispatcher.run()
         yield "overview", self.overviews.run()
-        yield "lag", self._lag.run()
+        yield "lag", self.lag.run()
         yield "upkeep", self._upkeep()
         yield "time zones", self.zones.run()
         yield "files", self.files.run()
         yield "access", self.access.run()
         yield "quotas", self.quotas.run()
         yield "deleted tenants", self.tenants.run()
+        yield from ((name, run()) for name, run in self.services.items())
         if settles and self.clock_is_virtual:
             yield "settling", self.settle()
         if self.remote_claims is not None and self.allowances is not None:
@@ -367,6 +372,7 @@ class Node:
                 self.queues.on_effects(effects)
 
     def on_lead(self, group: int) -> None:
+        self.metrics.elections += 1
         if group != keys.META_GROUP:
             self.dispatcher.lead(group)
             self.zones.on_lead(group)
@@ -409,7 +415,7 @@ class Node:
                 "the disk is nearly full: new jobs are refused, jobs already taken go on; free space in the data directory",
                 retry_after_s=10,
             )
-        if self._lag.lag_ms > self.settings.scheduler.loop_lag_max_ms:
+        if self.lag.lag_ms > self.settings.scheduler.loop_lag_max_ms:
             raise Unavailable("the node is overloaded; try again in a moment", retry_after_s=1)
 
     async def propose(self, command: AnyCommand) -> Reply:
@@ -665,7 +671,7 @@ class Node:
             "in_flight": dispatch.in_flight,
             "waiters": dispatch.waiters,
             "dispatch_lag_ms": self.dispatcher.firing.lag_ms(),
-            "loop_lag_ms": round(self._lag.lag_ms, 3),
+            "loop_lag_ms": round(self.lag.lag_ms, 3),
             "audit": {"sweeps": self.dispatcher.audit.sweep_count, "repairs": dispatch.audit_repairs},
             "log": {"turns": self.replicas.turn_count, "entries": self.replicas.entry_count, "inbox": self.replicas.inbox_count},
             "store": {
@@ -678,30 +684,6 @@ class Node:
             "led": list(self.dispatcher.led),
             "peers": [] if self._network is None else [_peer_status(peer) for peer in self._network.statistics()],
         }
-
-    def _gauges(self) -> Gauges:
-        store = self._store.statistics()
-        certificates = (self.settings.http.tls.cert_file, self.settings.cluster.tls.cert_file)
-        callbacks_waiting, breakers_open = self.dispatcher.callbacks.targets.statistics()
-        return Gauges(
-            in_flight=len(self.dispatcher.leases),
-            timers_loaded=len(self.dispatcher.timers),
-            timers_due_backlog=self.dispatcher.firing.pending_count,
-            dispatch_lag_s=self.dispatcher.firing.lag_ms() / 1000,
-            store_writable=store.writable,
-            disk_free_bytes=store.disk_free_bytes,
-            occurrences_due=len(self.dispatcher.occurrences),
-            callbacks_in_flight=self.dispatcher.callbacks.targets.in_flight,
-            callbacks_waiting=callbacks_waiting,
-            breakers_open=breakers_open,
-            executor_restarts=self.executor_restarts(),
-            certificate_end_s=min((certificate_end_s(file) for file in certificates if file), default=0),
-            zone_version=self.zones.version,
-        )
-
-    async def render_metrics(self) -> tuple[bytes, str]:
-        """(body, content type) of `/metrics`."""
-        return await self.metrics.render()
 
 
 async def _end_with(transport: asyncio.Task[None] | None) -> None:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from itertools import islice
 from typing import Any, Final, TypeVar
 
 from wheelsched.core.clock import Clock
@@ -27,7 +26,6 @@ from wheelsched.node.leaders import Leaders
 from wheelsched.node.pages import in_slices
 from wheelsched.node.trouble import LATELY_MS, Load, Trouble, trouble_of
 from wheelsched.node.views import QueueView
-from wheelsched.runtime.metrics import QUEUE_LABELS_MAX, QueueGauges
 from wheelsched.store import Store
 
 Result = TypeVar("Result")
@@ -212,14 +210,6 @@ class QueueAdmin:
     async def _names_here(self, tenant: str, prefix: str, after: str, limit: int) -> list[str]:
         names = (queue.name for queue in self._dispatcher.queues.of_tenant(tenant) if queue.name > after)
         return sorted(name for name in names if name.startswith(prefix))[:limit]
-
-    def gauges(self) -> Iterator[QueueGauges]:
-        # As many as get a label of their own: each costs some 60 us, and names are the clients' to choose.
-        for queue in islice(self._dispatcher.queues, QUEUE_LABELS_MAX):
-            depth = {status: sum(counts) for status, counts in self._dispatcher.depth(queue).items()}
-            oldest = self._dispatcher.backlog.oldest_ms(queue)
-            age_s = None if oldest is None else max(self._clock.wall_ms() - oldest, 0) / 1000
-            yield QueueGauges(queue.tenant, queue.name, depth, age_s)
 
     # Changes, at the leader of the meta group.
 

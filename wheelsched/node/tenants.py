@@ -114,7 +114,7 @@ class Tenants:
     async def get(self, tenant: str) -> TenantRow | None:
         """Also of one that is being deleted."""
         await self._known.catch_up()
-        return self._known.tenants().get(tenant)
+        return TenantRow() if tenant == access.SYSTEM else self._known.tenants().get(tenant)
 
     async def page(self, *, after: str, limit: int) -> tuple[list[tuple[str, TenantRow]], str | None]:
         """By name, from the first after `after`; the name to go on after, None at the end."""

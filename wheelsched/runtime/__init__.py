@@ -12,17 +12,6 @@ from wheelsched.runtime.clock import RealClock, VirtualClock
 from wheelsched.runtime.config import data_dir, load_settings, reference_yaml
 from wheelsched.runtime.lag import LoopLag
 from wheelsched.runtime.logs import setup_logs
-from wheelsched.runtime.metrics import Gauges, Metrics, QueueGauges
+from wheelsched.runtime.metrics import Metrics
 
-__all__ = [
-    "Gauges",
-    "LoopLag",
-    "Metrics",
-    "QueueGauges",
-    "RealClock",
-    "VirtualClock",
-    "data_dir",
-    "load_settings",
-    "reference_yaml",
-    "setup_logs",
-]
+__all__ = ["LoopLag", "Metrics", "RealClock", "VirtualClock", "data_dir", "load_settings", "reference_yaml", "setup_logs"]

@@ -35,7 +35,7 @@ _SETTINGS: Final[Mapping[str, Mapping[str, Any]]] = {
     "store": {"kind": "memory"},
     "clock": {"kind": "virtual"},
     # A loop that lags says how busy the machine of the tests is, and nothing else here depends on real time.
-    "scheduler": {"loop_lag_max_ms": 86_400_000},
+    "scheduler": {"loop_lag_max_ms": 86_400_000, "canary_interval_s": 0},
 }
 # A handler that makes the next job at once, for ever, would otherwise look like a test that hangs.
 _JOBS_MAX: Final = 10_000

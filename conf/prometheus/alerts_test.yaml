@@ -1,0 +1,195 @@
+# promtool test rules alerts_test.yaml
+# First, for every alert, series that come close and fire nothing. Then, for each, series that fire it and no other.
+rule_files: [alerts.yaml]
+tests:
+  - name: nothing
+    interval: 1m
+    input_series:
+      - {series: 'up{job="wheelsched"}', values: '1x69 0'}
+      - {series: 'wheelsched_ready', values: '1x68 0 0'}
+      - {series: 'wheelsched_groups_without_leader', values: '0+0x69 3'}
+      - {series: 'wheelsched_lateness_seconds_bucket{class="precise", le="1.0"}', values: '0+995x70'}
+      - {series: 'wheelsched_lateness_seconds_bucket{class="precise", le="5.0"}', values: '0+1000x70'}
+      - {series: 'wheelsched_lateness_seconds_bucket{class="precise", le="+Inf"}', values: '0+1000x70'}
+      - {series: 'wheelsched_lateness_seconds_bucket{class="flexible", le="1.0"}', values: '0+0x70'}
+      - {series: 'wheelsched_lateness_seconds_bucket{class="flexible", le="5.0"}', values: '0+1000x70'}
+      - {series: 'wheelsched_lateness_seconds_bucket{class="flexible", le="+Inf"}', values: '0+1000x70'}
+      - {series: 'wheelsched_dispatch_lag_seconds', values: '0.9x70'}
+      - {series: 'wheelsched_queue_oldest_age_seconds{tenant="acme", queue="mail"}', values: '500x70'}
+      - {series: 'wheelsched_queue_claim_age_seconds{tenant="acme", queue="mail", instance="n1"}', values: '900x70'}
+      - {series: 'wheelsched_queue_claim_age_seconds{tenant="acme", queue="mail", instance="n2"}', values: '0+0x70'}
+      - {series: 'wheelsched_queue_oldest_age_seconds{tenant="acme", queue="paused"}', values: '900x70'}
+      - {series: 'wheelsched_queue_claim_age_seconds{tenant="acme", queue="paused"}', values: '900x70'}
+      - {series: 'wheelsched_queue_paused{tenant="acme", queue="paused"}', values: '1x70'}
+      - {series: 'wheelsched_canary_success_timestamp_seconds{group="7", instance="n1"}', values: '0+0x70'}
+      - {series: 'wheelsched_canary_success_timestamp_seconds{group="7", instance="n2"}', values: '0+60x70'}
+      - {series: 'wheelsched_store_writable', values: '1x70'}
+      - {series: 'wheelsched_jobs_finished_total{tenant="acme", queue="mail", status="DEAD"}', values: '0+0x65 8x4'}
+      - {series: 'wheelsched_lease_expired_total', values: '0+4x70'}
+      - {series: 'wheelsched_attempts_total', values: '0+100x70'}
+      - {series: 'wheelsched_disk_free_bytes', values: '1e11-1e7x70'}
+      - {series: 'wheelsched_fsync_seconds_bucket{le="0.05"}', values: '0+995x70'}
+      - {series: 'wheelsched_fsync_seconds_bucket{le="5.0"}', values: '0+1000x70'}
+      - {series: 'wheelsched_fsync_seconds_bucket{le="+Inf"}', values: '0+1000x70'}
+      - {series: 'wheelsched_clock_offset_seconds{peer="n2"}', values: '0.15x70'}
+      - {series: 'wheelsched_replica_lag_entries', values: '90000x70'}
+      - {series: 'wheelsched_audit_repairs_total', values: '1x70'}
+      - {series: 'wheelsched_backup_success_timestamp_seconds', values: '-90000x70'}
+      - {series: 'wheelsched_certificate_end_timestamp_seconds', values: '0+0x70'}
+    promql_expr_test:
+      - {expr: &firing 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 70m, exp_samples: []}
+
+  - name: WheelschedDown
+    interval: 1m
+    input_series:
+      - {series: 'up{job="wheelsched"}', values: '0+0x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedDown"}', value: 1}]}
+
+  - name: WheelschedNotReady
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_ready', values: '0+0x70'}
+      - {series: 'wheelsched_store_writable', values: '1x70'}
+      - {series: 'wheelsched_groups_without_leader', values: '0+0x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedNotReady"}', value: 1}]}
+
+  - name: WheelschedNoLeader
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_groups_without_leader', values: '3x70'}
+      - {series: 'wheelsched_ready', values: '0+0x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedNoLeader"}', value: 1}]}
+
+  - name: WheelschedLate
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_lateness_seconds_bucket{class="precise", le="1.0"}', values: '0+900x70'}
+      - {series: 'wheelsched_lateness_seconds_bucket{class="precise", le="5.0"}', values: '0+1000x70'}
+      - {series: 'wheelsched_lateness_seconds_bucket{class="precise", le="+Inf"}', values: '0+1000x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedLate"}', value: 1}]}
+
+  - name: WheelschedDispatchLate
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_dispatch_lag_seconds', values: '2x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedDispatchLate"}', value: 1}]}
+
+  - name: WheelschedNoWorker
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_queue_oldest_age_seconds{tenant="acme", queue="mail"}', values: '200x70'}
+      - {series: 'wheelsched_queue_claim_age_seconds{tenant="acme", queue="mail"}', values: '200x70'}
+      - {series: 'wheelsched_queue_paused{tenant="acme", queue="mail"}', values: '0+0x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedNoWorker"}', value: 1}]}
+
+  - name: WheelschedCanary
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_canary_success_timestamp_seconds{group="7"}', values: '4000x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedCanary"}', value: 1}]}
+
+  - name: WheelschedDiskFull
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_store_writable', values: '0+0x70'}
+      - {series: 'wheelsched_ready', values: '0+0x70'}
+      - {series: 'wheelsched_disk_free_bytes', values: '1e9x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedDiskFull"}', value: 1}]}
+
+  - name: WheelschedQueueGrows
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_queue_oldest_age_seconds{tenant="acme", queue="mail"}', values: '700x70'}
+      - {series: 'wheelsched_queue_claim_age_seconds{tenant="acme", queue="mail"}', values: '0+0x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedQueueGrows"}', value: 1}]}
+
+  - name: WheelschedJobsDie
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_jobs_finished_total{tenant="acme", queue="mail", status="DEAD"}', values: '0+0x65 40x4'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedJobsDie"}', value: 1}]}
+
+  - name: WheelschedLeasesExpire
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_lease_expired_total', values: '0+10x70'}
+      - {series: 'wheelsched_attempts_total', values: '0+100x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedLeasesExpire"}', value: 1}]}
+
+  - name: WheelschedDiskFills
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_disk_free_bytes', values: '1e11-1e8x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedDiskFills"}', value: 1}]}
+
+  - name: WheelschedDiskSlow
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_fsync_seconds_bucket{le="0.05"}', values: '0+900x70'}
+      - {series: 'wheelsched_fsync_seconds_bucket{le="5.0"}', values: '0+1000x70'}
+      - {series: 'wheelsched_fsync_seconds_bucket{le="+Inf"}', values: '0+1000x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedDiskSlow"}', value: 1}]}
+
+  - name: WheelschedClock
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_clock_offset_seconds{peer="n2"}', values: '-1x70'}
+      - {series: 'wheelsched_ready', values: '0+0x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedClock"}', value: 1}]}
+
+  - name: WheelschedReplicaBehind
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_replica_lag_entries', values: '200000x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedReplicaBehind"}', value: 1}]}
+
+  - name: WheelschedAuditRepairs
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_audit_repairs_total', values: '0+0x65 1x4'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedAuditRepairs"}', value: 1}]}
+
+  - name: WheelschedBackupOld
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_backup_success_timestamp_seconds', values: '-200000x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedBackupOld"}', value: 1}]}
+
+  - name: WheelschedCertificateExpires
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_certificate_end_timestamp_seconds', values: '86400x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedCertificateExpires"}', value: 1}]}
+
+  - name: what the one on call reads
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_ready{instance="n1:8080"}', values: '1x70'}
+      - {series: 'wheelsched_queue_oldest_age_seconds{tenant="acme", queue="mail"}', values: '700x70'}
+    alert_rule_test:
+      - alertname: WheelschedQueueGrows
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: ticket, tenant: acme, queue: mail}
+            exp_annotations:
+              summary: The oldest job of acme/mail has waited for 11m 40s
+              console_url: http://n1:8080/ui/#/queues
+              runbook_url: docs/runbooks.md#wheelschedqueuegrows

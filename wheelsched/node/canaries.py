@@ -1,0 +1,92 @@
+"""Canaries: in each group that it leads a node makes a job of its own now and then, and is its worker.
+
+They go the whole way (log, wheel, watermark, claim, completion), so a group that has stopped is noticed also while nobody has work for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from wheelsched.core.errors import WheelschedError
+from wheelsched.core.ids import group_of, moved_to_group
+from wheelsched.model import keys
+from wheelsched.model.access import SYSTEM
+from wheelsched.model.commands import Create, PutQueue
+from wheelsched.model.rows import JobSpec, QueueSettings, encode_row, encode_spec
+from wheelsched.model.states import Outcome, Priority
+from wheelsched.node.node import Node
+from wheelsched.runtime.metrics import LATENESS_BOUNDS_S, Histogram, Samples
+
+QUEUE: Final = "canary"
+# Longer than a commit takes: a job that is due as it is applied passes the wheel by.
+DELAY_MS: Final = 100
+# They are looked for, and not waited for: a waiter would be offered those of other nodes, and be counted as a worker.
+LOOK_S: Final = 0.1
+CLOSE_LOOK_S: Final = 0.002
+CLOSE_LOOKS: Final = 500
+
+_SETTINGS: Final = QueueSettings(retention_ms=3_600_000)
+# One whose node died is tried again until it succeeds: a dead letter would stay for months.
+_SPEC: Final = encode_spec(JobSpec(max_attempts=100))
+
+
+class Canaries:
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._interval_ms = round(node.settings.scheduler.canary_interval_s * 1000)
+        self._due_mono_ms = [node.clock.mono_ms() + self._interval_ms] * node.settings.cluster.group_count
+        self._is_queue_set = False
+        self._lateness = Histogram(LATENESS_BOUNDS_S)
+        self._succeeded_at_ms: dict[int, int] = {}  # by group; it stays when the group is led no more, so that its age can be seen
+
+    def samples(self) -> Samples:
+        yield "canary_lateness_seconds", (), self._lateness
+        for group, at_ms in sorted(self._succeeded_at_ms.items()):
+            yield "canary_success_timestamp_seconds", (str(group),), at_ms / 1000
+
+    async def run(self) -> None:
+        """Until cancelled. What fails is told by the timestamp that stands still."""
+        while self._interval_ms:
+            await asyncio.sleep(LOOK_S)
+            with suppress(WheelschedError):
+                awaited = self._create_due()
+                for _ in range(CLOSE_LOOKS):
+                    awaited -= await self._work()
+                    if not awaited:
+                        break
+                    await asyncio.sleep(CLOSE_LOOK_S)
+
+    def _create_due(self) -> set[int]:
+        """The groups that got one. A group that was taken over is overdue here, and gets it at once."""
+        node, now_ms = self._node, self._node.clock.mono_ms()
+        due = [] if node.dispatcher.on_hold else [group for group in node.dispatcher.led if self._due_mono_ms[group] <= now_ms]
+        if due and not self._is_queue_set:
+            node.leaders.propose_later(keys.META_GROUP, PutQueue(SYSTEM, QUEUE, encode_row(_SETTINGS)))
+            self._is_queue_set = True
+        delay_ms = 0 if node.clock_is_virtual else DELAY_MS
+        for group in due:
+            job_id = moved_to_group(node.new_job_id(), group, len(self._due_mono_ms))
+            create = Create(job_id, SYSTEM, QUEUE, int(Priority.DEFAULT), -1, delay_ms, 0, 0, _SPEC, b"null")
+            with suppress(WheelschedError):  # not waited for either: a group that is stuck is to hold up no other
+                node.replicas.propose_many(((group, create),), own=True)
+                self._due_mono_ms[group] = now_ms + self._interval_ms - (now_ms - self._due_mono_ms[group]) % self._interval_ms
+        return set(due)
+
+    async def _work(self) -> set[int]:
+        """Claim and complete those that are ready, also what an earlier leader left; the groups in which that succeeded."""
+        node = self._node
+        queue = node.dispatcher.queues.get(SYSTEM, QUEUE)
+        if queue is None or not any(queue.queued):
+            return set()
+        jobs = await node.dispatcher.claims.claim([queue], jobs_max=100, lease_ms=None, wait_ms=0, worker=node.settings.node.id)
+        states = [job.state for job in jobs]
+        for state in states:
+            if state.attempt == 1:
+                self._lateness.observe(max(state.started_at_ms - state.fire_at_ms, 0) / 1000)
+        ends = [(state.job_id, state.attempt, state.fencing, int(Outcome.SUCCEEDED), b"", b"", -1) for state in states]
+        replies = await node.complete_many(ends) if ends else []
+        groups = {group_of(state.job_id, len(self._due_mono_ms)) for state, reply in zip(states, replies, strict=True) if not reply.refusal}
+        self._succeeded_at_ms.update(dict.fromkeys(groups, node.clock.wall_ms()))
+        return groups

@@ -1,0 +1,145 @@
+"""What is true of a node now, rather than counted: read from its parts when somebody scrapes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
+from typing import Final
+
+from wheelsched.dispatch.queues import QueueMemory
+from wheelsched.model import keys
+from wheelsched.model.access import SYSTEM
+from wheelsched.model.rows import decode_definition
+from wheelsched.model.states import Status
+from wheelsched.node.node import Node
+from wheelsched.peers.transport import PeerStatistics
+from wheelsched.runtime.metrics import OTHER, Labels, Samples
+from wheelsched.runtime.tls import certificate_end_s
+from wheelsched.store import Store
+
+_UNFINISHED: Final = tuple((status, status.name) for status in Status if status < Status.SUCCEEDED)
+# A definition holds its payload: few at a time.
+SCHEDULES_A_SLICE: Final = 50
+# Some 20 ms. Where there are more, the next scrape goes on, and a group's last count stands until it has a new one.
+SLICES_A_SCRAPE: Final = 100
+
+
+class Gauges:
+    """A source of `Metrics`."""
+
+    def __init__(self, node: Node, store: Store, peers: Callable[[], Sequence[PeerStatistics]]) -> None:
+        self._node = node
+        self._store = store
+        self._peers = peers
+        self._dispatcher = node.dispatcher
+        self._started_at_ms = node.clock.wall_ms()
+        self._schedules: dict[int, Counter[str]] = {}  # by group and state
+        self._counting = self._count_schedules()
+
+    def samples(self) -> Samples:
+        for part in (self._of_node, self._of_dispatch, self._of_cluster, self._of_schedules, self._of_queues):
+            yield from part()
+
+    def _of_node(self) -> Samples:
+        node, store = self._node, self._store.statistics()
+        yield "ready", (), node.readiness().ready
+        yield "loop_lag_seconds", (), node.lag.lag_ms / 1000
+        yield "store_writable", (), store.writable
+        yield "store_bytes", (), store.disk_bytes
+        yield "disk_free_bytes", (), store.disk_free_bytes
+        yield "executor_restarts_total", (), node.executor_restarts()
+        yield "time_zone_data_info", (node.zones.version,), 1
+        files = (node.settings.http.tls.cert_file, node.settings.cluster.tls.cert_file)
+        yield "certificate_end_timestamp_seconds", (), min((certificate_end_s(file) for file in files if file), default=0)
+        if done_at_ms := node.backups.done_at_ms:
+            yield "backup_success_timestamp_seconds", (), done_at_ms / 1000
+
+    def _of_dispatch(self) -> Samples:
+        dispatcher = self._dispatcher
+        canaries = sum(queue.running for queue in dispatcher.queues.of_tenant(SYSTEM))
+        yield "in_flight", (), max(len(dispatcher.leases) - canaries, 0)
+        yield "timers_loaded", (), len(dispatcher.timers)
+        yield "timers_due_backlog", (), dispatcher.firing.pending_count
+        yield "dispatch_lag_seconds", (), dispatcher.firing.lag_ms() / 1000
+        yield "occurrences_due_backlog", (), len(dispatcher.occurrences)
+        waiting, breakers_open = dispatcher.callbacks.targets.statistics()
+        yield "callbacks_in_flight", (), dispatcher.callbacks.targets.in_flight
+        yield "callbacks_waiting", (), waiting
+        yield "breaker_open", (), breakers_open
+
+    def _of_cluster(self) -> Samples:
+        peers, replicas = self._peers(), self._node.replicas
+        led = [replicas.status(group) for group in (*self._dispatcher.led, keys.META_GROUP) if replicas.leads(group)]
+        # What a node holds that is down, a new leader does not know: it would seem to lack the whole log.
+        up = {peer.node for peer in peers if peer.connected}
+        lags = (status.last_index - follower.match for status in led for node, follower in status.peers.items() if node in up)
+        yield "replica_lag_entries", (), max(lags, default=0)
+        yield "groups_led", (), len(self._dispatcher.led)
+        # Who was last heard to lead counts only while it can be reached.
+        leaders = map(self._node.leaders.leader_of, (*range(self._node.settings.cluster.group_count), keys.META_GROUP))
+        yield "groups_without_leader", (), sum(leader != replicas.node_id and leader not in up for leader in leaders)
+        for peer in peers:
+            yield "peer_up", (peer.name,), peer.connected
+            if peer.clock_offset_ms is not None:
+                yield "clock_offset_seconds", (peer.name,), peer.clock_offset_ms / 1000
+
+    def _of_schedules(self) -> Samples:
+        for is_through in islice(self._counting, SLICES_A_SCRAPE):
+            if is_through:
+                break
+            yield None
+        for state in ("active", "paused"):
+            yield "schedules", (state,), sum(self._schedules[group][state] for group in self._dispatcher.led if group in self._schedules)
+
+    def _count_schedules(self) -> Iterator[bool]:
+        """Go through the groups that are led, again and again; False after each slice, True after the last group."""
+        while True:
+            for group in list(self._dispatcher.led):
+                counts: Counter[str] = Counter()
+                start = prefix = keys.definitions_prefix(group)
+                while rows := self._store.scan(keys.SCHEDULES, start, keys.prefix_end(prefix), SCHEDULES_A_SLICE):
+                    counts.update("paused" if decode_definition(row).paused else "active" for _, row in rows)
+                    start = rows[-1][0] + b"\0"
+                    yield False
+                self._schedules[group] = counts
+            yield True
+
+    def _of_queues(self) -> Samples:
+        """Those without labels of their own as one, at the end."""
+        metrics = self._node.metrics
+        others: dict[tuple[str, tuple[str, ...]], float] = {}
+        for queue in list(self._dispatcher.queues):
+            if queue.tenant == SYSTEM:
+                continue
+            labels = metrics.queue_labels.label(queue.tenant, queue.name)
+            # A counter that is first seen at 40 has not increased, as Prometheus sees it: the first jobs that die would wake nobody.
+            metrics.jobs_finished.add(*labels, Status.DEAD, 0)
+            if labels != OTHER:
+                yield from self._of_jobs(queue, labels)
+                yield from self._of_claims(queue, labels)
+                continue
+            for name, all_labels, value in self._of_jobs(queue, labels):
+                before = others.get((name, all_labels), 0)
+                others[name, all_labels] = max(before, value) if name == "queue_oldest_age_seconds" else before + value
+            yield None
+        yield from ((name, all_labels, value) for (name, all_labels), value in others.items())
+
+    def _of_jobs(self, queue: QueueMemory, labels: Labels) -> Iterator[tuple[str, tuple[str, ...], float]]:
+        depth = self._dispatcher.depth(queue)
+        for status, name in _UNFINISHED:
+            yield "queue_depth", (*labels, name), sum(depth[status])
+        yield "dead_letters", labels, sum(depth[Status.DEAD])
+        yield "queue_waiting_workers", labels, len(queue.waiters)
+        if (oldest_ms := self._dispatcher.backlog.oldest_ms(queue)) is not None:
+            yield "queue_oldest_age_seconds", labels, self._age_s(oldest_ms)
+
+    def _of_claims(self, queue: QueueMemory, labels: Labels) -> Samples:
+        yield "queue_paused", labels, queue.settings.paused
+        # Callbacks need no worker: none is missed where they are all that waits.
+        if queue.ready_count or not queue.has_callbacks:
+            asked_at_ms = queue.activity.last_claim_at_ms or self._started_at_ms
+            yield "queue_claim_age_seconds", labels, 0 if queue.waiters else self._age_s(asked_at_ms)
+
+    def _age_s(self, at_ms: int) -> float:
+        return max(self._node.clock.wall_ms() - at_ms, 0) / 1000
