@@ -27,6 +27,8 @@ async def test_waiting_jobs_and_runs_of_schedules_are_counted_by_minute_and_queu
         assert sum(minute.jobs for minute in found.minutes) == 3_599 + 3 + 11
         minute = (await client.forecast(top=1)).minutes[1]
         assert (minute.jobs, [queue.queue for queue in minute.queues], minute.other_jobs) == (63, ["beats"], 3)
+        await node.create("mail", delay_s=90)
+        assert (await client.forecast(top=1)).minutes[1] == minute, "it is counted once a minute"
 
 
 async def test_the_forecast_is_what_then_comes_due() -> None:

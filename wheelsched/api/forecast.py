@@ -7,7 +7,7 @@ from typing import Any, Final
 from msgspec import UNSET, Raw
 
 from wheelsched.api import jobs
-from wheelsched.api.request import Request, Response, ok
+from wheelsched.api.request import Request, Response
 from wheelsched.contract import shapes
 from wheelsched.contract.bodies import encode, shown
 from wheelsched.contract.problem import invalid
@@ -18,6 +18,7 @@ from wheelsched.node.forecast import by_turns
 from wheelsched.node.views import MinuteForecast
 
 TOP_MAX: Final = 10_000
+_KEEP_S: Final = 60
 _MINUTE_MS: Final = 60_000
 _HOURS_DEFAULT: Final = 24
 
@@ -34,9 +35,15 @@ async def forecast(node: Node, request: Request) -> Response:
     if to_ms - from_ms > limits.FORECAST_S_MAX * 1000:
         raise invalid("?to", f"to is more than {limits.FORECAST_S_MAX // 86_400} days after from; ask for a shorter stretch")
     top = _top(request)
-    found = await node.forecasts.minutes(request.tenant, from_ms=from_ms, to_ms=to_ms, top=top)
+    # A virtual clock may be a year further within that minute.
+    key = ("forecast", request.tenant, repr(sorted(request.query.items())), now_ms if node.clock_is_virtual else 0)
+    return Response(200, await request.front.cache.get(key, _KEEP_S, lambda: _make(node, request.tenant, from_ms, to_ms, top)))
+
+
+async def _make(node: Node, tenant: str, from_ms: int, to_ms: int, top: int | None) -> bytes:
+    found = await node.forecasts.minutes(tenant, from_ms=from_ms, to_ms=to_ms, top=top)
     minutes: list[Any] = [Raw(encode(_minute(minute, top))) async for minute in by_turns(found, lambda minute: minute.queues)]
-    return ok(shapes.Forecast(from_=format_instant(from_ms), to=format_instant(to_ms), minutes=minutes))
+    return encode(shapes.Forecast(from_=format_instant(from_ms), to=format_instant(to_ms), minutes=minutes))
 
 
 def _top(request: Request) -> int | None:

@@ -19,7 +19,8 @@ _BAR_WIDTH: Final = 40
 def forecast(session: Session, from_: str | None, to: str | None, top: int) -> None:
     """Show the minutes in which most jobs will be due, so that a spike is seen before it comes.
 
-    Counted are waiting jobs and the runs of schedules; retries, and jobs that are yet to be created, are not known.
+    Counted are waiting jobs and the runs of schedules; retries, and jobs that are yet to be created, are not known. The node counts
+    at most once a minute.
 
     \b
     Example:
