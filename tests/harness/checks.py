@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from tests.harness.node import DirectNode
 from wheelsched.core.ids import group_of, occurrence_id
 from wheelsched.model import keys
+from wheelsched.model.flows import flow_key, is_flow
 from wheelsched.model.rows import (
     JobState,
     decode_counts,
@@ -26,7 +27,7 @@ from wheelsched.model.rows import (
     split_job,
 )
 from wheelsched.model.schedules import Course, Definition, Phase
-from wheelsched.model.states import Status
+from wheelsched.model.states import Status, status_of
 from wheelsched.store import Store
 
 
@@ -117,7 +118,8 @@ def check_schedules(store: Store, group_count: int) -> None:
     rows = all_rows(store)
     runs = [state for row in rows[keys.STATE].values() if (state := decode_state(row)).run is not None]
     runs = [state for state in runs if state.status != Status.DISCARDED]
-    wanted = set()
+    wanted = {flow_key(group_of(s.job_id, group_count), s.job_id) for s in runs if is_flow(s) and s.first_started_at_ms}
+    runs = [state for state in runs if state.run is not None and state.run.schedule_id]
     for state in runs:
         assert state.run is not None
         group = group_of(state.job_id, group_count)
@@ -161,5 +163,5 @@ def _check_course(definition: Definition, course: Course, runs: list[JobState]) 
     assert not course.buffered or course.runs, f"{name}: what waits in the buffer waits for nothing"
     counted = set(course.runs)
     assert len(counted) == len(course.runs) and counted <= going[Phase.COUNTED], f"{name} counts runs that have ended: {course}"
-    left = {state.job_id for state in runs if state.status == Status.CANCEL_REQUESTED}
+    left = {state.job_id for state in runs if status_of(state, 0) == Status.CANCEL_REQUESTED}
     assert going[Phase.COUNTED] - counted <= left, f"{name} does not count a run that goes on: {course}"

@@ -585,7 +585,7 @@ async def test_a_run_tells_its_schedule_its_instant_and_what_it_covers_to_reader
         await api.to("2026-01-05T12:00:00Z")
         first, second = await api.http.claim("reports", max=10)
         assert (first["schedule"], first["scheduled_for"], first["trigger"]) == ("report", "2026-01-05T11:00:00Z", "on_time")
-        assert "data_interval" not in first, "nothing is known of before"
+        assert first["data_interval"] == {"from": "2026-01-05T10:00:00Z", "to": "2026-01-05T11:00:00Z"}
         assert second["data_interval"] == {"from": "2026-01-05T11:00:00Z", "to": "2026-01-05T12:00:00Z"}
         job = await api.good("GET", f"/v1/jobs/{second['job_id']}")
         assert {name: job[name] for name in ("schedule", "scheduled_for", "data_interval", "trigger")} == {

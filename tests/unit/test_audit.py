@@ -28,6 +28,7 @@ CALLS: list[tuple[str, str, Any, str]] = [
     ("DELETE", "/v1/schedules/b", None, "b"),
     ("POST", "/v1/schedules:batch", {"schedules": [{"name": "c"} | SCHEDULE, {"name": "d"} | SCHEDULE]}, "2 schedules"),
     ("POST", "/v1/jobs/DEAD:redrive", None, "DEAD"),
+    ("POST", "/v1/jobs/*:clear", None, "*"),
     ("POST", "/v1/jobs/DEAD:discard", None, "DEAD"),
     ("POST", "/v1/queues/mail/dead-letters:redrive", {"all": True, "limit": 1}, "mail"),
     ("POST", "/v1/queues/mail/dead-letters:discard", {"all": True}, "mail"),
@@ -69,6 +70,9 @@ async def test_each_call_that_changes_something_leaves_one_entry(tmp_path: Path)
             if "DEAD" in path or "dead-letters" in path:
                 last = (await dead_jobs(callers, 1))[0]
                 before = len(await entries(callers))
+            if path.endswith(":clear"):
+                last = (await callers.ok("POST", "/v1/jobs", {"queue": "flows", "tasks": {"a": {}}}, tenant="acme"))["job_id"]
+                await callers.ok("DELETE", f"/v1/jobs/{last}", tenant="acme")
             path, named = path.replace("DEAD", last).replace("*", last), thing.replace("DEAD", last).replace("*", last)
             body = {"path": str(tmp_path / "backup")} if body == {"path": "FOLDER"} else body
             called = await callers.call(method, path, body, tenant="acme")

@@ -13,6 +13,7 @@ from wheelsched.contract import access, shapes
 PAIRS = [
     (types.Job, shapes.Job),
     (types.DataInterval, shapes.IntervalInfo),
+    (types.FlowTask, shapes.FlowTaskInfo),
     (types.Attempt, shapes.Attempt),
     (types.Event, shapes.Event),
     (types.Queue, shapes.Queue),

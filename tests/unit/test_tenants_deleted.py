@@ -23,6 +23,7 @@ async def fill(callers: Callers, tenant: str) -> str:
     await ok("POST", "/v1/jobs:batch", {"jobs": [{"queue": "mail", "idempotency_key": str(n)} for n in range(JOBS)]})
     await ok("POST", "/v1/jobs:batch", {"jobs": [{"queue": "later", "delay_s": 60 * n} for n in range(200)]})
     await ok("POST", "/v1/jobs", {"queue": "hooks", "target": {"type": "http", "url": "https://api.example.org/"}, "delay_s": 86_400})
+    await ok("POST", "/v1/jobs", {"queue": "orders", "tasks": {"charge": {}, "ship": {"after": ["charge"]}}})
     await ok("GET", "/v1/signing-secrets?host=api.example.org")
     await ok("PUT", "/v1/queues/mail", {"max_concurrency": 50, "lease_s": 40_000})
     for outcome in ("succeeded", "retryable_failure", "fatal_failure", None):

@@ -15,20 +15,22 @@ from msgspec import UNSET, Raw, UnsetType
 from wheelsched.api.batches import BATCHES
 from wheelsched.contract import shapes
 from wheelsched.contract.bodies import encode
-from wheelsched.contract.names import MissedPolicy, OutcomeShown, OverlapPolicy, PriorityName, StatusName, TriggerName
+from wheelsched.contract.names import MissedPolicy, OutcomeShown, OverlapPolicy, PriorityName, StatusName, TaskStatusName, TriggerName
 from wheelsched.contract.targets import decode_target
 from wheelsched.core.ids import format_job_id, format_schedule_id, format_token
 from wheelsched.core.instants import format_instant, to_seconds
 from wheelsched.dispatch.activity import Quantiles
 from wheelsched.model.audit import Pause
+from wheelsched.model.flows import FlowTask, Graph, TaskState, decode_graph
 from wheelsched.model.rows import JobSpec, JobState, decode_spec, idempotency_instant_ms
-from wheelsched.model.schedules import REASONS, Cause, Definition, Missed, Overlap, Run, SkipRow
+from wheelsched.model.schedules import REASONS, Cause, Definition, Missed, Overlap, Phase, SkipRow
 from wheelsched.model.states import Outcome, Status
 from wheelsched.node.trouble import trouble_of
 from wheelsched.node.views import ClaimedJob, JobRecord, Preview, QueueView, RecentRun, ScheduleRecord
 
 PRIORITY_NAMES: Final = cast(tuple[PriorityName, ...], ("critical", "default", "bulk"))
 STATUS_NAMES: Final = cast(tuple[StatusName, ...], tuple(status.name for status in Status))
+_TASK_STATUS_NAMES: Final[tuple[TaskStatusName, ...]] = (*STATUS_NAMES, "BLOCKED", "UPSTREAM_FAILED")
 OUTCOME_NAMES: Final = cast(tuple[OutcomeShown, ...], tuple(outcome.name.lower() for outcome in Outcome))
 _TRIGGER_NAMES: Final = cast(tuple[TriggerName, ...], tuple(cause.name.lower() for cause in Cause))
 _SHOWN_STATUSES: Final = tuple(status for status in Status if status is not Status.DISCARDED)
@@ -48,6 +50,8 @@ def job(record: JobRecord) -> shapes.Job:
         shown.result = Raw(record.result)
     if record.progress:
         shown.progress = Raw(record.progress)
+    if record.tasks:
+        shown.tasks = tasks(record.spec, record.tasks)
     return shown
 
 
@@ -59,8 +63,25 @@ def job_of(state: JobState, status: StatusName, spec: JobSpec, payload: bytes) -
         created_at=format_instant(state.created_at_ms), updated_at=format_instant(state.updated_at_ms),
         started_at=_instant_if(state.first_started_at_ms), finished_at=_instant_if(state.finished_at_ms),
         next_attempt_at=format_instant(state.next_attempt_at_ms) if status == "RETRYING" else UNSET,
-        **_content(spec, payload), **_asked(spec), **_run(state.run),
+        **_content(spec, payload), **_asked(spec), **_ties(state),
     )  # fmt: skip
+
+
+def tasks(spec: JobSpec, states: Sequence[TaskState]) -> dict[str, shapes.FlowTaskInfo]:
+    """How far the tasks of a flow are."""
+    graph = decode_graph(spec.graph)
+    return {
+        task.name: shapes.FlowTaskInfo(
+            status=_TASK_STATUS_NAMES[state.status], job_id=format_job_id(state.job_id) if state.job_id else None,
+            started_at=_instant_if(state.started_at_ms), finished_at=_instant_if(state.finished_at_ms), **_in_graph(graph, task),
+        )
+        for task, state in zip(graph.tasks, states, strict=True)
+    }  # fmt: skip
+
+
+def _in_graph(graph: Graph, task: FlowTask) -> dict[str, Any]:
+    after = [graph.tasks[place].name for place in task.after]
+    return {"after": after, "when": "ended" if task.when_ended else "succeeded", "queue": task.queue}
 
 
 def _instant_if(ms: int) -> str | UnsetType:
@@ -113,15 +134,21 @@ def _retry(max_attempts: int, initial_ms: int, max_ms: int) -> shapes.RetryInfo:
     return shapes.RetryInfo(max_attempts=max_attempts, initial_backoff_s=to_seconds(initial_ms), max_backoff_s=to_seconds(max_ms))
 
 
-def _run(run: Run | None) -> dict[str, Any]:
-    """What ties a job to its schedule."""
+def _ties(state: JobState) -> dict[str, Any]:
+    """What ties a job to its schedule and its flow."""
+    run = state.run
     if run is None:
         return {}
-    members: dict[str, Any] = {"schedule": run.schedule, "trigger": _TRIGGER_NAMES[run.cause]}
+    members: dict[str, Any] = {"schedule": run.schedule, "trigger": _TRIGGER_NAMES[run.cause]} if run.schedule else {}
+    if run.flow_run:
+        members |= {"flow_run": format_job_id(run.flow_run), "flow_task": run.flow_task}
     if run.scheduled_for_ms >= 0:
-        members["scheduled_for"] = scheduled_for = format_instant(run.scheduled_for_ms)
-        if run.from_ms >= 0:
-            members["data_interval"] = shapes.IntervalInfo(from_=format_instant(run.from_ms), to=scheduled_for)
+        members["scheduled_for"] = format_instant(run.scheduled_for_ms)
+    # The next run covers an occurrence that was skipped, or cancelled ahead of its time.
+    was_no_run = state.status == Status.SKIPPED or (state.status == Status.CANCELLED and run.phase == Phase.NEXT)
+    if run.from_ms >= 0 and (run.flow_run or not was_no_run):
+        to_ms = run.scheduled_for_ms if run.to_ms == -1 else run.to_ms
+        members["data_interval"] = shapes.IntervalInfo(from_=format_instant(run.from_ms), to=format_instant(to_ms))
     if run.nominal:
         members["scheduled_local"] = run.nominal
     return members
@@ -180,7 +207,7 @@ def claimed_members(item: ClaimedJob) -> dict[str, Any]:
         "fire_at": format_instant(state.fire_at_ms),
         **_content(spec, item.payload),
         **_claim_members(spec),
-        **_run(state.run),
+        **_ties(state),
     }
 
 
@@ -261,9 +288,23 @@ def schedule(record: ScheduleRecord) -> shapes.Schedule:
 
 def _template(definition: Definition) -> shapes.JobTemplateInfo:
     spec = decode_spec(definition.spec)
+    asked = _asked_of_flow(spec) if spec.graph else _asked(spec)
     return shapes.JobTemplateInfo(
-        queue=definition.queue, priority=PRIORITY_NAMES[definition.priority], **_content(spec, definition.payload), **_asked(spec)
+        queue=definition.queue, priority=PRIORITY_NAMES[definition.priority], **_content(spec, definition.payload), **asked
     )
+
+
+def _asked_of_flow(spec: JobSpec) -> dict[str, Any]:
+    graph = decode_graph(spec.graph)
+    shown = {}
+    for task in graph.tasks:
+        own = decode_spec(task.spec)
+        members = shown[task.name] = _in_graph(graph, task) | _asked(own)
+        if task.payload or own.payload_ref:
+            members |= _content(own, task.payload)
+        if task.priority != -1:
+            members["priority"] = PRIORITY_NAMES[task.priority]
+    return {"timing": _timing(spec.window_ms), "labels": spec.labels, "tasks": Raw(encode(shown))}
 
 
 def _last_run(record: JobRecord) -> shapes.LastRun:

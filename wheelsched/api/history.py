@@ -32,7 +32,7 @@ def attempts(record: JobRecord, rows: Sequence[tuple[int, AttemptRow]]) -> Attem
             attempt.http_status = _http_status(row.error or record.result)
     if state.status in LEASED:
         told.append(_attempt(state.attempt, state.worker, state.started_at_ms, 0, state.lease_expires_at_ms, Outcome.RUNNING))
-    elif state.status == Status.SUCCEEDED and not any(row.outcome == Outcome.SUCCEEDED for row in ends):
+    elif state.status == Status.SUCCEEDED and state.attempt and not any(row.outcome == Outcome.SUCCEEDED for row in ends):
         ended_ms = state.finished_at_ms
         told.append(_attempt(state.attempt, state.worker, state.started_at_ms, ended_ms, state.lease_expires_at_ms, Outcome.SUCCEEDED))
         if state.callback:

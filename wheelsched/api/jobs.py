@@ -8,15 +8,16 @@ from typing import Any, Final, NamedTuple, cast, get_args
 
 import msgspec
 from msgspec import UNSET, UnsetType
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
-from wheelsched.api import answers, cursors, history
+from wheelsched.api import answers, cursors, flows, history
 from wheelsched.api.batches import BATCHES
 from wheelsched.api.idempotency import checked_key, digest, fingerprint, header_key
 from wheelsched.api.items import decode_envelope, in_turns, refused, results_json
 from wheelsched.api.request import Request, Response, ok
 from wheelsched.contract import bodies, shapes
 from wheelsched.contract.bodies import encode
+from wheelsched.contract.flows import FlowClear
 from wheelsched.contract.names import StatusName
 from wheelsched.contract.problem import Fault, invalid, refusal, refuse
 from wheelsched.contract.shapes import Flexible, HttpTarget, JobCreate, given, ms_of
@@ -34,9 +35,11 @@ from wheelsched.core.errors import (
     VersionMismatch,
     WheelschedError,
 )
-from wheelsched.model.commands import Cancel, Create, Discard, Redrive, Reply, RunNow, Update
+from wheelsched.core.surrogates import decode_with_halves
+from wheelsched.model.commands import Cancel, Clear, Create, CreateFlow, Discard, Redrive, Reply, RunNow, Update
+from wheelsched.model.flows import TaskState, decode_graph, task_queues
 from wheelsched.model.rows import AttemptRow, JobSpec, encode_spec
-from wheelsched.model.states import Status
+from wheelsched.model.states import Status, status_of
 from wheelsched.node import Node
 from wheelsched.node.views import JobFilter, JobRecord
 
@@ -47,6 +50,7 @@ _ITEMS_AT_ONCE: Final = 100
 _IF_MATCH: Final = re.compile(r'(W/)?"([^"]*)"')
 
 _BATCH_OPAQUE: Final = frozenset({"jobs"})
+_decode_members: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class Spec(NamedTuple):
@@ -91,6 +95,8 @@ async def create_batch(node: Node, request: Request) -> Response:
     bodies.check_utf8(request.body)
     drafts = await _scanned(node, request) or await _decoded(node, request)
     good = [draft.command for draft in drafts if type(draft) is Draft]
+    if CreateFlow in map(type, good):
+        return await _batch_with_flows(node, request, drafts, good)
     replied = await _propose(node, request, good) if good else []
     if BATCHES is not None and len(replied) == len(drafts) and (body := BATCHES.created_json(drafts, replied, None)) is not None:
         return Response(200, body)
@@ -109,9 +115,19 @@ async def create_batch(node: Node, request: Request) -> Response:
     return Response(200, results_json(results) if BATCHES is None else BATCHES.created_json(drafts, replies, results))
 
 
-async def _propose(node: Node, request: Request, creates: list[Create]) -> list[Reply]:
+async def _propose(node: Node, request: Request, creates: list[Create], *, in_turns: bool = False) -> list[Reply]:
     await admit(node, request, [create.job_id if create.fingerprint else None for create in creates])
-    return await node.propose_many(node.quotas.with_minute_max(request.tenant, creates))
+    creates = node.quotas.with_minute_max(request.tenant, creates)
+    return await (flows.propose_in_turns(node, creates) if in_turns else node.propose_many(creates))
+
+
+async def _batch_with_flows(node: Node, request: Request, drafts: list[Draft | WheelschedError], creates: list[Create]) -> Response:
+    replies = iter(await _propose(node, request, creates, in_turns=True))
+    results = []
+    for draft in drafts:
+        results.append(encode(await _result(node, request, draft, next(replies) if type(draft) is Draft else None)))
+        await asyncio.sleep(0)
+    return Response(200, results_json(results))
 
 
 async def admit(node: Node, request: Request, keyed_ids: list[bytes | None]) -> None:
@@ -151,7 +167,9 @@ async def _scanned(node: Node, request: Request) -> list[Draft | WheelschedError
         if count % _ITEMS_AT_ONCE == _ITEMS_AT_ONCE - 1:
             await asyncio.sleep(0)
         draft = items[place] = _item_draft(node, request, body, spread_ms, order + place)
-        if key and isinstance(draft, Draft) and not request.traceparent:
+        if b'"tasks"' in body:
+            await asyncio.sleep(0)  # as much work as many jobs
+        elif key and isinstance(draft, Draft) and not request.traceparent:
             if len(_specs) >= _SPECS_MAX:
                 _specs.clear()
                 _specs[b""] = _PLAIN
@@ -180,6 +198,8 @@ async def _decoded(node: Node, request: Request) -> list[Draft | WheelschedError
     drafts: list[Draft | WheelschedError] = []
     async for _, body in in_turns(batch.jobs, _ITEMS_AT_ONCE):
         drafts.append(_item_draft(node, request, body, spread_ms, request.front.orders.take()))
+        if b'"tasks"' in body:
+            await asyncio.sleep(0)
     return drafts
 
 
@@ -210,6 +230,9 @@ async def _result(node: Node, request: Request, draft: Draft | WheelschedError, 
         response = await _created(node, request, draft, reply)
     except WheelschedError as error:
         return refused(shapes.JobResult, error, request.request_id)
+    if draft.spec.spec.graph:
+        members = decode_with_halves(_decode_members, response.body)
+        response.body = encode({name: value for name, value in members.items() if name != "tasks"})
     return shapes.JobResult(status=response.status, job=cast(Any, msgspec.Raw(response.body)))
 
 
@@ -220,21 +243,47 @@ def _draft(node: Node, request: Request, model: JobCreate, body: bytes, key: str
     run_at_ms, delay_ms = time_of(node, model.run_at, model.delay_s, faults)
     if faults:
         raise refuse(faults)
-    request.check_queue(model.queue)
+    check_queues(request, model.queue, spec)
     tenant = request.tenant
     job_id = ids.keyed_job_id(tenant, key) if key else node.new_job_id()
-    return Draft(
-        Create(
-            job_id, tenant, model.queue, priority, run_at_ms, delay_ms, spec.window_ms, spread_ms, spec.row, payload,
-            fingerprint(body) if key else b"", order,
-        ),
-        spec,
+    command = Create(
+        job_id, tenant, model.queue, priority, run_at_ms, delay_ms, spec.window_ms, spread_ms, spec.row, payload,
+        fingerprint(body) if key else b"", order,
     )  # fmt: skip
+    if spec.spec.graph:
+        command = replace(CreateFlow(*astuple(command)), width=decode_graph(spec.spec.graph).width)
+    return Draft(command, spec)
+
+
+def check_queues(request: Request, queue: str, spec: Spec) -> None:
+    """Raise unless the caller may name a job's queue, and those of its tasks."""
+    if request.caller.queues is not None:
+        for name in (queue, *task_queues(spec.row)):
+            request.check_queue(name)
 
 
 def content_of(node: Node, model: shapes.JobTemplate, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, Spec]:
     """(priority, payload, spec): what a job is, apart from its time."""
     shapes.check_name(model.queue, "/queue", "queue")
+    priority, payload, spec = _content(node, model, traceparent, faults)
+    if not isinstance(model.tasks, UnsetType):
+        faults += flows.misplaced(model)
+        spec = _shown(replace(spec.spec, graph=_graph(node, bytes(model.tasks))))
+    return priority, payload, spec
+
+
+def _graph(node: Node, tasks: bytes) -> bytes:
+    if len(tasks) > limits.FLOW_BYTES_MAX:
+        raise too_large("tasks", len(tasks), limits.FLOW_BYTES_MAX)
+
+    def read_content(task: shapes.JobContent, faults: list[Fault]) -> tuple[int, bytes, bytes]:
+        priority, payload, spec = _content(node, task, "", faults)
+        return priority, payload, spec.row
+
+    return flows.graph_of(tasks, read_content)
+
+
+def _content(node: Node, model: shapes.JobContent, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, Spec]:
     if not isinstance(model.payload_ref, UnsetType):
         raise invalid("/payload_ref", "payload_ref is not supported yet; send the value as payload")
     window_ms = instants.to_ms(model.timing.window_s) if isinstance(model.timing, Flexible) else 0
@@ -293,7 +342,7 @@ _DEFAULTS: Final = JobSpec()
 _PLAIN: Final = _specs.setdefault(b"", _shown(_DEFAULTS))
 
 
-def _spec(model: shapes.JobTemplate, window_ms: int, traceparent: str, faults: list[Fault]) -> Spec:
+def _spec(model: shapes.JobContent, window_ms: int, traceparent: str, faults: list[Fault]) -> Spec:
     if (
         model.retry is UNSET
         and model.timeout_s is UNSET
@@ -307,21 +356,21 @@ def _spec(model: shapes.JobTemplate, window_ms: int, traceparent: str, faults: l
     return _shown(replace(_DEFAULTS, window_ms=window_ms, traceparent=traceparent, **_asked(model, faults)))
 
 
-def _asked(model: shapes.JobTemplate | shapes.JobPatch, faults: list[Fault]) -> dict[str, Any]:
+def _asked(model: shapes.JobContent | shapes.JobPatch, faults: list[Fault]) -> dict[str, Any]:
     """Members of `JobSpec` that a body gives, its window apart."""
     retry = given(model.retry, shapes.Retry())
     labels = given(model.labels, None)
     if labels:
         shapes.check_labels(labels, faults)
     timeout_s, target = model.timeout_s, None
-    if isinstance(model, shapes.JobTemplate) and isinstance(model.target, HttpTarget):
+    if isinstance(model, shapes.JobContent) and isinstance(model.target, HttpTarget):
         target, timeout_s = store_target(model.target, timeout_s, faults)
     members = {
         "max_attempts": given(retry.max_attempts, None),
         "initial_backoff_ms": ms_of(retry.initial_backoff_s, None),
         "max_backoff_ms": ms_of(retry.max_backoff_s, None),
         "timeout_ms": ms_of(timeout_s, None),
-        "start_deadline_ms": ms_of(model.start_deadline_s, None) if isinstance(model, shapes.JobTemplate) else None,
+        "start_deadline_ms": ms_of(model.start_deadline_s, None) if isinstance(model, shapes.JobContent) else None,
         "labels": labels,
         "target": target,
     }
@@ -339,8 +388,10 @@ async def _created(node: Node, request: Request, draft: Draft, reply: Reply) -> 
     if reply.replayed:
         return await made_before(request, state.job_id)
     # Due at its acceptance: the Fire that follows in the same entry makes it QUEUED before this answer leaves.
-    is_due = state.fire_at_ms <= state.created_at_ms and not state.held
-    job = answers.job_of(state, "QUEUED" if is_due else "SCHEDULED", draft.spec.spec, draft.command.payload)
+    now_ms, spec = state.created_at_ms, draft.spec.spec
+    job = answers.job_of(state, answers.STATUS_NAMES[status_of(state, now_ms)], spec, draft.command.payload)
+    if spec.graph:
+        job.tasks = answers.tasks(spec, [TaskState(status_of(task, now_ms), task.job_id) if task else TaskState() for task in reply.states])
     return Response(201, encode(job), headers=(_location(job.job_id), answers.etag(job.version)))
 
 
@@ -474,6 +525,8 @@ async def patch(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
     model = bodies.decode(shapes.JobPatch, request.body)
     command = _update(node, request, job_id, model)
+    if (faults := flows.misplaced(model)) and (await record_of(node, request, job_id)).tasks:
+        raise refuse(faults)
     command = replace(command, if_version=await _matching(node, request, job_id))
     return await _changed(node, request, job_id, await node.schedules.change_job(command))
 
@@ -538,7 +591,7 @@ async def delete(node: Node, request: Request) -> Response:
         raise refusal(reply)
     record = await _record_after(node, request, job_id)
     assert reply.state is not None
-    return _answer(202 if reply.state.status == Status.CANCEL_REQUESTED else 200, record)
+    return _answer(202 if status_of(reply.state, 0) is Status.CANCEL_REQUESTED else 200, record)
 
 
 async def run(node: Node, request: Request) -> Response:
@@ -550,6 +603,19 @@ async def run(node: Node, request: Request) -> Response:
 async def redrive(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
     command = Redrive(job_id, request.tenant, 0, request.author, number=request.number)
+    return await _changed(node, request, job_id, await node.propose(command))
+
+
+async def clear(node: Node, request: Request) -> Response:
+    job_id = job_id_of(request)
+    model = bodies.decode(FlowClear, request.body)
+    graph = (await record_of(node, request, job_id)).spec.graph
+    if not graph:
+        raise InvalidRequest(f"{request.name} has no tasks to clear; :redrive runs a DEAD job again")
+    for index, name in enumerate(model.tasks or ()):
+        if name not in decode_graph(graph).places:
+            raise invalid(f"/tasks/{index}", f"{request.name} has no task {bodies.shown(name)}; GET shows those it has")
+    command = Clear(job_id, request.tenant, given(model.tasks, None), given(model.following, True), request.author, request.number)
     return await _changed(node, request, job_id, await node.propose(command))
 
 

@@ -13,6 +13,7 @@ import msgspec
 from wheelsched.api.routes import ROUTES, Param, Route
 from wheelsched.contract import shapes
 from wheelsched.contract.bodies import encode
+from wheelsched.contract.flows import FlowTask
 from wheelsched.contract.problem import Problem
 from wheelsched.core.errors import BY_CODE
 from wheelsched.model.access import scope_name
@@ -31,6 +32,8 @@ _EXAMPLES: Final[dict[str, Any]] = {
     "JobBatch": {"jobs": [{"queue": "mail", "payload": 1, "idempotency_key": "invoice-1"}], "spread_s": 600},
     "BatchJob": {"queue": "mail", "idempotency_key": "invoice-1"},
     "JobPatch": {"run_at": "2026-11-05T03:34:12Z"},
+    "FlowTask": {"after": ["rollup"], "retry": {"max_attempts": 3}},
+    "FlowClear": {"tasks": ["invoices"], "following": True},
     "Nothing": {},
     "ClaimRequest": {"max": 10, "lease_s": 45, "wait_s": 20, "worker": "host-7"},
     "ClaimMany": {"queues": ["mail", "reports"], "max": 10, "wait_s": 20},
@@ -128,7 +131,7 @@ def _version() -> str:
 
 
 def _models() -> list[type]:
-    models: dict[type, None] = {shapes.BatchJob: None, shapes.BatchHeartbeat: None, shapes.BatchCompletion: None, Problem: None}
+    models: dict[type, None] = dict.fromkeys((shapes.BatchJob, shapes.BatchHeartbeat, shapes.BatchCompletion, FlowTask, Problem))
     for route in ROUTES:
         for model in (route.body, *route.answers.values()):
             if model is not None:

@@ -25,6 +25,7 @@ from wheelsched.api import (
 )
 from wheelsched.api.request import Request, Response
 from wheelsched.contract import access, insight, shapes
+from wheelsched.contract.flows import FlowClear
 from wheelsched.contract.names import StatusName, TargetStateName
 from wheelsched.core import limits
 from wheelsched.core.ids import group_of
@@ -197,6 +198,9 @@ ROUTES: Final = (
     Route(method="POST", path="/v1/jobs/{job_id}:redrive", scope=_OPERATE, keeps=keeping.job,
           handler=jobs.redrive, tag="jobs", summary="Run a DEAD job again.",
           body=shapes.Nothing, body_optional=True, answers={200: shapes.Job}, errors=(404, 409, 415), group=_of_job),
+    Route(method="POST", path="/v1/jobs/{job_id}:clear", scope=_OPERATE, keeps=keeping.job,
+          handler=jobs.clear, tag="jobs", summary="Run tasks of a flow again.",
+          body=FlowClear, body_optional=True, answers={200: shapes.Job}, errors=(404, 409, 413, 415), group=_of_job),
     Route(method="POST", path="/v1/jobs/{job_id}:discard", scope=_OPERATE, keeps=keeping.job_elsewhere,
           handler=jobs.discard, tag="jobs", summary="Forget a DEAD job.",
           body=shapes.Nothing, body_optional=True, answers={200: shapes.Discarded}, errors=(404, 409, 415)),

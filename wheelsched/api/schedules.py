@@ -22,6 +22,7 @@ from wheelsched.core import instants, limits
 from wheelsched.core.errors import InvalidRequest, InvalidSchedule, NameTaken, NotFound, Unavailable, VersionMismatch, WheelschedError
 from wheelsched.core.ids import keyed_run_id
 from wheelsched.cron import jitter_of, parse
+from wheelsched.model.flows import task_queues
 from wheelsched.model.schedules import Definition, Missed, Overlap
 from wheelsched.node import Node
 from wheelsched.node.views import Preview, ScheduleRecord
@@ -203,7 +204,7 @@ def _definition(node: Node, request: Request, model: Model, base: Definition) ->
         with inside("/job_template"):
             # No trace: a request's would differ each time and make every replacement a new version.
             priority, payload, spec = jobs.content_of(node, model.job_template, "", template_faults)
-            request.check_queue(model.job_template.queue)
+            jobs.check_queues(request, model.job_template.queue, spec)
         faults += [fault | {"pointer": "/job_template" + fault["pointer"]} for fault in template_faults]
         changes |= {
             "queue": model.job_template.queue,
@@ -214,7 +215,10 @@ def _definition(node: Node, request: Request, model: Model, base: Definition) ->
         }
     if faults:
         raise refuse(faults)
-    return replace(base, **changes)
+    definition = replace(base, **changes)
+    if definition.max_concurrency >= 0 and task_queues(definition.spec):
+        raise invalid("/max_concurrency", "max_concurrency counts leases, and a flow holds none; use overlap, or cap the tasks' queues")
+    return definition
 
 
 def _timing(model: Model, base: Definition, faults: list[Fault]) -> dict[str, object]:
@@ -443,6 +447,8 @@ async def start_run(node: Node, request: Request) -> Response:
     payload = None if isinstance(model.payload, UnsetType) else jobs.payload_of(node, model.payload)
     if faults:
         raise refuse(faults)
+    with inside("/data_interval"):
+        interval = (-1, -1) if isinstance(model.data_interval, UnsetType) else _interval(model.data_interval)
     await jobs.admit(node, request, [keyed_run_id(request.tenant, name, key) if key else None])
     reply = await node.schedules.start_run(
         request.tenant,
@@ -453,6 +459,7 @@ async def start_run(node: Node, request: Request) -> Response:
         key=key,
         fingerprint=fingerprint(request.body) if key else b"",
         actor=request.actor,
+        interval=interval,
     )
     if reply.refusal:
         raise refusal(reply)
@@ -463,9 +470,7 @@ async def start_run(node: Node, request: Request) -> Response:
     return response
 
 
-async def backfill(node: Node, request: Request) -> Response:
-    name = name_of(request)
-    model = bodies.decode(shapes.BackfillRequest, request.body)
+def _interval(model: shapes.Interval) -> tuple[int, int]:
     faults: list[Fault] = []
     from_ms, to_ms = _instant(model.from_, "from", faults), _instant(model.to, "to", faults)
     if not faults and from_ms >= to_ms:
@@ -473,6 +478,13 @@ async def backfill(node: Node, request: Request) -> Response:
         faults += ({"pointer": "/from", "detail": detail}, {"pointer": "/to", "detail": detail})
     if faults:
         raise refuse(faults)
+    return from_ms, to_ms
+
+
+async def backfill(node: Node, request: Request) -> Response:
+    name = name_of(request)
+    model = bodies.decode(shapes.BackfillRequest, request.body)
+    from_ms, to_ms = _interval(model)
     counts = await node.schedules.backfill(request.tenant, name, from_ms=from_ms, to_ms=to_ms, dry_run=model.dry_run, author=request.author)
     return ok(shapes.BackfillInfo(created=counts.created, skipped=counts.skipped, existing=counts.existing))
 

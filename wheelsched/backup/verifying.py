@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from wheelsched.backup.files import BackupUnusable, GroupEntry, GroupFile, Manifest, read_manifest
 from wheelsched.model import access, audit, feed, keys, members
+from wheelsched.model.flows import decode_flow
 from wheelsched.model.rows import (
     decode_attempt,
     decode_counts,
@@ -33,7 +34,7 @@ _READ: Final[Mapping[str, Callable[[bytes], Any]]] = {
 }
 # By the letter behind the group; runs have no value.
 _READ_BY_LETTER: Final[Mapping[str, Mapping[bytes, Callable[[bytes], Any]]]] = {
-    keys.SCHEDULES: {b"d": decode_definition, b"c": decode_course, b"k": decode_skip},
+    keys.SCHEDULES: {b"d": decode_definition, b"c": decode_course, b"k": decode_skip, b"f": decode_flow},
     keys.META: {
         b"q": decode_queue, b"n": access.decode_tenant, b"t": access.decode_token, b"w": decode_signing, b"a": audit.decode,
         b"v": members.decode_cluster, b"m": members.decode_member, b"g": members.decode_group_row, b"e": feed.decode,

@@ -26,11 +26,14 @@ class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WorkOptions(TypedDict, total=False):
-    """What a job and each run of a schedule may say. `window_s` makes a job flexible: it starts inside that window."""
+    """What a job and each run of a schedule may say. `window_s` makes a job flexible: it starts inside that window.
+
+    `tasks` makes it a flow. Each of them may have `after`, `when`, `queue`, `payload` and the other options here."""
 
     window_s: float | None
     priority: PriorityName | None
     target: Mapping[str, Any] | None
+    tasks: Mapping[str, Mapping[str, Any]] | None
     retry: RetryPolicy | Mapping[str, Any] | None
     timeout_s: float | None
     start_deadline_s: float | None
@@ -75,6 +78,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     window_s: float | None = None
     priority: PriorityName | None = None
     target: Mapping[str, Any] | None = None
+    tasks: Mapping[str, Mapping[str, Any]] | None = None
     retry: RetryPolicy | Mapping[str, Any] | None = None
     timeout_s: float | None = None
     start_deadline_s: float | None = None
@@ -120,7 +124,15 @@ def work_of(options: Mapping[str, Any]) -> dict[str, Any]:
         body["timing"] = {"class": "flexible", "window_s": window_s} if window_s else {"class": "precise"}
     if isinstance(retry := body.get("retry"), RetryPolicy):
         body["retry"] = given(**{name: getattr(retry, name) for name in RetryPolicy.__struct_fields__})
+    if "tasks" in body:
+        body["tasks"] = msgspec.Raw(encode_object({name: _task(task) for name, task in body["tasks"].items()}))
     return body
+
+
+def _task(task: Mapping[str, Any]) -> msgspec.Raw:
+    # A payload of None is one: left out, the task would have the flow's.
+    payload = {"payload": msgspec.Raw(encode_json(task["payload"]))} if "payload" in task else {}
+    return msgspec.Raw(encode_object(work_of(task) | payload))
 
 
 class _JobPage(msgspec.Struct):
@@ -216,6 +228,27 @@ class Jobs:
         """Make a DEAD job run again. Raises `JobFinished` for a job in another state."""
         # Repeated after an unknown outcome it would be refused: the job is no longer DEAD.
         return await self._calls.ask("POST", _path(job_id) + ":redrive", Job, repeat=Repeat.REFUSED)
+
+    async def clear(self, job_id: str, tasks: Sequence[str] | None = None, *, following: bool = True) -> Job:
+        """Run tasks of a flow again, and with `following` all that come after them; without `tasks` all that did not succeed.
+
+        Raises `TaskRunning` where one of them has not ended.
+        """
+        body = encode_object(given(tasks=tasks, following=following))
+        # Repeated after an unknown outcome, it might run a task a third time.
+        return await self._calls.ask("POST", _path(job_id) + ":clear", Job, body=body, repeat=Repeat.REFUSED)
+
+    async def task_result(self, flow_run: str, task: str) -> Any:
+        """The result of a flow's task; None where it has none, or no more. Raises `NotFound` without such a flow or task."""
+        found = (await self.get(flow_run)).tasks.get(task)
+        if found is None:
+            raise NotFound(f"{flow_run} has no task {task}")
+        if found.job_id is None or found.finished_at is None:
+            return None
+        try:
+            return (await self.get(found.job_id)).result
+        except NotFound:
+            return None
 
     async def discard(self, job_id: str) -> None:
         """Remove a DEAD job for good. Raises `JobFinished` for a job in another state."""

@@ -249,13 +249,17 @@ class Schedules:
         run_at: datetime | str | None = None,
         delay_s: float | None = None,
         idempotency_key: str | None = None,
+        data_interval: tuple[datetime | str, datetime | str] | None = None,
         **payload: Unpack[_OtherPayload],
     ) -> Job:
         """A run by hand, now or at `run_at` or after `delay_s`, with the schedule's `payload` or this one; its timetable stays.
 
+        `data_interval`: (from, to) that it covers.
         Raises `NotFound`, and `ConcurrencyLimit` where a run is going and `overlap` forbids another.
         """
         body = time_of(run_at, delay_s) | {name: msgspec.Raw(encode_json(value)) for name, value in payload.items()}
+        if data_interval is not None:
+            body["data_interval"] = {"from": format_instant(data_interval[0]), "to": format_instant(data_interval[1])}
         return await self._calls.ask("POST", _path(name) + "/runs", Job, body=encode_object(body), **self._calls.once(idempotency_key))
 
     async def backfill(self, name: str, from_at: datetime | str, to_at: datetime | str, *, dry_run: bool = False) -> Backfilled:

@@ -62,6 +62,8 @@ class BlockingJobs(_Blocking[Jobs]):
     cancel = _blocking(Jobs.cancel)
     run = _blocking(Jobs.run)
     redrive = _blocking(Jobs.redrive)
+    clear = _blocking(Jobs.clear)
+    task_result = _blocking(Jobs.task_result)
     discard = _blocking(Jobs.discard)
     attempts = _blocking(Jobs.attempts)
     events = _blocking(Jobs.events)

@@ -32,6 +32,18 @@ class DataInterval(_Record, frozen=True, kw_only=True):
     to_at: datetime = field(name="to")
 
 
+class FlowTask(_Record, frozen=True, kw_only=True):
+    """A task of a flow. `status`: that of its job, BLOCKED or UPSTREAM_FAILED; `job_id`: None before its first start."""
+
+    status: str
+    after: tuple[str, ...]
+    when: str
+    queue: str
+    job_id: str | None = None
+    started_at: datetime | None = None
+    finished_at: datetime | None = None
+
+
 class Job(_Record, frozen=True, kw_only=True):
     """A job as it was when the server answered. `version` grows with every change and is what `jobs.set(if_version=)` compares."""
 
@@ -65,6 +77,8 @@ class Job(_Record, frozen=True, kw_only=True):
     trigger: str | None = None
     scheduled_local: str | None = None
     flow_run: str | None = None
+    flow_task: str | None = None
+    tasks: Mapping[str, FlowTask] = {}  # of a flow; not in lists and batches
 
     @property
     def payload(self) -> Any:
@@ -192,6 +206,8 @@ class ClaimedJob(_Record, frozen=True, kw_only=True):
     data_interval: DataInterval | None = None
     trigger: str | None = None
     scheduled_local: str | None = None
+    flow_run: str | None = None
+    flow_task: str | None = None
     traceparent: str | None = None
 
     @property

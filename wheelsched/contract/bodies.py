@@ -323,6 +323,7 @@ _CHOICES: Final[dict[str, str]] = {
     "priority": "critical, default, bulk",
     "outcome": "succeeded, retryable_failure, fatal_failure, cancelled",
     "class": "precise, flexible",
+    "when": "succeeded, ended",
     "type": "task, http",
     "method": "POST, PUT, PATCH, DELETE, GET",
     "policy": "run_latest, run_all, skip",

@@ -9,6 +9,9 @@ StatusName = Literal["SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "CANCEL_REQUE
 # Nothing happens to such a job any more, short of a redrive.
 FINAL: Final[frozenset[StatusName]] = frozenset({"SUCCEEDED", "DEAD", "CANCELLED", "SKIPPED"})
 
+TaskStatusName = Literal[StatusName, "BLOCKED", "UPSTREAM_FAILED"]  # of a task of a flow
+WhenName = Literal["succeeded", "ended"]
+
 # How a worker ends an attempt, and how an attempt is shown.
 OutcomeName = Literal["succeeded", "retryable_failure", "fatal_failure", "cancelled"]
 OutcomeShown = Literal["running", "succeeded", "retryable_failure", "fatal_failure", "cancelled", "lease_expired", "timed_out", "released"]

@@ -88,12 +88,13 @@ def invalid(pointer: str, detail: str) -> InvalidRequest:
 
 
 @contextmanager
-def inside(pointer: str) -> Iterator[None]:
-    """Faults raised in the block stand under this place of the body."""
+def inside(pointer: str, words: str = "") -> Iterator[None]:
+    """Faults raised in the block stand under this place of the body; `words` go before their message."""
     try:
         yield
     except WheelschedError as error:
         error.errors = tuple({**fault, "pointer": pointer + fault["pointer"]} for fault in error.errors)
+        error.detail = words + error.detail
         raise
 
 

@@ -23,8 +23,10 @@ from wheelsched.contract.names import (
     PriorityName,
     StatusName,
     TargetStateName,
+    TaskStatusName,
     TriggerName,
     TroubleCode,
+    WhenName,
 )
 from wheelsched.contract.problem import Fault, Problem, invalid
 from wheelsched.core import limits
@@ -137,10 +139,9 @@ class HttpTarget(Model, tag_field="type", tag="http", kw_only=True):
 Target = TaskTarget | HttpTarget
 
 
-class JobTemplate(Model, kw_only=True):
-    """A job, apart from its time."""
+class JobContent(Model, kw_only=True):
+    """What a job and a task of a flow have alike."""
 
-    queue: Name
     timing: Timing | UnsetType = UNSET
     priority: PriorityName | UnsetType = UNSET
     target: Target | UnsetType = UNSET
@@ -153,6 +154,25 @@ class JobTemplate(Model, kw_only=True):
         | UnsetType
     ) = UNSET
     labels: Labels | UnsetType = UNSET
+
+
+TasksJson = Annotated[
+    Raw,
+    Meta(
+        description="Makes the job a flow: tasks by name, instead of target, retry, timeout_s and start_deadline_s; 256 KiB at most.",
+        extra_json_schema={
+            "type": "object", "minProperties": 1, "maxProperties": limits.FLOW_TASKS_MAX, "propertyNames": {"pattern": NAME_PATTERN},
+            "additionalProperties": {"$ref": "#/components/schemas/FlowTask"},
+        },
+    ),
+]  # fmt: skip
+
+
+class JobTemplate(JobContent, kw_only=True):
+    """A job, apart from its time."""
+
+    queue: Name
+    tasks: TasksJson | UnsetType = UNSET
 
 
 class JobCreate(JobTemplate, kw_only=True):
@@ -387,17 +407,21 @@ class ScheduleBatch(Model, kw_only=True):
     ]
 
 
+class Interval(Model, kw_only=True):
+    from_: Annotated[Instant, Meta(description="Inclusive.")] = msgspec.field(name="from")
+    to: Annotated[Instant, Meta(description="Exclusive.")]
+
+
 class RunCreate(Model, kw_only=True):
     """A run by hand: now, or at its own time."""
 
     run_at: Instant | UnsetType = UNSET
     delay_s: DelayS | UnsetType = UNSET
+    data_interval: Annotated[Interval, Meta(description="What the run covers; none by default.")] | UnsetType = UNSET
     payload: Annotated[Json, Meta(description="Instead of the template's.")] | UnsetType = UNSET
 
 
-class BackfillRequest(Model, kw_only=True):
-    from_: Annotated[Instant, Meta(description="Inclusive.")] = msgspec.field(name="from")
-    to: Annotated[Instant, Meta(description="Exclusive.")]
+class BackfillRequest(Interval, kw_only=True):
     dry_run: Annotated[bool, Meta(description="The same answer, and nothing is made.")] = False
 
 
@@ -468,6 +492,18 @@ class IntervalInfo(Answer, kw_only=True):
     to: Instant
 
 
+class FlowTaskInfo(Answer, kw_only=True):
+    """`job_id`: of its last job; null before its first start."""
+
+    status: TaskStatusName
+    after: list[str]
+    when: WhenName
+    queue: str
+    job_id: str | None
+    started_at: Instant | UnsetType = UNSET
+    finished_at: Instant | UnsetType = UNSET
+
+
 class Job(Answer, kw_only=True):
     job_id: str
     queue: str
@@ -499,6 +535,8 @@ class Job(Answer, kw_only=True):
     trigger: TriggerName | UnsetType = UNSET
     scheduled_local: _NominalReading | UnsetType = UNSET
     flow_run: str | UnsetType = UNSET
+    flow_task: str | UnsetType = UNSET
+    tasks: Annotated[dict[str, FlowTaskInfo], Meta(description="Of a flow; left out in lists and batches.")] | UnsetType = UNSET
 
 
 class JobResult(Result, kw_only=True):
@@ -563,6 +601,8 @@ class ClaimedJobInfo(Answer, kw_only=True):
     data_interval: IntervalInfo | UnsetType = UNSET
     trigger: TriggerName | UnsetType = UNSET
     scheduled_local: _NominalReading | UnsetType = UNSET
+    flow_run: str | UnsetType = UNSET
+    flow_task: str | UnsetType = UNSET
     traceparent: str | UnsetType = UNSET
 
 
@@ -662,14 +702,17 @@ class MissedRunsInfo(Answer, kw_only=True):
 
 
 class JobTemplateInfo(Answer, kw_only=True):
+    """As it may be sent again: a flow has `tasks` instead of `target`, `retry` and `timeout_s`."""
+
     queue: str
     timing: Timing
     priority: PriorityName
-    target: TargetJson
+    target: TargetJson | UnsetType = UNSET
+    tasks: TasksJson | UnsetType = UNSET
     payload: Json | UnsetType = UNSET
     payload_ref: str | UnsetType = UNSET
-    retry: RetryInfo
-    timeout_s: float
+    retry: RetryInfo | UnsetType = UNSET
+    timeout_s: float | UnsetType = UNSET
     start_deadline_s: float | UnsetType = UNSET
     labels: dict[str, str]
 

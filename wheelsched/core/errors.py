@@ -84,6 +84,10 @@ class ConcurrencyLimit(WheelschedError):
     code, status, title = "concurrency-limit", 409, "Concurrency limit"
 
 
+class TaskRunning(WheelschedError):
+    code, status, title = "task-running", 409, "Task running"
+
+
 class VersionMismatch(WheelschedError):
     code, status, title = "version-mismatch", 412, "Version mismatch"
 
@@ -136,7 +140,7 @@ BY_CODE: dict[str, type[WheelschedError]] = {
     cls.code: cls
     for cls in (
         InvalidRequest, InvalidSchedule, RunAtTooFar, Unauthenticated, Forbidden, NotFound, MethodNotAllowed, NotAcceptable,
-        JobNotScheduled, JobFinished, NameTaken, StaleLease, ConcurrencyLimit, VersionMismatch, PayloadTooLarge,
+        JobNotScheduled, JobFinished, NameTaken, StaleLease, ConcurrencyLimit, TaskRunning, VersionMismatch, PayloadTooLarge,
         UnsupportedMediaType, IdempotencyKeyReused, QuotaExceeded, Unavailable, OutcomeUnknown,
     )
 }  # fmt: skip

@@ -80,6 +80,13 @@ def moved_to_group(job_id: bytes, group: int, group_count: int) -> bytes:
     return _in_partition(int.from_bytes(job_id, "big"), group * PARTITION_COUNT // group_count)
 
 
+def flow_task_id(flow_id: bytes, serial: int, number: int) -> bytes:
+    """The `number`th job of a flow, in its partition. An idempotency key gives a flow's id again after the purge, while jobs of the earlier
+    flow may still be there: the flow's serial tells the two apart."""
+    digest = hashlib.blake2b(flow_id + struct.pack(">QQ", serial, number), digest_size=ID_BYTES, person=b"ws-flow-task").digest()
+    return _in_partition(int.from_bytes(digest, "big"), partition_of(flow_id))
+
+
 def _in_partition(number: int, partition: int) -> bytes:
     return (number & ~_PARTITION_MASK | partition).to_bytes(ID_BYTES, "big")
 

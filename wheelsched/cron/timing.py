@@ -73,6 +73,12 @@ class Timing:
             at_ms = last_every(self.every_ms, self.anchor_at_ms, before_ms)
         return -1 if at_ms is None or at_ms < self._first_ms() else at_ms
 
+    def stretch_from(self, at_ms: int) -> int:
+        """The instant that the pattern has before the run `at_ms`, whether the schedule had begun by then or not."""
+        if self.expression is not None and self.zone is not None:
+            return max(last_before(self.expression, self.zone, at_ms) or 0, 0)
+        return max(at_ms - self.every_ms, 0)
+
     def count(self, from_ms: int, to_ms: int) -> int:
         """How many runs there are with `from_ms <= run < to_ms`; none of them is looked at."""
         from_ms, to_ms = max(from_ms, self._first_ms()), self._at_most_end(to_ms)

@@ -21,6 +21,7 @@ from wheelsched.dispatch.queues import Queues
 from wheelsched.dispatch.targets import Targets
 from wheelsched.dispatch.timers import Timers
 from wheelsched.model import keys
+from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import JobState, decode_state, shelf_of
 from wheelsched.model.schedules import Phase
 from wheelsched.model.states import LEASED, Lane, Status, due_at_ms, status_of
@@ -122,7 +123,8 @@ class Audit:
             if self._caps.has_parked(state):
                 return False  # put aside behind its definition's cap
             return due_at_ms(state) < self._settled_ms(group) and self._was_passed_over(state)
-        if state.held and state.run is not None and (state.run.phase == Phase.BUFFERED or state.job_id in self._occurrences):
+        is_buffered = state.run is not None and state.run.phase == Phase.BUFFERED
+        if state.held and (is_buffered or is_running_flow(state) or state.job_id in self._occurrences):
             return False  # no instant is waited for, or its turn comes
         if self._settled_ms(group) <= due_at_ms(state) <= self._timers.hand_ms:
             return False  # swept, and on its way through the log

@@ -451,7 +451,7 @@ class Dispatcher:
         if after.status in _LEASED:
             self.leases.grant(after, is_claim=before is None or before.status not in _LEASED)
             return
-        if before is None or before.status == _DEAD or before.fire_at_ms != after.fire_at_ms or before.lane != after.lane:
+        if before is None or before.status > _CANCEL_REQUESTED or before.fire_at_ms != after.fire_at_ms or before.lane != after.lane:
             self._note_new_rows(group, after, queue)
         if self.loader.will_read(group, after):
             return
@@ -628,6 +628,9 @@ class Dispatcher:
         """Jobs by seen status and priority. QUEUED is what the ready queues hold, the rest of the waiting ones is SCHEDULED."""
         cells = queue.cells
         rows = {status: [cells[status * 3 + priority] for priority in range(3)] for status in Status if status < Status.DISCARDED}
+        for (status, priority), count in queue.flows.items():
+            rows[status][priority] += count
+            rows[Status.SCHEDULED][priority] -= count
         for priority in range(3):
             waiting = rows[Status.SCHEDULED][priority] + rows[Status.RETRYING][priority]
             retrying = queue.retrying[priority]

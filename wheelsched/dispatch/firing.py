@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
 from wheelsched.core.clock import Clock
+from wheelsched.core.limits import FLOW_TASKS_MAX
 from wheelsched.dispatch.flights import PATIENCE_S, Flights
 from wheelsched.dispatch.occurrences import OUTAGE_MS, Occurrences
 from wheelsched.dispatch.queues import RECORD_BYTES
@@ -57,6 +58,7 @@ class Firing:
         self._swept_ms = clock.wall_ms()
         self._pending: dict[int, deque[_Pending]] = {}
         self._unnamed: dict[int, list[Special]] = {}  # by group: held jobs that were swept, to be fired by name
+        self._flows: dict[int, deque[Special]] = {}  # the same of flows, which take turns
         self._lock = asyncio.Lock()
         self._next_ms = 0
         self.on_hold = False
@@ -80,11 +82,13 @@ class Firing:
         """Drop swept batches: the rows will be read again."""
         self._pending.clear()
         self._unnamed.clear()
+        self._flows.clear()
 
     def forget_group(self, group: int) -> None:
         """The group is led no more."""
         self._pending.pop(group, None)
         self._unnamed.pop(group, None)
+        self._flows.pop(group, None)
         self._flights.forget(group)
 
     def withdraw(self, group: int, lane: int, fire_at_ms: int, serial: int, version: int) -> None:
@@ -135,12 +139,28 @@ class Firing:
                     self._put_aside(due.group, due.lane, due.records, now_ms)
                 if due.occurrences:
                     self._occurrences.add(due.group, due.occurrences)
-                if due.held:
-                    self._unnamed.setdefault(due.group, []).extend(due.held)
+                for special in due.held:
+                    (self._flows.setdefault(due.group, deque()) if special.width else self._unnamed.setdefault(due.group, [])).append(
+                        special
+                    )
+            self._name_flows()
             self._propose(now_ms)
             await self._flights.wait(patience_s)
             self._hold_again()
-            return more
+            return more or any(group not in self._flights for group in self._flows)
+
+    def _name_flows(self) -> None:
+        """As many as start one full flow's worth of tasks: what else falls due meanwhile waits for these, not for all."""
+        room = FLOW_TASKS_MAX
+        for group in [group for group in self._flows if group not in self._flights]:
+            waiting = self._flows.pop(group)
+            while waiting and room > 0:
+                room -= waiting[0].width + 1
+                self._unnamed.setdefault(group, []).append(waiting.popleft())
+            if waiting:
+                self._flows[group] = waiting  # behind the other groups
+            if room <= 0:
+                return
 
     def _hold_again(self) -> None:
         """Held jobs were named by what has landed; where that was in vain, their timers are set again."""

@@ -47,7 +47,7 @@ class Places:
         """Where such jobs stand in `index` under the watermarks, as `keys.place`, ascending: those in `statuses`, and maybe some that
         have moved on. SCHEDULED: those that are held. Empty `queue`: of all queues. O(leased + retrying + held)."""
         # Taken in one turn: who moves from one to the other meanwhile is in one of them.
-        leased = [] if LEASED.isdisjoint(statuses) else list(self._leases.states())
+        leased = [] if LEASED.isdisjoint(statuses) else [*self._leases.states(), *self._timers.flows.states(groups)]
         wanted_of = (Status.SCHEDULED in statuses, Status.RETRYING in statuses)  # by `retry`
         specials = {group: self._timers.specials(group) for group in groups} if any(wanted_of) else {}
         parts: list[list[bytes]] = []

@@ -17,7 +17,7 @@ from wheelsched.dispatch.activity import Activity, LastHour
 from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model import keys
 from wheelsched.model.rows import CALLBACK_SHELF, QueueSettings
-from wheelsched.model.states import Lane
+from wheelsched.model.states import Lane, Status
 from wheelsched.timers import PriorityShares, ReadyQueue, without_partitions
 
 PRIORITY_COUNT = 3
@@ -94,6 +94,7 @@ class QueueMemory:
         "calling",
         "cells",
         "epoch",
+        "flows",
         "has_callbacks",
         "is_recalled",
         "name",
@@ -121,6 +122,7 @@ class QueueMemory:
         self.cells = [0] * CELL_COUNT  # stored jobs by status and priority, all groups of this node
         self.stored_bytes = 0  # of them
         self.retrying = [0] * PRIORITY_COUNT  # of them: retries whose time has not come
+        self.flows: dict[tuple[Status, int], int] = {}  # of them: flows that run, by seen status and priority
         self.reserved = 0  # taken from a ready queue, and not yet told what became of the claim
         # QUEUED jobs, spilled ones included: one more with each record made ready, one less with each job that leaves. Records whose
         # job has left stay in a ready queue until they are taken, so those cannot be asked.
@@ -188,11 +190,11 @@ class QueueMemory:
         return sum(self.cells[6:9]) + sum(self.cells[12:15])
 
     def sums(self) -> tuple[int, int, int, int, int]:
-        """Jobs that are seen (SCHEDULED, QUEUED, leased, RETRYING, DEAD): `Dispatcher.depth` at a tenth of its cost."""
-        cells, retrying = self.cells, sum(self.retrying)
-        waiting = sum(cells[0:3]) + sum(cells[9:12]) - retrying
+        """Jobs that are seen (SCHEDULED, QUEUED, running, RETRYING, DEAD): `Dispatcher.depth` at a tenth of its cost."""
+        cells, retrying, flows = self.cells, sum(self.retrying), sum(self.flows.values())
+        waiting = sum(cells[0:3]) + sum(cells[9:12]) - retrying - flows
         queued = min(max(sum(self.queued), 0), waiting)
-        return waiting - queued, queued, self.running, retrying, sum(cells[18:21])
+        return waiting - queued, queued, self.running + flows, retrying, sum(cells[18:21])
 
     def ready_queue(self, lane: int, shelf: int) -> ReadyQueue:
         """`shelf` as of `model.rows.shelf_of`."""

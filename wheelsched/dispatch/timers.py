@@ -11,7 +11,9 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from wheelsched.dispatch.flows import RunningFlows
 from wheelsched.dispatch.queues import QueueMemory
+from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, JobState, timer_word
 from wheelsched.model.schedules import Phase
 from wheelsched.model.states import Status, due_at_ms
@@ -37,6 +39,7 @@ class Special(NamedTuple):
     queue: QueueMemory
     retry: bool
     serial: int
+    width: int = 0  # of a flow: how many tasks start with it
 
 
 class Due(NamedTuple):
@@ -62,6 +65,7 @@ class Timers:
         self._special: list[dict[int, Special]] = [{} for _ in range(group_count)]
         self._next: list[dict[int, Special]] = [{} for _ in range(group_count)]
         self.loaded_ms: list[list[int]] = [[0] * group_count, [0] * group_count]
+        self.flows = RunningFlows()
 
     def __len__(self) -> int:
         return len(self._wheels)
@@ -80,6 +84,8 @@ class Timers:
             table.clear()
         for waiting in self._next:
             waiting.clear()
+        for group in range(self._group_count):
+            self.flows.clear_group(group)
 
     def clear_group(self, group: int) -> None:
         """The group is led no more."""
@@ -88,6 +94,7 @@ class Timers:
                 special.queue.retrying[special.priority] -= 1
         self._special[group].clear()
         self._next[group].clear()
+        self.flows.clear_group(group)
         for lane in (0, 1):
             self.loaded_ms[lane][group] = 0
             wheel = self._wheels.wheel(lane * self._group_count + group)
@@ -99,6 +106,9 @@ class Timers:
 
     def add(self, group: int, state: JobState, queue: QueueMemory) -> None:
         """Set the timer of a waiting job if it falls before the loaded mark."""
+        if is_running_flow(state):
+            self.flows.add(group, state, queue)
+            return
         due_ms = due_at_ms(state)
         if due_ms >= self.loaded_ms[state.lane][group] and state.status != Status.RETRYING:
             return
@@ -107,7 +117,8 @@ class Timers:
         if kind != KIND_JOB:
             self._forget_special(group, state.serial)
             retry = kind == KIND_RETRY
-            special = Special(state.job_id, state.version, state.fire_at_ms, state.priority, queue, retry, state.serial)
+            width = 0 if run is None else run.flow_width
+            special = Special(state.job_id, state.version, state.fire_at_ms, state.priority, queue, retry, state.serial, width)
             if run is not None and run.phase == _NEXT:
                 self._next[group][state.serial] = special
                 kind = KIND_NEXT
@@ -128,6 +139,9 @@ class Timers:
 
     def cancel(self, group: int, state: JobState) -> None:
         """Remove the timer that `add` set for this very state, if it did."""
+        if is_running_flow(state):
+            self.flows.remove(group, state.job_id)
+            return
         due_ms = due_at_ms(state)
         if due_ms >= self.loaded_ms[state.lane][group] and state.status != Status.RETRYING:
             return
@@ -201,7 +215,8 @@ class Timers:
             special = table.get(serial)
             if special is None or special.version != version:
                 continue  # its job has moved on
-            self._forget_special(group, serial)
+            if not special.width:  # a flow may have to wait for its turn, and is known here until then
+                self._forget_special(group, serial)
             if word & 7 == KIND_HELD:
                 held.append(special)
             else:

@@ -1,7 +1,8 @@
 """The state machine: what a command does to a job. Pure: the same entries give the same bytes on every replica.
 
 `machine.py` dispatches commands; `jobs.py` holds what clients ask for, `attempts.py` what workers report, `purge.py` the end of history,
-`wiping.py` that of a tenant, `meta.py` and its like the meta group's commands; what comes many at a time (creates, claims, successes) is
+`wiping.py` that of a tenant, `flows.py` and `clearing.py` jobs that consist of tasks, `meta.py` and its like the meta group's commands;
+what comes many at a time (creates, claims, successes) is
 done in runs by compiled code, where there is any (`runs.py`). It reads through a `StateReader` and writes into a `Transaction`, which the
 replica hands to the store as one batch together with the applied index.
 

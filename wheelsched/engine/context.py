@@ -13,17 +13,21 @@ from wheelsched.core.invariants import invariant
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import audit, keys
 from wheelsched.model.audit import AuditRow, Author
-from wheelsched.model.commands import Reply
+from wheelsched.model.commands import Create, Reply
 from wheelsched.model.effects import Effect, JobsChanged
+from wheelsched.model.flows import flow_key, is_flow
 from wheelsched.model.rows import (
     AttemptRow,
     DoneRow,
     GroupState,
     JobState,
+    decode_done,
+    decode_spec,
     done_key_of,
     encode_index,
     encode_job,
     encode_row,
+    idempotency_instant_ms,
     index_key_of,
     is_final,
     job_key_of,
@@ -54,12 +58,12 @@ _FORGOTTEN_AT_ONCE: Final = 4
 class Context:
     """One entry under way. `stamp_ms` decides what is due; `time_ms` dates rows and events."""
 
-    __slots__ = ("_on_run_end", "effects", "group", "group_state", "records", "stamp_ms", "time_ms", "txn")
+    __slots__ = ("_on_run_end", "effects", "group", "group_state", "records", "stamp_ms", "time_ms", "txn", "wants_fire")
 
     def __init__(
         self, group: int, group_state: GroupState, txn: Transaction, stamp_ms: int, on_run_end: Callable[[Context, JobState], None]
     ) -> None:
-        """`on_run_end(context, state)` is told of every run of a schedule that has ended."""
+        """`on_run_end(context, state)` is told of every run of a schedule and every task of a flow that has ended."""
         self._on_run_end = on_run_end
         self.group = group
         self.group_state = group_state
@@ -69,12 +73,27 @@ class Context:
         self.effects: list[Effect] = []
         # What the feed tells of a change beyond the state that it left, by (job id, version before, cause).
         self.records: dict[tuple[bytes, int, str], AttemptRow] = {}
+        self.wants_fire = False  # a job was made due that nobody could foresee when the entry was cut
 
     def new_serial(self, job_id: bytes, order: int = 0) -> int:
         """Of a job that is made now. `order`: where the node that took the request saw it among all; 0: it comes with the entry."""
         last = self.group_state.order
         self.group_state.order = order = max(last + 1, order or order_at(self.time_ms))
         return serial_of(order, job_id)
+
+    def new_job(self, wanted: Create, run_at_ms: int) -> JobState:
+        """The first state of a job, not yet stored."""
+        job_id, fingerprint, spec = wanted.job_id, wanted.fingerprint, decode_spec(wanted.spec)
+        lane, fire_at_ms = placed(job_id, run_at_ms, wanted.window_ms)
+        fire_at_ms, held = self.settle_due(fire_at_ms)
+        now_ms = self.time_ms
+        return JobState(
+            job_id, SCHEDULED, 1, wanted.tenant, wanted.queue, lane, wanted.priority, fire_at_ms, now_ms, now_ms, held,
+            fingerprint=fingerprint, keep_until_ms=now_ms + limits.KEEP_KEYED_MS if fingerprint else 0,
+            max_attempts=spec.max_attempts, initial_backoff_ms=spec.initial_backoff_ms, max_backoff_ms=spec.max_backoff_ms,
+            timeout_ms=spec.timeout_ms, start_deadline_ms=spec.start_deadline_ms, run_at_ms=run_at_ms,
+            serial=self.new_serial(job_id, wanted.order), callback=bool(spec.target), stored_bytes=len(wanted.spec) + len(wanted.payload),
+        )  # fmt: skip
 
     def note(self, author: Author, tenant: str, thing: str) -> None:
         """Something was changed, and goes on record where it is to. Old records go with new ones."""
@@ -124,6 +143,8 @@ class Context:
             self.records[before.job_id, before.version, cause] = record
         self.txn.put_state(before.job_id, None)
         self.drop_run(before)
+        if is_flow(before):
+            self.txn.delete(keys.SCHEDULES, flow_key(self.group, before.job_id))
         counts = self.txn.counts(before.tenant, before.queue)
         counts.cells[before.status * _PRIORITIES + before.priority] -= 1
         counts.stored_bytes -= before.stored_bytes
@@ -139,7 +160,7 @@ class Context:
         index_key = index_key_of(group, state)
         self.txn.put(keys.JOBS, job_key, encode_job(state, spec, payload))
         self.txn.put(keys.INDEX, index_key, encode_index(state.lane, state.priority, state.version))
-        if state.run is not None:
+        if state.run is not None and state.run.schedule_id:
             self.txn.put(keys.SCHEDULES, self._run_key(state, state.run), b"")
 
     def job_row(self, state: JobState) -> bytes:
@@ -155,7 +176,7 @@ class Context:
 
     def drop_run(self, state: JobState) -> None:
         """Delete a run's row among those of its schedule. A finished job has that one still, until it is purged or runs again."""
-        if state.run is not None:
+        if state.run is not None and state.run.schedule_id:
             self.txn.delete(keys.SCHEDULES, self._run_key(state, state.run))
 
     def _run_key(self, state: JobState, run: Run) -> bytes:
@@ -183,6 +204,48 @@ class Context:
         self.change(cause, before, after)
         if after.run is not None:
             self._on_run_end(self, after)
+        return after
+
+    def cancel(self, before: JobState, *, actor: str, detail: str = "") -> JobState:
+        """CANCELLED if it waits; CANCEL_REQUESTED if it is leased, decided in the log so that the completion meets it there."""
+        changes = {"version": before.version + 1, "updated_at_ms": self.time_ms}
+        if before.status == RUNNING:
+            after = replace(before, status=CANCEL_REQUESTED, **changes)
+            self.record_event("cancel", before, after, actor=actor, detail=detail)
+            self.change("cancel", before, after)
+            return after
+        after = replace(before, status=CANCELLED, held=False, next_attempt_at_ms=0, finished_at_ms=self.time_ms, **changes)
+        self.record_event("cancel", before, after, actor=actor, detail=detail)
+        return self.finish("cancel", before, after)
+
+    def done_row(self, state: JobState) -> DoneRow:
+        """Of a finished job."""
+        row = self.txn.get(keys.DONE, done_key_of(self.group, state))
+        invariant(row is not None, "done_row_of_finished_job", job_id=format_job_id(state.job_id))
+        assert row is not None
+        return decode_done(row)
+
+    def take_done(self, state: JobState) -> DoneRow:
+        done = self.done_row(state)
+        self.txn.delete(keys.DONE, done_key_of(self.group, state))
+        return done
+
+    def waiting_again(self, before: JobState, due_at_ms: int) -> JobState:
+        """A finished job's next state: a new `fire_at`, the idempotency key of its first run, `max_attempts` counted anew."""
+        fire_at_ms, held = self.settle_due(due_at_ms)
+        return replace(
+            before, status=SCHEDULED, version=before.version + 1, fire_at_ms=fire_at_ms, held=held, updated_at_ms=self.time_ms,
+            finished_at_ms=0, next_attempt_at_ms=0, attempt_base=before.attempt, key_at_ms=idempotency_instant_ms(before),
+        )  # fmt: skip
+
+    def revive(self, before: JobState, after: JobState, *, actor: str) -> JobState:
+        """Move a job from `done` back to `jobs` and `index`."""
+        done = self.take_done(before)
+        after = replace(after, stored_bytes=before.stored_bytes - len(done.error) - len(done.result))
+        self.drop_run(before)
+        self.put_job(after, *split_job(done.job))
+        self.record_event("redrive", before, after, actor=actor)
+        self.change("redrive", before, after)
         return after
 
     def record_attempt(
@@ -253,6 +316,7 @@ def not_found(job_id: bytes) -> Reply:
 
 def finished(state: JobState, verb: str) -> Reply:
     """The refusal of a command that the job's status rules out."""
-    why = "has finished" if is_final(state) else "is being cancelled" if state.status == CANCEL_REQUESTED else "is not dead"
-    detail = f"{format_job_id(state.job_id)} {why} ({Status(state.status).name}): it cannot be {verb}"
+    status = status_of(state, 0)
+    why = "has finished" if is_final(state) else "is being cancelled" if status == CANCEL_REQUESTED else "is not dead"
+    detail = f"{format_job_id(state.job_id)} {why} ({status.name}): it cannot be {verb}"
     return Reply("job-finished", detail, state)

@@ -8,8 +8,7 @@ from msgspec.structs import replace
 
 from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id, spread_hash
-from wheelsched.core.invariants import invariant
-from wheelsched.engine import schedules
+from wheelsched.engine import clearing, flows, schedules
 from wheelsched.engine.context import (
     CANCEL_REQUESTED,
     CANCELLED,
@@ -26,21 +25,10 @@ from wheelsched.engine.context import (
 from wheelsched.engine.minutes import count_due
 from wheelsched.engine.purge import drop_attempts
 from wheelsched.model import keys
-from wheelsched.model.commands import Cancel, Create, Discard, Fire, Redrive, Reply, RunNow, Update
+from wheelsched.model.commands import Cancel, Clear, Create, CreateFlow, Discard, Fire, Redrive, Reply, RunNow, Update
 from wheelsched.model.effects import Fired, JobsChanged
-from wheelsched.model.rows import (
-    DoneRow,
-    JobSpec,
-    JobState,
-    decode_done,
-    decode_spec,
-    done_key_of,
-    encode_row,
-    encode_spec,
-    idempotency_instant_ms,
-    is_final,
-    split_job,
-)
+from wheelsched.model.flows import is_flow
+from wheelsched.model.rows import DoneRow, JobSpec, JobState, decode_spec, done_key_of, encode_row, encode_spec, is_final, split_job
 from wheelsched.model.schedules import Phase
 from wheelsched.model.states import Status, due_at_ms
 
@@ -59,25 +47,28 @@ def create(context: Context, command: Create) -> Reply:
     base_ms = command.run_at_ms if command.run_at_ms != -1 else context.stamp_ms + command.delay_ms
     if command.spread_ms > 0:
         base_ms += spread_hash(job_id) % command.spread_ms
-    lane, fire_at_ms = placed(job_id, base_ms, command.window_ms)
-    fire_at_ms, held = context.settle_due(fire_at_ms)
-    if command.minute_max and (refusal := count_due(context, command.tenant, fire_at_ms, command.minute_max)):
+    state = context.new_job(command, base_ms)
+    if command.minute_max and (refusal := count_due(context, command.tenant, state.fire_at_ms, command.minute_max)):
         return refusal
     if existing is not None:
         # The tombstone's day is over, and the purge has not come by yet.
         context.txn.delete(keys.DONE, done_key_of(context.group, existing))
-    now_ms = context.time_ms
-    state = JobState(
-        job_id, SCHEDULED, 1, command.tenant, command.queue, lane, command.priority, fire_at_ms, now_ms, now_ms, held,
-        fingerprint=fingerprint, keep_until_ms=now_ms + limits.KEEP_KEYED_MS if fingerprint else 0,
-        max_attempts=spec.max_attempts, initial_backoff_ms=spec.initial_backoff_ms, max_backoff_ms=spec.max_backoff_ms,
-        timeout_ms=spec.timeout_ms, start_deadline_ms=spec.start_deadline_ms, run_at_ms=base_ms,
-        serial=context.new_serial(job_id, command.order), callback=bool(spec.target),
-        stored_bytes=len(command.spec) + len(command.payload),
-    )  # fmt: skip
+    if spec.graph:
+        state = flows.held(state, spec)
     context.put_job(state, command.spec, command.payload)
     context.change("create", None, state)
     return Reply(state=state)
+
+
+def create_flow(context: Context, command: CreateFlow) -> Reply:
+    """The same of a flow, which begins if it is due."""
+    reply = create(context, command)
+    if reply.state is None or reply.replayed:
+        return reply
+    state = flows.begin_if_due(context, reply.state)
+    return Reply(
+        state=state, states=tuple(context.txn.state(task.job_id) if task.job_id else None for task in flows.Flow(context, state).tasks)
+    )
 
 
 def update(context: Context, command: Update) -> Reply:
@@ -98,18 +89,17 @@ def update(context: Context, command: Update) -> Reply:
     new_spec = _changed_spec(spec, command)
     after = _changed_state(context, before, spec, new_spec, command)
     waits_for_schedule = before.run is not None and before.run.phase <= _BUFFERED
-    if waits_for_schedule:
+    if waits_for_schedule or is_flow(before):
         # Also where its time is the one it had: unheld it would fire with neither a successor nor a look at what overlaps.
         after = replace(after, held=True)
     new_payload = payload if command.payload is None else command.payload
     if after == before and new_spec == spec and new_payload == payload:
         return Reply(state=before, replayed=True)
-    if before.run is not None and _has_moved(before, after) and (waits_for_schedule or after.fire_at_ms > context.stamp_ms):
-        if not schedules.take_away(context, before, command.successor):
+    is_set = _has_moved(before, after) and (waits_for_schedule or after.fire_at_ms > context.stamp_ms)
+    if is_set and before.run is not None and before.run.schedule_id:
+        if (run := schedules.move(context, before, command.successor)) is None:
             return Reply(schedules.OUTDATED, state=before)
-        # It may have started, and not fired yet: it counts no more. Overlap is decided when its new time comes, and it is held until then.
-        schedules.run_ended(context, before)
-        after = replace(after, held=True, run=replace(before.run, phase=_SET))
+        after = replace(after, held=True, run=run)
     spec_bytes = encode_spec(new_spec)
     stored_bytes = len(spec_bytes) + len(new_payload)
     after = replace(after, version=before.version + 1, updated_at_ms=context.time_ms, change=command.number, stored_bytes=stored_bytes)
@@ -117,7 +107,7 @@ def update(context: Context, command: Update) -> Reply:
     context.put_job(after, spec_bytes, new_payload)
     context.record_event("update", before, after, actor=command.actor)
     context.change("update", before, after)
-    return Reply(state=after)
+    return Reply(state=flows.begin_if_due(context, after))
 
 
 def _other_version(job: JobState, wanted: int) -> Reply:
@@ -169,7 +159,7 @@ def cancel(context: Context, command: Cancel) -> Reply:
     before = context.find(command.job_id, command.tenant)
     if before is None:
         return not_found(command.job_id)
-    if before.status in (CANCEL_REQUESTED, CANCELLED):
+    if context.seen(before) in (CANCEL_REQUESTED, CANCELLED):
         return Reply(state=before, replayed=True)
     if is_final(before):
         return finished(before, "cancelled")
@@ -202,6 +192,9 @@ def _fire_held(context: Context, before: JobState) -> None:
         if before.run.phase == _SET:
             schedules.offer_set(context, before)
         return
+    if is_flow(before):
+        flows.begin_if_due(context, before)
+        return
     after = replace(before, held=False)
     context.mark_held(before, after)
     context.txn.put_state(after.job_id, after)
@@ -215,13 +208,13 @@ def run_now(context: Context, command: RunNow) -> Reply:
         return not_found(command.job_id)
     if _was_made(before, command):
         return Reply(state=before, replayed=True)
-    if is_final(before) or before.status == CANCEL_REQUESTED:
+    if is_final(before) or context.seen(before) == CANCEL_REQUESTED:
         return finished(before, "run now")
     if context.seen(before) not in (Status.SCHEDULED, Status.RETRYING):
         return Reply(state=before, replayed=True)
     if before.run is not None and before.run.phase <= _BUFFERED:
         return schedules.run_held(context, command, before)
-    changes = {"version": before.version + 1, "updated_at_ms": context.time_ms, "held": False, "change": command.number}
+    changes = {"version": before.version + 1, "updated_at_ms": context.time_ms, "held": is_flow(before), "change": command.number}
     if before.status == RETRYING:
         after = replace(before, next_attempt_at_ms=context.stamp_ms, **changes)
         context.mark_held(before, after)
@@ -232,11 +225,11 @@ def run_now(context: Context, command: RunNow) -> Reply:
         context.put_job(after, spec, payload)
     context.record_event("run", before, after, actor=command.actor)
     context.change("run", before, after)
-    return Reply(state=after)
+    return Reply(state=flows.begin_if_due(context, after))
 
 
 def redrive(context: Context, command: Redrive) -> Reply:
-    """A DEAD job waits again: a new `fire_at`, the idempotency key of its first run, `max_attempts` counted anew."""
+    """A DEAD job waits again; of a flow, the tasks that did not succeed."""
     before = context.find(command.job_id, command.tenant)
     if before is None or command.queue not in ("", before.queue):
         return not_found(command.job_id)
@@ -244,29 +237,15 @@ def redrive(context: Context, command: Redrive) -> Reply:
         return Reply(state=before, replayed=True)
     if before.status != DEAD:
         return finished(before, "redriven")
-    done = _take_done(context, before)
-    context.drop_run(before)
-    fire_at_ms, held = context.settle_due(context.stamp_ms + command.delay_ms)
-    after = replace(
-        before,
-        status=SCHEDULED,
-        version=before.version + 1,
-        fire_at_ms=fire_at_ms,
-        held=held,
-        updated_at_ms=context.time_ms,
-        finished_at_ms=0,
-        next_attempt_at_ms=0,
-        attempt_base=before.attempt,
-        key_at_ms=idempotency_instant_ms(before),
-        stored_bytes=before.stored_bytes - len(done.error) - len(done.result),
-        change=command.number,
-    )
-    if after.run is not None:
-        after = schedules.redriven(context, after)
-    spec, payload = split_job(done.job)
-    context.put_job(after, spec, payload)
-    context.record_event("redrive", before, after, actor=command.author.name)
-    context.change("redrive", before, after)
+    if is_flow(before):
+        return clearing.clear(context, Clear(before.job_id, before.tenant, author=command.author, number=command.number))
+    after = replace(context.waiting_again(before, context.stamp_ms + command.delay_ms), change=command.number)
+    if before.run is not None:
+        if not before.run.flow_run:
+            after = schedules.redriven(context, after)
+        elif (refusal := clearing.task_redriven(context, before, command.author.name)) is not None:
+            return refusal
+    context.revive(before, after, actor=command.author.name)
     context.note(command.author, before.tenant, format_job_id(before.job_id))
     return Reply(state=after)
 
@@ -278,7 +257,7 @@ def discard(context: Context, command: Discard) -> Reply:
         return not_found(command.job_id)
     if before.status != DEAD:
         return finished(before, "discarded")
-    _take_done(context, before)
+    context.take_done(before)
     drop_attempts(context, before)
     context.forget("discard", before, actor=command.author.name)
     if before.fingerprint:
@@ -294,12 +273,3 @@ def discard(context: Context, command: Discard) -> Reply:
         context.txn.put(keys.DONE, done_key_of(context.group, tombstone), encode_row(DoneRow(tombstone, b"")))
     context.note(command.author, before.tenant, format_job_id(before.job_id))
     return Reply(state=before)
-
-
-def _take_done(context: Context, state: JobState) -> DoneRow:
-    key = done_key_of(context.group, state)
-    row = context.txn.get(keys.DONE, key)
-    invariant(row is not None, "done_row_of_finished_job", job_id=format_job_id(state.job_id))
-    assert row is not None
-    context.txn.delete(keys.DONE, key)
-    return decode_done(row)

@@ -6,7 +6,22 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from wheelsched.core.invariants import invariant
-from wheelsched.engine import answers, attempts, feed, jobs, meta, meta_access, meta_members, meta_signing, purge, runs, schedules, wiping
+from wheelsched.engine import (
+    answers,
+    attempts,
+    clearing,
+    feed,
+    flows,
+    jobs,
+    meta,
+    meta_access,
+    meta_members,
+    meta_signing,
+    purge,
+    runs,
+    schedules,
+    wiping,
+)
 from wheelsched.engine.context import CANCEL_REQUESTED, RETRYING, RUNNING, SCHEDULED, Context
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import commands as c
@@ -17,6 +32,8 @@ from wheelsched.model.states import Outcome
 
 _HANDLERS: Final[dict[type[c.Command], Callable[[Context, Any], Reply]]] = {
     c.Create: jobs.create,
+    c.CreateFlow: jobs.create_flow,
+    c.Clear: clearing.clear,
     c.Update: jobs.update,
     c.Cancel: jobs.cancel,
     c.Fire: jobs.fire,
@@ -71,7 +88,7 @@ class GroupMachine:
         and writes both in one batch. A refusal is a reply; raises only for what no release ever proposed.
         """
         invariant(entry.version == COMMAND_VERSION, "entry_version_known", version=entry.version)
-        context = Context(self._group, state, txn, entry.stamp_ms, schedules.run_ended)
+        context = Context(self._group, state, txn, entry.stamp_ms, _run_ended)
         commands = entry.commands
         replies: list[Reply] = []
         while len(replies) < len(commands):
@@ -81,8 +98,18 @@ class GroupMachine:
             else:
                 command = commands[start]
                 replies.append(_HANDLERS[type(command)](context, command))
+        if context.wants_fire and entry.may_fire:
+            jobs.fire(context, c.Fire(entry.stamp_ms))
         feed.write_events(context)
         return replies, context.effects
+
+
+def _run_ended(context: Context, state: JobState) -> None:
+    assert state.run is not None
+    if state.run.flow_run:
+        flows.task_ended(context, state)
+    else:
+        schedules.run_ended(context, state)
 
 
 def prefetch_state_keys(entry: EntryPayload) -> list[bytes]:

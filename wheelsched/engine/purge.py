@@ -7,6 +7,7 @@ from typing import Final
 from wheelsched.engine.context import DISCARDED, SUCCEEDED, Context
 from wheelsched.model import keys
 from wheelsched.model.commands import Purge, Reply
+from wheelsched.model.flows import is_flow
 from wheelsched.model.rows import JobState, decode_done
 
 # Create, claim and success: a job that ended so has no row in `attempts`.
@@ -38,7 +39,7 @@ def purge(context: Context, command: Purge) -> Reply:
 
 def drop_attempts(context: Context, state: JobState) -> None:
     """Delete a finished job's attempt rows, reading none: there is at most one for each version after the first."""
-    if state.status == SUCCEEDED and state.version <= _VERSION_PLAIN:
+    if state.status == SUCCEEDED and state.version <= _VERSION_PLAIN and not is_flow(state):
         return
     group, job_id = context.group, state.job_id
     if state.version <= _VERSION_PLAIN:

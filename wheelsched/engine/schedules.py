@@ -16,15 +16,16 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from wheelsched.core import limits
 from wheelsched.core.ids import occurrence_id
 from wheelsched.core.invariants import invariant
-from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, RUNNING, SCHEDULED, SKIPPED, Context, created_again, placed
+from wheelsched.engine import flows
+from wheelsched.engine.context import CANCEL_REQUESTED, SCHEDULED, SKIPPED, Context, created_again, placed
 from wheelsched.engine.purge import drop_attempts
 from wheelsched.model import keys
 from wheelsched.model.audit import Pause
-from wheelsched.model.commands import Backfill, DropSchedule, Occur, PauseSchedule, PutSchedule, Reply, Rezone, RunNow, StartRun
+from wheelsched.model.commands import Backfill, Create, DropSchedule, Occur, PauseSchedule, PutSchedule, Reply, Rezone, RunNow, StartRun
 from wheelsched.model.effects import CaughtUp, JobsChanged, OccurrencesSkipped, ScheduleChanged
+from wheelsched.model.flows import is_flow, is_running_flow
 from wheelsched.model.rows import JobState, decode_definition, decode_spec, encode_row, is_final, run_instant_ms, split_job
 from wheelsched.model.schedules import (
     LATE_ALLOWED_MS,
@@ -52,6 +53,8 @@ _ALLOW, _FORBID, _REPLACE, _BUFFER_ONE = (int(overlap) for overlap in Overlap)
 _ON_TIME, _CATCH_UP, _MANUAL, _BACKFILL = (int(cause) for cause in Cause)
 # Unfinished runs looked for when a schedule leaves `allow`, which keeps no account of them.
 _ADOPTED_MAX: Final = 1_000
+# Occurrences are decided fifty at a time. A flow that begins with more tasks than this is left to its timer, which takes its turn.
+_WIDTH_AMONG_MANY: Final = 8
 _WHY: Final = {
     Reason.OVERLAP: "an earlier run was still going (overlap: forbid)",
     Reason.BUFFER_FULL: "an earlier run was still going and another occurrence already waited (overlap: buffer_one)",
@@ -101,6 +104,8 @@ def put_schedule(context: Context, command: PutSchedule) -> Reply:
     elif paused != existing.paused:
         # Nor are those while it stood still.
         _pass_until_now(context, course, waiting_ms)
+    if is_new_timing or existing.shadow:
+        course.first_from_ms = -1  # a first run covers neither what another pattern had nor what was only watched
     if existing.overlap == _ALLOW and wanted.overlap != _ALLOW:
         _adopt_runs(context, course)
     definition = replace(
@@ -264,9 +269,9 @@ def offer_set(context: Context, before: JobState) -> None:
     assert run is not None
     definition, course = _of_run(context, before)
     if definition is None or course is None or before.attempt:
-        _start(context, before, run, _count_again(context, before))
+        flows.begin_if_due(context, _start(context, before, run, _count_again(context, before)))
         return
-    _offer(context, definition, course, before, run.scheduled_for_ms, run.nominal, run.cause, from_ms=run.from_ms)
+    _offer(context, definition, course, before, run.scheduled_for_ms, run.nominal, run.cause)
     context.txn.put_course(definition.tenant, definition.name, course)
 
 
@@ -299,13 +304,14 @@ def _offer(
             _leave(context, definition, course, before, at_ms, int(Reason.BUFFER_FULL), record=cause != _BACKFILL)
             return None
         phase = _BUFFERED
-    if from_ms == -1 and cause in (_ON_TIME, _CATCH_UP) and course.covered_ms < at_ms:
-        from_ms = course.covered_ms
-    if before is not None and before.run is not None:
-        nominal = before.run.nominal
     if cause == _CATCH_UP:
         context.effects.append(CaughtUp())
     run = Run(definition.schedule_id, definition.name, at_ms, phase, cause, from_ms, nominal)
+    if before is not None and before.run is not None:
+        run = replace(before.run, cause=cause)
+    is_among_many = run.phase != _SET
+    if is_among_many:
+        run = _covering(course, run)
     if before is None:
         job_id, fire_at_ms = occurrence_id(definition.schedule_id, at_ms), context.stamp_ms
         if cause == _CATCH_UP and phase == _BUFFERED:
@@ -315,7 +321,24 @@ def _offer(
     else:
         state = _start(context, before, run, phase)
     _note_started(course, state)
-    return state
+    assert state.run is not None
+    return state if is_among_many and state.run.flow_width > _WIDTH_AMONG_MANY else flows.begin_if_due(context, state)
+
+
+def _uncovered_from_ms(course: Course, at_ms: int) -> int:
+    """Where the interval of an occurrence begins that is decided now. It is empty where a later one was run ahead of its time."""
+    return min(course.covered_ms if course.covered_ms >= 0 else course.first_from_ms, at_ms)
+
+
+def _covering(course: Course, run: Run) -> Run:
+    """An occurrence is going to run, and takes what no run has covered. A backfilled one brings its interval along, which counts only
+    where it leaves no gap."""
+    from_ms = _uncovered_from_ms(course, run.scheduled_for_ms)
+    if run.cause != _BACKFILL:
+        run = replace(run, from_ms=from_ms)
+    if run.from_ms <= from_ms < run.scheduled_for_ms:
+        course.covered_ms = run.scheduled_for_ms
+    return run
 
 
 def _note_started(course: Course, state: JobState) -> None:
@@ -325,8 +348,6 @@ def _note_started(course: Course, state: JobState) -> None:
         course.buffered = state.job_id
     elif run.phase == _COUNTED:
         course.runs.append(state.job_id)
-    if run.scheduled_for_ms >= 0:
-        course.covered_ms = max(course.covered_ms, run.scheduled_for_ms)
     course.last_at_ms, course.last_job = run_instant_ms(state), state.job_id
 
 
@@ -336,34 +357,14 @@ def _create_run(
     """A job for a run, from the template. Held, unless it starts now."""
     invariant(context.txn.state(job_id) is None, "one_job_per_occurrence", schedule=definition.name, at_ms=run.scheduled_for_ms)
     spec = decode_spec(definition.spec)
-    lane, _ = placed(job_id, fire_at_ms, definition.window_ms)
-    now_ms = context.time_ms
     payload = definition.payload if payload is None else payload
-    state = JobState(
-        job_id,
-        SCHEDULED,
-        1,
-        definition.tenant,
-        definition.queue,
-        lane,
-        definition.priority,
-        fire_at_ms,
-        now_ms,
-        now_ms,
-        run.phase <= _BUFFERED,
-        fingerprint=fingerprint,
-        keep_until_ms=now_ms + limits.KEEP_KEYED_MS if fingerprint else 0,
-        max_attempts=spec.max_attempts,
-        initial_backoff_ms=spec.initial_backoff_ms,
-        max_backoff_ms=spec.max_backoff_ms,
-        timeout_ms=spec.timeout_ms,
-        start_deadline_ms=spec.start_deadline_ms,
-        run_at_ms=fire_at_ms,
-        run=run,
-        serial=context.new_serial(job_id),
-        callback=bool(spec.target),
-        stored_bytes=len(definition.spec) + len(payload),
-    )
+    wanted = Create(
+        job_id, definition.tenant, definition.queue, definition.priority, -1, 0, definition.window_ms, 0, definition.spec, payload,
+        fingerprint,
+    )  # fmt: skip
+    state = replace(context.new_job(wanted, fire_at_ms), fire_at_ms=fire_at_ms, held=run.phase <= _BUFFERED, run=run)
+    if spec.graph:
+        state = flows.held(state, spec)
     context.put_job(state, definition.spec, payload)
     context.change("create", None, state)
     return state
@@ -377,9 +378,9 @@ def _start(context: Context, before: JobState, run: Run, phase: int) -> JobState
         context.change("buffer", before, after)
         return after
     if run.cause == _CATCH_UP or (before.run is not None and before.run.phase == _BUFFERED):
-        after = _moved(context, before, replace(before, held=False, run=run, fire_at_ms=context.stamp_ms))
+        after = _moved(context, before, replace(before, held=is_flow(before), run=run, fire_at_ms=context.stamp_ms))
     else:
-        after = replace(before, held=False, run=run)
+        after = replace(before, held=is_flow(before), run=run)
     context.txn.put_state(after.job_id, after)
     context.effects.append(JobsChanged("fire", [before], [after]))
     return after
@@ -396,17 +397,21 @@ def run_ended(context: Context, state: JobState) -> None:
     """A run is finished, or postponed before it fired: it counts no more, and one that waited for it starts."""
     run = state.run
     assert run is not None
-    if run.phase != _COUNTED:
+    if run.phase != _COUNTED and state.status != SKIPPED:
         return
     course = context.txn.course(state.tenant, run.schedule)
-    if course is None or course.schedule_id != run.schedule_id or state.job_id not in course.runs:
+    if course is None or course.schedule_id != run.schedule_id:
+        return
+    context.txn.put_course(state.tenant, run.schedule, course)
+    if state.status == SKIPPED and course.covered_ms == run.scheduled_for_ms >= 0:
+        course.covered_ms = run.from_ms  # it was no run after all: the next one covers it
+    if state.job_id not in course.runs:
         return
     course.runs.remove(state.job_id)
     if course.buffered and not course.runs:
         definition = _definition(context, state.tenant, run.schedule)
         assert definition is not None
         _start_buffered(context, definition, course)
-    context.txn.put_course(state.tenant, run.schedule, course)
 
 
 def redriven(context: Context, state: JobState) -> JobState:
@@ -435,7 +440,8 @@ def _start_buffered(context: Context, definition: Definition, course: Course) ->
     assert before.run is not None
     course.buffered = b""
     # It is due at the stamp: the next sweep's Fire passes it.
-    course.runs.append(_start(context, before, before.run, _COUNTED).job_id)
+    course.runs.append(before.job_id)
+    flows.begin_if_due(context, _start(context, before, before.run, _COUNTED))
 
 
 def _drop_late_buffered(context: Context, definition: Definition, course: Course) -> None:
@@ -464,9 +470,10 @@ def _replace_runs(context: Context, definition: Definition, course: Course) -> N
         course.buffered = b""
     for job_id in going:
         before = context.txn.state(job_id)
-        if before is None or is_final(before) or before.status == CANCEL_REQUESTED:
+        if before is None or is_final(before) or context.seen(before) == CANCEL_REQUESTED:
             continue
-        if before.attempt == 0 and before.status == SCHEDULED and (before.held or before.fire_at_ms == context.stamp_ms):
+        waits = before.attempt == 0 and before.status == SCHEDULED and not is_running_flow(before)
+        if waits and (before.held or before.fire_at_ms == context.stamp_ms):
             _skip_job(context, before, int(Reason.REPLACED))
             _count_skipped(context, definition, course, int(Reason.REPLACED), 1, before.fire_at_ms, before.fire_at_ms)
         else:
@@ -491,12 +498,12 @@ def start_run(context: Context, command: StartRun) -> Reply:
             return refusal
         at_ms = context.stamp_ms
         phase = _free_phase(context, definition, course)
-    run = Run(definition.schedule_id, definition.name, -1, phase, _MANUAL)
+    run = Run(definition.schedule_id, definition.name, -1, phase, _MANUAL, from_ms=command.interval[0], to_ms=command.interval[1])
     state = _create_run(context, definition, run, command.job_id, at_ms, command.payload, fingerprint=command.fingerprint)
     if phase != _SET:
         _note_started(course, state)
         context.txn.put_course(definition.tenant, definition.name, course)
-    return Reply(state=state)
+    return Reply(state=flows.begin_if_due(context, state))
 
 
 def _refusal_by_hand(context: Context, definition: Definition, course: Course) -> Reply | None:
@@ -523,7 +530,7 @@ def run_held(context: Context, command: RunNow, before: JobState) -> Reply:
     run = before.run
     assert run is not None
     if before.attempt:
-        return Reply(state=_run_at_once(context, command, before, _count_again(context, before)))
+        return Reply(state=_run_at_once(context, command, before, replace(run, phase=_count_again(context, before))))
     definition, course = _of_run(context, before)
     if run.phase == _BUFFERED and course is not None:
         return Reply("concurrency-limit", f"an earlier run of {run.schedule} is going, and this one waits for its end")
@@ -537,31 +544,46 @@ def run_held(context: Context, command: RunNow, before: JobState) -> Reply:
             _take_next(context, course)
             course.decided_ms = max(course.decided_ms, run.scheduled_for_ms)
         phase = _free_phase(context, definition, course)
-    after = _run_at_once(context, command, before, phase)
+        if run.phase == _NEXT:
+            run = _covering(course, run)
+    after = _run_at_once(context, command, before, replace(run, phase=phase))
     if definition is not None and course is not None:
         _note_started(course, after)
         if run.phase == _NEXT:
             assert command.successor is not None
             _insert_next(context, definition, course, command.successor.next)
         context.txn.put_course(definition.tenant, definition.name, course)
-    return Reply(state=after)
+    return Reply(state=flows.begin_if_due(context, after))
 
 
-def _run_at_once(context: Context, command: RunNow, before: JobState, phase: int) -> JobState:
-    assert before.run is not None
+def _run_at_once(context: Context, command: RunNow, before: JobState, run: Run) -> JobState:
     after = replace(
         before,
         fire_at_ms=context.stamp_ms,
-        held=phase == _BUFFERED,
+        held=run.phase == _BUFFERED or is_flow(before),
         version=before.version + 1,
         updated_at_ms=context.time_ms,
-        run=replace(before.run, phase=phase),
+        run=run,
         change=command.number,
     )
     _moved(context, before, after)
     context.record_event("run", before, after, actor=command.actor)
     context.change("run", before, after)
     return after
+
+
+def move(context: Context, before: JobState, successor: Successor | None) -> Run | None:
+    """A run gets a time of its own, at which overlap is decided; None: the command is outdated."""
+    run = before.run
+    assert run is not None
+    definition, course = _of_run(context, before)
+    if course is not None and _succeeds(context, definition, course, before, successor):
+        run = _covering(course, run)  # now, for its successor may come first
+    if not take_away(context, before, successor):
+        return None
+    # It may have started, and not fired yet: it counts no more.
+    run_ended(context, before)
+    return replace(run, phase=_SET)
 
 
 def take_away(context: Context, before: JobState, successor: Successor | None) -> bool:
@@ -696,16 +718,10 @@ def _skip_job(context: Context, before: JobState, reason: int) -> None:
 
 
 def cancel_job(context: Context, before: JobState, *, actor: str, detail: str = "") -> JobState:
-    """CANCELLED if it waits; CANCEL_REQUESTED if it runs, decided in the log so that the completion meets it there."""
-    changes = {"version": before.version + 1, "updated_at_ms": context.time_ms}
-    if before.status == RUNNING:
-        after = replace(before, status=CANCEL_REQUESTED, **changes)
-        context.record_event("cancel", before, after, actor=actor, detail=detail)
-        context.change("cancel", before, after)
-        return after
-    after = replace(before, status=CANCELLED, held=False, next_attempt_at_ms=0, finished_at_ms=context.time_ms, **changes)
-    context.record_event("cancel", before, after, actor=actor, detail=detail)
-    return context.finish("cancel", before, after)
+    """Any job that has not finished, and is not being cancelled."""
+    if is_running_flow(before):
+        return flows.cancel(context, before, actor=actor, detail=detail)
+    return context.cancel(before, actor=actor, detail=detail)
 
 
 # --- the waiting occurrence -----------------------------------------------------------------------------------------------------
@@ -722,7 +738,10 @@ def _insert_next(context: Context, definition: Definition, course: Course, follo
     job_id = occurrence_id(definition.schedule_id, following.at_ms)
     _, fire_at_ms = placed(job_id, following.at_ms + definition.offset_ms, definition.window_ms)
     fire_at_ms = max(fire_at_ms, earliest_ms)
-    run = Run(definition.schedule_id, definition.name, following.at_ms, _NEXT, nominal=following.nominal)
+    if course.first_from_ms == -1:
+        course.first_from_ms = following.before_ms
+    from_ms = _uncovered_from_ms(course, following.at_ms)  # as far as is known now: it is settled when the occurrence is decided
+    run = Run(definition.schedule_id, definition.name, following.at_ms, _NEXT, _ON_TIME, from_ms, following.nominal)
     _create_run(context, definition, run, job_id, fire_at_ms, None)
     course.next_at_ms, course.next_fire_at_ms, course.next_job = following.at_ms, fire_at_ms, job_id
 

@@ -41,6 +41,23 @@ class Create(Command, frozen=True, tag="c"):
     minute_max: int = 0  # the group's part of its tenant's `max_due_per_minute`; 0: no limit
 
 
+class CreateFlow(Create, frozen=True, tag="flow"):
+    """A create whose spec has a graph; a kind of its own, so that compiled runs leave it alone."""
+
+    width: int = 1  # how many tasks start with it
+
+
+class Clear(Command, frozen=True, tag="clear"):
+    """Run tasks of a flow again. `tasks` None: all that ended otherwise than SUCCEEDED."""
+
+    job_id: bytes
+    tenant: str
+    tasks: list[str] | None = None
+    following: bool = True
+    author: Author = NOBODY
+    number: int = 0  # as of `Update`
+
+
 class Update(Command, frozen=True, tag="u"):
     """PATCH: `run_at_ms` -1 and `delay_ms` -1 leave the time; `priority` -1 leaves it; spec and payload None leave them."""
 
@@ -271,6 +288,7 @@ class StartRun(Command, frozen=True, tag="M"):
     payload: bytes | None = None
     fingerprint: bytes = b""
     actor: str = ""
+    interval: tuple[int, int] = (-1, -1)  # what it covers: (from, to)
 
 
 class Backfill(Command, frozen=True, tag="B"):
@@ -380,7 +398,7 @@ class NoteTokensUsed(Command, frozen=True, tag="used"):
 AnyCommand = (
     Create | Update | Cancel | Fire | Claim | Complete | Extend | Expire | Release | Redrive | Discard | RunNow | Purge
     | PutQueue | PauseQueue | PutSchedule | DropSchedule | PauseSchedule | Occur | Rezone | StartRun | Backfill
-    | ChangeMembers | ReleaseHold | KeepAnswer | PutSigningKey
+    | ChangeMembers | ReleaseHold | KeepAnswer | PutSigningKey | CreateFlow | Clear
     | PutTenant | DropTenant | WipeTenant | CreateToken | RotateToken | RevokeToken | NoteTokensUsed | RecordChange
 )  # fmt: skip
 
@@ -392,7 +410,7 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
     detail: str = ""
     state: JobState | None = None
     replayed: bool = False
-    states: tuple[JobState | None, ...] = ()  # Claim: one per job, None where it could not be claimed
+    states: tuple[JobState | None, ...] = ()  # Claim: one per job, None where it could not be claimed; CreateFlow: one per task
     count: int = 0  # Purge: jobs removed
     cursor: bytes = b""  # Purge: where to go on; empty: the end was reached
     counts: tuple[int, ...] = ()  # Backfill: runs made, occurrences left out, occurrences that had a job
@@ -404,6 +422,7 @@ class EntryPayload(msgspec.Struct, array_like=True, frozen=True, gc=False):
     version: int
     stamp_ms: int
     commands: list[AnyCommand]
+    may_fire: bool = False  # whoever cut it may move the watermark to the stamp, should a command turn out to start a flow's task
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -130,7 +130,7 @@ def queue_row_key(tenant: str, queue: str) -> bytes:
     return b"%bq%b\0%b" % (_GROUP.pack(META_GROUP), tenant.encode(), queue.encode())
 
 
-# SCHEDULES: after the group a letter tells the kind of row: `d` definition, `c` course, `r` run (empty), `k` left out.
+# SCHEDULES: after the group a letter tells the kind of row: `d` definition, `c` course, `r` run (empty), `k` left out, `f` flow.
 
 
 def definition_key(group: int, tenant: str, name: str) -> bytes:

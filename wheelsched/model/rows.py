@@ -7,7 +7,6 @@ fixed header, three variable parts and then the client's payload bytes, which ar
 from __future__ import annotations
 
 import struct
-from functools import lru_cache
 from typing import Final
 
 import msgspec
@@ -85,7 +84,7 @@ class JobState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     start_deadline_ms: int = -1  # after fire_at; -1: none
     run_at_ms: int = 0  # as asked for; fire_at is where it was placed
     serial: int = 0  # its place in the order of creation, and its partition: core/ids.py
-    run: Run | None = None  # of a schedule
+    run: Run | None = None  # of a schedule, a flow or a flow's task
     change: int = 0  # number of the last change that somebody asked for by `Update`, `RunNow` or `Redrive`
     callback: bool = False  # its spec has a target that the cluster calls
     stored_bytes: int = 0  # of spec and payload, and once it has finished of result and error
@@ -104,6 +103,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True, gc=False):
     payload_ref: str = ""
     traceparent: str = ""
     target: bytes = b""  # JSON of an HTTP target (contract/targets.py); empty: a task
+    graph: bytes = b""  # of a flow: its tasks (model/flows.py)
 
 
 class AttemptRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -198,7 +198,7 @@ def encode_row(row: AnyRow) -> bytes:
 encode_body = _encode  # a row without its format byte, for those that put it there themselves
 
 
-def _body(row: bytes) -> memoryview:
+def row_body(row: bytes) -> memoryview:
     if row[:1] != FORMAT:
         broken("row_format_known", first_byte=row[:1])
     return memoryview(row)[1:]
@@ -211,35 +211,35 @@ def decode_state(row: bytes) -> JobState:
 
 
 def decode_attempt(row: bytes) -> AttemptRow:
-    return _decode_attempt(_body(row))
+    return _decode_attempt(row_body(row))
 
 
 def decode_done(row: bytes) -> DoneRow:
-    return _decode_done(_body(row))
+    return _decode_done(row_body(row))
 
 
 def decode_counts(row: bytes) -> QueueCounts:
-    return _decode_counts(_body(row))
+    return _decode_counts(row_body(row))
 
 
 def decode_group(row: bytes) -> GroupState:
-    return _decode_group(_body(row))
+    return _decode_group(row_body(row))
 
 
 def decode_queue(row: bytes) -> QueueSettings:
-    return _decode_queue(_body(row))
+    return _decode_queue(row_body(row))
 
 
 def decode_definition(row: bytes) -> Definition:
-    return _decode_definition(_body(row))
+    return _decode_definition(row_body(row))
 
 
 def decode_course(row: bytes) -> Course:
-    return _decode_course(_body(row))
+    return _decode_course(row_body(row))
 
 
 def decode_skip(row: bytes) -> SkipRow:
-    return _decode_skip(_body(row))
+    return _decode_skip(row_body(row))
 
 
 # format, version, priority, flags, lengths of tenant and queue, length of spec
@@ -297,10 +297,20 @@ def split_job(row: bytes) -> tuple[bytes, bytes]:
     return row[start : start + spec_size], row[start + spec_size :]
 
 
-@lru_cache(maxsize=4_096)
-def decode_spec(spec: bytes) -> JobSpec:
-    """Kept by its bytes, for jobs that differ in their payload alone share them."""
-    return _decode_spec(spec)
+class _Specs(dict[bytes, JobSpec]):
+    """Kept by their bytes, for jobs that differ in their payload alone share them. Not those of flows, which may be large."""
+
+    def __missing__(self, row: bytes) -> JobSpec:
+        spec = _decode_spec(row)
+        if not spec.graph:
+            if len(self) >= _SPECS_KEPT_MAX:
+                self.clear()
+            self[row] = spec
+        return spec
+
+
+_SPECS_KEPT_MAX: Final = 4_096
+decode_spec: Final = _Specs().__getitem__
 
 
 def job_key_of(group: int, state: JobState) -> bytes:

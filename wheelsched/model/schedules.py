@@ -69,18 +69,28 @@ CATCH_UP_MAX: Final = 100
 LATE_ALLOWED_MS: Final = 1_000
 # Records of what was left out, for each schedule; the oldest go first.
 SKIP_ROWS_MAX: Final = 1_000
+# `Run.flow` of a flow's own job: it has not begun or has ended; its tasks are under way; the same after a cancel request.
+FLOW_IDLE, FLOW_RUNS, FLOW_CANCELLING = 1, 2, 3
 
 
 class Run(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What ties a job to its schedule; part of its state row."""
+    """What ties a job to its schedule or its flow; part of its state row."""
 
-    schedule_id: bytes
-    schedule: str
+    schedule_id: bytes  # empty: it is no run itself, but a flow without a schedule or a task, which only tells of its flow's
+    schedule: str  # empty: none
     scheduled_for_ms: int  # the occurrence's nominal instant; -1: a run by hand
     phase: int
     cause: int = Cause.ON_TIME
-    from_ms: int = -1  # the interval the run covers is [from, scheduled_for); -1: none is known
+    from_ms: int = -1  # the interval the run covers is [from, to); -1: none
     nominal: str = ""  # what the zone's clock was to show, where it jumped over that: `2026-03-08T02:30`
+    to_ms: int = -1  # -1: `scheduled_for_ms`
+    flow: int = 0  # 0: the job is no flow
+    flow_width: int = 0  # of a flow: how many tasks start with it
+    flow_run: bytes = b""  # of a task: its flow's job, and its name there
+    flow_task: str = ""
+
+
+NO_RUN: Final = Run(b"", "", -1, int(Phase.FREE))
 
 
 class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -139,6 +149,7 @@ class Course(msgspec.Struct, array_like=True, gc=False):
     skip_from_ms: int = -1
     skip_count: int = 0
     skip_reason: int = 0
+    first_from_ms: int = -1  # where the interval of the first run begins
 
 
 class SkipRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -157,6 +168,7 @@ class NextRun(msgspec.Struct, array_like=True, frozen=True, gc=False):
     nominal: str = ""
     zone_version: str = ""
     zone_digest: str = ""
+    before_ms: int = -1  # of one that a definition begins with: the instant that its pattern had before
 
 
 class Successor(msgspec.Struct, array_like=True, frozen=True, gc=False):

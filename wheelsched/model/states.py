@@ -2,12 +2,15 @@
 
 A status is *stored* or *seen*. QUEUED is never stored: a stored SCHEDULED or RETRYING job whose time is at or under its group's
 watermark is seen as QUEUED, unless it is held. `status_of` is the one function that says so, for apply, rebuild, listings and GET.
+A flow is held, and stored as SCHEDULED, also while it runs.
 """
 
 from __future__ import annotations
 
 from enum import IntEnum
 from typing import TYPE_CHECKING, Final
+
+from wheelsched.model.schedules import FLOW_RUNS
 
 if TYPE_CHECKING:
     from wheelsched.model.rows import JobState
@@ -85,6 +88,18 @@ MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
     (Status.DEAD, "discard", Status.DISCARDED),
 )
 
+# Beside those: of a flow, and of a task that is cleared.
+FLOW_MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
+    (Status.SCHEDULED, "run", Status.SCHEDULED),
+    (Status.SCHEDULED, "started", Status.RUNNING),
+    (Status.RUNNING, "ended", Status.SUCCEEDED),
+    (Status.RUNNING, "ended", Status.DEAD),
+    (Status.RUNNING, "cancel", Status.CANCELLED),
+    (Status.CANCEL_REQUESTED, "ended", Status.SUCCEEDED),
+    *((before, "redrive", Status.RUNNING) for before in (Status.RUNNING, *sorted(FINAL))),
+    *((before, "redrive", after) for before in (Status.CANCELLED, Status.SKIPPED) for after in (Status.SCHEDULED, Status.QUEUED)),
+)
+
 # Looked up once: an enum member costs 0.1 us a time.
 _STATUSES: Final = tuple(Status)
 _QUEUED: Final = Status.QUEUED
@@ -104,4 +119,6 @@ def status_of(job: JobState, watermark_ms: int) -> Status:
     # Hot: every claim asks. Plain integers (SCHEDULED 0, RETRYING 3) cost a tenth of enum members.
     if (status == 0 or status == 3) and not job.held and due_at_ms(job) <= watermark_ms:
         return _QUEUED
+    if job.held and job.run is not None and job.run.flow >= FLOW_RUNS:
+        return Status.RUNNING if job.run.flow == FLOW_RUNS else Status.CANCEL_REQUESTED
     return _STATUSES[status]

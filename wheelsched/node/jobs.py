@@ -11,6 +11,7 @@ from wheelsched.core.ids import format_job_id, group_of
 from wheelsched.core.invariants import invariant
 from wheelsched.dispatch import Dispatcher
 from wheelsched.model import keys
+from wheelsched.model.flows import STARTED, TaskState, decode_graph, flow_key, flow_row
 from wheelsched.model.rows import (
     AttemptRow,
     DoneRow,
@@ -71,7 +72,21 @@ class Jobs:
         """The same of a group that is known to be led here."""
         row = self._store.get(keys.STATE, keys.state_key(group_of(job_id, self._group_count), job_id))
         state = None if row is None else decode_state(row)
-        return None if state is None or state.tenant != tenant else self.record_of(state)
+        record = None if state is None or state.tenant != tenant else self.record_of(state)
+        return replace(record, tasks=self._tasks(record)) if record is not None and record.spec.graph else record
+
+    def _tasks(self, flow: JobRecord) -> tuple[TaskState, ...]:
+        group = group_of(flow.state.job_id, self._group_count)
+        stored = self._store.get(keys.SCHEDULES, flow_key(group, flow.state.job_id))
+        tasks = flow_row(flow.state, decode_graph(flow.spec.graph), stored).tasks
+        return tuple(self._started_task(group, task.job_id) if task.status == STARTED else task for task in tasks)
+
+    def _started_task(self, group: int, job_id: bytes) -> TaskState:
+        row = self._store.get(keys.STATE, keys.state_key(group, job_id))
+        if row is None:
+            return TaskState(Status.CANCELLED, job_id)  # it went with its tenant, and the flow is about to
+        job = decode_state(row)
+        return TaskState(status_of(job, self._replicas.watermark_ms(group)), job_id, job.first_started_at_ms)
 
     async def attempts(self, tenant: str, job_id: bytes) -> tuple[JobRecord, list[tuple[int, AttemptRow]]] | None:
         """The job and its recorded transitions as (version they led to, row), oldest first."""

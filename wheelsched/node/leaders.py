@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from wheelsched.core.errors import BY_CODE, NotFound, NotLeader, OutcomeUnknown, Unavailable, WheelschedError
-from wheelsched.model.commands import AnyCommand, Create, Discard, PutSchedule, Reply
+from wheelsched.model.commands import AnyCommand, Create, CreateFlow, Discard, PutSchedule, Reply
 from wheelsched.node.calls import Call, encode
 from wheelsched.replica import RaftReplicas, propose_each
 from wheelsched.replica.proposals import command_bytes
@@ -365,7 +365,7 @@ _UNKNOWN: Final = Answer(None, OutcomeUnknown.code, "no node answered in time; i
 _MAYBE: Final = Answer(None, NOT_LEADER, "not answered")
 NO_LEADER: Final = "no node leads the job's group at the moment; try again in a second"
 _NO_LEADER: Final = Answer(None, NOT_LEADER, NO_LEADER)
-_NEW_WORK: Final = frozenset({Create, PutSchedule})
+_NEW_WORK: Final = frozenset({Create, CreateFlow, PutSchedule})
 
 
 def _now_s() -> float:

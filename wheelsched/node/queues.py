@@ -15,8 +15,9 @@ from wheelsched.dispatch.activity import Quantiles
 from wheelsched.dispatch.queues import QueueMemory
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
-from wheelsched.model.commands import AnyCommand, Create, PauseQueue, PutQueue
+from wheelsched.model.commands import AnyCommand, Create, CreateFlow, PauseQueue, PutQueue
 from wheelsched.model.effects import Effect, QueueChanged
+from wheelsched.model.flows import task_queues
 from wheelsched.model.rows import QueueSettings, decode_queue, encode_row
 from wheelsched.model.states import Status
 from wheelsched.node.calls import Call
@@ -94,6 +95,9 @@ class QueueAdmin:
         for command in commands:
             if type(command) is Create and command.queue not in recorded[command.tenant]:
                 self.note(command.tenant, command.queue)
+            elif type(command) is CreateFlow:
+                for name in (command.queue, *task_queues(command.spec)):
+                    self.note(command.tenant, name)
 
     def claimed_from(self, tenant: str, names: Iterable[str]) -> list[QueueMemory]:
         """The queues of a claim, from which they exist as well."""

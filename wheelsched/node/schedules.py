@@ -35,6 +35,7 @@ from wheelsched.model.commands import (
     StartRun,
     Update,
 )
+from wheelsched.model.flows import task_queues
 from wheelsched.model.rows import JobState, decode_course, decode_definition, decode_skip, decode_state, encode_row
 from wheelsched.model.schedules import Course, Definition, NextRun, SkipRow, Successor, same_timing
 from wheelsched.node.calls import Call
@@ -139,7 +140,8 @@ class Schedules:
         """Create or replace; True where it was created. `paused` None: as it is. `schedule_id`, `version`, times and `paused` of the
         definition are the node's. Raises NameTaken (`create`), VersionMismatch, IdempotencyKeyReused; NotFound with `if_version`."""
         tenant, name = definition.tenant, definition.name
-        self._record_queue(tenant, definition.queue)
+        for queue in (definition.queue, *task_queues(definition.spec)):
+            self._record_queue(tenant, queue)
         definition = replace(definition, schedule_id=new_schedule_id(tenant, name, self._rng))
         group = self._group(tenant, name)
 
@@ -157,7 +159,7 @@ class Schedules:
         """The occurrence that a definition begins with, or goes on with where it replaces one."""
         now_ms = self._clock.wall_ms()
         if found is None:
-            return self._timetable.next_run(definition, now_ms, check=False)
+            return self._with_stretch(definition, self._timetable.next_run(definition, now_ms, check=False))
         existing, course = found
         definition = replace(definition, schedule_id=existing.schedule_id)
         after_ms = now_ms
@@ -167,7 +169,10 @@ class Schedules:
                 after_ms = min(after_ms, course.next_at_ms - 1)  # it may have come, and be yet to start
             # What was run or cancelled ahead of its time stays so, whatever else changes.
             after_ms = max(after_ms, course.decided_ms)
-        return self._timetable.next_run(definition, after_ms, besides=course.next_job)
+        return self._with_stretch(definition, self._timetable.next_run(definition, after_ms, besides=course.next_job))
+
+    def _with_stretch(self, definition: Definition, first: NextRun) -> NextRun:
+        return first if first.at_ms == -1 else replace(first, before_ms=self._timetable.timing(definition).stretch_from(first.at_ms))
 
     def _left_out_by_pause(self, existing: Definition, course: Course, wanted: Definition) -> tuple[int, int, int] | None:
         """(first, last, count) of what was to start since a schedule stands still; None where it does not, or there was nothing."""
@@ -281,11 +286,21 @@ class Schedules:
     # Runs.
 
     async def start_run(
-        self, tenant: str, name: str, *, run_at_ms: int, delay_ms: int, payload: bytes | None, key: str, fingerprint: bytes, actor: str
+        self,
+        tenant: str,
+        name: str,
+        *,
+        run_at_ms: int,
+        delay_ms: int,
+        payload: bytes | None,
+        key: str,
+        fingerprint: bytes,
+        actor: str,
+        interval: tuple[int, int] = (-1, -1),
     ) -> Reply:
         """A run by hand (`run_at_ms` -1: after the delay). Refusals: not-found, concurrency-limit, idempotency-key-reused."""
         job_id = keyed_run_id(tenant, name, key) if key else new_run_id(tenant, name, self._clock.wall_ms(), self._rng)
-        command = StartRun(job_id, tenant, name, run_at_ms, delay_ms, payload, fingerprint if key else b"", actor)
+        command = StartRun(job_id, tenant, name, run_at_ms, delay_ms, payload, fingerprint if key else b"", actor, interval)
         return await self._propose(self._group(tenant, name), command)
 
     async def backfill(
@@ -339,7 +354,7 @@ class Schedules:
         runs = [at_ms for at_ms in timing.upcoming(done_ms, _BACKFILL_SLICE) if at_ms < until_ms]
         if not runs:
             return []
-        before_ms = timing.last_before(runs[0])
+        before_ms = timing.stretch_from(runs[0])
         return [(at_ms, start_ms, timing.nominal(at_ms)) for at_ms, start_ms in zip(runs, [before_ms, *runs], strict=False)]
 
     async def runs(self, tenant: str, name: str, *, cursor: bytes | None, limit: int) -> RunPage | None:

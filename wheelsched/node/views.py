@@ -9,6 +9,7 @@ import msgspec
 from wheelsched.core.errors import BY_CODE, OutcomeUnknown, Unavailable
 from wheelsched.dispatch.activity import Quantiles
 from wheelsched.dispatch.found import ClaimedJob
+from wheelsched.model.flows import TaskState
 from wheelsched.model.rows import JobSpec, JobState, QueueSettings
 from wheelsched.model.schedules import Course, Definition, SkipRow
 from wheelsched.model.states import Status
@@ -30,6 +31,7 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     error: bytes = b""
     result: bytes = b""
     progress: bytes = b""
+    tasks: tuple[TaskState, ...] = ()  # of a flow that was read by itself, each with the status that is seen
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,9 +52,10 @@ class Inboxes:
         inbox = member.inbox
         proposals, commands, size, fire = take_entry(inbox, stamp_ms)
         count = len(commands)
-        if fire and may_fire(member):
+        fires = may_fire(member)
+        if fire and fires:
             commands.append(Fire(stamp_ms))
-        entry = EntryPayload(COMMAND_VERSION, stamp_ms, commands)
+        entry = EntryPayload(COMMAND_VERSION, stamp_ms, commands, fires)
         raft = member.raft
         if raft.propose([encode_entry(entry)]) is not Verdict.ACCEPTED:
             # A transfer is under way, or too much is not committed: for as long as that lasts it waits here.

@@ -16,6 +16,7 @@ from wheelsched.model.commands import (
     Backfill,
     Complete,
     Create,
+    CreateFlow,
     Fire,
     Occur,
     PutSchedule,
@@ -183,10 +184,11 @@ def take_entry(inbox: deque[Proposal | ProposalRun], stamp_ms: int) -> tuple[lis
     commands: list[AnyCommand] = []
     size = 0
     fire = False
-    while inbox and len(commands) < ENTRY_COMMANDS_MAX:
+    count_max = ENTRY_COMMANDS_MAX
+    while inbox and len(commands) < count_max:
         first = inbox[0]
         if type(first) is ProposalRun:
-            run = _take_run(inbox, first, ENTRY_COMMANDS_MAX - len(commands), ENTRY_BYTES_MAX - size, is_first=not commands)
+            run = _take_run(inbox, first, count_max - len(commands), ENTRY_BYTES_MAX - size, is_first=not commands)
             if run is None:
                 break
             size += run.size
@@ -204,6 +206,8 @@ def take_entry(inbox: deque[Proposal | ProposalRun], stamp_ms: int) -> tuple[lis
         proposals.append(first)
         if type(command) is Fire:
             command = bounded_by(command, stamp_ms)
+        elif type(command) is CreateFlow:
+            count_max -= command.width
         commands.append(command)
         fire = fire or may_be_due(command, stamp_ms)
     return proposals, commands, size, fire
@@ -227,7 +231,7 @@ def _take_run(
 def command_bytes(command: AnyCommand) -> int:
     """About how many bytes a command adds to its entry; only payloads matter, the rest is a constant."""
     # The kinds that come by the thousand first.
-    if type(command) is Create:
+    if isinstance(command, Create):
         return 160 + len(command.payload) + len(command.spec)
     if type(command) is Complete:
         return 64 + len(command.error) + len(command.result)

@@ -53,6 +53,8 @@ async def perform(
     scheduled_for: datetime | None = None,
     data_interval: DataInterval | None = None,
     trigger: str | None = None,
+    flow_run: str | None = None,
+    flow_task: str | None = None,
 ) -> Ended:
     """Run one handler on a job that is made up of these arguments, as a worker would: a plain function in a thread, `timeout_s` in real
     time, every exception as an outcome. No node is asked or told.
@@ -64,7 +66,7 @@ async def perform(
         idempotency_key="job_test@" + now.strftime("%Y-%m-%dT%H:%M:%SZ"), fencing_token=attempt,
         payload_raw=msgspec.Raw(encode_json(payload)),
         run_at=now, fire_at=now, timeout_s=timeout_s, max_attempts=max_attempts, labels=labels or {}, schedule=schedule,
-        scheduled_for=scheduled_for, data_interval=data_interval, trigger=trigger,
+        scheduled_for=scheduled_for, data_interval=data_interval, trigger=trigger, flow_run=flow_run, flow_task=flow_task,
     )  # fmt: skip
     return await run_attempt(task, claimed, cancel_requested=cancel_requested)
 

@@ -132,7 +132,7 @@ class Job:
 
     @property
     def data_interval(self) -> DataInterval | None:
-        """What this run covers: from its predecessor's instant up to its own. None where no predecessor is known."""
+        """What this run covers: from its predecessor's instant up to its own. Of a run by hand what it was given, if anything."""
         return self._claimed.data_interval
 
     @property
@@ -144,6 +144,16 @@ class Job:
     def scheduled_local(self) -> str | None:
         """What the zone's clock was to show, where it jumped over that: `2026-03-08T02:30`. None for every other run."""
         return self._claimed.scheduled_local
+
+    @property
+    def flow_run(self) -> str | None:
+        """Of a flow's task: the flow's `job_id`."""
+        return self._claimed.flow_run
+
+    @property
+    def flow_task(self) -> str | None:
+        """Its name in that flow."""
+        return self._claimed.flow_task
 
     @property
     def traceparent(self) -> str | None:

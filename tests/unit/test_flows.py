@@ -1,0 +1,340 @@
+"""Flows over HTTP, on a real node in memory."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import AsyncIterator
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+from scheduling import Scheduling, scheduling
+
+from tests.harness.callers import open_callers
+from tests.harness.checks import check_audit, check_depth, check_listing, check_rows, check_schedules
+from tests.harness.node import DirectNode
+
+BILLING = {
+    "rollup": {},
+    "rates": {},
+    "invoices": {"after": ["rollup", "rates"], "retry": {"max_attempts": 3}},
+    "mails": {"after": ["invoices"]},
+}
+TEMPLATE = {"queue": "billing", "tasks": BILLING}
+WIDE = {f"t{number}": {"queue": "wide"} for number in range(200)}
+DAY_S = 86_400
+
+
+async def check(node: DirectNode) -> None:
+    group_count = node.node.settings.cluster.group_count
+    states = check_rows(node.store, group_count)
+    check_schedules(node.store, group_count)
+    for queue in {state.queue for state in states.values()}:
+        await check_depth(node, queue)
+    await check_listing(node)
+    await check_audit(node)
+
+
+@pytest.fixture
+async def api() -> AsyncIterator[Scheduling]:
+    """Four days before clocks change in Berlin. Rows and memory have to agree at the end."""
+    async with scheduling("2026-03-25T12:00:00Z") as api:
+        yield api
+        await check(api.node)
+
+
+async def create(api: Scheduling, **fields: Any) -> str:
+    """The path of a new flow."""
+    return f"/v1/jobs/{(await api.good('POST', '/v1/jobs', TEMPLATE | fields))['job_id']}"
+
+
+async def end(api: Scheduling, job: Any, outcome: str = "succeeded", **said: Any) -> Any:
+    await api.good("POST", f"/v1/attempts/{job['lease_token']}:complete", {"outcome": outcome, **said})
+    return job
+
+
+async def work(api: Scheduling, failing: str = "") -> dict[str, Any]:
+    """Do all that there is to do, later tasks first if they were to be had; the claims by task, in their order."""
+    done = {}
+    while jobs := (await api.good("POST", "/v1/claims", {"queues": [*reversed(BILLING), "billing"]}))["jobs"]:
+        name = jobs[0]["flow_task"]
+        assert name not in done
+        done[name] = await (end(api, jobs[0], "fatal_failure", error="no paper") if name == failing else end(api, jobs[0]))
+    return done
+
+
+async def statuses(api: Scheduling, path: str) -> str:
+    flow = await api.good("GET", path)
+    return f"{flow['status']}: " + " ".join(task["status"] for task in flow["tasks"].values())
+
+
+def touch(jobs: list[Any]) -> bool:
+    stretches = sorted((job["data_interval"]["from"], job["data_interval"]["to"]) for job in jobs if "data_interval" in job)
+    return all(one[1] == other[0] for one, other in pairwise(stretches))
+
+
+async def test_seven_nights_of_billing_with_a_clock_change(api: Scheduling) -> None:
+    made = await api.put("nightly", cron="0 0 * * *", time_zone="Europe/Berlin", overlap="forbid", job_template=TEMPLATE)
+    assert (await api.patch("nightly", job_template=made["job_template"]))["version"] == 1, "what is shown can be sent again"
+    for night in range(7):
+        await api.node.advance(s=DAY_S)
+        done = await work(api)
+        assert list(done) == ["rates", "rollup", "invoices", "mails"]
+        flow = (await api.runs("nightly"))[night]
+        assert (flow["status"], flow["job_id"]) == ("SUCCEEDED", done["mails"]["flow_run"]) and "tasks" not in flow
+        assert all(done["mails"][name] == flow[name] for name in ("schedule", "scheduled_for", "data_interval", "trigger"))
+    runs = await api.runs("nightly")
+    assert len(runs) == 8 and touch(runs)
+    assert runs[0]["data_interval"] == {"from": "2026-03-24T23:00:00Z", "to": "2026-03-25T23:00:00Z"}
+    assert runs[4]["data_interval"] == {"from": "2026-03-28T23:00:00Z", "to": "2026-03-29T22:00:00Z"}
+    assert len((await api.good("GET", "/v1/jobs?schedule=nightly&status=SUCCEEDED"))["jobs"]) == 7 + 28
+    assert await api.refused("PATCH", "/v1/schedules/nightly", {"max_concurrency": 1}) == (400, "invalid-request", ["/max_concurrency"])
+
+
+async def test_a_task_is_due_in_the_moment_in_which_the_one_before_ends_and_has_the_flows_payload(api: Scheduling) -> None:
+    tasks = {"rollup": {}, "mails": {"after": ["rollup"], "payload": None, "priority": "critical"}}
+    trace = "00-" + "1" * 32 + "-" + "2" * 16 + "-01"
+    made = await api.good("POST", "/v1/jobs", TEMPLATE | {"tasks": tasks, "payload": 17, "priority": "bulk"}, traceparent=trace)
+    path = f"/v1/jobs/{made['job_id']}"
+    assert made == await api.good("GET", path) and "schedule" not in made
+    assert made["tasks"]["mails"] == {"status": "BLOCKED", "after": ["rollup"], "when": "succeeded", "queue": "mails", "job_id": None}
+    (first,) = await api.http.claim("rollup")
+    assert first["traceparent"].startswith(trace[:35])
+    await api.node.advance(s=5)
+    await end(api, first)
+    assert await statuses(api, path) == "RUNNING: SUCCEEDED QUEUED"
+    await end(api, first)
+    shown = [await api.good("GET", f"/v1/jobs/{job['job_id']}") for job in (first, *(await work(api)).values())]
+    assert [(job["payload"], job["priority"], job["fire_at"]) for job in shown] == [
+        (17, "bulk", made["fire_at"]),
+        (None, "critical", api.now),
+    ]
+    events = (await api.good("GET", f"{path}/events"))["events"]
+    assert [(event["version"], event["to"]) for event in events] == [(1, "SCHEDULED"), (2, "RUNNING"), (3, "SUCCEEDED")]
+    assert await api.good("GET", f"{path}/attempts") == {"attempts": []}
+
+
+@pytest.mark.parametrize(
+    "how", ["{flow}:clear", "{flow}:redrive", "{task}:redrive", *(f"/v1/queues/{q}/dead-letters:redrive" for q in ("billing", "invoices"))]
+)
+async def test_a_task_that_died_goes_on_under_its_key(api: Scheduling, how: str) -> None:
+    await api.put("nightly", every_s=DAY_S, overlap="forbid", job_template=TEMPLATE)
+    for failing in ("", "", "invoices"):
+        await api.node.advance(s=DAY_S)
+        died = (await work(api, failing))["invoices"]
+    path = f"/v1/jobs/{died['flow_run']}"
+    assert await statuses(api, path) == "DEAD: SUCCEEDED SUCCEEDED DEAD UPSTREAM_FAILED"
+    (flow,), (task,) = [(await api.good("GET", f"/v1/queues/{queue}/dead-letters"))["jobs"] for queue in ("billing", "invoices")]
+    assert flow["last_error"] == {"type": "task_failed", "message": "task invoices is DEAD: no paper"}
+    await api.node.advance(s=600)
+    await api.good("POST", how.format(flow=path, task=f"/v1/jobs/{task['job_id']}"), {"all": True} if "letters" in how else None)
+    assert await statuses(api, path) == "RUNNING: SUCCEEDED SUCCEEDED QUEUED BLOCKED"
+    assert (await api.refused("POST", "/v1/schedules/nightly/runs"))[1] == "concurrency-limit"
+    await check(api.node)
+    done = await work(api)
+    assert list(done) == ["invoices", "mails"]
+    assert (done["invoices"]["idempotency_key"], done["invoices"]["attempt"]) == (died["idempotency_key"], 2)
+    after = await api.good("GET", path)
+    assert (after["status"], after["fire_at"]) == ("SUCCEEDED", flow["fire_at"]) and "last_error" not in after
+
+
+@pytest.mark.parametrize(("following", "again"), [(True, ["rollup", "invoices", "mails"]), (False, ["rollup"])])
+async def test_a_task_that_had_succeeded_gets_a_new_key(api: Scheduling, following: bool, again: list[str]) -> None:
+    path = await create(api)
+    assert (await api.refused("POST", f"{path}:clear", {"tasks": ["rollup"]}))[:2] == (409, "task-running")
+    first = await work(api)
+    assert await api.refused("POST", f"{path}:clear", {"tasks": ["rollup", "x"]}) == (400, "invalid-request", ["/tasks/1"])
+    assert (await api.refused("POST", f"/v1/jobs/{first['mails']['job_id']}:clear"))[0] == 400
+    assert await api.good("GET", path) == await api.good("POST", f"{path}:clear")
+    await api.good("POST", f"{path}:clear", {"tasks": ["rollup"], "following": following})
+    second = await work(api)
+    assert list(second) == again
+    assert all(job["idempotency_key"] != first[name]["idempotency_key"] for name, job in second.items())
+
+
+async def test_a_cancelled_flow_ends_with_its_last_leased_task(api: Scheduling) -> None:
+    path = await create(api)
+    (leased,) = await api.http.claim("rates")
+    assert [(await api.call("DELETE", path)).status for _ in range(2)] == [202, 202]
+    assert await statuses(api, path) == "CANCEL_REQUESTED: CANCELLED CANCEL_REQUESTED CANCELLED CANCELLED"
+    assert [(await api.refused("POST", path + verb))[1] for verb in (":clear", ":run")] == ["task-running", "job-finished"]
+    await check(api.node)
+    await end(api, leased)
+    assert await statuses(api, path) == "CANCELLED: CANCELLED SUCCEEDED CANCELLED CANCELLED"
+    await api.good("POST", f"{path}:clear")
+    assert list(await work(api)) == ["rollup", "invoices", "mails"]
+
+
+@pytest.mark.parametrize("how", ["time", "run", "patch", "clear"])
+async def test_a_flow_waits_and_is_changed_as_any_job(api: Scheduling, how: str) -> None:
+    path = await create(api, delay_s=60)
+    await api.good("PATCH", path, {"payload": "new", "delay_s": DAY_S})
+    assert (await api.refused("PATCH", path, {"timeout_s": 1}))[2] == ["/timeout_s"]
+    await api.node.advance(s=DAY_S - 1)
+    await api.good("POST", f"{path}:clear", {"tasks": ["rollup"]})
+    assert await statuses(api, path) == "SCHEDULED: BLOCKED BLOCKED BLOCKED BLOCKED"
+    if how == "clear":
+        assert (await api.good("DELETE", path))["tasks"]["rollup"]["status"] == "CANCELLED"
+    if how == "time":
+        await api.node.advance(s=1)
+    else:
+        await (api.good("PATCH", path, {"delay_s": 0}) if how == "patch" else api.good("POST", f"{path}:{how}"))
+    assert await statuses(api, path) == "RUNNING: QUEUED QUEUED BLOCKED BLOCKED"
+    assert (await api.refused("PATCH", path, {"payload": 1}))[1] == "job-not-scheduled"
+    assert (await work(api))["mails"]["payload"] == "new"
+
+
+async def test_a_flow_takes_no_place_in_its_queue(api: Scheduling) -> None:
+    await api.good("PUT", "/v1/queues/billing", {"max_concurrency": 1})
+    path = await create(api, tasks={name: task | {"queue": "billing"} for name, task in BILLING.items()})
+    queue = await api.good("GET", "/v1/queues/billing")
+    assert (queue["running"], queue["depth"]["RUNNING"]["default"]) == (0, 1)
+    assert len(await work(api)) == 4 and (await statuses(api, path)).startswith("SUCCEEDED")
+
+
+async def test_a_thousand_flows_run_for_days_without_timer_or_lease(api: Scheduling) -> None:
+    await api.good("POST", "/v1/jobs:batch", {"jobs": [{"queue": "billing", "tasks": {"a": {}}, "delay_s": n % 2} for n in range(1_000)]})
+    for _ in range(2):
+        await api.node.advance(s=3 * DAY_S)
+        counted = api.node.node.dispatcher.statistics()
+        assert (counted.timers, counted.in_flight, await api.node.depth("billing")) == (0, 0, {"RUNNING": (0, 1_000, 0)})
+        await api.node.graceful_restart()
+
+
+async def test_wide_flows_that_are_due_together_start_one_after_the_other(api: Scheduling) -> None:
+    await api.put("wide", every_s=60, job_template=TEMPLATE | {"tasks": WIDE})
+    for _ in range(3):
+        await create(api, tasks=WIDE, delay_s=60)
+    plain = await api.node.create("plain", delay_s=60)
+    dispatcher, started = api.node.node.dispatcher, []
+    turn = dispatcher.firing.turn
+
+    async def watched(**options: Any) -> bool:
+        more = await turn(**options)
+        started.append(sum(dispatcher.queues.ensure("default", "wide").cells))
+        return more
+
+    dispatcher.firing.turn = watched  # type: ignore[method-assign]
+    await api.node.advance(s=60)
+    assert set(started) - {0} == {200, 400, 600, 800} and await api.node.status(plain) == "QUEUED"
+
+
+@pytest.mark.parametrize(
+    ("overlap", "wanted"),
+    [("forbid", ["RUNNING", "SKIPPED"]), ("replace", ["CANCELLED", "RUNNING"]), ("buffer_one", ["RUNNING", "SCHEDULED"])],
+)
+async def test_overlap_counts_a_flow_from_its_start_to_its_end(api: Scheduling, overlap: str, wanted: list[str]) -> None:
+    await api.put("s", every_s=60, overlap=overlap, job_template=TEMPLATE | {"tasks": {"rollup": {}}})
+    await api.node.advance(s=130)
+    runs = await api.runs("s")
+    assert [run["status"] for run in runs[:2]] == wanted and touch(runs)
+    assert [len(await api.work("rollup")) for _ in range(2)] == [1, overlap == "buffer_one"]
+
+
+async def test_flow_and_tasks_are_purged_each_by_its_own_queue(api: Scheduling) -> None:
+    async def keyed() -> str:
+        return f"/v1/jobs/{(await api.good('POST', '/v1/jobs', TEMPLATE, Idempotency_Key='k'))['job_id']}"
+
+    for queue in ("billing", "rollup"):
+        await api.good("PUT", f"/v1/queues/{queue}", {"retention_s": 1})
+    path = await keyed()
+    first = await work(api, "invoices")
+    await api.good("POST", f"/v1/jobs/{first['invoices']['job_id']}:discard")
+    await api.node.advance(s=DAY_S)
+    assert await statuses(api, path) == "DEAD: SUCCEEDED SUCCEEDED DEAD UPSTREAM_FAILED"
+    await api.good("POST", f"{path}:clear")
+    assert (await work(api))["invoices"]["job_id"] != first["invoices"]["job_id"]
+    await api.node.advance(s=2 * DAY_S)
+    assert (await api.refused("POST", f"{path}:clear"))[0] == 404
+    assert await keyed() == path
+    assert (await work(api))["rates"]["job_id"] != first["rates"]["job_id"], "that of the earlier flow is still there"
+    await api.node.advance(s=2 * DAY_S)
+
+
+async def test_a_batch_leaves_tasks_out(api: Scheduling) -> None:
+    items = [{"queue": "plain"}, TEMPLATE | {"idempotency_key": "k"}, TEMPLATE | {"tasks": {}}, TEMPLATE, TEMPLATE | {"delay_s": 5}]
+    for status in (201, 200):
+        results = (await api.good("POST", "/v1/jobs:batch", {"jobs": items}))["results"]
+        assert [result["status"] for result in results] == [201, status, 400, 201, 201]
+        jobs = [result["job"] for result in results if "job" in result]
+        assert [job["status"] for job in jobs if "tasks" not in job] == ["QUEUED", "RUNNING", "RUNNING", "SCHEDULED"]
+
+
+async def test_what_is_wrong_with_a_graph_is_pointed_at(api: Scheduling) -> None:
+    cases: list[tuple[Any, int, str]] = [
+        ({}, 400, ""), (None, 400, ""), (WIDE | {"more": {}}, 400, ""), ({"a b": {}}, 400, "/a b"), ({"a": {}, "b": 1}, 400, "/b"),
+        ({"a": {"after": ["a"]}}, 400, "/a/after/0"), ({"a": {"after": ["x"]}}, 400, "/a/after/0"),
+        ({"a": {}, "b": {"after": ["a", "a"]}}, 400, "/b/after/1"), ({"a": {}, "b": {"tasks": {}}}, 400, "/b/tasks"),
+        ({"a": {"when": "never"}}, 400, "/a/when"), ({"a": {"queue": ""}}, 400, "/a/queue"),
+        ({"a": {"target": {"type": "http", "url": "ftp://x"}}}, 400, "/a/target/url"),
+        ({"a": {"payload": "x" * 70_000}}, 413, "/a/payload"), ({name: {"payload": "x" * 60_000} for name in "abcde"}, 413, ""),
+    ]  # fmt: skip
+    for tasks, status, pointer in cases:
+        body = TEMPLATE | {"tasks": tasks}
+        assert (await api.refused("POST", "/v1/jobs", body))[::2] == (status, [f"/tasks{pointer}"])
+        assert (await api.refused("PUT", "/v1/schedules/s", {"job_template": body}))[::2] == (status, [f"/job_template/tasks{pointer}"])
+    assert (await api.refused("POST", "/v1/jobs", TEMPLATE | {"retry": {}, "timeout_s": 1}))[2] == ["/retry", "/timeout_s"]
+    assert (await api.refused("POST", "/v1/jobs", json.dumps(TEMPLATE).replace("mails", "rates").encode()))[2] == ["/tasks/rates"]
+
+
+async def test_a_hundred_cycles_are_named(api: Scheduling) -> None:
+    for seed in range(100):
+        rng = random.Random(seed)
+        names = list(WIDE)[: rng.randint(2, 200)]
+        after = {name: set(rng.sample(names[:place], min(place, 2))) for place, name in enumerate(names)}
+        ring = rng.sample(names, rng.randint(2, len(names)))
+        for one, other in pairwise([*ring, ring[0]]):
+            after[other].add(one)
+        answer = await api.call("POST", "/v1/jobs", TEMPLATE | {"tasks": {name: {"after": sorted(after[name])} for name in names}})
+        cycle = answer.json["detail"].split(": ")[1].split(";")[0].split(" → ")
+        assert answer.pointers == ["/tasks"] and cycle[0] == cycle[-1] and all(one in after[other] for one, other in pairwise(cycle))
+
+
+async def test_stretches_touch_whatever_happens_to_the_runs(api: Scheduling) -> None:
+    async def waiting() -> str:
+        return f"/v1/jobs/{(await api.runs('s'))[-1]['job_id']}"
+
+    await api.put("s", cron="0 * * * *", start_at="2026-03-25T13:00:00Z")
+    await api.good("POST", f"{await waiting()}:run")
+    await api.good("DELETE", await waiting())
+    await api.good("PATCH", await waiting(), {"run_at": "2026-03-25T16:30:00Z"})
+    await api.to("2026-03-25T17:30:00Z")
+    await api.patch("s", paused=True)
+    await api.to("2026-03-25T20:30:00Z")
+    await api.patch("s", paused=False, job_template={"queue": "reports", "start_deadline_s": 60})
+    await api.good("POST", "/v1/schedules/s:backfill", {"from": "2026-03-25T18:00:00Z", "to": "2026-03-25T19:00:00Z"})
+    await api.work()
+    await api.to("2026-03-25T22:00:00Z")
+    hours = sorted([int(at[11:13]) for at in run["data_interval"].values()] for run in await api.runs("s") if "data_interval" in run)
+    assert hours == [[12, 13], [13, 15], [15, 16], [16, 17], [17, 18], [18, 22], [22, 23]]
+
+
+async def test_a_run_by_hand_covers_what_it_is_told_to(api: Scheduling) -> None:
+    await api.put("s", job_template=TEMPLATE)
+    month = {"from": "2026-01-01T00:00:00Z", "to": "2026-02-01T00:00:00Z"}
+    assert (await api.refused("POST", "/v1/schedules/s/runs", {"data_interval": month | {"to": month["from"]}}))[0] == 400
+    await api.good("POST", "/v1/schedules/s/runs", {"data_interval": month, "delay_s": 5})
+    await api.node.advance(s=5)
+    assert (await work(api))["mails"]["data_interval"] == month
+    plain = await api.good("POST", "/v1/schedules/s/runs")
+    assert "data_interval" not in plain and plain["tasks"]["rollup"]["status"] == "QUEUED"
+
+
+async def test_a_token_names_its_own_queues_in_tasks_too_and_limits_refuse_no_task(tmp_path: Path) -> None:
+    async with open_callers(tmp_path) as callers:
+        token = await callers.token("produce", "operate", queues=["billing", "r*"])
+        assert (await callers.call("POST", "/v1/jobs", TEMPLATE, token=token)).status == 403
+        assert (await callers.call("PUT", "/v1/schedules/s", {"job_template": TEMPLATE}, token=token)).status == 403
+        own = TEMPLATE | {"tasks": {"rollup": {}, "rates": {"after": ["rollup"]}}}
+        refused, made = (await callers.ok("POST", "/v1/jobs:batch", {"jobs": [TEMPLATE, own]}, token=token))["results"]
+        assert (refused["status"], made["status"]) == (403, 201)
+        path = f"/v1/jobs/{made['job']['job_id']}"
+        assert (await callers.call("POST", f"{path}:clear", tenant="bolt")).status == 404
+        await callers.ok("PUT", "/v1/tenants/acme", {"creates_per_s": 0, "max_pending": 0})
+        assert (await callers.call("POST", "/v1/jobs", own, token=token)).status == 429
+        for queue in ("rollup", "rates"):
+            (job,) = (await callers.ok("POST", f"/v1/queues/{queue}:claim", {}, tenant="acme"))["jobs"]
+            await callers.ok("POST", f"/v1/attempts/{job['lease_token']}:complete", {"outcome": "succeeded"}, tenant="acme")
+        assert (await callers.ok("GET", path, tenant="acme"))["status"] == "SUCCEEDED"

@@ -1,0 +1,92 @@
+"""What is particular to flows on the way in: their graph is read and checked, and many of them start one after the other."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from graphlib import CycleError, TopologicalSorter
+from typing import Final
+
+from msgspec import UNSET
+
+from wheelsched.contract import bodies, shapes
+from wheelsched.contract import flows as contract
+from wheelsched.contract.problem import Fault, inside, invalid, refuse
+from wheelsched.contract.shapes import given
+from wheelsched.core import limits
+from wheelsched.core.errors import WheelschedError
+from wheelsched.model.commands import Create, CreateFlow, Reply
+from wheelsched.model.flows import FlowTask, encode_graph
+from wheelsched.node import Node
+
+# (priority, payload, spec) of a task, read as those of any job.
+ReadContent = Callable[[shapes.JobContent, list[Fault]], tuple[int, bytes, bytes]]
+
+_OF_TASKS: Final = ("target", "retry", "timeout_s", "start_deadline_s")
+
+
+def misplaced(model: shapes.JobTemplate | shapes.JobPatch) -> list[Fault]:
+    """What is wrong with a body if its job is a flow."""
+    return [
+        {"pointer": f"/{name}", "detail": f"{name} does not apply to a job that has tasks; give it to each task that needs it"}
+        for name in _OF_TASKS
+        if getattr(model, name, UNSET) is not UNSET
+    ]
+
+
+def graph_of(tasks: bytes, read_content: ReadContent) -> bytes:
+    """`JobSpec.graph` from the JSON of `tasks`."""
+    by_name = bodies.decode_part(contract.FlowTasks, b'{"tasks":%b}' % tasks).tasks
+    places = {name: place for place, name in enumerate(by_name)}
+    graph = []
+    for name, body in by_name.items():
+        pointer = f"/tasks/{bodies.escape_pointer(name)}"
+        shapes.check_name(name, pointer, "task")
+        with inside(pointer, f"task {name}: "):
+            graph.append(_task(name, bodies.decode_part(contract.FlowTask, bytes(body)), places, read_content))
+    try:
+        TopologicalSorter({place: task.after for place, task in enumerate(graph)}).prepare()
+    except CycleError as error:
+        cycle = " → ".join(graph[place].name for place in error.args[1])
+        raise invalid("/tasks", f"tasks wait for each other in a cycle: {cycle}; take one of them out of the next one's after") from None
+    return encode_graph(graph)
+
+
+def _task(name: str, model: contract.FlowTask, places: Mapping[str, int], read_content: ReadContent) -> FlowTask:
+    queue = given(model.queue, name)
+    shapes.check_name(queue, "/queue", "queue")
+    after: dict[str, int] = {}
+    for index, other in enumerate(model.after or ()):
+        if other == name or other in after or other not in places:
+            fault = "is the task itself" if other == name else "is given twice" if other in after else "is no task of this flow"
+            raise invalid(f"/after/{index}", f"{bodies.shown(other)} in after {fault}; name other tasks of the flow, each once")
+        after[other] = places[other]
+    faults: list[Fault] = []
+    priority, payload, spec = read_content(model, faults)
+    if faults:
+        raise refuse(faults)
+    priority, payload = -1 if model.priority is UNSET else priority, b"" if model.payload is UNSET else payload
+    return FlowTask(name, queue, spec, tuple(after.values()), model.when == "ended", priority, payload)
+
+
+async def propose_in_turns(node: Node, commands: Sequence[Create]) -> list[Reply]:
+    """A batch with flows in it. Proposed at once, 100 wide ones would keep all other jobs waiting for half a second."""
+    node.queues.note_all(commands)
+    replies: list[Reply] = []
+    for turn in _turns(commands):
+        try:
+            replies += await node.propose_many(turn)
+        except WheelschedError as error:
+            if not replies:
+                raise
+            replies += [Reply(error.code, error.detail)] * len(turn)
+            return replies + [Reply("unavailable", "not accepted; send it again")] * (len(commands) - len(replies))
+    return replies
+
+
+def _turns(commands: Sequence[Create]) -> Iterator[Sequence[Create]]:
+    start = width = 0
+    for end, command in enumerate(commands, 1):
+        width += command.width if isinstance(command, CreateFlow) else 0
+        if width >= limits.FLOW_TASKS_MAX or end == len(commands):
+            yield commands[start:end]
+            start, width = end, 0

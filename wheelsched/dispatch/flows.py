@@ -1,0 +1,39 @@
+"""Flows whose tasks are under way. They wait for no instant and no worker, and are known for depths and listings alone: their rows say
+SCHEDULED."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+
+from wheelsched.dispatch.queues import QueueMemory
+from wheelsched.model.rows import JobState
+from wheelsched.model.states import status_of
+
+
+class RunningFlows:
+    """Of the groups that this node leads."""
+
+    def __init__(self) -> None:
+        self._flows: defaultdict[int, dict[bytes, tuple[JobState, QueueMemory]]] = defaultdict(dict)  # by group and job id
+
+    def add(self, group: int, state: JobState, queue: QueueMemory) -> None:
+        self.remove(group, state.job_id)
+        self._flows[group][state.job_id] = (state, queue)
+        _count(state, queue, 1)
+
+    def remove(self, group: int, job_id: bytes) -> None:
+        if (known := self._flows[group].pop(job_id, None)) is not None:
+            _count(*known, -1)
+
+    def clear_group(self, group: int) -> None:
+        for known in self._flows.pop(group, {}).values():
+            _count(*known, -1)
+
+    def states(self, groups: Iterable[int]) -> list[JobState]:
+        return [state for group in groups for state, _ in self._flows[group].values()]
+
+
+def _count(state: JobState, queue: QueueMemory, more: int) -> None:
+    cell = (status_of(state, 0), state.priority)
+    queue.flows[cell] = queue.flows.get(cell, 0) + more

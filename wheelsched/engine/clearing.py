@@ -1,0 +1,86 @@
+"""Running a part of a flow again: `:clear`, and the redrive of a flow or of one of its tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from wheelsched.core.ids import format_job_id
+from wheelsched.engine import schedules
+from wheelsched.engine.context import SCHEDULED, SUCCEEDED, Context, not_found
+from wheelsched.engine.flows import Flow, flow_of
+from wheelsched.model.commands import Clear, Reply
+from wheelsched.model.flows import BLOCKED, STARTED, UNENDED, UPSTREAM_FAILED, TaskState, is_flow
+from wheelsched.model.rows import JobState, is_final
+from wheelsched.model.schedules import FLOW_RUNS
+from wheelsched.model.states import Status
+
+
+def clear(context: Context, command: Clear) -> Reply:
+    """The tasks are BLOCKED again, and start as they did the first time."""
+    before = context.find(command.job_id, command.tenant)
+    if before is None or not is_flow(before):
+        return not_found(command.job_id)
+    if context.seen(before) is Status.SCHEDULED or (command.number and command.number == before.change):
+        return Reply(state=before, replayed=True)
+    flow, name = Flow(context, before), format_job_id(before.job_id)
+    if flow.is_being_cancelled:
+        return Reply("task-running", f"{name} is being cancelled; clear it once it has ended", before)
+    chosen = _chosen(flow, command)
+    if running := [place for place in chosen if flow.tasks[place].status == STARTED]:
+        detail = f"task {flow.graph.tasks[min(running)].name} of {name} has not ended; wait for its end, or cancel its job"
+        return Reply("task-running", detail, before)
+    as_they_were = list(flow.tasks)
+    ready = _block(flow, chosen)
+    if not ready and flow.tasks == as_they_were:
+        return Reply(state=before, replayed=True)
+    _go_on(context, flow, command.author.name, command.number)
+    flow.advance(ready)
+    context.note(command.author, before.tenant, name)
+    return Reply(state=flow.state)
+
+
+def task_redriven(context: Context, job: JobState, actor: str) -> Reply | None:
+    """A task's dead job is about to run again, and its flow goes on with it; or the refusal."""
+    if (found := flow_of(context, job)) is None:
+        return None
+    flow, place = found
+    if flow.is_being_cancelled:
+        return Reply("task-running", f"the flow of {format_job_id(job.job_id)} is being cancelled; redrive it once that has ended", job)
+    flow.tasks[place] = TaskState(STARTED, job.job_id)
+    if is_final(flow.state):
+        _go_on(context, flow, actor, flow.state.change)
+    flow.advance(_block(flow, ()))
+    return None
+
+
+def _chosen(flow: Flow, command: Clear) -> set[int]:
+    if command.tasks is None:
+        return {place for place, task in enumerate(flow.tasks) if task.status not in (SUCCEEDED, *UNENDED)}
+    chosen: set[int] = set()
+    left = [flow.graph.places[name] for name in command.tasks if name in flow.graph.places]
+    while left:
+        if (place := left.pop()) not in chosen:
+            chosen.add(place)
+            left += flow.graph.following[place] if command.following else ()
+    return chosen
+
+
+def _block(flow: Flow, chosen: Collection[int]) -> list[int]:
+    """Decide these tasks anew, and all that are UPSTREAM_FAILED, which follows from the others; returns those that may start."""
+    for place, task in enumerate(flow.tasks):
+        if place in chosen or task.status == UPSTREAM_FAILED:
+            flow.tasks[place] = TaskState(BLOCKED, task.job_id)
+    return flow.decide(range(len(flow.tasks)))
+
+
+def _go_on(context: Context, flow: Flow, actor: str, number: int) -> None:
+    """The flow is RUNNING; one that had ended counts again for its schedule's overlap."""
+    before, after = flow.state, replace(flow.staged(FLOW_RUNS), change=number)
+    if not is_final(before):
+        flow.move("redrive", after, actor=actor)
+        return
+    # It keeps its `fire_at`, unless it was cancelled ahead of that: nothing runs before its time (`never_early`).
+    after = replace(after, status=SCHEDULED, held=True, finished_at_ms=0, fire_at_ms=min(before.fire_at_ms, context.stamp_ms))
+    flow.state = context.revive(before, schedules.redriven(context, after), actor=actor)

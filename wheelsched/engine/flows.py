@@ -1,0 +1,237 @@
+"""Flows: jobs that consist of tasks.
+
+All of a flow lies in one group, so a task's end, the start of what follows it and the flow's own end are one command: nothing can be lost
+between them. A task has no job before it starts. Whether it may start is computed from the statuses before it whenever one of them ends
+(Kahn 1962, without a stored in-degree that could drift). Running a part again is in `clearing.py`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from wheelsched.core.ids import flow_task_id
+from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, SUCCEEDED, Context, placed
+from wheelsched.model import keys
+from wheelsched.model.commands import Create
+from wheelsched.model.flows import (
+    BLOCKED,
+    STARTED,
+    UNENDED,
+    UPSTREAM_FAILED,
+    FlowTask,
+    TaskState,
+    decode_graph,
+    encode_flow,
+    flow_key,
+    flow_row,
+    is_flow,
+)
+from wheelsched.model.rows import JobSpec, JobState, decode_attempt, decode_spec, encode_spec, is_final, split_job
+from wheelsched.model.schedules import FLOW_CANCELLING, FLOW_IDLE, FLOW_RUNS, NO_RUN, Phase
+from wheelsched.model.states import Status
+
+_FREE: Final = int(Phase.FREE)
+# A task's last error is among its last transitions; so much of it stands in the flow's.
+_VERSIONS_BACK, _ERROR_LENGTH_MAX = 8, 600
+
+
+def held(state: JobState, spec: JobSpec) -> JobState:
+    """A new job as a flow, which the watermark passes over."""
+    return replace(state, held=True, run=replace(state.run or NO_RUN, flow=FLOW_IDLE, flow_width=decode_graph(spec.graph).width))
+
+
+def begin_if_due(context: Context, state: JobState) -> JobState:
+    """Start the first tasks of a waiting job, if it is a flow that waits neither for its time nor for its schedule."""
+    run = state.run
+    if run is None or run.flow != FLOW_IDLE or run.phase < _FREE or state.fire_at_ms > context.stamp_ms:
+        return state
+    flow = Flow(context, state)
+    flow.move("started", flow.staged(FLOW_RUNS))
+    flow.advance(range(len(flow.tasks)))
+    return flow.state
+
+
+def task_ended(context: Context, job: JobState) -> None:
+    """A task's job has finished: its flow goes on."""
+    if (found := flow_of(context, job)) is not None:
+        flow, place = found
+        flow.tasks[place] = _ended(job)
+        flow.advance(flow.graph.following[place])
+
+
+def flow_of(context: Context, job: JobState) -> tuple[Flow, int] | None:
+    """The flow of a task's job and its place there; None where the flow is gone, also if its key has made another one since."""
+    run = job.run
+    assert run is not None
+    state = context.txn.state(run.flow_run)
+    if state is None or not is_flow(state) or context.txn.get(keys.SCHEDULES, flow_key(context.group, run.flow_run)) is None:
+        return None
+    flow = Flow(context, state)
+    place = flow.graph.places.get(run.flow_task)
+    return (flow, place) if place is not None and flow.tasks[place].job_id == job.job_id else None
+
+
+def cancel(context: Context, state: JobState, *, actor: str, detail: str) -> JobState:
+    """Of a flow that runs: tasks that wait are CANCELLED, leased ones are asked, and it ends with the last of them."""
+    flow = Flow(context, state)
+    # Without its row the flow is not told of each end by itself, for which all of it would be read and written.
+    context.txn.delete(keys.SCHEDULES, flow_key(context.group, state.job_id))
+    for place, task in enumerate(flow.tasks):
+        # A tenant that is being deleted may have lost a task's job before the flow's.
+        job = context.txn.state(task.job_id) if task.status == STARTED else None
+        if job is None:
+            if task.status in UNENDED:
+                flow.tasks[place] = TaskState(CANCELLED, task.job_id)
+        elif job.status != CANCEL_REQUESTED and is_final(job := context.cancel(job, actor=actor, detail="its flow was cancelled")):
+            flow.tasks[place] = _ended(job)
+    flow.store()
+    if flow.is_over:
+        flow.end("cancel", CANCELLED, actor=actor, detail=detail)
+    else:
+        flow.move("cancel", flow.staged(FLOW_CANCELLING), actor=actor, detail=detail)
+    return flow.state
+
+
+class Flow:
+    """One flow while a command works on it. `tasks` is changed in place, and written by `advance` or `store`."""
+
+    def __init__(self, context: Context, state: JobState) -> None:
+        assert state.run is not None
+        self._context = context
+        self.state = state
+        spec, self._payload = split_job(context.done_row(state).job if is_final(state) else context.job_row(state))
+        self._spec = decode_spec(spec)
+        self.graph = decode_graph(self._spec.graph)
+        self._key = flow_key(context.group, state.job_id)
+        self._row = flow_row(state, self.graph, context.txn.get(keys.SCHEDULES, self._key))
+        self.tasks = self._row.tasks
+        self._tie = replace(state.run, schedule_id=b"", phase=_FREE, flow=0, flow_width=0, flow_run=state.job_id)
+
+    @property
+    def is_over(self) -> bool:
+        return not any(task.status in UNENDED for task in self.tasks)
+
+    @property
+    def is_being_cancelled(self) -> bool:
+        return self._context.seen(self.state) is Status.CANCEL_REQUESTED
+
+    def advance(self, places: Iterable[int]) -> None:
+        """Start those of these tasks that may start; end the flow if nothing is left."""
+        for place in self.decide(places):
+            self.tasks[place] = TaskState(STARTED, self._start(place).job_id)
+        self.store()
+        if self.is_over:
+            self.end("ended", CANCELLED if self.is_being_cancelled else DEAD)
+
+    def decide(self, places: Iterable[int]) -> list[int]:
+        """Mark those that cannot run, and what follows them; returns those that may start, in their order."""
+        ready = set()
+        left = deque(places)
+        while left:
+            place = left.popleft()
+            if self.tasks[place].status != BLOCKED:
+                continue
+            task = self.graph.tasks[place]
+            before = {self.tasks[earlier].status for earlier in task.after}
+            if not task.when_ended and not before <= {SUCCEEDED, *UNENDED}:
+                self.tasks[place] = TaskState(UPSTREAM_FAILED, self.tasks[place].job_id)
+                left += self.graph.following[place]
+            elif before.isdisjoint(UNENDED):
+                ready.add(place)
+        return sorted(ready)
+
+    def store(self) -> None:
+        self._context.txn.put(keys.SCHEDULES, self._key, encode_flow(self._row))
+
+    # The flow's own job.
+
+    def staged(self, stage: int) -> JobState:
+        """Its next version, at one of the `FLOW_` stages."""
+        state, now_ms = self.state, self._context.time_ms
+        assert state.run is not None
+        run, started_at_ms = replace(state.run, flow=stage), state.first_started_at_ms or now_ms
+        return replace(state, version=state.version + 1, updated_at_ms=now_ms, first_started_at_ms=started_at_ms, run=run)
+
+    def move(self, cause: str, after: JobState, *, actor: str = "scheduler", detail: str = "") -> None:
+        self._context.record_event(cause, self.state, after, actor=actor, detail=detail)
+        self._context.change(cause, self.state, after)
+        self.state = after
+
+    def end(self, cause: str, otherwise: int, *, actor: str = "scheduler", detail: str = "") -> None:
+        """SUCCEEDED if every task has, else `otherwise`."""
+        context, error = self._context, self._error()
+        after = replace(self.staged(FLOW_IDLE), status=otherwise if error else SUCCEEDED, held=False, finished_at_ms=context.time_ms)
+        context.record_event(cause, self.state, after, actor=actor, error=error, detail=detail)
+        self.state = context.finish(cause, self.state, after, error=error)
+
+    def _error(self) -> bytes:
+        for task, ended in zip(self.graph.tasks, self.tasks, strict=True):
+            if ended.status not in (SUCCEEDED, UPSTREAM_FAILED):
+                message = f"task {task.name} is {Status(ended.status).name}"
+                if ended.finished_at_ms and (why := _last_error(self._context, ended.job_id)):
+                    message += f": {_in_words(why)[:_ERROR_LENGTH_MAX]}"
+                return msgspec.json.encode({"type": "task_failed", "message": message})
+        return b""
+
+    # Its tasks' jobs.
+
+    def _start(self, place: int) -> JobState:
+        """A key stands for one success: a task that has had none goes on as the same job."""
+        context, task, last_id = self._context, self.graph.tasks[place], self.tasks[place].job_id
+        context.wants_fire = True
+        last = context.txn.state(last_id) if last_id else None
+        if last is None or last.status == SUCCEEDED:
+            return self._create(task)
+        _, due_ms = placed(last_id, context.stamp_ms, decode_spec(task.spec).window_ms)
+        return context.revive(last, context.waiting_again(last, due_ms), actor="scheduler")
+
+    def _create(self, task: FlowTask) -> JobState:
+        context, flow = self._context, self.state
+        spec = replace(decode_spec(task.spec), traceparent=self._spec.traceparent)
+        payload = task.payload
+        if not payload and not spec.payload_ref:
+            payload, spec = self._payload, replace(spec, payload_ref=self._spec.payload_ref)
+        self._row.job_count += 1
+        job_id = flow_task_id(flow.job_id, flow.serial, self._row.job_count)
+        priority = flow.priority if task.priority == -1 else task.priority
+        wanted = Create(job_id, flow.tenant, task.queue, priority, -1, 0, spec.window_ms, 0, encode_spec(spec), payload)
+        state = replace(context.new_job(wanted, context.stamp_ms), run=replace(self._tie, flow_task=task.name))
+        context.put_job(state, wanted.spec, payload)
+        context.change("create", None, state)
+        return state
+
+
+def _ended(job: JobState) -> TaskState:
+    return TaskState(job.status, job.job_id, job.first_started_at_ms, job.finished_at_ms)
+
+
+def _last_error(context: Context, job_id: bytes) -> bytes:
+    job = context.txn.state(job_id)
+    for version in range(job.version, max(job.version - _VERSIONS_BACK, 1), -1) if job else ():
+        row = context.txn.get(keys.ATTEMPTS, keys.attempt_key(context.group, job_id, version))
+        if row is not None and (error := decode_attempt(row).error):
+            return error
+    return b""
+
+
+class _Error(msgspec.Struct):
+    """As the SDK and the scheduler write one."""
+
+    message: str
+    type: str = ""
+
+
+_decode_error: Final = msgspec.json.Decoder(str | _Error).decode
+
+
+def _in_words(error: bytes) -> str:
+    try:
+        told = _decode_error(error)
+    except (msgspec.DecodeError, UnicodeError):
+        return error.decode(errors="replace")
+    return told if isinstance(told, str) else ": ".join(filter(None, (told.type, told.message)))
