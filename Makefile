@@ -77,6 +77,9 @@ lint: setup
 	$(PYTHON) -m ruff format --check .
 	$(PYTHON) -m mypy
 
+docs: $(VENV)/.extra-docs
+	@$(PYTHON) docs/build_site.py
+
 # The sdist, and from it the wheel for this machine; then both are tried.
 dist: $(VENV)/.extra-release
 	rm -rf dist

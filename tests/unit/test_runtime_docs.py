@@ -80,8 +80,9 @@ def test_every_dependency_is_explained() -> None:
         assert name in text, f"docs/dependencies.md does not say what {name} is for"
 
 
-def test_changelog_tells_of_this_version() -> None:
-    assert f"## {__version__}" in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+@pytest.mark.parametrize("page", ["CHANGELOG.md", "docs/upgrading.md"])
+def test_this_version_has_its_section(page: str) -> None:
+    assert f"## {__version__}" in (ROOT / page).read_text(encoding="utf-8")
 
 
 def test_no_page_or_setting_names_a_path_of_one_machine() -> None:

@@ -1,0 +1,76 @@
+"""`make docs`: the site in build/html and the manual page in build/man. A warning, such as a link that leads nowhere, fails it.
+
+The pages are copied in the layout of the repository, so that the same relative links work in both. The README is the front page, and its
+table of pages is the navigation.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import sys
+from pathlib import Path
+
+import draw_reference
+from pygments.lexers.special import TextLexer
+from sphinx.cmd.build import build_main
+from sphinx.highlighting import lexers
+
+from wheelsched import __version__
+
+ROOT = Path(__file__).resolve().parents[1]
+BUILD = ROOT / "build"
+SOURCE = BUILD / "pages"
+SETTINGS = {
+    "project": "wheelsched",
+    "version": __version__,
+    "release": __version__,
+    "extensions": ["myst_parser"],
+    "myst_heading_anchors": 4,
+    "smartquotes": False,  # which would turn --option into a dash
+    "html_theme": "furo",
+    "html_title": f"wheelsched {__version__}",
+    "html_show_copyright": False,
+    "html_copy_source": False,
+    "man_pages": [("docs/commands", "wheelsched", "a durable job scheduler", [], 1)],
+}
+
+
+def navigation(readme: str, generated: list[str]) -> str:
+    rows = re.findall(r"^\| (\w[^|]*) \| (\[.*) \|$", readme.partition("\n## Documentation\n")[2], re.MULTILINE)
+    groups = {caption: [f"{title} <{page}>" for title, page in re.findall(r"\[(.*?)\]\((.*?)\.md\)", links)] for caption, links in rows}
+    groups["Reference"] += generated
+    return "".join(toctree(pages, f":caption: {caption}") for caption, pages in groups.items())
+
+
+def toctree(pages: list[str], option: str) -> str:
+    return "\n".join(["", "```{toctree}", ":hidden:", option, "", *pages, "```", ""])
+
+
+def gather() -> None:
+    for folder in ("docs", "conf"):
+        shutil.copytree(ROOT / folder, SOURCE / folder)
+    shutil.copy(ROOT / "CHANGELOG.md", SOURCE)
+    generated = {f"docs/{name}": text for name, text in draw_reference.pages().items()}
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    added = {"index": readme + navigation(readme, list(generated)), "docs/architecture": toctree(["decisions/*"], ":glob:")}
+    for name, text in (generated | added).items():
+        with (SOURCE / f"{name}.md").open("a", encoding="utf-8") as page:
+            page.write(text)
+    (SOURCE / "conf.py").write_text("".join(f"{name} = {value!r}\n" for name, value in SETTINGS.items()))
+
+
+def main() -> None:
+    for folder in (SOURCE, BUILD / "html", BUILD / "man"):
+        shutil.rmtree(folder, ignore_errors=True)
+    gather()
+    # As text: drawing Mermaid would take a script from the network.
+    lexers.update(crontab=TextLexer(), mermaid=TextLexer())
+    for kind in ("html", "man"):
+        if code := build_main(["-qWn", "-b", kind, "-d", str(SOURCE / ".doctrees"), str(SOURCE), str(BUILD / kind)]):
+            sys.exit(code)
+    print("open build/html/index.html, or: man build/man/wheelsched.1")
+
+
+if __name__ == "__main__":
+    main()
