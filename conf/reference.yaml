@@ -108,6 +108,14 @@ store:
   # Most that a node of several keeps of all its logs for others that are behind, and never more than a tenth of the free disk; who is further behind gets a snapshot. (at least 67,108,864)
   log_bytes_max: 8589934592
 
+blobs:
+  # Where blobs are kept: file:///folder, s3://bucket/prefix, gs://… or az://…; empty: in node.data_dir, in a cluster nowhere.
+  url: ""
+
+archive:
+  # Where finished jobs are written before they are purged, in the forms of blobs.url; empty: nowhere.
+  url: ""
+
 clock:
   # virtual stands still between calls of /v1/clock:advance (tests). (real or virtual)
   kind: real

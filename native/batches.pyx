@@ -921,6 +921,8 @@ def created_json(list drafts not None, list replies not None, list others):
             return None
         state = reply.state
         command = draft.command
+        if not command.payload:
+            return None  # it names a blob
         spec = tuple_of(draft.spec)
         fire_at_ms, run_at_ms, created_at_ms = state.fire_at_ms, state.run_at_ms, state.created_at_ms
         updated_at_ms = state.updated_at_ms

@@ -148,7 +148,7 @@ def create_rows(
     now_order = <uint64_t>min(<int64_t>now, ORDER_MS_MAX) << 10
     for place in range(start, len(commands)):
         command = commands[place]
-        if type(command) is not create_type or command.fingerprint or command.minute_max:
+        if type(command) is not create_type or command.fingerprint or command.minute_max or not command.payload:
             break
         job_id = <bytes?>command.job_id
         raw_id = id_of(job_id)

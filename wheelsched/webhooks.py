@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import lru_cache
-from hmac import compare_digest, digest
+from hmac import HMAC, compare_digest, digest
 from typing import Any, Final
 
 SECRET_PREFIX: Final = "whsec_"
@@ -88,10 +88,26 @@ def verify(
 
 def signed(body: bytes, *, idempotency_key: str, at_s: int, secrets: Sequence[str]) -> dict[str, str]:
     """The headers that sign `body` at an instant, in Unix seconds; a signature for each secret, in their order."""
-    # Standard Webhooks wants no full stop in the id, which stands before one in what is signed.
-    message_id, timestamp = idempotency_key.replace(".", "_"), str(at_s)
-    signatures = [_signature(_key_of(secret), message_id, timestamp, body).decode() for secret in secrets]
-    return {"webhook-id": message_id, "webhook-timestamp": timestamp, "webhook-signature": " ".join(signatures)}
+    signer = Signer(idempotency_key=idempotency_key, at_s=at_s, secrets=secrets)
+    signer.update(body)
+    return signer.headers()
+
+
+class Signer:
+    """The same for a body that comes in pieces."""
+
+    def __init__(self, *, idempotency_key: str, at_s: int, secrets: Sequence[str]) -> None:
+        # Standard Webhooks wants no full stop in the id, which stands before one in what is signed.
+        self._id, self._timestamp = idempotency_key.replace(".", "_"), str(at_s)
+        self._macs = [HMAC(_key_of(secret), _bytes(f"{self._id}.{at_s}."), "sha256") for secret in secrets]
+
+    def update(self, piece: bytes) -> None:
+        for mac in self._macs:
+            mac.update(piece)
+
+    def headers(self) -> dict[str, str]:
+        signatures = " ".join("v1," + b64encode(mac.digest()).decode() for mac in self._macs)
+        return {"webhook-id": self._id, "webhook-timestamp": self._timestamp, "webhook-signature": signatures}
 
 
 def _signature(key: bytes, message_id: str, timestamp: str, body: bytes) -> bytes:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import AsyncIterator
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -45,6 +46,9 @@ class Body:
         if len(self._data) > bytes_max:
             raise PayloadTooLarge(f"the body has {len(self._data)} bytes")
         return self._data
+
+    async def pieces(self, bytes_max: int) -> AsyncIterator[bytes]:
+        yield await self.read(bytes_max)
 
     def on_route(self, route: Route) -> None:
         pass

@@ -58,8 +58,7 @@ def test_the_page_names_all_that_a_caller_may_send() -> None:
     sent |= {parameter["name"] for operation in operations for parameter in operation.get("parameters", ()) if parameter["in"] == "query"}
     assert sent
     code = re.findall(r"`[^`]+`", re.sub(r"(?s)```.*?```", "", CONTRACT))
-    # A node knows the name of `payload_ref`, to say why it refuses it.
-    missing = sent - set(re.findall(r"\w+", " ".join(code))) - {"payload_ref"}
+    missing = sent - set(re.findall(r"\w+", " ".join(code)))
     assert not missing
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from functools import partial
 from itertools import count
 from typing import Final, Protocol
 from urllib.parse import unquote, unquote_plus
@@ -12,7 +13,7 @@ from urllib.parse import unquote, unquote_plus
 import structlog
 from multidict import MultiMapping
 
-from wheelsched.api import admin, openapi
+from wheelsched.api import admin, archive, openapi
 from wheelsched.api.audit import author_of
 from wheelsched.api.counters import Counters
 from wheelsched.api.front import Front
@@ -45,6 +46,10 @@ class Body(Protocol):
         """All of it; raises `PayloadTooLarge` above `bytes_max`, `InvalidRequest` where it does not arrive whole."""
         ...
 
+    def pieces(self, bytes_max: int) -> AsyncIterator[bytes]:
+        """The same as it arrives."""
+        ...
+
     def on_route(self, route: Route) -> None:
         """The route is known, before anything is read."""
         ...
@@ -61,6 +66,8 @@ class Api:
         self._sites = Sites(node.settings.http, knows_names=node.access.is_open)
         self._accepts: dict[str, bool] = {}
         self._request_ids = map(f"req_{node.rng.getrandbits(40):010x}{{:06x}}".format, count())
+        if node.archive is not None:
+            node.archive.line_of = partial(archive.line_of, node)
 
     async def handle(self, method: str, target: str, headers: MultiMapping[str], body: Body) -> tuple[Response, str]:
         """(the answer, its request id). Never raises but to be cancelled."""
@@ -77,7 +84,9 @@ class Api:
             caller, tenant = await self.node.access.admit(route, headers)
             request = self._request(method, path, query, name, headers, request_id, route)
             request.caller, request.tenant = caller, tenant
-            if route.body is not None:
+            if route.body is bytes:
+                request.pieces = self._pieces(request, body.pieces(route.body_bytes_max))
+            elif route.body is not None:
                 request.body = await body.read(route.body_bytes_max)
                 if time.perf_counter() - began_s > _ARRIVED_SOON_S:
                     self.node.access.check_valid(caller)
@@ -92,7 +101,7 @@ class Api:
             if route.creates or route.is_poll:
                 self.node.check_admission(new_jobs=route.creates)
             # A claim takes its turn by itself, and does not hold it while it waits for work.
-            response = await (self._passing.answer if route.is_poll else self._in_turn)(route, request)
+            response = await (self._passing.answer if route.is_poll or route.is_long else self._in_turn)(route, request)
         except MethodNotAllowed as error:
             response = self._sites.preflight(headers, error.allowed) or self.refusal(error, request_id)
         except WheelschedError as error:
@@ -104,9 +113,16 @@ class Api:
         self.counters.of(route_index).add(response.status, time.perf_counter() - began_s)
         return response, request_id
 
+    async def _pieces(self, request: Request, pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        async for piece in pieces:
+            self.node.access.check_valid(request.caller)
+            yield piece
+
     async def _in_turn(self, route: Route, request: Request) -> Response:
         size = route.item_count(request.body)
         turns, tenant = self.front.turns, request.tenant
+        if route.tag != "attempts" and b'"payload_ref"' in request.body:
+            turns = self.front.store_turns
         is_its_turn = turns.enter(tenant, size)
         if not is_its_turn:
             await turns.wait(tenant, size)
@@ -135,7 +151,7 @@ class Api:
         request = Request(self.front, method, path, headers, b"", request_id, _decoded(name) if "%" in name else name)
         if route.strict:
             accept = headers.get("Accept")
-            if accept is not None and accept != "*/*" and accept != "application/json":
+            if accept is not None and accept != "*/*" and accept != "application/json" and route.answers.get(200) is not bytes:
                 self._check_accept(accept)
             if query:
                 request.query = _query(query, route)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
+from collections.abc import AsyncIterator
 from email.utils import formatdate
 from http import HTTPStatus
 from itertools import chain
@@ -48,6 +49,8 @@ REFUSED_S: Final = 2.0
 BODIES_BYTES_MAX: Final = 512 * 1024 * 1024
 
 _READ_BUFFER_BYTES: Final = 256 * 1024
+# A body that is not kept in memory has `http.arrive_s` once more for so much of it that came: 1 Mbit/s will do.
+_PACE_BYTES: Final = 4 * 1024 * 1024
 _PIPELINED_MAX: Final = 32
 _HEADERS_MAX: Final = 200
 # Room for the request line and for one header that is all of the 16 KiB, and a little: what is over is counted exactly below.
@@ -300,22 +303,38 @@ class Connection(BaseProtocol):
         payload = self._payload
         if payload is EMPTY_PAYLOAD:
             return b""
-        message = self._message
-        assert message is not None
         if payload.is_eof() and payload.exception() is None:
             body: bytes = payload.read_nowait(-1)
             self._take_room(len(body))
         else:
-            announced = message.headers.get("Content-Length")
-            if announced is not None and int(announced) > bytes_max:
-                raise _body_too_large(announced, bytes_max)
-            self._take_room(int(announced or 0))
-            if message.headers.get("Expect", "").lower() == "100-continue" and self.transport is not None:
-                self.transport.write(_CONTINUE)
-            body = await self._read_rest(payload, bytes_max)
+            self._take_room(self._announced(bytes_max))
+            self._ask_for_body()
+            body = await self._read_rest(bytes_max)
         if len(body) > bytes_max:
             raise _body_too_large(str(len(body)), bytes_max)
         return body
+
+    async def pieces(self, bytes_max: int) -> AsyncIterator[bytes]:
+        self._announced(bytes_max)
+        self._ask_for_body()
+        began_s, size = self._loop.time(), 0
+        while piece := await self._next_piece(began_s, self._server.arrive_s * (1 + size // _PACE_BYTES)):
+            size += len(piece)
+            if size > bytes_max:
+                raise _body_too_large(f"more than {bytes_max}", bytes_max)
+            yield piece
+
+    def _announced(self, bytes_max: int) -> int:
+        assert self._message is not None
+        announced = int(self._message.headers.get("Content-Length", 0))
+        if announced > bytes_max:
+            raise _body_too_large(str(announced), bytes_max)
+        return announced
+
+    def _ask_for_body(self) -> None:
+        assert self._message is not None
+        if self._message.headers.get("Expect", "").lower() == "100-continue" and self.transport is not None:
+            self.transport.write(_CONTINUE)
 
     def _take_room(self, size: int) -> None:
         """Raises `Unavailable` where there is none. Small bodies pass: a heartbeat does not wait for somebody's import."""
@@ -326,25 +345,31 @@ class Connection(BaseProtocol):
         self._server.body_bytes += size
         self._room = size
 
-    async def _read_rest(self, payload: StreamReader, bytes_max: int) -> bytes:
+    async def _read_rest(self, bytes_max: int) -> bytes:
         chunks: list[bytes] = []
-        size = 0
+        began_s, size = self._loop.time(), 0
+        while chunk := await self._next_piece(began_s, self._server.arrive_s):
+            chunks.append(chunk)
+            size += len(chunk)
+            if size > bytes_max:
+                raise _body_too_large(f"more than {bytes_max}", bytes_max)
+            if size > _READ_BUFFER_BYTES and not self._room:
+                self._take_room(bytes_max)  # in chunks: how large it will be was not announced
+        return b"".join(chunks)
+
+    async def _next_piece(self, began_s: float, within_s: float) -> bytes:
+        """Empty at the end of the body."""
+        if self._payload.at_eof() and self._payload.exception() is None:
+            return b""
         try:
-            async with asyncio.timeout(self._server.arrive_s):
-                while chunk := await payload.readany():
-                    chunks.append(chunk)
-                    size += len(chunk)
-                    if size > bytes_max:
-                        raise _body_too_large(f"more than {bytes_max}", bytes_max)
-                    if size > _READ_BUFFER_BYTES and not self._room:
-                        self._take_room(bytes_max)  # in chunks: how large it will be was not announced
+            async with asyncio.timeout_at(began_s + within_s):
+                return await self._payload.readany()
         except TimeoutError:
             self._closing = True
-            raise InvalidRequest(f"the body did not arrive within {self._server.arrive_s:g} s") from None
+            raise InvalidRequest(f"the body did not arrive within {within_s:g} s") from None
         except (BodyError, HttpProcessingError) as error:
             self._closing = True
             raise InvalidRequest(f"the body is malformed or incomplete: {error}") from None
-        return b"".join(chunks)
 
     # --- answers ----------------------------------------------------------------------------------------------------------------
 
@@ -358,6 +383,7 @@ class Connection(BaseProtocol):
             return
         message = self._message
         body = response.body
+        size, pieces = response.download or (len(body), None)
         if is_last:
             ending = b"Connection: close\r\n\r\n"
         else:
@@ -367,7 +393,7 @@ class Connection(BaseProtocol):
             # Has neither (RFC 9110, 8.6), and so not their end of line either.
             content, common = b"", _COMMON.removeprefix(b"\r\n")
         else:
-            content, common = b"Content-Type: %b\r\nContent-Length: %d" % (response.content_type, len(body)), _COMMON
+            content, common = b"Content-Type: %b\r\nContent-Length: %d" % (response.content_type, size), _COMMON
         head = b"".join(
             (
                 _STATUS_LINES[response.status],
@@ -381,12 +407,25 @@ class Connection(BaseProtocol):
             )
         )
         if message is not None and message.method == "HEAD":
-            body = b""
+            body, pieces = b"", None
         if jobs:
             self._handed.written(jobs, self._loop.time())
         transport.write(head + body)
         if self._paused:
             await self._drained()
+        if pieces is not None:
+            await self._write_pieces(transport, pieces)
+
+    async def _write_pieces(self, transport: asyncio.Transport, pieces: AsyncIterator[bytes]) -> None:
+        try:
+            async for piece in pieces:
+                if transport.is_closing():
+                    return
+                transport.write(piece)
+                if self._paused:
+                    await self._drained()
+        except Unavailable:
+            transport.abort()  # the status is sent: only the missing bytes can tell
 
     async def _drained(self) -> None:
         """Wait until the client has read most of the answer."""

@@ -16,7 +16,7 @@ import structlog
 from msgspec import UNSET, Raw, UnsetType
 from multidict import MultiMapping
 
-from wheelsched.api import answers, attempts
+from wheelsched.api import answers, attempts, blobs
 from wheelsched.api.app import Body
 from wheelsched.api.counters import Counters
 from wheelsched.api.request import PROBLEM, Response, ok
@@ -108,12 +108,14 @@ class ExecutorApi:
             "/v1/attempts/{lease_token}:release": self._release,
         }
 
-    async def handle(self, method: str, target: str, _headers: MultiMapping[str], body: Body) -> tuple[Response, str]:
+    async def handle(self, method: str, target: str, headers: MultiMapping[str], body: Body) -> tuple[Response, str]:
         """See `Api.handle`."""
         request_id = next(self._request_ids)
         try:
             routes, name = find(target)
             _, route = (routes or {}).get(method, (0, None))
+            if route is not None and route.handler is blobs.download:
+                return await blobs.with_blob(self._node, headers["Wheelsched-Tenant"], name), request_id
             if route is None or route.path not in self._calls:
                 raise NotFound(f"{method} {target} is no call of an executor")
             body.on_route(route)

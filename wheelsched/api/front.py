@@ -17,7 +17,7 @@ class Front:
     """`turns`: whose call is next. `orders`: places in the order of creation. `document()`: the bytes of `/openapi.json`.
     `ask(request, method, path, body)`: the response to another request on behalf of one, wherever it is answered (`passing.py`)."""
 
-    __slots__ = ("_access", "ask", "cache", "counters", "document", "draining", "orders", "turns")
+    __slots__ = ("_access", "ask", "cache", "counters", "document", "draining", "orders", "store_turns", "turns")
 
     ask: Callable[..., Awaitable[Any]]
 
@@ -26,6 +26,8 @@ class Front:
     ) -> None:
         self.orders = Orders(clock)
         self.turns = Turns(access.weight_of, on_waited_s=on_waited_s)
+        # Of calls that may wait for an object store: one that hangs holds up no others.
+        self.store_turns = Turns(access.weight_of)
         self.cache = AnswerCache()
         self.counters = counters
         self.document = document

@@ -12,6 +12,8 @@ from wheelsched.contract.problem import invalid
 from wheelsched.core import limits
 
 _KEY: Final = re.compile(r"[!-~]{1,255}\Z")
+# Without its time, the reference of a blob that was uploaded `by_content` stands for its bytes; any other is still one of a kind.
+_UPLOADED_AT: Final = re.compile(rb'(?<="payload_ref":"blob_)[0-9a-f]{12}')
 
 
 def header_key(request: Request) -> str:
@@ -35,4 +37,6 @@ def fingerprint(body: bytes) -> bytes:
 
 def digest(form: bytes) -> bytes:
     """The fingerprint of a body in canonical form."""
+    if b'"payload_ref"' in form:
+        form = _UPLOADED_AT.sub(b"", form)
     return hashlib.blake2b(form, digest_size=16, person=b"ws-body").digest()

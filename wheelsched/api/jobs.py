@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Iterable
 from typing import Any, Final, NamedTuple, cast, get_args
 
 import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import astuple, replace
 
-from wheelsched.api import answers, cursors, flows, history
+from wheelsched.api import answers, blobs, cursors, flows, history
 from wheelsched.api.batches import BATCHES
 from wheelsched.api.idempotency import checked_key, digest, fingerprint, header_key
 from wheelsched.api.items import decode_envelope, in_turns, refused, results_json
@@ -36,6 +37,7 @@ from wheelsched.core.errors import (
     WheelschedError,
 )
 from wheelsched.core.surrogates import decode_with_halves
+from wheelsched.model.blobs import REF, cannot_be_named, named_by
 from wheelsched.model.commands import Cancel, Clear, Create, CreateFlow, Discard, Redrive, Reply, RunNow, Update
 from wheelsched.model.flows import TaskState, decode_graph, task_queues
 from wheelsched.model.rows import AttemptRow, JobSpec, encode_spec
@@ -85,6 +87,7 @@ async def create(node: Node, request: Request) -> Response:
     model = bodies.decode(shapes.JobCreate, request.body)
     key = header_key(request)
     draft = _draft(node, request, model, request.body, key, spread_ms=0, order=request.front.orders.take())
+    await blobs.check(node, request.tenant, draft.spec.row)
     (reply,) = await _propose(node, request, [draft.command])
     return await _created(node, request, draft, reply)
 
@@ -106,7 +109,8 @@ async def create_batch(node: Node, request: Request) -> Response:
     for index, draft in enumerate(drafts):
         reply = next(given) if type(draft) is Draft else None
         replies.append(reply)
-        if BATCHES is not None and reply is not None and not reply.refusal and not reply.replayed:
+        is_new = reply is not None and not reply.refusal and not reply.replayed
+        if BATCHES is not None and is_new and type(draft) is Draft and draft.command.payload:
             results.append(None)  # written with its likes below
             continue
         if index % _ITEMS_AT_ONCE == _ITEMS_AT_ONCE - 1:
@@ -174,6 +178,7 @@ async def _scanned(node: Node, request: Request) -> list[Draft | WheelschedError
                 _specs.clear()
                 _specs[b""] = _PLAIN
             _specs[key] = draft.spec
+    await _check_blobs(node, request, items, [place for place, _ in odd])
     new_ids = ids.new_job_ids(sum(type(item) is tuple and len(item) == 6 for item in items), now_ms, node.rng)
     BATCHES.draft_many(items, new_ids, request.tenant, spread_ms, order, Create, Draft, ids.keyed_job_id, digest)
     return items
@@ -200,7 +205,17 @@ async def _decoded(node: Node, request: Request) -> list[Draft | WheelschedError
         drafts.append(_item_draft(node, request, body, spread_ms, request.front.orders.take()))
         if b'"tasks"' in body:
             await asyncio.sleep(0)
+    await _check_blobs(node, request, drafts, range(len(drafts)))
     return drafts
+
+
+async def _check_blobs(node: Node, request: Request, items: list[Draft | WheelschedError], places: Iterable[int]) -> None:
+    """Refuse those of these items that name a blob which is not there."""
+    specs = {place: item.spec.row for place in places if isinstance(item := items[place], Draft) and named_by(item.spec.row)}
+    if specs:
+        refusals = await blobs.refusals(node, request.tenant, list(specs.values()))
+        for place, spec in specs.items():
+            items[place] = refusals.get(spec, items[place])
 
 
 def _item_draft(node: Node, request: Request, body: bytes, spread_ms: int, order: int) -> Draft | WheelschedError:
@@ -284,12 +299,10 @@ def _graph(node: Node, tasks: bytes) -> bytes:
 
 
 def _content(node: Node, model: shapes.JobContent, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, Spec]:
-    if not isinstance(model.payload_ref, UnsetType):
-        raise invalid("/payload_ref", "payload_ref is not supported yet; send the value as payload")
     window_ms = instants.to_ms(model.timing.window_s) if isinstance(model.timing, Flexible) else 0
-    payload = b"null" if isinstance(model.payload, UnsetType) else payload_of(node, model.payload)
+    payload = payload_of(node, model)
     priority = _PRIORITIES[given(model.priority, "default")]
-    return priority, payload, _spec(model, window_ms, traceparent, faults)
+    return priority, b"null" if payload is None else payload, _spec(model, window_ms, traceparent, faults)
 
 
 def time_of(node: Node, run_at: str | UnsetType, delay_s: float | UnsetType, faults: list[Fault]) -> tuple[int, int]:
@@ -320,8 +333,17 @@ def _too_far(pointer: str, detail: str) -> RunAtTooFar:
     return RunAtTooFar(detail, errors=({"pointer": pointer, "detail": detail},))
 
 
-def payload_of(node: Node, raw: msgspec.Raw) -> bytes:
-    payload = bytes(raw)
+def payload_of(node: Node, model: shapes.JobContent | shapes.JobPatch | shapes.RunCreate) -> bytes | None:
+    """Empty where the body has a `payload_ref` instead, None where it has neither."""
+    if not isinstance(model.payload_ref, UnsetType):
+        if not isinstance(model.payload, UnsetType):
+            raise invalid("/payload_ref", "payload and payload_ref are both given; send one of them")
+        if REF.fullmatch(model.payload_ref) is None:
+            raise invalid("/payload_ref", cannot_be_named(bodies.shown(model.payload_ref)[1:-1]))
+        return b""
+    if isinstance(model.payload, UnsetType):
+        return None
+    payload = bytes(model.payload)
     most = node.settings.limits.payload_bytes
     if len(payload) > most:
         raise too_large("payload", len(payload), most)
@@ -329,7 +351,8 @@ def payload_of(node: Node, raw: msgspec.Raw) -> bytes:
 
 
 def too_large(field: str, size: int, most: int) -> PayloadTooLarge:
-    detail = f"{field} has {size} bytes, above {most}; store it elsewhere and send a reference"
+    way_out = "upload it with POST /v1/blobs and send payload_ref" if field == "payload" else "store it elsewhere and send a reference"
+    detail = f"{field} has {size} bytes, above {most}; {way_out}"
     return PayloadTooLarge(detail, errors=({"pointer": "/" + field, "detail": detail},))
 
 
@@ -348,12 +371,14 @@ def _spec(model: shapes.JobContent, window_ms: int, traceparent: str, faults: li
         and model.timeout_s is UNSET
         and model.start_deadline_s is UNSET
         and model.labels is UNSET
+        and model.payload_ref is UNSET
         and not isinstance(model.target, HttpTarget)
         and not window_ms
         and not traceparent
     ):
         return _PLAIN
-    return _shown(replace(_DEFAULTS, window_ms=window_ms, traceparent=traceparent, **_asked(model, faults)))
+    payload_ref = given(model.payload_ref, "")
+    return _shown(replace(_DEFAULTS, payload_ref=payload_ref, window_ms=window_ms, traceparent=traceparent, **_asked(model, faults)))
 
 
 def _asked(model: shapes.JobContent | shapes.JobPatch, faults: list[Fault]) -> dict[str, Any]:
@@ -527,6 +552,8 @@ async def patch(node: Node, request: Request) -> Response:
     command = _update(node, request, job_id, model)
     if (faults := flows.misplaced(model)) and (await record_of(node, request, job_id)).tasks:
         raise refuse(faults)
+    if command.payload_ref:
+        await blobs.check_ref(node, request.tenant, command.payload_ref)
     command = replace(command, if_version=await _matching(node, request, job_id))
     return await _changed(node, request, job_id, await node.schedules.change_job(command))
 
@@ -538,7 +565,7 @@ def _update(node: Node, request: Request, job_id: bytes, model: shapes.JobPatch)
     if not isinstance(model.timing, UnsetType):
         window_ms = instants.to_ms(model.timing.window_s) if isinstance(model.timing, Flexible) else 0
     changes = _asked(model, faults)
-    payload = None if isinstance(model.payload, UnsetType) else payload_of(node, model.payload)
+    payload = payload_of(node, model)
     if faults:
         raise refuse(faults)
     return Update(
@@ -553,6 +580,7 @@ def _update(node: Node, request: Request, job_id: bytes, model: shapes.JobPatch)
         0,
         request.actor,
         number=request.number,
+        payload_ref=given(model.payload_ref, ""),
     )
 
 

@@ -51,5 +51,9 @@ async def by_handler(node: Node, request: Request) -> None:
     """The body names queues, or the answer does: the handler goes by `Request.check_queue` or `may_name`."""
 
 
+async def no_queue(node: Node, request: Request) -> None:
+    """A blob belongs to none."""
+
+
 async def by_lease(node: Node, request: Request) -> None:
     """A lease token is the right to its job."""

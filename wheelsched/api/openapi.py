@@ -77,6 +77,7 @@ _EXAMPLES: Final[dict[str, Any]] = {
         "request_id": "req_3f9a1c77e2000001",
     },
 }
+_OCTETS: Final = {"application/octet-stream": {"schema": {"type": "string", "format": "binary", "minLength": 1}}}
 _TOKEN_SCHEME: Final = {
     "type": "http",
     "scheme": "bearer",
@@ -90,6 +91,7 @@ _PATH_NAMES: Final[dict[str, dict[str, Any]]] = {
     "schedule": {"schema": {"type": "string", "pattern": shapes.NAME_PATTERN}, "example": "invoices", "description": "A schedule's name."},
     "node": {"schema": {"type": "string", "pattern": shapes.NAME_PATTERN}, "example": "n4", "description": "A node's id."},
     "group": {"schema": {"type": "string", "maxLength": 16}, "example": "7", "description": "A group's number, or meta."},
+    "payload_ref": {"schema": {"type": "string", "maxLength": 64}, "example": "blob_" + "0" * 32, "description": "A blob's reference."},
     "lease_token": {
         "schema": {"type": "string", "maxLength": 64},
         "example": _TOKEN,
@@ -134,7 +136,7 @@ def _models() -> list[type]:
     models: dict[type, None] = dict.fromkeys((shapes.BatchJob, shapes.BatchHeartbeat, shapes.BatchCompletion, FlowTask, Problem))
     for route in ROUTES:
         for model in (route.body, *route.answers.values()):
-            if model is not None:
+            if model is not None and model is not bytes:
                 models[model] = None
     return list(models)
 
@@ -178,7 +180,9 @@ def _operation(route: Route) -> dict[str, Any]:
         operation["security"] = [{"token": [scope_name(route.scope)]}]
     for status in sorted(errors - set(route.answers)):
         operation["responses"][str(status)] = {"$ref": f"#/components/responses/Problem{status}"}
-    if route.body is not None:
+    if route.body is bytes:
+        operation["requestBody"] = {"required": True, "content": _OCTETS}
+    elif route.body is not None:
         operation["requestBody"] = {"required": not route.body_optional, "content": {"application/json": {"schema": _ref(route.body)}}}
     return operation
 
@@ -211,6 +215,8 @@ def _answer(route: Route, status: int, model: type | None) -> dict[str, Any]:
     answer: dict[str, Any] = {"description": _TITLES[status]}
     if route.plain:
         return answer | {"content": {"text/plain": {"schema": {"type": "string"}}}}
+    if model is bytes:
+        return answer | {"content": _OCTETS}
     if status == 204:
         return answer
     schema = {"type": "object"} if model is None else _ref(model)

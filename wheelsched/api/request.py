@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from typing import Final
 
 import msgspec
@@ -13,6 +13,7 @@ from wheelsched.core.errors import Forbidden
 from wheelsched.model.access import DEFAULT, covers
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.node.access import ANYBODY, Principal
+from wheelsched.node.blobs import Download
 from wheelsched.node.views import ClaimedJob
 
 JSON: Final = b"application/json"
@@ -36,6 +37,7 @@ class Request(msgspec.Struct, gc=False):
     traceparent: str = ""
     number: int = 0  # of a change: one that was sent again is known by it
     author: Author = NOBODY  # of a change that goes on record
+    pieces: AsyncIterator[bytes] | None = None  # instead of `body`, where that is no JSON
 
     @property
     def actor(self) -> str:
@@ -59,6 +61,7 @@ class Response(msgspec.Struct, gc=False):
     content_type: bytes = JSON
     headers: tuple[bytes, ...] = ()
     hand_out: list[ClaimedJob] | None = None
+    download: Download | None = None  # instead of `body`
 
 
 def ok(answer: msgspec.Struct) -> Response:

@@ -11,6 +11,7 @@ from wheelsched.api import (
     attempts,
     audit,
     backups,
+    blobs,
     callbacks,
     claims,
     cluster,
@@ -49,7 +50,8 @@ class Param:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Route:
-    """`answers` maps statuses to models, `errors` are the statuses of problems beyond those any call may have.
+    """`answers` maps statuses to models, `errors` are the statuses of problems beyond those any call may have. `bytes` as a model:
+    anything, not JSON.
 
     `strict` False: a probe, which answers whatever it is asked with, query and Accept unread.
     """
@@ -74,6 +76,8 @@ class Route:
     strict: bool = True
     # End of file while it is answered means that the client hung up, and cancels it.
     is_poll: bool = False
+    # It may take minutes, little of them on the loop: it takes no turn.
+    is_long: bool = False
     plain: bool = False
     # What each of many items has, and a body besides them seldom: they are counted by it.
     item: bytes = b""
@@ -156,6 +160,9 @@ _TARGET_STATE: Final = Param("state", {"enum": list(get_args(TargetStateName))},
 _HOST: Final = Param("host", _STRING, "Without scheme and port; a name outside ASCII in its xn-- form.")
 _FORCE: Final = Param(
     "force", {"type": "boolean", "default": False}, "The node never comes back, and its groups may be left with fewer replicas."
+)
+_BY_CONTENT: Final = Param(
+    "by_content", {"type": "boolean", "default": False}, "To an Idempotency-Key, such blobs with the same bytes are the same payload."
 )
 _KEY: Final = Param(
     "Idempotency-Key", {"type": "string", "pattern": "^[!-~]{1,255}$"}, "The same key and body answer with what they made the first time."
@@ -338,6 +345,12 @@ ROUTES: Final = (
           handler=cluster.transfer, tag="cluster",
           summary="Hand the leadership of a group to another of its voters.", body=shapes.GroupTransfer,
           answers={202: shapes.Transferring}, errors=(404, 413, 415)),
+    Route(method="POST", path="/v1/blobs", scope=_PRODUCE, keeps=keeping.no_queue,
+          handler=blobs.upload, tag="blobs", summary="Store up to 64 MiB, for jobs to name as payload_ref within 24 hours.",
+          body=bytes, body_bytes_max=limits.BLOB_BYTES_MAX, answers={201: shapes.BlobInfo}, errors=(404, 413), query=(_BY_CONTENT,),
+          creates=True, is_long=True),
+    Route(method="GET", path="/v1/blobs/{payload_ref}", scope=_WORK, keeps=keeping.no_queue,
+          handler=blobs.download, tag="blobs", summary="The bytes of a blob.", answers={200: bytes}, errors=(404,), is_long=True),
     Route(method="GET", path="/v1/targets", scope=_READ,
           handler=callbacks.list_targets, tag="callbacks",
           summary="Targets of HTTP callbacks, how they answer, and what waits for them.", answers={200: shapes.TargetPage},
@@ -363,7 +376,7 @@ ROUTES: Final = (
     Route(method="POST", path="/v1/backups", scope=_ADMIN, level=_CLUSTER,
           handler=backups.take, tag="backups",
           summary="Write a backup of all groups into a directory of the node that is asked; answered when it is done.",
-          body=shapes.BackupRequest, answers={201: shapes.BackupInfo}, errors=(413, 415)),
+          body=shapes.BackupRequest, answers={201: shapes.BackupInfo}, errors=(413, 415), is_long=True),
     Route(method="GET", path="/v1/backups", scope=_READ, level=_CLUSTER,
           handler=backups.list_backups, tag="backups",
           summary="The backups that this node writes or wrote since it started, newest first.", answers={200: shapes.BackupList}),

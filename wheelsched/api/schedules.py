@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api import answers, cursors, jobs
+from wheelsched.api import answers, blobs, cursors, jobs
 from wheelsched.api.idempotency import fingerprint, header_key
 from wheelsched.api.items import decode_envelope, in_turns, refused
 from wheelsched.api.request import Request, Response, ok
@@ -25,7 +25,7 @@ from wheelsched.cron import jitter_of, parse
 from wheelsched.model.flows import task_queues
 from wheelsched.model.schedules import Definition, Missed, Overlap
 from wheelsched.node import Node
-from wheelsched.node.views import Preview, ScheduleRecord
+from wheelsched.node.views import ScheduleRecord
 
 _BATCH_OPAQUE: Final = frozenset({"schedules"})
 
@@ -51,7 +51,7 @@ async def create(node: Node, request: Request) -> Response:
     if key := header_key(request):
         definition = replace(definition, key_digest=_digest(key), fingerprint=fingerprint(request.body))
     definition = _anchored(definition, node.clock.wall_ms())
-    _check(node, definition)
+    await _check(node, definition)
     record, is_new = await node.schedules.put(definition, create=True, paused=_paused(model), author=request.author)
     location = b"Location: /v1/schedules/%b\r\n" % record.definition.name.encode()
     if is_new:
@@ -78,7 +78,7 @@ async def _put(
     wanted = _definition(node, request, model, _empty(request.tenant, name))
     if versions is None and not _lacks_anchor(wanted):
         # Whatever there is, this takes its place: nothing to read first.
-        _check(node, wanted)
+        await _check(node, wanted)
         return await node.schedules.put(wanted, paused=_paused(model), author=request.author)
 
     def change(existing: Definition | None) -> Definition:
@@ -118,7 +118,7 @@ async def _change(
             has = f"no schedule {name}" if existing is None else f"schedule {name} is at version {existing.version}"
             raise VersionMismatch(f"{has}, not {request.headers['If-Match']}; read it again")
         definition = _anchored(change(existing), node.clock.wall_ms())
-        _check(node, definition)
+        await _check(node, definition, existing)
         try:
             return await node.schedules.put(
                 definition,
@@ -331,9 +331,12 @@ def _anchored(definition: Definition, now_ms: int) -> Definition:
     return replace(definition, anchor_ms=now_ms) if _lacks_anchor(definition) else definition
 
 
-def _check(node: Node, definition: Definition) -> Preview:
-    """Raise what is wrong with its times."""
-    return node.schedules.preview(definition, after_ms=node.clock.wall_ms(), count=1)
+async def _check(node: Node, definition: Definition, existing: Definition | None = None) -> None:
+    """Raise what is wrong with its times or its blobs."""
+    node.schedules.preview(definition, after_ms=node.clock.wall_ms(), count=1)
+    if existing is None or existing.spec != definition.spec:
+        with inside("/job_template"):
+            await blobs.check(node, definition.tenant, definition.spec)
 
 
 # --- read, delete, pause --------------------------------------------------------------------------------------------------------
@@ -444,11 +447,13 @@ async def start_run(node: Node, request: Request) -> Response:
     key = header_key(request)
     faults: list[Fault] = []
     run_at_ms, delay_ms = jobs.time_of(node, model.run_at, model.delay_s, faults)
-    payload = None if isinstance(model.payload, UnsetType) else jobs.payload_of(node, model.payload)
+    payload = jobs.payload_of(node, model)
     if faults:
         raise refuse(faults)
     with inside("/data_interval"):
         interval = (-1, -1) if isinstance(model.data_interval, UnsetType) else _interval(model.data_interval)
+    if payload_ref := given(model.payload_ref, ""):
+        await blobs.check_ref(node, request.tenant, payload_ref)
     await jobs.admit(node, request, [keyed_run_id(request.tenant, name, key) if key else None])
     reply = await node.schedules.start_run(
         request.tenant,
@@ -456,6 +461,7 @@ async def start_run(node: Node, request: Request) -> Response:
         run_at_ms=run_at_ms,
         delay_ms=delay_ms,
         payload=payload,
+        payload_ref=payload_ref,
         key=key,
         fingerprint=fingerprint(request.body) if key else b"",
         actor=request.actor,

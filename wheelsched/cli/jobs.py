@@ -100,7 +100,7 @@ def get(session: Session, job_id: str) -> None:
     Example:
       wheelsched jobs get job_01j9x2m4r8t6v0c3e5g7k9n1p4
     """
-    session.output.document(session.remote.asked(session.client.jobs.get, job_id))
+    session.output.document(session.remote.asked(session.client.jobs.get, job_id, fetch_blob=False))
 
 
 @jobs.command("list")

@@ -26,6 +26,7 @@ COMMANDS: Final = {
     "serve": ("serve", "serve", "Run a node from a settings file."),
     "demo": ("demo", "demo", "See it work: jobs, workers, a kill -9, and nothing lost."),
     "jobs": ("jobs", "jobs", "Create, look at and change jobs."),
+    "blobs": ("blobs", "blobs", "Large payloads: upload, download."),
     "schedules": ("schedules", "schedules", "Recurring jobs: create, look at, pause, run, backfill."),
     "forecast": ("forecast", "forecast", "Which minutes will be busy."),
     "queues": ("queues", "queues", "Look at, tune, pause and resume queues."),

@@ -146,6 +146,7 @@ def work_options(command: F) -> F:
     for option in reversed(
         (
             click.option("--payload", type=JSON, metavar="JSON", help="JSON for the handler; @FILE or @- reads it."),
+            click.option("--payload-ref", metavar="BLOB", help="Instead of --payload: what `wheelsched blobs put` printed."),
             click.option("--window", "window_s", type=DURATION, help="Flexible: any time within this after the instant."),
             click.option("--priority", type=click.Choice(PRIORITIES), help="Order of claims within the queue."),
             click.option("--max-attempts", type=click.IntRange(1, 100), help="Attempts before it is DEAD."),

@@ -414,6 +414,7 @@ def _state(schedule: dict[str, Any] | None) -> str:
 @click.option("--at", "run_at", metavar="INSTANT", help="When, RFC 3339 with an offset; now by default.")
 @click.option("--delay", "delay_s", type=DURATION, help="How long from now: 90, 10m, 2h30m.")
 @click.option("--payload", type=JSON, metavar="JSON", help="Instead of the schedule's; @FILE or @- reads it.")
+@click.option("--payload-ref", metavar="BLOB", help="The same by reference.")
 @click.option("--key", type=KEY, help="Idempotency-Key: the same key and body give the same run.")
 @remote_options
 def run(session: Session, name: str, key: str | None, **options: Any) -> None:

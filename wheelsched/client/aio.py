@@ -10,6 +10,7 @@ from typing import Any, Self, TypeVar, Unpack
 import msgspec
 from msgspec import UNSET
 
+from wheelsched.client import blobs
 from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.callbacks import SigningSecrets, Targets
 from wheelsched.client.calls import Calls, Valued, batch_values, chunks, decoded, given, item_error
@@ -184,6 +185,14 @@ class AsyncClient:
         )
         return answer.body
 
+    async def put_blob(self, data: bytes) -> str:
+        """Store 1 byte to 64 MiB of any kind; the `payload_ref` by which jobs and schedules may name it within 24 hours."""
+        return await blobs.upload(self._calls, data)
+
+    async def get_blob(self, payload_ref: str) -> bytes:
+        """The bytes of a blob. Raises `NotFound`."""
+        return await blobs.download(self._calls, "/v1/blobs/" + path_segment(payload_ref))
+
     # What a worker calls
 
     async def claim(
@@ -194,14 +203,17 @@ class AsyncClient:
         lease_s: float | None = None,
         wait_s: float = 0.0,
         worker: str | None = None,
+        fetch_blobs: bool = True,
     ) -> tuple[ClaimedJob, ...]:
         """Lease up to `jobs_max` (100) jobs that are ready in these queues, in the order of preference given; () with none ready.
 
         Waits up to `wait_s` (60) for the first one. Never repeated once it was sent: jobs of a lost answer come back when their
         lease ends, and a repetition would take further ones. Cancelling the call gives back what was being claimed.
+
+        Payloads that are blobs are fetched, too. Where that fails, the `payload` of that job alone raises LookupError.
         """
         answer = await self._claim(queues, jobs_max, wait_s, given(lease_s=lease_s, worker=worker))
-        return decoded(answer, _Claimed).jobs
+        return await self._claimed(answer, fetch_blobs)
 
     async def complete_and_claim(
         self,
@@ -212,12 +224,13 @@ class AsyncClient:
         lease_s: float | None = None,
         wait_s: float = 0.0,
         worker: str | None = None,
+        fetch_blobs: bool = True,
     ) -> tuple[tuple[Completed | WheelschedError, ...], tuple[ClaimedJob, ...]]:
         """`complete_many` of up to 1,000 and `claim` in one call: what each of them returns. The ends count at once, however long the claim
         waits. Where it raises they may not have: report them again."""
         ends = msgspec.Raw(b"[%b]" % b",".join([encode_object(completion.body()) for completion in completions]))
         answer = await self._claim(queues, jobs_max, wait_s, given(lease_s=lease_s, worker=worker, completions=ends))
-        return tuple(batch_values(answer, _Ended, len(completions))), decoded(answer, _Claimed).jobs
+        return tuple(batch_values(answer, _Ended, len(completions))), await self._claimed(answer, fetch_blobs)
 
     async def _claim(self, queues: str | Sequence[str], jobs_max: int, wait_s: float, members: dict[str, Any]) -> bytes:
         if not 1 <= jobs_max <= CLAIM_JOBS_MAX:
@@ -232,6 +245,16 @@ class AsyncClient:
             "POST", path, body=encode_object(body), repeat=Repeat.REFUSED, timeout_s=timeout_s, is_claim=True
         )
         return answer.body
+
+    async def _claimed(self, answer: bytes, fetch_blobs: bool) -> tuple[ClaimedJob, ...]:
+        jobs = decoded(answer, _Claimed).jobs
+        return tuple([await self._with_blob(job, job.payload_ref) if job.payload_ref else job for job in jobs]) if fetch_blobs else jobs
+
+    async def _with_blob(self, job: ClaimedJob, payload_ref: str) -> ClaimedJob:
+        try:
+            return blobs.holding(job, await self.get_blob(payload_ref))
+        except WheelschedError:
+            return job
 
     async def heartbeat(self, token: str, *, lease_s: float | None = None, progress: Any = UNSET) -> Lease:
         """Extend a lease from now, by the claim's length or `lease_s`. Raises `StaleLease`: stop, the job is another's."""

@@ -8,6 +8,7 @@ from typing import Any, Final, TypedDict, Unpack
 
 import msgspec
 
+from wheelsched.client.blobs import as_sent, by_reference, download, holding
 from wheelsched.client.calls import BatchFailed, Calls, at_version, given, item_error, paging
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
 from wheelsched.client.transport import Repeat
@@ -30,6 +31,7 @@ class WorkOptions(TypedDict, total=False):
 
     `tasks` makes it a flow. Each of them may have `after`, `when`, `queue`, `payload` and the other options here."""
 
+    payload_ref: str | None  # instead of a payload: what `put_blob` gave
     window_s: float | None
     priority: PriorityName | None
     target: Mapping[str, Any] | None
@@ -52,6 +54,7 @@ class JobChanges(TypedDict, total=False):
     """What may be changed of a job that is SCHEDULED. None, where a field takes it, is its default."""
 
     payload: Any
+    payload_ref: str
     run_at: datetime | str
     delay_s: float
     window_s: float | None
@@ -75,6 +78,7 @@ class Listed(TypedDict, total=False):
 class Work(msgspec.Struct, frozen=True, kw_only=True):
     """`WorkOptions` as a value; None: the server's default."""
 
+    payload_ref: str | None = None
     window_s: float | None = None
     priority: PriorityName | None = None
     target: Mapping[str, Any] | None = None
@@ -176,9 +180,11 @@ class Jobs:
         """Create a job; when this returns it is on disk on a majority. `NewJob` names the options.
 
         With an `idempotency_key` used before for the same job the answer is that job; for another job `IdempotencyKeyReused`.
+        A payload above 64 KiB goes as a blob, here and in every call that takes one.
         """
         new = NewJob(queue, payload, **options)
-        return await self._calls.ask("POST", "/v1/jobs", Job, body=encode_object(new.body()), **self._calls.once(new.idempotency_key))
+        body = await by_reference(self._calls, encode_object(new.body()))
+        return as_sent(await self._calls.ask("POST", "/v1/jobs", Job, body=body, **self._calls.once(new.idempotency_key)), payload)
 
     async def create_many(
         self, jobs: Iterable[NewJob | Mapping[str, Any]], *, spread_s: float | None = None, return_errors: bool = False
@@ -192,16 +198,19 @@ class Jobs:
         wanted = [job if isinstance(job, NewJob) else NewJob(**job) for job in jobs]
         keys = [self._calls.key(job.idempotency_key) for job in wanted]
         items = [encode_object({**job.body(), **given(idempotency_key=key)}) for job, key in zip(wanted, keys, strict=True)]
+        items = [await by_reference(self._calls, item) for item in items]
         tail = b"" if spread_s is None else b',"spread_s":' + encode_json(spread_s)
         repeat = Repeat.REFUSED if None in keys else Repeat.ALWAYS
         results = await self._calls.send_many("/v1/jobs:batch", "jobs", items, _Created, tail=tail, repeat=repeat)
+        results = tuple(as_sent(job, new.payload) if isinstance(job, Job) else job for job, new in zip(results, wanted, strict=True))
         if not return_errors and any(isinstance(result, WheelschedError) for result in results):
             raise BatchFailed(results)
         return results
 
-    async def get(self, job_id: str) -> Job:
-        """The job, never stale: it shows every write answered before. Raises `NotFound`."""
-        return await self._calls.ask("GET", _path(job_id), Job)
+    async def get(self, job_id: str, *, fetch_blob: bool = True) -> Job:
+        """The job, never stale: it shows every write answered before. With its payload, also where that is a blob. Raises `NotFound`."""
+        job = await self._calls.ask("GET", _path(job_id), Job)
+        return holding(job, await download(self._calls, _path(job_id) + "/payload")) if job.payload_ref and fetch_blob else job
 
     async def set(self, job_id: str, *, if_version: int | None = None, **changes: Unpack[JobChanges]) -> Job:
         """Change a job that is SCHEDULED; what is not named stays, also of `retry`, and None returns a field to its default.
@@ -212,9 +221,8 @@ class Jobs:
         body = time_of(members.pop("run_at", None), members.pop("delay_s", None))
         if "payload" in members:
             body["payload"] = msgspec.Raw(encode_json(members.pop("payload")))
-        return await self._calls.ask(
-            "PATCH", _path(job_id), Job, body=encode_object({**body, **work_of(members)}), **at_version(if_version)
-        )
+        sent = await by_reference(self._calls, encode_object({**body, **work_of(members)}))
+        return as_sent(await self._calls.ask("PATCH", _path(job_id), Job, body=sent, **at_version(if_version)), changes.get("payload"))
 
     async def cancel(self, job_id: str) -> Job:
         """Cancel a job: CANCELLED if it had not started, CANCEL_REQUESTED if it runs. Raises `JobFinished` past that."""
@@ -240,13 +248,13 @@ class Jobs:
 
     async def task_result(self, flow_run: str, task: str) -> Any:
         """The result of a flow's task; None where it has none, or no more. Raises `NotFound` without such a flow or task."""
-        found = (await self.get(flow_run)).tasks.get(task)
+        found = (await self.get(flow_run, fetch_blob=False)).tasks.get(task)
         if found is None:
             raise NotFound(f"{flow_run} has no task {task}")
         if found.job_id is None or found.finished_at is None:
             return None
         try:
-            return (await self.get(found.job_id)).result
+            return (await self.get(found.job_id, fetch_blob=False)).result
         except NotFound:
             return None
 

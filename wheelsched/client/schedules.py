@@ -8,6 +8,7 @@ from typing import Any, Final, TypedDict, Unpack
 
 import msgspec
 
+from wheelsched.client.blobs import as_sent, by_reference
 from wheelsched.client.calls import BatchFailed, Calls, at_version, decoded, given, item_error, paging
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
 from wheelsched.client.jobs import WORK, Work, WorkOptions, payload_of, time_of, work_of
@@ -107,6 +108,9 @@ class _Current(msgspec.Struct):
             body["missed_runs"] = _raw(given(**{**self.missed_runs, **missed}))
         if named := {name: value for name, value in changes.items() if name not in _MISSED}:
             kept = {name: value for name, value in self.job_template.items() if name not in named}
+            if named.keys() & {"payload", "payload_ref"}:  # either takes the place of the other
+                kept.pop("payload", None)
+                kept.pop("payload_ref", None)
             if "window_s" in named:
                 del kept["timing"]
             fresh = work_of({name: value for name, value in named.items() if name != "payload"})
@@ -181,7 +185,7 @@ class Schedules:
         schedules and the ones after it have that error.
         """
         wanted = [schedule if isinstance(schedule, NewSchedule) else NewSchedule(**schedule) for schedule in schedules]
-        items = [encode_object(schedule.body()) for schedule in wanted]
+        items = [await by_reference(self._calls, encode_object(schedule.body())) for schedule in wanted]
         results = await self._calls.send_many("/v1/schedules:batch", "schedules", items, _Stored)
         if not return_errors and any(isinstance(result, WheelschedError) for result in results):
             raise BatchFailed(results, "schedules")
@@ -260,7 +264,9 @@ class Schedules:
         body = time_of(run_at, delay_s) | {name: msgspec.Raw(encode_json(value)) for name, value in payload.items()}
         if data_interval is not None:
             body["data_interval"] = {"from": format_instant(data_interval[0]), "to": format_instant(data_interval[1])}
-        return await self._calls.ask("POST", _path(name) + "/runs", Job, body=encode_object(body), **self._calls.once(idempotency_key))
+        sent = await by_reference(self._calls, encode_object(body))
+        job = await self._calls.ask("POST", _path(name) + "/runs", Job, body=sent, **self._calls.once(idempotency_key))
+        return as_sent(job, payload.get("payload"))
 
     async def backfill(self, name: str, from_at: datetime | str, to_at: datetime | str, *, dry_run: bool = False) -> Backfilled:
         """A run for each occurrence from `from_at` up to `to_at` (exclusive) that has no job; `dry_run` only counts. Raises `NotFound`."""
@@ -275,8 +281,11 @@ class Schedules:
         return await self._calls.ask("GET", _path(name) + "/runs", Runs, query=paging(limit, cursor))
 
     async def _schedule(self, method: str, path: str, **options: Any) -> Schedule:
+        if "body" in options:
+            options["body"] = await by_reference(self._calls, options["body"])
         return schedule_of((await self._calls.transport.call(method, path, **options)).body)
 
 
 class _OtherPayload(TypedDict, total=False):
     payload: Any
+    payload_ref: str

@@ -172,6 +172,8 @@ class Client(_Blocking[AsyncClient]):
     # Calls under way in other threads raise RuntimeError.
     close = _blocking(AsyncClient.close)
     request = _blocking(AsyncClient.request)
+    put_blob = _blocking(AsyncClient.put_blob)
+    get_blob = _blocking(AsyncClient.get_blob)
     claim = _blocking(AsyncClient.claim)
     complete_and_claim = _blocking(AsyncClient.complete_and_claim)
     heartbeat = _blocking(AsyncClient.heartbeat)

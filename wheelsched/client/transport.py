@@ -188,7 +188,7 @@ class Transport(ABC):
         # Bodies are small and the node is near: compressing them costs more than sending them.
         sent = {"Accept": "application/json, application/problem+json", "Accept-Encoding": "identity", **(headers or {})}
         if body is not None:
-            sent["Content-Type"] = "application/json"
+            sent.setdefault("Content-Type", "application/json")
         tries, unknown, renewed = 0, False, False
         while True:
             tries += 1

@@ -21,6 +21,12 @@ T = TypeVar("T")
 _NULL: Final = msgspec.Raw(b"null")
 
 
+def _payload(raw: msgspec.Raw, ref: str | None) -> Any:
+    if ref is not None and raw is _NULL:
+        raise LookupError(f"the payload is {ref}, which this call did not fetch; use client.jobs.get or client.get_blob")
+    return decode_json(raw)
+
+
 class _Record(msgspec.Struct, frozen=True, kw_only=True):
     pass
 
@@ -82,7 +88,7 @@ class Job(_Record, frozen=True, kw_only=True):
 
     @property
     def payload(self) -> Any:
-        return decode_json(self.payload_raw)
+        return _payload(self.payload_raw, self.payload_ref)
 
     @property
     def result(self) -> Any:
@@ -212,7 +218,7 @@ class ClaimedJob(_Record, frozen=True, kw_only=True):
 
     @property
     def payload(self) -> Any:
-        return decode_json(self.payload_raw)
+        return _payload(self.payload_raw, self.payload_ref)
 
 
 class Lease(_Record, frozen=True, kw_only=True):
@@ -302,7 +308,7 @@ class Schedule(_Record, frozen=True, kw_only=True):
 
     @property
     def payload(self) -> Any:
-        return decode_json(self.payload_raw)
+        return _payload(self.payload_raw, self.payload_ref)
 
 
 class Preview(_Record, frozen=True, kw_only=True):

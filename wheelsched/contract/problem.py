@@ -118,4 +118,6 @@ class Refused(Protocol):
 
 def refusal(reply: Refused) -> WheelschedError:
     """The error that a reply stands for."""
+    if pointer := getattr(reply, "pointer", ""):
+        return invalid(pointer, reply.detail)
     return BY_CODE.get(reply.refusal, WheelschedError)(reply.detail or reply.refusal)

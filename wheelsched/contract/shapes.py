@@ -137,6 +137,7 @@ class HttpTarget(Model, tag_field="type", tag="http", kw_only=True):
 
 
 Target = TaskTarget | HttpTarget
+PayloadRef = Annotated[str, Meta(description="Instead of payload: a blob, uploaded within the last 24 hours.")]
 
 
 class JobContent(Model, kw_only=True):
@@ -146,7 +147,7 @@ class JobContent(Model, kw_only=True):
     priority: PriorityName | UnsetType = UNSET
     target: Target | UnsetType = UNSET
     payload: Json | UnsetType = UNSET
-    payload_ref: Annotated[str, Meta(description="A blob's reference; refused, for there are no blobs yet.")] | UnsetType = UNSET
+    payload_ref: PayloadRef | UnsetType = UNSET
     retry: Retry | UnsetType = UNSET
     timeout_s: TimeoutS | UnsetType = UNSET
     start_deadline_s: (
@@ -203,6 +204,7 @@ class JobPatch(Model, kw_only=True):
     timing: Timing | UnsetType = UNSET
     priority: PriorityName | UnsetType = UNSET
     payload: Json | UnsetType = UNSET
+    payload_ref: PayloadRef | UnsetType = UNSET
     retry: Retry | UnsetType = UNSET
     timeout_s: TimeoutS | UnsetType = UNSET
     labels: Labels | UnsetType = UNSET
@@ -419,6 +421,7 @@ class RunCreate(Model, kw_only=True):
     delay_s: DelayS | UnsetType = UNSET
     data_interval: Annotated[Interval, Meta(description="What the run covers; none by default.")] | UnsetType = UNSET
     payload: Annotated[Json, Meta(description="Instead of the template's.")] | UnsetType = UNSET
+    payload_ref: PayloadRef | UnsetType = UNSET
 
 
 class BackfillRequest(Interval, kw_only=True):
@@ -979,6 +982,11 @@ class Transferring(msgspec.Struct, kw_only=True):
 
 
 _PATH_LENGTH_MAX = 4_096
+
+
+class BlobInfo(msgspec.Struct, kw_only=True):
+    payload_ref: str
+    size: int
 
 
 class BackupRequest(Model, kw_only=True):

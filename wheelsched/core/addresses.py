@@ -1,4 +1,4 @@
-"""Addresses of nodes, as the SDK and the commands are given them."""
+"""Addresses of nodes, as the SDK and the commands are given them, and of object stores."""
 
 from __future__ import annotations
 
@@ -52,3 +52,11 @@ def parse_addresses(urls: Sequence[str]) -> tuple[Address, ...]:
     if not urls:
         raise ValueError(f"no base_url given; for example {DEFAULT_URL}")
     return tuple(parse_address(url) for url in urls)
+
+
+def check_store_url(url: str) -> None:
+    """Raises ValueError for what names no folder or bucket. The message never has the URL, which may hold a secret."""
+    if not url.startswith(("file:///", "s3://", "gs://", "az://")) or not (url.startswith("file:") or urlsplit(url).netloc):
+        raise ValueError("is none of file:///folder, s3://bucket/prefix, gs://bucket/prefix and az://container/prefix")
+    if "?" in url or "#" in url or ("@" in url and not url.startswith("file:")):
+        raise ValueError("holds credentials or options; give them by the provider's environment variables, such as AWS_ACCESS_KEY_ID")

@@ -192,6 +192,17 @@ class StoreSettings(_Section, frozen=True):
     ] = 8 * 1024**3
 
 
+class BlobSettings(_Section, frozen=True):
+    url: Annotated[
+        str,
+        _doc("Where blobs are kept: file:///folder, s3://bucket/prefix, gs://… or az://…; empty: in node.data_dir, in a cluster nowhere."),
+    ] = ""
+
+
+class ArchiveSettings(_Section, frozen=True):
+    url: Annotated[str, _doc("Where finished jobs are written before they are purged, in the forms of blobs.url; empty: nowhere.")] = ""
+
+
 class ClockSettings(_Section, frozen=True):
     kind: Annotated[Literal["real", "virtual"], _doc("virtual stands still between calls of /v1/clock:advance (tests).")] = "real"
     start: Annotated[str, _doc("First instant of a virtual clock, RFC 3339; empty: now.")] = ""
@@ -216,13 +227,15 @@ class Settings(_Section, frozen=True):
     scheduler: SchedulerSettings = SchedulerSettings()
     executor: CallbackSettings = CallbackSettings()
     store: StoreSettings = StoreSettings()
+    blobs: BlobSettings = BlobSettings()
+    archive: ArchiveSettings = ArchiveSettings()
     clock: ClockSettings = ClockSettings()
     logging: LoggingSettings = LoggingSettings()
     auth: AuthSettings = AuthSettings()
 
 
 # What is compared when two nodes meet (peers/handshake.py). Files are each node's own.
-_SHARED = ("cluster.", "limits.", "scheduler.")
+_SHARED = ("cluster.", "blobs.", "archive.", "limits.", "scheduler.")
 _OWN = ("cluster.secret_file", "cluster.tls.")
 
 

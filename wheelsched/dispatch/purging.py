@@ -20,7 +20,7 @@ from wheelsched.dispatch.queues import QueueMemory, Queues
 from wheelsched.dispatch.waking import Waking
 from wheelsched.model import keys
 from wheelsched.model.commands import Purge
-from wheelsched.model.rows import decode_done
+from wheelsched.model.rows import JobState, decode_done
 from wheelsched.model.states import FINAL, Status
 from wheelsched.replica import RaftReplicas
 from wheelsched.store import Rows, Store
@@ -56,7 +56,9 @@ class _Look:
 
 
 class Purging:
-    """The finished jobs of all groups in `led`."""
+    """The finished jobs of all groups in `led`. `node/archive.py` writes them down first."""
+
+    is_thorough = False  # `SLICES_MAX` does not count
 
     def __init__(
         self, queues: Queues, store: Store, replicas: RaftReplicas, clock: Clock, *, led: Sequence[int], interval_s: float
@@ -93,17 +95,28 @@ class Purging:
         """A whole sweep if it is time; returns how many jobs were removed."""
         async with self._turn:
             now_ms = self._clock.wall_ms()
-            if now_ms < self._next_ms or self.on_hold:
+            if self.on_hold or not self._is_time(now_ms):
                 return 0
             self._next_ms = now_ms + self._interval_ms
-            begun, self._begun = self._begun, set()
-            removed = 0
-            for number, queue in enumerate(list(self._queues)):
-                if groups := self._groups_to_look_at(queue, begun, now_ms):
-                    removed += await self._look(queue, groups, now_ms)
-                if groups or not number % QUEUES_A_TURN:
-                    await asyncio.sleep(0)  # some hundred seeks a queue: let others have their turn
-            return removed
+            return await self._sweep(now_ms)
+
+    def _is_time(self, now_ms: int) -> bool:
+        return now_ms >= self._next_ms
+
+    async def _sweep(self, now_ms: int) -> int:
+        begun, self._begun = self._begun, set()
+        removed = 0
+        for number, queue in enumerate(list(self._queues)):
+            if groups := self._groups_to_look_at(queue, begun, now_ms):
+                removed += await self._look(queue, groups, now_ms)
+            if groups or not number % QUEUES_A_TURN:
+                await asyncio.sleep(0)  # some hundred seeks a queue: let others have their turn
+        return removed
+
+    def _forget_looks(self) -> None:
+        """The next sweep looks at everything."""
+        self._looks.clear()
+        self._stretches.clear()
 
     def _groups_to_look_at(self, queue: QueueMemory, begun: set[int], now_ms: int) -> list[int]:
         look = self._looks.get(queue)
@@ -163,14 +176,15 @@ class Purging:
         now_ms = command.before_ms + retention_ms
         prefix = keys.done_prefix(group, command.tenant, command.queue, command.status)
         removed = in_vain = 0
-        while in_vain < SLICES_MAX:
+        while in_vain < SLICES_MAX or self.is_thorough:
             start = prefix + command.after + b"\0" if command.after else prefix
             rows = self._store.scan(keys.DONE, start, prefix + end + b"\0", SLICE_JOBS)
-            left_ms = [at_ms for at_ms in _over_at_ms(rows, retention_ms) if at_ms > now_ms]
-            if over_count := len(rows) - len(left_ms):
-                count = await self._propose(group, command)
+            ends = _over_at_ms(rows, retention_ms)
+            left_ms = [at_ms for _, at_ms in ends if at_ms > now_ms]
+            if over := [state for state, at_ms in ends if at_ms <= now_ms]:
+                count = await self._remove(group, command, over)
                 removed += count
-                if count < over_count:
+                if count < len(over):
                     break  # the group does not answer, or jobs came in between
             else:
                 in_vain += 1
@@ -192,6 +206,10 @@ class Purging:
             return max(DEAD_RETENTION_MS, queue.settings.retention_ms)
         # A discarded job's key is refused until its row's own `keep_until`.
         return 0 if status == Status.DISCARDED else queue.settings.retention_ms
+
+    async def _remove(self, group: int, command: Purge, over: Sequence[JobState]) -> int:
+        """How many jobs are taken care of. `over`: those that the command would remove now."""
+        return await self._propose(group, command)
 
     async def _propose(self, group: int, command: Purge) -> int:
         """How many jobs that removed; 0 where the group has not answered, now or to what was proposed before."""
@@ -216,7 +234,7 @@ def _append(stretches: list[_Stretch], stretch: _Stretch) -> None:
     stretches.append(stretch)
 
 
-def _over_at_ms(rows: Rows, retention_ms: int) -> list[int]:
+def _over_at_ms(rows: Rows, retention_ms: int) -> list[tuple[JobState, int]]:
     """When each of these is over."""
     states = [decode_done(row).state for _, row in rows]
-    return [max(state.finished_at_ms + retention_ms + 1, state.keep_until_ms) for state in states]
+    return [(state, max(state.finished_at_ms + retention_ms + 1, state.keep_until_ms)) for state in states]

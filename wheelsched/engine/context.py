@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id, order_at, serial_of, spread_hash
 from wheelsched.core.invariants import invariant
+from wheelsched.engine.blobs import free_blobs, keep_blobs
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import audit, keys
 from wheelsched.model.audit import AuditRow, Author
@@ -136,12 +137,13 @@ class Context:
         counts.stored_bytes += after.stored_bytes
         self.effects.append(JobsChanged(cause, [] if before is None else [before], [after]))
 
-    def forget(self, cause: str, before: JobState, *, actor: str = "") -> None:
+    def forget(self, cause: str, before: JobState, job_row: bytes, *, actor: str = "") -> None:
         """Delete the state row of a job that is gone."""
         if cause != "purge":
             record = AttemptRow(self.time_ms, cause, int(self.seen(before)), DISCARDED, before.attempt, actor=actor)
             self.records[before.job_id, before.version, cause] = record
         self.txn.put_state(before.job_id, None)
+        free_blobs(self.txn, before.job_id, split_job(job_row)[0])
         self.drop_run(before)
         if is_flow(before):
             self.txn.delete(keys.SCHEDULES, flow_key(self.group, before.job_id))
@@ -160,6 +162,7 @@ class Context:
         index_key = index_key_of(group, state)
         self.txn.put(keys.JOBS, job_key, encode_job(state, spec, payload))
         self.txn.put(keys.INDEX, index_key, encode_index(state.lane, state.priority, state.version))
+        keep_blobs(self.txn, state.job_id, spec)
         if state.run is not None and state.run.schedule_id:
             self.txn.put(keys.SCHEDULES, self._run_key(state, state.run), b"")
 
@@ -168,7 +171,7 @@ class Context:
         return self._read_job(state, job_key_of(self.group, state))
 
     def drop_job(self, state: JobState) -> None:
-        """Delete the rows that `put_job` wrote."""
+        """Delete the rows that `put_job` wrote; its blobs are still kept."""
         group, txn = self.group, self.txn
         txn.delete(keys.JOBS, job_key_of(group, state))
         txn.delete(keys.INDEX, index_key_of(group, state))

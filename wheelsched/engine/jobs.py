@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id, spread_hash
 from wheelsched.engine import clearing, flows, schedules
+from wheelsched.engine.blobs import free_blobs, refuse_old_blobs
 from wheelsched.engine.context import (
     CANCEL_REQUESTED,
     CANCELLED,
@@ -43,6 +44,8 @@ def create(context: Context, command: Create) -> Reply:
     existing = context.txn.state(job_id) if fingerprint else None
     if existing is not None and (existing.status != DISCARDED or existing.keep_until_ms > context.stamp_ms):
         return created_again(existing, fingerprint)
+    if refusal := refuse_old_blobs(context.stamp_ms, command.spec):
+        return refusal
     spec = decode_spec(command.spec)
     base_ms = command.run_at_ms if command.run_at_ms != -1 else context.stamp_ms + command.delay_ms
     if command.spread_ms > 0:
@@ -87,6 +90,8 @@ def update(context: Context, command: Update) -> Reply:
     spec_bytes, payload = split_job(context.job_row(before))
     spec = decode_spec(spec_bytes)
     new_spec = _changed_spec(spec, command)
+    if refusal := refuse_old_blobs(context.stamp_ms, encode_spec(new_spec), before=spec_bytes):
+        return refusal
     after = _changed_state(context, before, spec, new_spec, command)
     waits_for_schedule = before.run is not None and before.run.phase <= _BUFFERED
     if waits_for_schedule or is_flow(before):
@@ -100,6 +105,7 @@ def update(context: Context, command: Update) -> Reply:
         if (run := schedules.move(context, before, command.successor)) is None:
             return Reply(schedules.OUTDATED, state=before)
         after = replace(after, held=True, run=run)
+    free_blobs(context.txn, before.job_id, spec_bytes)
     spec_bytes = encode_spec(new_spec)
     stored_bytes = len(spec_bytes) + len(new_payload)
     after = replace(after, version=before.version + 1, updated_at_ms=context.time_ms, change=command.number, stored_bytes=stored_bytes)
@@ -128,7 +134,7 @@ def _changed_spec(spec: JobSpec, command: Update) -> JobSpec:
     if command.window_ms != -1:
         changes["window_ms"] = command.window_ms
     if command.payload is not None:
-        changes["payload_ref"] = ""
+        changes["payload_ref"] = command.payload_ref
     return replace(spec, **changes) if changes else spec
 
 
@@ -257,9 +263,9 @@ def discard(context: Context, command: Discard) -> Reply:
         return not_found(command.job_id)
     if before.status != DEAD:
         return finished(before, "discarded")
-    context.take_done(before)
+    done = context.take_done(before)
     drop_attempts(context, before)
-    context.forget("discard", before, actor=command.author.name)
+    context.forget("discard", before, done.job, actor=command.author.name)
     if before.fingerprint:
         tombstone = replace(
             before,

@@ -8,7 +8,7 @@ from wheelsched.engine.context import DISCARDED, SUCCEEDED, Context
 from wheelsched.model import keys
 from wheelsched.model.commands import Purge, Reply
 from wheelsched.model.flows import is_flow
-from wheelsched.model.rows import JobState, decode_done
+from wheelsched.model.rows import DoneRow, JobState, decode_done
 
 # Create, claim and success: a job that ended so has no row in `attempts`.
 _VERSION_PLAIN: Final = 3
@@ -23,12 +23,16 @@ def purge(context: Context, command: Purge) -> Reply:
     start = prefix + command.after + b"\0" if command.after else prefix
     rows = context.txn.scan(keys.DONE, start, keys.prefix_end(prefix), command.limit)
     removed: list[bytes] = []
+    only = None if command.only is None else dict(command.only)
     head = 0  # how many rows from the start on were removed without a gap
     for looked_at, (key, row) in enumerate(rows):
-        state = decode_done(row).state
+        done = decode_done(row)
+        state = done.state
         if state.finished_at_ms >= command.before_ms or state.keep_until_ms > context.stamp_ms:
             continue
-        forget_finished(context, state)
+        if only is not None and only.get(state.job_id) != state.version:
+            continue
+        forget_finished(context, done)
         removed.append(key)
         if head == looked_at:
             head += 1
@@ -49,14 +53,15 @@ def drop_attempts(context: Context, state: JobState) -> None:
     context.txn.delete_range(keys.ATTEMPTS, keys.attempt_key(group, job_id, 0), keys.attempt_key(group, job_id, state.version) + b"\0")
 
 
-def forget_finished(context: Context, state: JobState) -> None:
+def forget_finished(context: Context, done: DoneRow) -> None:
     """All rows of a finished job go but the one in `done`."""
+    state = done.state
     if state.status == DISCARDED:
         # Its attempts, its count and the news of its end went when it was discarded.
         context.txn.put_state(state.job_id, None)
         return
     drop_attempts(context, state)
-    context.forget("purge", state)
+    context.forget("purge", state, done.job)
 
 
 def _delete_done(context: Context, removed: list[bytes], head: int, start: bytes) -> None:

@@ -69,7 +69,7 @@ def _new_ones(context: Context, commands: Sequence[AnyCommand], start: int) -> l
     """Keyed creates from `start` on, up to one whose key has made a job, be it in this very run."""
     found: dict[bytes, Create] = {}
     for command in islice(commands, start, None):
-        if type(command) is not Create or not command.fingerprint or command.minute_max:
+        if type(command) is not Create or not command.fingerprint or command.minute_max or not command.payload:
             break
         if command.job_id in found or context.txn.state(command.job_id) is not None:
             break

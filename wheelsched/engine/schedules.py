@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from wheelsched.core.ids import occurrence_id
 from wheelsched.core.invariants import invariant
 from wheelsched.engine import flows
+from wheelsched.engine.blobs import free_blobs, keep_blobs, refuse_old_blobs
 from wheelsched.engine.context import CANCEL_REQUESTED, SCHEDULED, SKIPPED, Context, created_again, placed
 from wheelsched.engine.purge import drop_attempts
 from wheelsched.model import keys
@@ -26,7 +27,7 @@ from wheelsched.model.audit import Pause
 from wheelsched.model.commands import Backfill, Create, DropSchedule, Occur, PauseSchedule, PutSchedule, Reply, Rezone, RunNow, StartRun
 from wheelsched.model.effects import CaughtUp, JobsChanged, OccurrencesSkipped, ScheduleChanged
 from wheelsched.model.flows import is_flow, is_running_flow
-from wheelsched.model.rows import JobState, decode_definition, decode_spec, encode_row, is_final, run_instant_ms, split_job
+from wheelsched.model.rows import JobState, decode_definition, decode_spec, encode_row, encode_spec, is_final, run_instant_ms, split_job
 from wheelsched.model.schedules import (
     LATE_ALLOWED_MS,
     REASONS,
@@ -73,10 +74,12 @@ def put_schedule(context: Context, command: PutSchedule) -> Reply:
     """Create or replace. `count` of the reply is 1 where it was created."""
     wanted = decode_definition(command.definition)
     existing = _definition(context, wanted.tenant, wanted.name)
+    if existing is not None and command.create:
+        return _create_again(existing, wanted)
+    if refusal := refuse_old_blobs(context.stamp_ms, wanted.spec, before=existing.spec if existing else b"", under="/job_template"):
+        return refusal
     if existing is None:
         return _create(context, command, wanted)
-    if command.create:
-        return _create_again(existing, wanted)
     if command.if_version and command.if_version != existing.version:
         detail = f"schedule {existing.name} is at version {existing.version}, not {command.if_version}; read it again"
         return Reply("version-mismatch", detail)
@@ -108,6 +111,7 @@ def put_schedule(context: Context, command: PutSchedule) -> Reply:
         course.first_from_ms = -1  # a first run covers neither what another pattern had nor what was only watched
     if existing.overlap == _ALLOW and wanted.overlap != _ALLOW:
         _adopt_runs(context, course)
+    free_blobs(context.txn, existing.schedule_id, existing.spec)
     definition = replace(
         wanted,
         schedule_id=existing.schedule_id,
@@ -149,6 +153,7 @@ def _store(context: Context, definition: Definition, course: Course, following: 
     course.zone = definition.zone
     course.skip_count = 0  # what is left out from now on may be of another pattern
     context.txn.put(keys.SCHEDULES, keys.definition_key(context.group, definition.tenant, definition.name), encode_row(definition))
+    keep_blobs(context.txn, definition.schedule_id, definition.spec)
     # By a new jitter or window it might have been to start before now: it is not late for that.
     _insert_next(context, definition, course, NextRun() if definition.paused else following, earliest_ms=context.stamp_ms)
     context.effects.append(ScheduleChanged(definition.tenant, definition.name))
@@ -176,6 +181,7 @@ def forget_schedule(context: Context, definition: Definition) -> None:
     _withdraw_next(context, _course(context, definition))
     txn.delete(keys.SCHEDULES, keys.definition_key(group, tenant, name))
     txn.put_course(tenant, name, None)
+    free_blobs(txn, definition.schedule_id, definition.spec)
     prefix = keys.skips_prefix(group, definition.schedule_id)
     txn.delete_range(keys.SCHEDULES, prefix, keys.prefix_end(prefix))
     context.effects.append(ScheduleChanged(tenant, name))
@@ -491,6 +497,11 @@ def start_run(context: Context, command: StartRun) -> Reply:
     if definition is None:
         return _no_schedule(command.name)
     course = _course(context, definition)
+    if command.payload is not None:
+        spec = encode_spec(replace(decode_spec(definition.spec), payload_ref=command.payload_ref))
+        if refusal := refuse_old_blobs(context.stamp_ms, spec, before=definition.spec):
+            return refusal
+        definition = replace(definition, spec=spec)
     at_ms = command.run_at_ms if command.run_at_ms != -1 else context.stamp_ms + command.delay_ms
     phase = _SET
     if at_ms <= context.stamp_ms:
@@ -771,9 +782,10 @@ def _withdraw_next(context: Context, course: Course) -> None:
 
 def withdraw(context: Context, before: JobState) -> None:
     """Its rows go, as though never made, so that the same instant can be inserted again."""
+    job_row = context.job_row(before)
     context.drop_job(before)
     drop_attempts(context, before)
-    context.forget("withdraw", before)
+    context.forget("withdraw", before, job_row)
 
 
 def _is_due(context: Context, definition: Definition, course: Course) -> bool:

@@ -49,7 +49,7 @@ def _wipe_history(context: Context, tenant: str, limit: int) -> int:
     prefix = keys.counts_prefix(context.group, tenant)
     rows = context.txn.scan(keys.DONE, prefix, keys.prefix_end(prefix), limit)
     for key, row in rows:
-        forget_finished(context, decode_done(row).state)
+        forget_finished(context, decode_done(row))
         context.txn.delete(keys.DONE, key)
     return len(rows)
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import chain
 from typing import Any, Final, Self
 
@@ -25,11 +25,12 @@ from wheelsched.contract.shapes import SecretHeader
 from wheelsched.contract.targets import origin_of
 from wheelsched.core.instants import format_instant, to_ms
 from wheelsched.executor.addresses import Network, is_address, may_be_called, plain_host
+from wheelsched.executor.blobs import BlobBody, BlobSource, BlobUnavailable
 from wheelsched.executor.hosts import Host, Hosts, SecretMissing
 from wheelsched.executor.names import Names
 from wheelsched.executor.outcomes import BODY_BYTES_MAX, HttpAnswer, NoAnswer, Trouble
 from wheelsched.executor.protocol import ClaimedCallback
-from wheelsched.webhooks import signed
+from wheelsched.webhooks import Signer
 
 log = structlog.get_logger("wheelsched.executor")
 
@@ -49,6 +50,7 @@ class _Progress:
 
     tenant: str
     is_connection_new: bool = False
+    is_signing_blob: bool = False
     refused: str = ""
     is_dialled: bool = False
     status: int | None = None
@@ -72,6 +74,7 @@ class Caller:
         allowed: Sequence[Network],
         hosts: Hosts,
         names: Names,
+        blobs: BlobSource | None = None,
         proxy: str = "",
         version: str = "",
         connections_max: int = 4_000,
@@ -80,6 +83,7 @@ class Caller:
         self._allowed = allowed
         self._hosts = hosts
         self._names = names
+        self._blobs = blobs
         self._proxy = proxy or None
         self._agent = f"wheelsched/{version}" if version else "wheelsched"
         self._connections_max = connections_max
@@ -95,6 +99,8 @@ class Caller:
         await self._kept.close()
         await self._fresh.close()
         self._names.close()
+        if self._blobs is not None:
+            await self._blobs.close()
 
     def _session(self, *, force_close: bool = False) -> aiohttp.ClientSession:
         connector = _Connector(
@@ -139,6 +145,8 @@ class Caller:
         except SecretMissing as error:
             return NoAnswer("secret-missing", str(error))
         except Exception as error:
+            if progress.is_signing_blob or isinstance(error.__cause__, BlobUnavailable):
+                return NoAnswer("blob-unavailable", f"{job.payload_ref} cannot be read: {str(error.__cause__ or error) or 'not in time'}")
             if progress.refused and not progress.is_dialled:
                 return _refused(progress.refused)
             return _no_answer(error, job, progress.status)
@@ -150,12 +158,16 @@ class Caller:
         host = self._hosts.get(job.tenant, place.host) if place.url.scheme == "https" else None
         if host is not None and host.fault:
             raise SecretMissing(host.fault)
-        body = b"" if job.target.method in _WITHOUT_BODY else bytes(job.payload)
+        now_s = self._wall_s()
+        headers = self._headers(job, host, now_s)
+        signer = Signer(idempotency_key=job.idempotency_key, at_s=int(now_s), secrets=job.signing_secrets)
+        body = None if job.target.method in _WITHOUT_BODY else await self._signed_body(job, signer, progress)
+        headers.update(signer.headers())
         request = {
             "method": job.target.method,
             "url": place.url,
-            "data": body or None,
-            "headers": self._headers(job, body, host),
+            "data": body,
+            "headers": headers,
             "ssl": True if host is None or host.tls is None else host.tls,
             "proxy": self._proxy,
             "allow_redirects": False,
@@ -171,11 +183,26 @@ class Caller:
                 raise
         return await _exchange(self._fresh, request, progress)
 
-    def _headers(self, job: ClaimedCallback, body: bytes, host: Host | None) -> CIMultiDict[str]:
+    async def _signed_body(self, job: ClaimedCallback, signer: Signer, progress: _Progress) -> bytes | BlobBody:
+        if job.payload_ref is None:
+            signer.update(body := bytes(job.payload))
+            return body
+
+        async def sign(piece: bytes) -> None:
+            signer.update(piece)
+
+        assert self._blobs is not None
+        read = partial(self._blobs.read, job.tenant, job.payload_ref)
+        progress.is_signing_blob = True
+        size = await read(sign)
+        progress.is_signing_blob = False
+        return BlobBody(read, size)
+
+    def _headers(self, job: ClaimedCallback, host: Host | None, now_s: float) -> CIMultiDict[str]:
         """`host`: whose secrets may be sent; None where the connection is open to everybody."""
         headers = CIMultiDict({"User-Agent": self._agent})
         if job.target.method not in _WITHOUT_BODY:
-            headers["Content-Type"] = "application/json"
+            headers["Content-Type"] = "application/json" if job.payload_ref is None else "application/octet-stream"
         for name, value in job.target.headers.items():
             if isinstance(value, SecretHeader):
                 if host is None:
@@ -183,7 +210,6 @@ class Caller:
                 headers[name] = host.value(value.secret)
             else:
                 headers[name] = value
-        now_s = self._wall_s()
         own = {
             "Idempotency-Key": job.idempotency_key,
             "Wheelsched-Job-Id": job.job_id,
@@ -200,7 +226,6 @@ class Caller:
         ):
             if given is not None:
                 own[name] = given
-        own |= signed(body, idempotency_key=job.idempotency_key, at_s=int(now_s), secrets=job.signing_secrets)
         headers.update(own)
         return headers
 

@@ -20,7 +20,9 @@ BODY_BYTES_MAX: Final = 64 * 1024
 KEPT_BYTES_MAX: Final = 4 * 1024
 
 Endpoint: TypeAlias = Literal["success", "failure", "alive"]
-Trouble: TypeAlias = Literal["timeout", "connection", "tls", "dns", "invalid-answer", "address-refused", "secret-missing"]
+Trouble: TypeAlias = Literal[
+    "timeout", "connection", "tls", "dns", "invalid-answer", "address-refused", "secret-missing", "blob-unavailable"
+]
 
 _BUSY: Final = frozenset({408, 425, 429})
 _WITH_RETRY_AFTER: Final = (429, 503)
@@ -84,8 +86,8 @@ def end_of(token: str, came: HttpAnswer | NoAnswer, *, retry_on: Collection[int]
 
 def _unanswered(token: str, came: NoAnswer) -> CallReport:
     error = _error(came.trouble, came.message, came)
-    # Neither is the receiver's doing. A secret may be written later; an address does not become another one.
-    endpoint: Endpoint | None = None if came.trouble in ("address-refused", "secret-missing") else "failure"
+    # None of these is the receiver's doing. A secret may be written later; an address does not become another one.
+    endpoint: Endpoint | None = None if came.trouble in ("address-refused", "secret-missing", "blob-unavailable") else "failure"
     outcome: Final = "fatal_failure" if came.trouble == "address-refused" else "retryable_failure"
     has_timed_out = came.trouble == "timeout"
     return CallReport(token, outcome, error=error, http_status=came.status, endpoint=endpoint, has_timed_out=has_timed_out)

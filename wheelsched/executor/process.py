@@ -15,6 +15,7 @@ import structlog
 
 from wheelsched.client import AsyncClient
 from wheelsched.executor.addresses import networks
+from wheelsched.executor.blobs import BlobSource
 from wheelsched.executor.caller import Caller
 from wheelsched.executor.hosts import Hosts
 from wheelsched.executor.names import Names
@@ -53,6 +54,7 @@ async def _run(settings: ExecutorSettings) -> None:
         allowed=networks(settings.allow_networks),
         hosts=hosts,
         names=Names(),
+        blobs=BlobSource(settings.socket),
         proxy=settings.proxy,
         version=settings.version,
         connections_max=settings.max_concurrency,

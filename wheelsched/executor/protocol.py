@@ -53,6 +53,7 @@ class ClaimedCallback(msgspec.Struct, frozen=True, kw_only=True):
     target: StoredTarget
     signing_secrets: tuple[str, ...]
     payload: msgspec.Raw = msgspec.Raw(b"null")
+    payload_ref: str | None = None
     schedule: str | None = None
     scheduled_for: str | None = None
     traceparent: str | None = None

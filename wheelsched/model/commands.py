@@ -35,7 +35,7 @@ class Create(Command, frozen=True, tag="c"):
     window_ms: int  # 0: precise
     spread_ms: int  # a batch spread over a window; 0: not
     spec: bytes  # JobSpec, with the same window_ms
-    payload: bytes
+    payload: bytes  # empty: the spec names a blob
     fingerprint: bytes = b""
     order: int = 0  # among all that the node which took the request has made jobs of; 0: the entry's time says enough
     minute_max: int = 0  # the group's part of its tenant's `max_due_per_minute`; 0: no limit
@@ -74,6 +74,7 @@ class Update(Command, frozen=True, tag="u"):
     actor: str = ""
     successor: Successor | None = None  # of a schedule's next occurrence whose time this changes
     number: int = 0  # drawn for it, and kept by the job: sent once more, for its answer was lost, it is answered and not refused
+    payload_ref: str = ""  # with an empty `payload`
 
 
 class Cancel(Command, frozen=True, tag="x"):
@@ -193,6 +194,7 @@ class Purge(Command, frozen=True, tag="p"):
     before_ms: int
     limit: int = 200
     after: bytes = b""
+    only: tuple[tuple[bytes, int], ...] | None = None  # (job id, version): no others, for these are what the archive holds
 
 
 class PutQueue(Command, frozen=True, tag="q"):
@@ -289,6 +291,7 @@ class StartRun(Command, frozen=True, tag="M"):
     fingerprint: bytes = b""
     actor: str = ""
     interval: tuple[int, int] = (-1, -1)  # what it covers: (from, to)
+    payload_ref: str = ""  # with an empty `payload`
 
 
 class Backfill(Command, frozen=True, tag="B"):
@@ -414,6 +417,7 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
     count: int = 0  # Purge: jobs removed
     cursor: bytes = b""  # Purge: where to go on; empty: the end was reached
     counts: tuple[int, ...] = ()  # Backfill: runs made, occurrences left out, occurrences that had a job
+    pointer: str = ""  # of a refusal: the field at fault
 
 
 class EntryPayload(msgspec.Struct, array_like=True, frozen=True, gc=False):

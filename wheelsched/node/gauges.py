@@ -49,6 +49,8 @@ class Gauges:
         yield "store_bytes", (), store.disk_bytes
         yield "disk_free_bytes", (), store.disk_free_bytes
         yield "executor_restarts_total", (), node.executor_restarts()
+        yield "archive_lag_seconds", (), node.archive.lag_s if node.archive else 0
+        yield "archive_dropped_total", (), node.archive.dropped_count if node.archive else 0
         yield "time_zone_data_info", (node.zones.version,), 1
         files = (node.settings.http.tls.cert_file, node.settings.cluster.tls.cert_file)
         yield "certificate_end_timestamp_seconds", (), min((certificate_end_s(file) for file in files if file), default=0)

@@ -98,9 +98,12 @@ class Jobs:
             # Heartbeats moved it in memory only.
             expires_at_ms = self._clock.wall_ms() + lease.deadline_ms - self._clock.mono_ms()
             record = replace(record, state=replace(record.state, lease_expires_at_ms=expires_at_ms))
+        return record, self.transitions(job_id)
+
+    def transitions(self, job_id: bytes) -> list[tuple[int, AttemptRow]]:
         prefix = keys.state_key(group_of(job_id, self._group_count), job_id)
         rows = self._store.scan(keys.ATTEMPTS, prefix, keys.prefix_end(prefix), 10_000)
-        return record, [(keys.attempt_version(key), decode_attempt(row)) for key, row in rows]
+        return [(keys.attempt_version(key), decode_attempt(row)) for key, row in rows]
 
     def record_of(self, state: JobState) -> JobRecord | None:
         """The whole job of a state row."""

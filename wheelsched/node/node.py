@@ -32,8 +32,10 @@ from wheelsched.model.commands import AnyCommand, Backfill, Complete, Extend, Pu
 from wheelsched.model.effects import Effect
 from wheelsched.node.access import Access
 from wheelsched.node.allowances import Allowances
+from wheelsched.node.archive import Archive
 from wheelsched.node.audit import AuditLog
 from wheelsched.node.backup import Backups
+from wheelsched.node.blobs import Blobs
 from wheelsched.node.calls import Call
 from wheelsched.node.clock_guard import ClockGuard
 from wheelsched.node.forecast import Forecasts
@@ -175,9 +177,12 @@ class Node:
             self._read_backup,
             cluster_id=lambda: b"" if self.membership is None else self.membership.cluster_id,
         )
+        self.blobs = Blobs(settings, store, self.replicas, self.leaders, clock, rng, lambda: self.dispatcher.on_hold)
+        self.archive = Archive(settings, self.dispatcher, store, self.replicas, clock, rng) if settings.archive.url else None
+        self.dispatcher.purging = self.archive or self.dispatcher.purging
         self.files = Files()
         self.access = Access(store, clock, settings, self.files, metrics.auth_refusals, catch_up=self._catch_up, tell=self._tell_meta)
-        self.tenants = Tenants(store, self.access, self.leaders, clock, group_count=self._group_count)
+        self.tenants = Tenants(store, self.access, self.leaders, self.blobs, clock, group_count=self._group_count)
         self.audit = AuditLog(store, self.leaders, self.propose_meta)
         self.quotas = Quotas(self.leaders, self.access, self.dispatcher, group_count=self._group_count)
         self.leaders.serve(HEARTBEAT, self._beat_all)
@@ -274,6 +279,7 @@ class Node:
         yield "lag", self.lag.run()
         yield "upkeep", self._upkeep()
         yield "time zones", self.zones.run()
+        yield "blobs", self.blobs.run()
         yield "files", self.files.run()
         yield "access", self.access.run()
         yield "quotas", self.quotas.run()
@@ -618,6 +624,7 @@ class Node:
             clock.advance_to(to_ms)
             await self.dispatcher.turn()
         self._is_settled = True
+        await self.blobs.turn()
 
     # What operators see.
 

@@ -13,9 +13,10 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
+from wheelsched.contract.problem import refusal
 from wheelsched.core import limits
 from wheelsched.core.clock import Clock, Rng
-from wheelsched.core.errors import BY_CODE, InvalidRequest, NotFound, Unavailable, WheelschedError
+from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable
 from wheelsched.core.ids import group_of, keyed_run_id, new_run_id, new_schedule_id
 from wheelsched.cron import Timing
 from wheelsched.cron.words import in_words
@@ -297,10 +298,11 @@ class Schedules:
         fingerprint: bytes,
         actor: str,
         interval: tuple[int, int] = (-1, -1),
+        payload_ref: str = "",
     ) -> Reply:
         """A run by hand (`run_at_ms` -1: after the delay). Refusals: not-found, concurrency-limit, idempotency-key-reused."""
         job_id = keyed_run_id(tenant, name, key) if key else new_run_id(tenant, name, self._clock.wall_ms(), self._rng)
-        command = StartRun(job_id, tenant, name, run_at_ms, delay_ms, payload, fingerprint if key else b"", actor, interval)
+        command = StartRun(job_id, tenant, name, run_at_ms, delay_ms, payload, fingerprint if key else b"", actor, interval, payload_ref)
         return await self._propose(self._group(tenant, name), command)
 
     async def backfill(
@@ -331,7 +333,7 @@ class Schedules:
                 tries += 1
                 continue
             if reply.refusal:
-                raise _error(reply)
+                raise refusal(reply)
             totals = [total + part for total, part in zip(totals, reply.counts, strict=True)]
             if totals[0]:
                 author = NOBODY  # it is on record
@@ -424,13 +426,9 @@ class Schedules:
                 await self._dispatcher.occurrences.decide_now(tenant, name)
             elif reply.refusal != OUTDATED:
                 if reply.refusal:
-                    raise _error(reply)
+                    raise refusal(reply)
                 return reply
         raise _busy()
-
-
-def _error(reply: Reply) -> WheelschedError:
-    return BY_CODE[reply.refusal](reply.detail)
 
 
 def _busy() -> Unavailable:

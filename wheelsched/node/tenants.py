@@ -17,6 +17,7 @@ from wheelsched.model.access import TenantRow, TokenRow
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, CreateToken, DropTenant, PutTenant, Reply, RevokeToken, RotateToken, WipeTenant
 from wheelsched.node.access import Access
+from wheelsched.node.blobs import Blobs
 from wheelsched.node.calls import Call
 from wheelsched.node.leaders import Leaders
 from wheelsched.store import Store
@@ -33,10 +34,11 @@ Token = tuple[str, bytes, TokenRow]  # tenant, empty of a cluster token; digest
 class Tenants:
     """Who was told of a change finds it in the next answer of any node. `tenant` empty: of all tenants, and of none."""
 
-    def __init__(self, store: Store, known: Access, leaders: Leaders, clock: Clock, *, group_count: int) -> None:
+    def __init__(self, store: Store, known: Access, leaders: Leaders, blobs: Blobs, clock: Clock, *, group_count: int) -> None:
         self._store = store
         self._known = known
         self._leaders = leaders
+        self._blobs = blobs
         self._clock = clock
         self._group_count = group_count
         leaders.serve(CATCH_UP, known.catch_up)
@@ -139,6 +141,8 @@ class Tenants:
                 # A call that was let in before may bring it one more job.
                 is_last = self._clock.wall_ms() >= row.deleted_at_ms + UNDER_WAY_MS
                 if not await self._wipe(tenant, range(self._group_count)) and is_last:
+                    # With the store out of reach they are left to the daily sweep.
+                    await self._blobs.sweep(tenant, row.deleted_at_ms + UNDER_WAY_MS)
                     await self._wipe(tenant, (keys.META_GROUP,))
 
     async def _wipe(self, tenant: str, groups: Sequence[int]) -> int:

@@ -20,6 +20,7 @@ import msgspec
 import yaml
 from msgspec import inspect
 
+from wheelsched.core.addresses import check_store_url
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.settings import AuthSettings, Fault, Settings, SettingsError, own_address, peer_listener, raft_ids, split_address
 from wheelsched.core.tokens import tokens_of
@@ -519,6 +520,12 @@ def _contradictions(settings: Settings) -> Iterator[tuple[str, str]]:
             ipaddress.ip_network(text)
         except ValueError as error:
             yield f"executor.allow_networks[{number}]", f"executor.allow_networks {text!r} is no network: {error}"
+    for key, url in (("blobs.url", settings.blobs.url), ("archive.url", settings.archive.url)):
+        try:
+            if url:
+                check_store_url(url)
+        except ValueError as error:
+            yield key, f"{key} {error}"
     store = settings.store
     if store.free_bytes_stop > store.free_bytes_min:
         yield (

@@ -64,6 +64,10 @@ SECTIONS: Final = {
         Family("counter", "callback_addresses_refused_total", "HTTP callbacks to addresses that may not be called."),
         Family("counter", "executor_restarts_total", "Processes that make HTTP callbacks and ended unasked."),
     ),
+    "The archive": (
+        Family("gauge", "archive_lag_seconds", "How long finished jobs have waited for an archive that is out of reach."),
+        Family("counter", "archive_dropped_total", "Jobs purged without the archive, which was out of reach while the disk was low."),
+    ),
     "The API": (
         Family("counter", "http_requests_total", "Calls answered.", "method", "path", "status"),
         Family("histogram", "http_request_seconds", "From the last header to the answer, waits of claims included.", "method", "path"),

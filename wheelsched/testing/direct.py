@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import AsyncIterator, Awaitable
 from typing import Protocol, TypeVar
 
 from multidict import CIMultiDict
@@ -57,6 +57,8 @@ class DirectTransport(Transport):
             raise
         except (TimeoutError, Gone) as error:
             raise unanswered(address, request, error) from error
+        if response.download is not None:
+            response.body = b"".join([piece async for piece in response.download.pieces])
         lines = (line.decode().partition(":") for line in response.headers)
         return response.status, CIMultiDict((name, value.strip()) for name, _, value in lines), response.body
 
@@ -75,6 +77,9 @@ class _Body:
         if len(self._data) > bytes_max:
             raise PayloadTooLarge(f"the body has {len(self._data)} bytes; {bytes_max} are allowed")
         return self._data
+
+    async def pieces(self, bytes_max: int) -> AsyncIterator[bytes]:
+        yield await self.read(bytes_max)
 
     def on_route(self, route: Route) -> None:
         pass

@@ -22,6 +22,7 @@ from wheelsched.core.settings import Settings
 from wheelsched.node import Node
 from wheelsched.node.build import open_alone
 from wheelsched.store.memory import MemoryStore
+from wheelsched.store.objects import ObjectStore
 from wheelsched.testing.clock import SteppedClock
 from wheelsched.testing.direct import DirectTransport, Gone
 from wheelsched.testing.perform import Ended, run_attempt
@@ -78,6 +79,7 @@ class TestNode:
         self.rng = random.Random(seed)
         self.store = MemoryStore(fatal=_fail)
         self.restart_count = 0
+        self._blobs: ObjectStore | None = None
         self._api: Api | None = None
         self.client = AsyncClient(transport=DirectTransport(self))
         self._serve = serve
@@ -117,6 +119,7 @@ class TestNode:
         the next step of time, as though the workers were quicker with their reports than the node with its decisions. `load` False:
         they are quicker than its reading of the rows, too."""
         self._node = await self._open_node()
+        self._node.blobs.objects = self._blobs = self._blobs or self._node.blobs.objects  # in memory, yet they outlast a restart
         self._running = asyncio.create_task(self._node.run(settles=False), name="test node")
         if load:
             await self.while_running(self._wait_loaded())

@@ -43,6 +43,7 @@ async def perform(
     handler: Callable[[Job], Any],
     payload: Any = None,
     *,
+    blob: bytes | None = None,
     attempt: int = 1,
     max_attempts: int = 6,
     queue: str = "test",
@@ -57,14 +58,14 @@ async def perform(
     flow_task: str | None = None,
 ) -> Ended:
     """Run one handler on a job that is made up of these arguments, as a worker would: a plain function in a thread, `timeout_s` in real
-    time, every exception as an outcome. No node is asked or told.
+    time, every exception as an outcome. No node is asked or told. `blob`: instead of `payload`, bytes that need not be JSON.
     """
     task = handler if isinstance(handler, Task) else Task(queue, handler, kind_of(handler, processes=False))
     now = datetime.now(UTC)
     claimed = ClaimedJob(
         job_id="job_test", queue=queue, attempt=attempt, lease_token="att_test", lease_expires_at=now + timedelta(seconds=_LEASE_S),
         idempotency_key="job_test@" + now.strftime("%Y-%m-%dT%H:%M:%SZ"), fencing_token=attempt,
-        payload_raw=msgspec.Raw(encode_json(payload)),
+        payload_raw=msgspec.Raw(encode_json(payload) if blob is None else blob), payload_ref=None if blob is None else "blob_test",
         run_at=now, fire_at=now, timeout_s=timeout_s, max_attempts=max_attempts, labels=labels or {}, schedule=schedule,
         scheduled_for=scheduled_for, data_interval=data_interval, trigger=trigger, flow_run=flow_run, flow_task=flow_task,
     )  # fmt: skip

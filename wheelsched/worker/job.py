@@ -71,7 +71,7 @@ class Job:
 
     @property
     def payload_raw(self) -> bytes:
-        """The payload as it was sent, byte for byte."""
+        """The payload as it was sent, byte for byte; a blob need not be JSON."""
         return bytes(self._claimed.payload_raw)
 
     @property

@@ -13,6 +13,7 @@ import structlog
 
 from wheelsched.client import AsyncClient, Backoff, ClaimedJob, Completion
 from wheelsched.client.access import Access, AccessOptions
+from wheelsched.client.blobs import holding
 from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX
 from wheelsched.worker.handlers import Coroutines, Processes, Running, Starter, Threads
@@ -270,6 +271,7 @@ class Runner:
             "jobs_max": min(CLAIM_JOBS_MAX, lane.slots - lane.running),
             "lease_s": settings.lease_s,
             "worker": settings.worker,
+            "fetch_blobs": False,
         }
         if reports:
             call = self._reporter.send_along(lambda ends: client.complete_and_claim(ends, lane.queues, **wanted))
@@ -336,7 +338,7 @@ class Runner:
     # Working
 
     async def _work_on(self, attempt: _Attempt) -> None:
-        attempt.running = running = self._start(attempt)
+        attempt.running = running = self._start(attempt) if attempt.claimed.payload_ref is None else self._fetch_and_start(attempt)
         timer = None
         if attempt.timeout_s is not None:
             timer = self._loop.call_later(attempt.timeout_s, self._ask_to_stop, attempt, StopReason.TIMEOUT)
@@ -356,6 +358,18 @@ class Runner:
         else:
             self._forget(attempt.claimed.lease_token)
         self._free(attempt.lane)
+
+    def _fetch_and_start(self, attempt: _Attempt) -> Running:
+        """Fetching the blob is part of the attempt: heartbeats go on, and it may fail or be stopped as the handler may."""
+
+        async def both() -> Any:
+            assert attempt.claimed.payload_ref is not None
+            attempt.job = Job(holding(attempt.claimed, await self._client.get_blob(attempt.claimed.payload_ref)), attempt.signs)
+            attempt.running = self._start(attempt)
+            return await attempt.running.future
+
+        task = self._loop.create_task(both(), name=f"blob of {attempt.claimed.job_id}")
+        return Running(task, task.cancel)
 
     def _start(self, attempt: _Attempt) -> Running:
         try:

@@ -1,0 +1,109 @@
+"""The archive: a finished job is there or here, at every instant."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import IO
+
+import pytest
+
+from tests.harness.node import DirectNode, open_test_node
+from tests.harness.objects import archived, names_in, out_of_reach
+from wheelsched.client import Completion, NewJob
+from wheelsched.contract.names import OutcomeName
+from wheelsched.store.objects import ObjectStore
+
+HOUR_S, DAY_S = 3_600, 86_400
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[DirectNode]:
+    async with open_test_node(settings={"archive": {"url": tmp_path.as_uri()}}) as opened:
+        yield opened
+
+
+async def finish(node: DirectNode, count: int, outcome: OutcomeName = "succeeded", queue: str = "q") -> list[str]:
+    await node.client.jobs.create_many([NewJob(queue, b'{"n":\r\n1e400}')] * count)
+    jobs = await node.client.claim(queue, jobs_max=count)
+    await node.client.complete_many(Completion(job.lease_token, outcome) for job in jobs)
+    return sorted(job.job_id for job in jobs)
+
+
+def there(node: DirectNode) -> list[str]:
+    return sorted(json.loads(line)["job_id"] for line in archived(node.settings.archive.url))
+
+
+async def here(node: DirectNode) -> list[str]:
+    return sorted([job.job_id async for job in node.client.jobs.iterate()])
+
+
+async def test_a_line_is_what_get_gave_under_the_day_on_which_the_job_ended(node: DirectNode) -> None:
+    (done,), (dead, discarded) = await finish(node, 1), await finish(node, 2, "fatal_failure")
+    await node.client.jobs.discard(discarded)
+    job, attempts = [await node.client.request("GET", f"/v1/jobs/{done}{below}") for below in ("", "/attempts")]
+    await node.advance(s=30 * DAY_S)
+    assert not there(node)
+    await node.advance(s=HOUR_S)
+    assert archived(node.settings.archive.url) == [job[:-1].replace(b"\r\n", b"  ") + b',"tenant":"default",' + attempts[1:]]
+    assert re.fullmatch(r"date=2026-01-03/n1-\w+\.jsonl\.gz", names_in(node.settings.archive.url)[0])
+    assert await here(node) == [dead]
+    await node.advance(s=60 * DAY_S)
+    assert (there(node), await here(node)) == (sorted([done, dead]), [])
+
+
+async def test_each_job_is_written_once_whatever_the_slices_and_files(node: DirectNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("wheelsched.dispatch.purging.SLICE_JOBS", 3)
+    monkeypatch.setattr("wheelsched.node.archive.FILE_BYTES_MAX", 10_000)
+    await node.client.queues.put("q", retention_s=1)  # their keys keep them, so that they are looked at in vain first
+    ids = await finish(node, 100)
+    for _ in range(3):
+        await node.advance(s=DAY_S / 2)
+    assert (there(node), await here(node)) == (ids, [])
+    assert len(names_in(node.settings.archive.url)) > 5
+
+
+async def test_what_ends_while_a_file_is_written_is_not_purged_with_it(node: DirectNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a clock that was set back, so that it looks as old as the others."""
+    await node.put_queue("q", retention_ms=1_000)
+    jobs = [await node.create("q") for _ in range(20)]
+    for job in jobs[1:]:
+        await node.cancel(job)
+    put = ObjectStore.put
+
+    async def put_slowly(store: ObjectStore, name: str, file: IO[bytes]) -> None:
+        node.clock.step_wall(ms=-HOUR_S * 1000)
+        await node.cancel(jobs[0])
+        await put(store, name, file)
+
+    monkeypatch.setattr(ObjectStore, "put", put_slowly)
+    ids = await here(node)
+    await node.advance(s=HOUR_S)
+    assert there(node) and sorted(there(node) + await here(node)) == ids
+
+
+async def test_nothing_is_purged_while_the_store_is_down_and_all_a_minute_after(node: DirectNode, tmp_path: Path) -> None:
+    ids = await finish(node, 20)
+    assert node.node.archive is not None
+    with out_of_reach(tmp_path):
+        await node.advance(s=31 * DAY_S)
+        await node.advance(s=3 * HOUR_S)
+        assert await here(node) == ids and node.node.archive.lag_s >= 3 * HOUR_S
+    await node.advance(s=60)
+    assert (there(node), await here(node), node.node.archive.lag_s) == (ids, [], 0)
+
+
+async def test_a_low_disk_does_not_wait_for_a_store_that_is_down(node: DirectNode, tmp_path: Path) -> None:
+    await finish(node, 20)
+    await node.advance(s=2 * DAY_S)
+    younger = await finish(node, 5)
+    with out_of_reach(tmp_path):
+        await node.advance(s=29 * DAY_S)
+        node.store.writable = False
+        await node.advance(s=60)
+        assert await here(node) == younger
+    await node.advance(s=2 * DAY_S)
+    assert there(node) == younger
+    assert node.node.archive is not None and node.node.archive.dropped_count == 20

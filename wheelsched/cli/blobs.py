@@ -1,0 +1,57 @@
+"""`wheelsched blobs …`."""
+
+from __future__ import annotations
+
+from typing import IO
+
+import click
+
+from wheelsched.cli.options import Session, remote_options
+from wheelsched.core.limits import BLOB_BYTES_MAX
+
+
+@click.group()
+def blobs() -> None:
+    """Payloads of up to 64 MiB, of any kind, which jobs name by reference.
+
+    \b
+    Example:
+      wheelsched jobs create scans --payload-ref $(wheelsched blobs put scan.pdf)
+    """
+
+
+@blobs.command()
+@click.argument("file", type=click.File("rb"))
+@remote_options
+def put(session: Session, file: IO[bytes]) -> None:
+    """Upload FILE (- is stdin) and print its reference, for jobs to name within 24 hours.
+
+    \b
+    Example:
+      wheelsched blobs put scan.pdf
+    """
+    data = file.read(BLOB_BYTES_MAX + 1)
+    if len(data) > BLOB_BYTES_MAX:
+        raise click.UsageError("FILE is above 64 MiB; store it elsewhere and send its address as the payload")
+    made = session.remote.asked(session.client.put_blob, data)
+    if session.output.as_json:
+        session.output.document(made)
+    session.output.say(made["payload_ref"])
+
+
+@blobs.command()
+@click.argument("payload_ref")
+@click.argument("file", type=click.File("wb"), default="-")
+@remote_options
+def get(session: Session, payload_ref: str, file: IO[bytes]) -> None:
+    """Write the bytes of a blob to FILE, or to stdout.
+
+    \b
+    Example:
+      wheelsched blobs get blob_019a52b7c3f04e1d8a6b90c2d7e35f18 scan.pdf
+    """
+    if session.output.as_json and file.name == "<stdout>":
+        raise click.UsageError("--json takes stdout for itself; name a FILE")
+    size = file.write(session.remote.told(session.client.get_blob, payload_ref))
+    if session.output.as_json:
+        session.output.document({"payload_ref": payload_ref, "size": size})

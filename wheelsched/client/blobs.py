@@ -1,0 +1,67 @@
+"""Payloads by reference: what is above 64 KiB goes up as a blob, and comes down again."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+import msgspec
+from msgspec import Raw
+from msgspec.structs import replace
+
+from wheelsched.client.calls import Calls, decoded
+from wheelsched.client.encoding import encode_json, encode_object
+from wheelsched.client.types import ClaimedJob, Job
+from wheelsched.core.errors import NotFound, PayloadTooLarge
+from wheelsched.core.limits import BLOB_BYTES_MAX, PAYLOAD_BYTES_DEFAULT
+
+J = TypeVar("J", Job, ClaimedJob)
+
+_OCTETS: Final = "application/octet-stream"
+
+
+class _Uploaded(msgspec.Struct):
+    payload_ref: str
+
+
+async def upload(calls: Calls, data: bytes, *, by_content: bool = False) -> str:
+    """A blob that a repetition makes in vain is swept."""
+    if len(data) > BLOB_BYTES_MAX:
+        raise PayloadTooLarge(f"the payload has {len(data)} bytes, above {BLOB_BYTES_MAX}; store it elsewhere and send its address")
+    query = [("by_content", "true")] if by_content else []
+    made = await calls.ask(
+        "POST", "/v1/blobs", _Uploaded, query=query, body=data, headers={"Content-Type": _OCTETS}, timeout_s=calls.long_s
+    )
+    return made.payload_ref
+
+
+async def download(calls: Calls, path: str) -> bytes:
+    return (await calls.transport.call("GET", path, headers={"Accept": "*/*"}, timeout_s=calls.long_s)).body
+
+
+async def by_reference(calls: Calls, body: bytes) -> bytes:
+    """The JSON of a job, a schedule or a change of one, its large payloads uploaded and named instead."""
+    if len(body) <= PAYLOAD_BYTES_DEFAULT:
+        return body
+    members = decoded(body, dict[str, Raw])
+    if len(members.get("payload", b"")) > PAYLOAD_BYTES_DEFAULT and "payload_ref" not in members:
+        # A cluster without blobs may have a higher limit, and else says that it is too large.
+        with suppress(NotFound):
+            # By content, so that a create that is made once more with its key is still the same one.
+            members["payload_ref"] = Raw(encode_json(await upload(calls, bytes(members["payload"]), by_content=True)))
+            del members["payload"]
+    if "job_template" in members:
+        members["job_template"] = Raw(await by_reference(calls, bytes(members["job_template"])))
+    if "tasks" in members:
+        tasks = decoded(members["tasks"], dict[str, Raw])
+        members["tasks"] = Raw(encode_object({name: Raw(await by_reference(calls, bytes(task))) for name, task in tasks.items()}))
+    return encode_object(members)
+
+
+def holding(job: J, blob: bytes) -> J:
+    return replace(job, payload_raw=Raw(blob))
+
+
+def as_sent(job: Job, payload: Any) -> Job:
+    """The answer to a call, with the payload that went as a blob."""
+    return job if job.payload_ref is None or payload is None else holding(job, encode_json(payload))

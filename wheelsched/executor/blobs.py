@@ -1,0 +1,56 @@
+"""A blob as the body of a callback. It is read from the node twice, to be signed and to be sent, so that it is never held whole."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final
+from weakref import WeakValueDictionary
+
+import aiohttp
+from aiohttp.abc import AbstractStreamWriter
+
+# Each holds a MiB or two in the node. By tenant: receivers that read slowly keep nobody else's calls waiting.
+_READS_MAX: Final = 16
+
+
+class BlobUnavailable(Exception):
+    """No fault of the receiver."""
+
+
+class BlobSource:
+    """The blobs of all tenants, by the node's socket. Made on the loop."""
+
+    def __init__(self, socket: str) -> None:
+        self._session = aiohttp.ClientSession(connector=aiohttp.UnixConnector(socket, limit=0), timeout=aiohttp.ClientTimeout())
+        self._places: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+
+    async def close(self) -> None:
+        await self._session.close()
+
+    async def read(self, tenant: str, ref: str, take: Callable[[bytes], Awaitable[None]]) -> int:
+        """Hand over the pieces of a blob; its size. Raises `BlobUnavailable`, and what `take` raises."""
+        place = self._places.setdefault(tenant, asyncio.Semaphore(_READS_MAX))
+        async with place, self._session.get(f"http://node/v1/blobs/{ref}", headers={"Wheelsched-Tenant": tenant}) as response:
+            if response.status != 200:
+                raise BlobUnavailable((await response.json(content_type=None))["detail"])
+            try:
+                async for piece in response.content.iter_any():
+                    await take(piece)
+            except aiohttp.ClientPayloadError:
+                raise BlobUnavailable(f"the store of blobs.url failed in the middle of {ref}") from None
+            return response.content.total_bytes
+
+
+class BlobBody(aiohttp.Payload):
+    """What aiohttp sends; `read(take)` as of `BlobSource`."""
+
+    def __init__(self, read: Callable[[Callable[[bytes], Awaitable[None]]], Awaitable[int]], size: int) -> None:
+        super().__init__(read)
+        self._size = size
+
+    async def write(self, writer: AbstractStreamWriter) -> None:
+        await self._value(writer.write)
+
+    def decode(self, encoding: str = "utf-8", errors: str = "strict") -> str:
+        raise TypeError("a blob is not held whole")

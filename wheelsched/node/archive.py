@@ -1,0 +1,142 @@
+"""The purge of a node with `archive.url`: what is over is collected, written to object storage, and only then removed.
+
+A purge names the very jobs and versions that were written, so a job is in the archive or here at every instant. Nothing of this is kept
+on disk: after a crash or an election the same jobs are found again, and are in the archive twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import io
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import structlog
+from msgspec.structs import replace
+
+from wheelsched.core.clock import Clock, Rng
+from wheelsched.core.errors import Unavailable
+from wheelsched.core.ids import new_job_id
+from wheelsched.core.instants import format_instant
+from wheelsched.core.settings import Settings
+from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.purging import Purging
+from wheelsched.model.access import SYSTEM
+from wheelsched.model.commands import Purge
+from wheelsched.model.rows import JobState
+from wheelsched.model.states import Status
+from wheelsched.replica import RaftReplicas
+from wheelsched.store import Store
+from wheelsched.store.objects import ObjectStore
+
+EVERY_S: Final = 3_600
+AGAIN_MS: Final = 60_000
+# Of all lines that wait to be written, and so of a file before it is compressed.
+FILE_BYTES_MAX = 32 * 1024 * 1024
+_LINES_A_TURN: Final = 16
+
+log = structlog.get_logger()
+
+
+class Archive(Purging):
+    """`line_of(state)`: a job as the API shows it, empty where it has changed since. The API brings it, and nothing is purged before."""
+
+    # The next sweep is an hour away: this one goes to the end.
+    is_thorough = True
+
+    def __init__(self, settings: Settings, dispatcher: Dispatcher, store: Store, replicas: RaftReplicas, clock: Clock, rng: Rng) -> None:
+        super().__init__(dispatcher.queues, store, replicas, clock, led=dispatcher.led, interval_s=EVERY_S)
+        self.line_of: Callable[[JobState], bytes] | None = None
+        self.dropped_count = 0
+        self._objects = ObjectStore(settings.archive.url, "archive.url")
+        self._node_id = settings.node.id
+        self._rng = rng
+        self._files: dict[str, bytearray] = defaultdict(bytearray)  # by day
+        self._purges: dict[tuple[int, Purge], list[tuple[bytes, int]]] = defaultdict(list)  # what they hold, by group and slice
+        self._collected: set[bytes] = set()
+        self._failing_since_ms: int | None = None
+        self._is_dropping = False
+        self._is_unfinished = False
+
+    @property
+    def lag_s(self) -> float:
+        """For how long jobs have been waiting for a store that does not take them."""
+        return 0.0 if self._failing_since_ms is None else (self._clock.mono_ms() - self._failing_since_ms) / 1000
+
+    def _is_time(self, now_ms: int) -> bool:
+        # Groups that change hands often would never see the full hour, and a disk that is low cannot wait for it.
+        is_urgent = self._is_unfinished or bool(self._begun) or not self._store.writable
+        return self.line_of is not None and super()._is_time(now_ms + (self._interval_ms - AGAIN_MS if is_urgent else 0))
+
+    async def _sweep(self, now_ms: int) -> int:
+        if self._is_unfinished:
+            self._forget_looks()
+        self._is_dropping, self._is_unfinished, dropped_before = False, False, self.dropped_count
+        try:
+            count = await super()._sweep(now_ms)
+            await self._write_and_purge()
+            self._failing_since_ms = None
+        except Unavailable:
+            count = 0
+        finally:
+            self._is_unfinished |= bool(self._purges)
+            self._clear()
+        if dropped := self.dropped_count - dropped_before:
+            log.error("archive_dropped", jobs=dropped, remedy="the disk is low and archive.url out of reach; mend either")
+        return count
+
+    async def _remove(self, group: int, command: Purge, over: Sequence[JobState]) -> int:
+        if command.status == Status.DISCARDED or command.tenant == SYSTEM:
+            return await self._propose(group, command)
+        for number, state in enumerate(over, 1):
+            # A range may be read again from its beginning, where the rows still are.
+            if state.job_id not in self._collected:
+                await self._collect(group, command, state)
+            if number % _LINES_A_TURN == 0:
+                await asyncio.sleep(0)
+        if self._failing_since_ms is not None:
+            await self._write_and_purge()  # a few lines tell as well as 32 MiB whether the store is back
+        return len(over)
+
+    async def _collect(self, group: int, command: Purge, state: JobState) -> None:
+        assert self.line_of is not None
+        if group not in self._led or not (line := self.line_of(state)):
+            return
+        if sum(map(len, self._files.values())) + len(line) > FILE_BYTES_MAX:
+            await self._write_and_purge()
+        self._files[format_instant(state.finished_at_ms)[:10]] += line
+        self._purges[group, command].append((state.job_id, state.version))
+        self._collected.add(state.job_id)
+
+    async def _write_and_purge(self) -> None:
+        """Raises `Unavailable` where the store is out of reach and the disk has room to wait for it."""
+        if not self._is_dropping or self._store.writable:
+            try:
+                await self._write()
+                self._is_dropping = False
+            except Unavailable:
+                if self._failing_since_ms is None:
+                    self._failing_since_ms = self._clock.mono_ms()
+                if self._store.writable:
+                    raise
+                self._is_dropping = True
+        for (group, command), jobs in self._purges.items():
+            count = await self._propose(group, replace(command, only=tuple(jobs)))
+            self._is_unfinished |= count < len(jobs)
+            self.dropped_count += count if self._is_dropping else 0
+        self._clear()
+
+    async def _write(self) -> None:
+        for day, lines in self._files.items():
+            name = f"date={day}/{self._node_id}-{new_job_id(self._clock.wall_ms(), self._rng).hex()}.jsonl.gz"
+            await self._objects.put(name, io.BytesIO(await asyncio.to_thread(gzip.compress, lines, 6)))
+            self._failing_since_ms = None
+        if self._files:
+            log.info("jobs_archived", jobs=len(self._collected), files=len(self._files))
+
+    def _clear(self) -> None:
+        self._files.clear()
+        self._purges.clear()
+        self._collected.clear()
