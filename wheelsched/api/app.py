@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import time
+from asyncio import CancelledError
 from collections.abc import AsyncIterator, Mapping
 from functools import partial
 from itertools import count
@@ -13,6 +14,7 @@ from urllib.parse import unquote, unquote_plus
 import structlog
 from multidict import MultiMapping
 
+from wheelsched import tracing
 from wheelsched.api import admin, archive, openapi
 from wheelsched.api.audit import author_of
 from wheelsched.api.counters import Counters
@@ -74,6 +76,7 @@ class Api:
         began_s = time.perf_counter()
         request_id = self._request_id(headers)
         route_index = -1
+        end_span = None
         try:
             path, _, query = target.partition("?")
             route_index, route, name = _route(method, path)
@@ -84,6 +87,8 @@ class Api:
             caller, tenant = await self.node.access.admit(route, headers)
             request = self._request(method, path, query, name, headers, request_id, route)
             request.caller, request.tenant = caller, tenant
+            if request.traceparent:
+                end_span = tracing.serving(request.traceparent, method, route.path, request_id)
             if route.body is bytes:
                 request.pieces = self._pieces(request, body.pieces(route.body_bytes_max))
             elif route.body is not None:
@@ -109,6 +114,12 @@ class Api:
         except Exception:
             log.exception("request_failed", request_id=request_id, method=method, path=target.partition("?")[0])
             response = self.refusal(_internal(request_id), request_id)
+        except CancelledError:
+            if end_span is not None:
+                end_span(None)
+            raise
+        if end_span is not None:
+            end_span(response.status)
         response.headers += self._sites.headers(headers)
         self.counters.of(route_index).add(response.status, time.perf_counter() - began_s)
         return response, request_id

@@ -466,6 +466,7 @@ async def start_run(node: Node, request: Request) -> Response:
         fingerprint=fingerprint(request.body) if key else b"",
         actor=request.actor,
         interval=interval,
+        traceparent=request.traceparent,
     )
     if reply.refusal:
         raise refusal(reply)

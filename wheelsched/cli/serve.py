@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 import wheelsched
+from wheelsched import tracing
 from wheelsched.cli.errors import FAILURE, INTERRUPTED, OK, CommandFailed
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
@@ -114,6 +115,7 @@ def run_node(load: Callable[[], Settings], output: Output, *, without: tuple[str
     settings = load()
     allow_open_files()
     setup_logs(level=settings.logging.level, format=settings.logging.format)
+    tracing.start_export("wheelsched")
     return run_loop(lambda: _serve(settings, load, output, without))
 
 

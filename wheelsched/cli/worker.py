@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from wheelsched import tracing
 from wheelsched.cli.errors import OK, USAGE, CommandFailed
 from wheelsched.cli.options import access_options, json_option
 from wheelsched.cli.output import Output
@@ -54,6 +55,7 @@ def worker(output: Output, application: str, url: str | None, access: AccessOpti
         os.environ[URL_VARIABLE] = url
     os.environ.update({f"WHEELSCHED_{name.upper()}": str(value) for name, value in access.items()})
     app = _load(application)
+    tracing.start_export("wheelsched-worker")
     if not app.queues:
         raise CommandFailed(f"{application} has no handlers; register one with @app.task(queue)", exit_code=USAGE, code="usage")
     output.say(f"working on {', '.join(app.queues)}; Ctrl-C or SIGTERM stops, once more leaves at once")

@@ -8,6 +8,7 @@ from typing import Any, Final, TypedDict, Unpack
 
 import msgspec
 
+from wheelsched import tracing
 from wheelsched.client.blobs import as_sent, by_reference, download, holding
 from wheelsched.client.calls import BatchFailed, Calls, at_version, given, item_error, paging
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
@@ -184,7 +185,10 @@ class Jobs:
         """
         new = NewJob(queue, payload, **options)
         body = await by_reference(self._calls, encode_object(new.body()))
-        return as_sent(await self._calls.ask("POST", "/v1/jobs", Job, body=body, **self._calls.once(new.idempotency_key)), payload)
+        with tracing.creating((queue,)):
+            job = await self._calls.ask("POST", "/v1/jobs", Job, body=body, **self._calls.once(new.idempotency_key))
+            tracing.created(job.job_id)
+        return as_sent(job, payload)
 
     async def create_many(
         self, jobs: Iterable[NewJob | Mapping[str, Any]], *, spread_s: float | None = None, return_errors: bool = False
@@ -201,7 +205,8 @@ class Jobs:
         items = [await by_reference(self._calls, item) for item in items]
         tail = b"" if spread_s is None else b',"spread_s":' + encode_json(spread_s)
         repeat = Repeat.REFUSED if None in keys else Repeat.ALWAYS
-        results = await self._calls.send_many("/v1/jobs:batch", "jobs", items, _Created, tail=tail, repeat=repeat)
+        with tracing.creating((job.queue for job in wanted), count=len(wanted)):
+            results = await self._calls.send_many("/v1/jobs:batch", "jobs", items, _Created, tail=tail, repeat=repeat)
         results = tuple(as_sent(job, new.payload) if isinstance(job, Job) else job for job, new in zip(results, wanted, strict=True))
         if not return_errors and any(isinstance(result, WheelschedError) for result in results):
             raise BatchFailed(results)

@@ -8,6 +8,7 @@ from typing import Any, Final, TypedDict, Unpack
 
 import msgspec
 
+from wheelsched import tracing
 from wheelsched.client.blobs import as_sent, by_reference
 from wheelsched.client.calls import BatchFailed, Calls, at_version, decoded, given, item_error, paging
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
@@ -265,7 +266,9 @@ class Schedules:
         if data_interval is not None:
             body["data_interval"] = {"from": format_instant(data_interval[0]), "to": format_instant(data_interval[1])}
         sent = await by_reference(self._calls, encode_object(body))
-        job = await self._calls.ask("POST", _path(name) + "/runs", Job, body=sent, **self._calls.once(idempotency_key))
+        with tracing.creating((), schedule=name):
+            job = await self._calls.ask("POST", _path(name) + "/runs", Job, body=sent, **self._calls.once(idempotency_key))
+            tracing.created(job.job_id)
         return as_sent(job, payload.get("payload"))
 
     async def backfill(self, name: str, from_at: datetime | str, to_at: datetime | str, *, dry_run: bool = False) -> Backfilled:

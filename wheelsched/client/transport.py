@@ -21,6 +21,7 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
+from wheelsched import tracing
 from wheelsched.client.access import Access
 from wheelsched.contract.problem import from_problem
 from wheelsched.core.addresses import DEFAULT_URL, URL_VARIABLE, Address, parse_addresses, split_addresses
@@ -189,6 +190,8 @@ class Transport(ABC):
         sent = {"Accept": "application/json, application/problem+json", "Accept-Encoding": "identity", **(headers or {})}
         if body is not None:
             sent.setdefault("Content-Type", "application/json")
+        if parent := tracing.traceparent():
+            sent.setdefault("traceparent", parent)
         tries, unknown, renewed = 0, False, False
         while True:
             tries += 1

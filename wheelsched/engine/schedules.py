@@ -510,6 +510,8 @@ def start_run(context: Context, command: StartRun) -> Reply:
         at_ms = context.stamp_ms
         phase = _free_phase(context, definition, course)
     run = Run(definition.schedule_id, definition.name, -1, phase, _MANUAL, from_ms=command.interval[0], to_ms=command.interval[1])
+    if command.traceparent:
+        definition = replace(definition, spec=encode_spec(replace(decode_spec(definition.spec), traceparent=command.traceparent)))
     state = _create_run(context, definition, run, command.job_id, at_ms, command.payload, fingerprint=command.fingerprint)
     if phase != _SET:
         _note_started(course, state)

@@ -21,6 +21,7 @@ from aiohttp.client_proto import ResponseHandler
 from multidict import CIMultiDict
 from yarl import URL
 
+from wheelsched import tracing
 from wheelsched.contract.shapes import SecretHeader
 from wheelsched.contract.targets import origin_of
 from wheelsched.core.instants import format_instant, to_ms
@@ -222,7 +223,7 @@ class Caller:
         for name, given in (
             ("Wheelsched-Schedule", job.schedule),
             ("Wheelsched-Scheduled-For", job.scheduled_for),
-            ("traceparent", job.traceparent),
+            ("traceparent", tracing.traceparent() or job.traceparent),
         ):
             if given is not None:
                 own[name] = given

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 import structlog
 
+from wheelsched import tracing
 from wheelsched.client import AsyncClient
 from wheelsched.executor.addresses import networks
 from wheelsched.executor.blobs import BlobSource
@@ -34,6 +35,7 @@ def run(line: bytes) -> None:
     """Make callbacks until SIGTERM; `line`: an `ExecutorSettings`."""
     settings = msgspec.json.decode(line, type=ExecutorSettings)
     setup_logs(level=settings.log_level, format=settings.log_format)
+    tracing.start_export("wheelsched")
     files_max = allow_open_files()  # each call under way is one
     if files_max < settings.max_concurrency + _OTHER_FILES:
         log.warning("open_files_limited", open_files=files_max, max_concurrency=settings.max_concurrency)
@@ -44,6 +46,7 @@ def run(line: bytes) -> None:
     gc.set_threshold(70_000, 20, 100)
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
         runner.run(_run(settings))
+        tracing.flush()
         sys.stderr.flush()
         os._exit(0)  # lookups of names may hang on their threads for a while yet
 

@@ -11,6 +11,7 @@ from typing import Final
 
 import structlog
 
+from wheelsched import tracing
 from wheelsched.client import AsyncClient, Backoff, Completion, Heartbeat
 from wheelsched.core.errors import NotFound, StaleLease, WheelschedError
 from wheelsched.core.instants import parse_instant
@@ -100,7 +101,7 @@ class Executor:
         lease_s = self._lease_s(job)
         call = _Call(job, lease_s, time.monotonic() + lease_s / 3)
         self._calls[job.lease_token] = call
-        call.task = work.create_task(self._work_on(call), name=f"call {job.job_id}")
+        call.task = work.create_task((self._traced if tracing.is_on() else self._work_on)(call), name=f"call {job.job_id}")
 
     @staticmethod
     def _lease_s(job: ClaimedCallback) -> float:
@@ -108,11 +109,16 @@ class Executor:
         left_s = parse_instant(job.lease_expires_at) / 1000 - time.time()
         return min(max(left_s, LEASE_S_MIN), LEASE_MS_DEFAULT / 1000)
 
+    async def _traced(self, call: _Call) -> None:
+        with tracing.processing(call.job):
+            await self._work_on(call)
+
     async def _work_on(self, call: _Call) -> None:
         job = call.job
         came = await self._caller.call(job)
         call.task = None
         end = end_of(job.lease_token, came, retry_on=job.target.retry_on, now_s=time.time(), jitter=self._rng.random())
+        tracing.processed("timed_out" if end.has_timed_out else end.outcome, end.error)
         self._reporter.submit(end)
 
     # Leases

@@ -292,6 +292,7 @@ class StartRun(Command, frozen=True, tag="M"):
     actor: str = ""
     interval: tuple[int, int] = (-1, -1)  # what it covers: (from, to)
     payload_ref: str = ""  # with an empty `payload`
+    traceparent: str = ""
 
 
 class Backfill(Command, frozen=True, tag="B"):

@@ -299,10 +299,13 @@ class Schedules:
         actor: str,
         interval: tuple[int, int] = (-1, -1),
         payload_ref: str = "",
+        traceparent: str = "",
     ) -> Reply:
         """A run by hand (`run_at_ms` -1: after the delay). Refusals: not-found, concurrency-limit, idempotency-key-reused."""
         job_id = keyed_run_id(tenant, name, key) if key else new_run_id(tenant, name, self._clock.wall_ms(), self._rng)
-        command = StartRun(job_id, tenant, name, run_at_ms, delay_ms, payload, fingerprint if key else b"", actor, interval, payload_ref)
+        command = StartRun(
+            job_id, tenant, name, run_at_ms, delay_ms, payload, fingerprint if key else b"", actor, interval, payload_ref, traceparent
+        )
         return await self._propose(self._group(tenant, name), command)
 
     async def backfill(

@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, cast
 
+from wheelsched import tracing
 from wheelsched.worker.job import Job
 from wheelsched.worker.outcomes import Fatal, Retry, Stopped, WorkerProcessDied, failed, message_of, succeeded
 
@@ -194,7 +195,7 @@ class _ProcessRun:
                 self._idle.append(process)
                 raise WorkerProcessDied("stopped before it started")
             try:
-                future = process.executor.submit(_run_apart, handler, job)
+                future = process.executor.submit(_run_apart, handler, job, tracing.traceparent(), tracing.is_exporting())
             except BrokenExecutor as error:
                 # Killed while it had nothing to do: no fault of this job.
                 process.close()
@@ -238,11 +239,14 @@ def _started() -> _Process:
         raise WorkerProcessDied(f"the process of the handler did not begin within {START_S_MAX:g} s") from error
 
 
-def _run_apart(handler: Handler, job: Job) -> Any:
+def _run_apart(handler: Handler, job: Job, traceparent: str | None, exports: bool) -> Any:
     """In the new process: the handler, and an end that travels. Many exceptions cannot be unpickled, many results not be pickled, and
     either would pass for the death of the process; so both are put into plain values here, as they are for the server."""
+    if exports and not tracing.is_exporting():
+        tracing.start_export("wheelsched-worker")
     try:
-        end = succeeded(job.lease_token, handler(job))
+        with tracing.continuing(traceparent):
+            end = succeeded(job.lease_token, handler(job))
     except Stopped:
         raise Stopped from None
     except BaseException as error:

@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 
 import structlog
 
+from wheelsched import tracing
 from wheelsched.client import AsyncClient, Backoff, ClaimedJob, Completion
 from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.blobs import holding
@@ -305,7 +306,7 @@ class Runner:
                 continue
             attempt = self._attempt_of(claimed, lane)
             self._heartbeats.add(claimed.lease_token, expires_at_ms=started_at_ms + self._lease_ms, soon=soon)
-            work.create_task(self._work_on(attempt), name=f"attempt {claimed.job_id}")
+            work.create_task((self._traced if tracing.is_on() else self._work_on)(attempt), name=f"attempt {claimed.job_id}")
         async with asyncio.TaskGroup() as releasing:
             for claimed in unwanted:
                 releasing.create_task(self._release(claimed), name=f"release {claimed.job_id}")
@@ -336,6 +337,10 @@ class Runner:
         await asyncio.wait((self._stopping,), timeout=wait_s)
 
     # Working
+
+    async def _traced(self, attempt: _Attempt) -> None:
+        with tracing.processing(attempt.claimed):
+            await self._work_on(attempt)
 
     async def _work_on(self, attempt: _Attempt) -> None:
         attempt.running = running = self._start(attempt) if attempt.claimed.payload_ref is None else self._fetch_and_start(attempt)
@@ -383,8 +388,10 @@ class Runner:
         claimed = attempt.claimed
         end = end_of(claimed.lease_token, future, _reason_of(attempt), timeout_s=attempt.timeout_s)
         if isinstance(end, Completion):
+            tracing.processed(end.outcome, end.error)
             self._reporter.submit(end)
             return
+        tracing.processed("lease_lost" if end is None else "released")
         if end is GiveBack.RELEASE:
             await self._release(claimed)
         self._forget(claimed.lease_token)
