@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
+from typing import Any
 
 import msgspec
 import pytest
@@ -12,9 +14,11 @@ from structlog.testing import capture_logs
 from tests.harness.socket_cluster import GROUPS, Disks, SocketCluster, all_there, cluster_of, create, in_memory, is_settled, member
 from tests.harness.virtual_loop import LoopClock
 from wheelsched.core.settings import ClusterSettings
+from wheelsched.members import membership, planning
 from wheelsched.model.commands import PutQueue
 from wheelsched.model.keys import META_GROUP
 from wheelsched.node.build import open_alone
+from wheelsched.peers import Transport
 from wheelsched.raft.messages import AnyMessage
 
 pytestmark = pytest.mark.virtual_time
@@ -172,6 +176,35 @@ async def test_whoever_has_a_disk_that_hangs_lets_others_lead(monkeypatch: pytes
             await asyncio.sleep(1)
             led = {name: len(node.dispatcher.led) for name, node in cluster.nodes.items()}
             assert sum(led.values()) == GROUPS
+
+
+async def test_whoever_is_behind_a_slow_link_lets_others_lead(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With 200 ms each way it is heard, so nobody else is elected; but each leader lease is over when it is confirmed."""
+    monkeypatch.setattr(planning, "YOUNG_MS", 0)
+    monkeypatch.setattr(membership, "UNEVEN_MS", 1_000)
+    async with cluster_of("n1", "n2", "n3") as cluster:
+        slow = max(cluster.nodes.values(), key=lambda node: len(node.dispatcher.led))
+        others = [node for node in cluster.nodes.values() if node is not slow]
+        send, request = Transport.send, Transport.request
+        own, own_id = slow.replicas._peers, slow.replicas.node_id
+
+        def send_slowly(transport: Transport, to: int, messages: Sequence[tuple[int, AnyMessage]]) -> None:
+            asyncio.get_running_loop().call_later(0.2 * (transport is own or to == own_id), send, transport, to, list(messages))
+
+        async def ask_slowly(transport: Transport, to: int, *arguments: Any) -> bytes:
+            await asyncio.sleep(0.4 * (to == own_id))
+            return await request(transport, to, *arguments)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(Transport, "send", send_slowly)
+            for node in others:
+                patch.setattr(node.membership.driver, "_ask", partial(ask_slowly, node.replicas._peers))
+            await asyncio.sleep(3)
+            for _ in range(20):  # and it is not handed any back
+                assert slow.replicas.node_id not in map(others[0].replicas.leader_of, range(GROUPS))
+                await asyncio.sleep(0.25)
+            await cluster.wait(lambda _: sum(len(node.dispatcher.led) for node in others) == GROUPS)
+        await cluster.wait(lambda _: bool(slow.dispatcher.led))
 
 
 async def test_answers_that_cannot_be_read_end_no_node(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -41,6 +41,8 @@ TURN_MS: Final = 250
 # With nothing under way the nodes are asked less often: a report of 32 groups is 3 KiB.
 IDLE_MS: Final = 1_000
 ASK_MS: Final = 1_000
+# Who answers so late could hardly keep a leader lease, and is handed no group for the sake of even counts.
+FAR_MS: Final = 250
 UNEVEN_MS: Final = 30_000
 # Longer than a restart takes: who comes back goes on catching up.
 SILENT_MS: Final = 60_000
@@ -85,6 +87,7 @@ class Membership:
         self._uneven_since: int | None = None
         self._transferred_mono_ms = -TRANSFER_PAUSE_MS
         self._silent_since: dict[int, int] = {}  # group with a change -> since when its newcomer is not heard
+        self._round_trips_ms: dict[int, int] = {}  # by node, of its last report
         self._faults = local.faults
 
     async def run(self) -> None:
@@ -165,10 +168,12 @@ class Membership:
         return found
 
     async def _ask_for_report(self, node: int) -> NodeReport | None:
+        asked_ms = self._clock.mono_ms()
         try:
             report = msgspec.msgpack.decode(await self._ask(node, REPORT, b"", ASK_MS), type=NodeReport)
         except (WheelschedError, msgspec.DecodeError):
             return None
+        self._round_trips_ms[node] = self._clock.mono_ms() - asked_ms
         return report if report.node == node else None
 
     # ---- recording
@@ -251,6 +256,7 @@ class Membership:
         now_ms = self._clock.mono_ms()
         if now_ms - self._transferred_mono_ms < TRANSFER_PAUSE_MS:
             return []
+        picture = self._picture({node: report for node, report in picture.reports.items() if self._round_trips_ms.get(node, 0) < FAR_MS})
         if not is_uneven(picture):
             self._uneven_since = None
             return []

@@ -326,21 +326,25 @@ class Node:
 
     async def _stay_fit(self) -> None:
         """A node whose clock is wrong hands over what it leads, again whenever it was elected nevertheless; and so does one whose disk
-        hangs: the others need it for nothing. Where all disks are slow, that comes once in ten seconds."""
+        hangs or whose link is slow: the others need it for nothing. Where all are slow, that comes once in ten seconds."""
         assert self._network is not None
         guard, again_ms = self._network.clock_guard, 0
         while True:
             if guard is not None:
                 guard.look()
             now_ms, pending_ms = self.clock.mono_ms(), int(self._store.sync_pending_ms())
-            is_slow = pending_ms >= SLOW_SYNC_MS and now_ms >= again_ms
-            if self.dispatcher.led and (is_slow or (guard is not None and guard.is_off)):
-                if is_slow:
-                    again_ms = now_ms + SLOW_AGAIN_MS
-                    log.warning("disk_slow", fsync_takes_ms=pending_ms, groups_handed_over=len(self.dispatcher.led))
-                if await self.replicas.hand_over():
-                    # A group takes nothing while it is being handed over, and behind a slow link that may fail again and again.
-                    await asyncio.sleep(HAND_OVER_AGAIN_S)
+            is_slow = False
+            if now_ms >= again_ms and self.replicas.is_answered_late:
+                is_slow = True
+                log.warning("peers_slow", remedy="look at this node's network and load; it hands over what it leads")
+            elif now_ms >= again_ms and pending_ms >= SLOW_SYNC_MS and self.dispatcher.led:
+                is_slow = True
+                log.warning("disk_slow", fsync_takes_ms=pending_ms, groups_handed_over=len(self.dispatcher.led))
+            if is_slow:
+                again_ms = now_ms + SLOW_AGAIN_MS
+            if (is_slow or (guard is not None and guard.is_off and self.dispatcher.led)) and await self.replicas.hand_over():
+                # A group takes nothing while it is being handed over, and behind a slow link that may fail again and again.
+                await asyncio.sleep(HAND_OVER_AGAIN_S)
             await asyncio.sleep(FITNESS_LOOK_S)
 
     async def _keep_members(self) -> None:

@@ -7,6 +7,7 @@ asked, and once a majority answered nobody else can be elected until an election
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 import structlog
 
@@ -16,6 +17,9 @@ from wheelsched.raft import TimeoutNow, Verdict
 from wheelsched.replica.inboxes import Inboxes
 from wheelsched.replica.raft_member import RaftMember, ReadRound
 from wheelsched.replica.raft_settings import ReplicaSettings
+
+# Ten rounds in a row: a moment of overload moves no leadership.
+LATE_FOR_MS: Final = 1_000
 
 log = structlog.get_logger()
 
@@ -38,6 +42,14 @@ class Leaderships:
         self._touch = touch
         self._on_lead = on_lead
         self._on_follow = on_follow
+        self._late_from_ms: int | None = None  # when the first was asked of the rounds that have all been confirmed too late
+        self._late_at_ms = 0  # when the last of them was confirmed
+        self._is_long_late = False
+
+    @property
+    def is_answered_late(self) -> bool:
+        """Whether this node is heard, so that nobody else is elected, and answered so late that it holds no lease: it leads in vain."""
+        return self._is_long_late and self._clock.mono_ms() - self._late_at_ms < LATE_FOR_MS
 
     def leads(self, member: RaftMember) -> bool:
         """Whether this node may act for the group at this instant, and whoever acts for it here knows."""
@@ -121,10 +133,22 @@ class Leaderships:
         member.rounds.pop(read, None)
         if read.term == member.raft.term and member.raft.leadership is not None:
             member.lease_until_ms = max(member.lease_until_ms, read.at_ms + self._settings.lease_ms)
+            self._note_round(read.at_ms)
         if read.waiting:
             member.awaiting_apply.append((index, read.waiting))
             member.settle_reads()
         self.review(member)
+
+    def _note_round(self, asked_at_ms: int) -> None:
+        """A round is too late where its lease ends before the next one can be confirmed. Counted by when they were asked: after a stall
+        of the loop some are very late, and the next ones are not."""
+        settings, now_ms = self._settings, self._clock.mono_ms()
+        if now_ms - asked_at_ms <= settings.lease_ms - settings.raft.heartbeat_tick * settings.tick_ms:
+            self._late_from_ms, self._is_long_late = None, False
+            return
+        if self._late_from_ms is None or now_ms - self._late_at_ms >= LATE_FOR_MS:
+            self._late_from_ms = asked_at_ms
+        self._late_at_ms, self._is_long_late = now_ms, asked_at_ms - self._late_from_ms >= LATE_FOR_MS
 
     # Handing over.
 

@@ -331,6 +331,10 @@ class RaftReplicas:
         it is elected, or this node anew. Raises `NotLeader`, `InvalidRequest`."""
         self._leaderships.transfer(self._members[group], to)
 
+    @property
+    def is_answered_late(self) -> bool:
+        return self._leaderships.is_answered_late
+
     async def hand_over(self, *, within_ms: int = STOP_WAIT_MS) -> int:
         """Transfer every led group to its most level voter; returns how many are still led after `within_ms`. For a node about to stop."""
         until_ms = self._clock.mono_ms() + within_ms
