@@ -1,0 +1,307 @@
+"""What sharing a cluster costs: `python -m benchmarks.load_tenants WHAT [--scale 1] [--check]`.
+
+isolation  A creates, leaves due, then drains 1,000,000 jobs over 150 connections: how late B's 100 precise jobs a second are
+together   the same with B's queue in tenant A, where no turns protect it; a tenth of the jobs
+weights    two tenants of weights 1 and 3 flood a node with creates: their shares
+cost       creates with tokens, limits and two tenants, and with TLS too, against none of it; medians of five in turns
+callbacks  50,000 due at once, to a receiver that answers after 300 ms, beside B's precise jobs
+ways       jobs by own workers, by callbacks, and through three nodes with tokens and TLS: rate, CPU time, lateness
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import random
+import ssl
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from statistics import median
+from typing import Any, Final
+
+from benchmarks import client
+from benchmarks.client import Claimed, Connection, Worked, a_job, batch_request, now_ms, post, pump, repeated
+from benchmarks.common import BenchmarkFailed, Figure, percentile, process_cpu_s, report, temporary_directory
+from tests.harness.certificates import Authority
+from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.process import NodeProcess
+from wheelsched.core.tokens import new_token
+from wheelsched.runtime.process import allow_open_files
+from wheelsched.webhooks import verify
+
+BATCH: Final = 100
+SECONDS_MAX: Final = 900.0
+FLOOD_LINES: Final = 150
+NEVER_REACHED: Final = {"creates_per_s": 10**6, "max_concurrency": 10**6, "max_pending": 10**9, "max_stored_bytes": 10**12}
+
+
+@dataclass(slots=True)
+class Service:
+    """Nodes, and the header by which each tenant calls them; the operator's has no name."""
+
+    nodes: list[NodeProcess]
+    stack: AsyncExitStack
+    tls: ssl.SSLContext | None
+    headers: dict[str, str]
+
+    async def lines(self, tenant: str, count: int) -> list[Connection]:
+        """Connections to all nodes in turn."""
+        lines = []
+        for number in range(count):
+            port = int(self.nodes[number % len(self.nodes)].url.rpartition(":")[2])
+            lines += await self.stack.enter_async_context(client.connections(port, 1, tls=self.tls, header=self.headers[tenant]))
+        return lines
+
+    async def call(self, tenant: str, method: str, path: str, body: object = None) -> Any:
+        (line,) = await self.lines(tenant, 1)
+        request = post(path, b"" if body is None else json.dumps(body).encode())
+        return json.loads(await line.ask(method.encode() + request.removeprefix(b"POST")))
+
+    def cpu_s(self) -> tuple[float, float]:
+        """Of all nodes, and of their executors."""
+        pids = [node.pid for node in self.nodes]
+        executors = [int(child) for pid in pids for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+        return sum(map(process_cpu_s, pids)), sum(map(process_cpu_s, executors))
+
+
+@asynccontextmanager
+async def serving(size: int = 1, *, tokens: bool = False, tls: bool = False) -> AsyncIterator[Service]:
+    """With tenants `a` and `b`; where they have tokens, they have limits too."""
+    async with AsyncExitStack() as stack:
+        folder = stack.enter_context(temporary_directory())
+        service, settings = Service([], stack, None, {"": ""}), {"logging.level": "warning"}
+        if tokens:
+            (folder / "token").write_text(token := new_token())
+            settings |= {"auth.mode": "token", "auth.admin_token_file": str(folder / "token")}
+            service.headers[""] = f"Authorization: Bearer {token}"
+        if tls:
+            authority = Authority(folder)
+            service.tls, own = authority.client_context(), authority.issue("node", "IP:127.0.0.1", "DNS:n1", "DNS:n2", "DNS:n3")
+            settings |= {f"{of}.tls.{name}": getattr(own, name) for of in ("http", "cluster") for name in ("cert_file", "key_file")}
+            settings["cluster.tls.ca_file"] = authority.ca_file
+        if size == 1:
+            service.nodes.append(NodeProcess(folder / "data", settings=settings))
+        else:
+            service.nodes += ClusterProcesses(folder, size, settings=settings).nodes.values()
+        for node in service.nodes:
+            node.spawn()
+            stack.callback(node.kill)
+        for node in service.nodes:
+            node.wait_ready()
+        for line in await service.lines("", size):
+            await line.ask(client.get("/readyz"))
+        for name in "ab":
+            await service.call("", "PUT", f"/v1/tenants/{name}", NEVER_REACHED if tokens else {})
+            made = await service.call("", "POST", "/v1/tokens", {"name": name, "tenant": name, "scopes": ["admin"]})
+            service.headers[name] = f"Authorization: Bearer {made['token']}" if tokens else f"Wheelsched-Tenant: {name}"
+        yield service
+
+
+@dataclass(slots=True)
+class Receiver:
+    """Answers callbacks after `delay_s`. It shares the machine, so signatures are checked afterwards."""
+
+    delay_s: float
+    url: str = ""
+    calls: list[tuple[float, bytes, bytes]] = field(default_factory=list)  # when, head, body
+    in_flight: int = 0
+    in_flight_max: int = 0
+
+    async def listen(self, service: Service) -> Receiver:
+        server = await asyncio.get_running_loop().create_server(lambda: _Receiving(self), "127.0.0.1", 0, backlog=4_096)
+        service.stack.callback(server.close)
+        self.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
+        return self
+
+    def aimed(self, job: bytes) -> bytes:
+        return b'%b,"target":{"type":"http","url":"%b"}}' % (job[:-1], self.url.encode())
+
+    async def take_lateness_ms(self, service: Service, count: int) -> list[float]:
+        """Of the calls so far. Fails unless they are so many, each of another job, signed, and a first attempt."""
+        secret = (await service.call("a", "GET", "/v1/signing-secrets?host=127.0.0.1"))["secrets"][0]["secret"]
+        calls, self.calls, late = self.calls, [], {}
+        for at_ms, head, body in calls:
+            headers = dict(line.split(": ", 1) for line in head.decode().splitlines()[1:])
+            if (call := verify(body, headers, secret)).attempt == 1:
+                late[call.idempotency_key] = at_ms - client.instant_ms(headers["Wheelsched-Fire-At"])
+        if not len(calls) == len(late) == count:
+            raise BenchmarkFailed(f"{len(calls)} calls and {len(late)} first attempts of {count} jobs")
+        return list(late.values())
+
+
+class _Receiving(asyncio.Protocol):
+    def __init__(self, receiver: Receiver) -> None:
+        self._receiver, self._buffer = receiver, b""
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        self._buffer += data
+        head, _, body = self._buffer.partition(b"\r\n\r\n")
+        if len(body) == client.PAYLOAD_BYTES:
+            receiver, self._buffer = self._receiver, b""
+            receiver.calls.append((now_ms(), head, body))
+            receiver.in_flight += 1
+            receiver.in_flight_max = max(receiver.in_flight_max, receiver.in_flight)
+            asyncio.get_running_loop().call_later(receiver.delay_s, self._answer)
+
+    def _answer(self) -> None:
+        self._receiver.in_flight -= 1
+        self._transport.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+
+
+async def wait_done(service: Service, tenant: str, queue: str) -> None:
+    (line,) = await service.lines(tenant, 1)
+
+    async def is_done() -> bool:
+        depth = json.loads(await line.ask(client.get(f"/v1/queues/{queue}")))["depth"]
+        return not any(any(depth[status].values()) for status in ("SCHEDULED", "QUEUED", "RUNNING", "RETRYING"))
+
+    async with asyncio.timeout(SECONDS_MAX):
+        await client.until(is_done, every_s=0.1)
+
+
+async def precise_beside(
+    service: Service, tenant: str, other: Awaitable[object], name: str, p99_ms_max: float | None = None, receiver: Receiver | None = None
+) -> list[Figure]:
+    """100 precise jobs a second for as long as something else goes on: how late a worker, or the receiver, has them."""
+    late_ms: list[float] = []
+    creator, *workers = lines = await service.lines(tenant, 13)
+
+    def on_jobs(jobs: list[Claimed]) -> None:
+        late_ms.extend(now_ms() - client.instant_ms(job.fire_at) for job in jobs)
+
+    async with asyncio.TaskGroup() as tasks:
+        working = [tasks.create_task(client.work(line, "precise", Worked(), jobs_max=10, wait_s=1, on_jobs=on_jobs)) for line in workers]
+        going, from_ms, count = asyncio.ensure_future(other), now_ms() + 1_000, 0
+        while not going.done():
+            jobs = [a_job("precise", 0, run_at_ms=from_ms + random.random() * 500) for _ in range(50)]
+            await creator.ask(batch_request(map(receiver.aimed, jobs) if receiver else jobs))
+            from_ms, count = from_ms + 500, count + 50
+            await asyncio.sleep((from_ms - 1_000 - now_ms()) / 1_000)
+        going.result()
+        await wait_done(service, tenant, "precise")
+        for task, line in zip(working, workers, strict=True):
+            task.cancel()
+            line.close()
+    if receiver:
+        late_ms = await receiver.take_lateness_ms(service, count)
+    figures = [Figure(f"{name}: lateness, p99", percentile(late_ms, 0.99), "ms", p99_ms_max, f"p50 {median(late_ms):.0f} ms of {count:,}")]
+    if refused := sum(line.refused for line in lines):
+        figures.append(Figure(f"{name}: its calls refused", refused, "calls", None if p99_ms_max is None else 0))
+    return figures
+
+
+async def create(lines: list[Connection], job: bytes, batches: int) -> None:
+    await pump(lines, repeated([batch_request([job] * BATCH)], batches), seconds_max=SECONDS_MAX)
+
+
+async def isolation(scale: float, tenant: str = "b", bound_ms: float | None = 500) -> list[Figure]:
+    batches = round(10_000 * scale)
+    async with serving() as service:
+        figures = await precise_beside(service, tenant, asyncio.sleep(5), "B alone")
+        creating = create(await service.lines("a", FLOOD_LINES), a_job("flood", 0, window_s=1), batches)
+        figures += await precise_beside(service, tenant, creating, "B while A creates", bound_ms)
+        figures += await precise_beside(service, tenant, asyncio.sleep(5), "B while A's are due", bound_ms and 1.5 * figures[0].value)
+        draining = client.drain(await service.lines("a", FLOOD_LINES), "flood", batches * BATCH, seconds_max=SECONDS_MAX)
+        return figures + await precise_beside(service, tenant, draining, "B while A drains", bound_ms)
+
+
+async def together(scale: float) -> list[Figure]:
+    return await isolation(scale / 10, "a", None)
+
+
+async def weights(scale: float) -> list[Figure]:
+    done, request = {"a": 0, "b": 0}, client.same_batch("flood", size=BATCH, delay_s=3_600)
+
+    async def flood(tenant: str, line: Connection) -> None:
+        while time.monotonic() < until_s:
+            await line.ask(request)
+            done[tenant] += from_s < time.monotonic() < until_s
+
+    async with serving() as service:
+        await service.call("", "PUT", "/v1/tenants/b", {"weight": 3})
+        floods = [flood(tenant, line) for tenant in done for line in await service.lines(tenant, FLOOD_LINES // 2)]
+        from_s = time.monotonic() + 2
+        until_s = from_s + 10 * scale
+        await asyncio.gather(*floods)
+    share = done["a"] / sum(done.values())
+    return [Figure("share of weight 1, off a quarter by", abs(share * 4 - 1) * 100, "%", 5, f"{done['a']:,} : {done['b']:,} batches")]
+
+
+async def cost(scale: float) -> list[Figure]:
+    job, figures = a_job("q", 0, delay_s=3_600), []
+    async with serving() as off, serving(tokens=True) as on, serving(tokens=True, tls=True) as secure:
+        for name, request, calls, width in (("single", post("/v1/jobs", job), 10_000, 64), ("batch", batch_request([job] * BATCH), 400, 8)):
+            count = round(calls * scale)
+            runs: list[list[tuple[float, float]]] = [[], [], []]  # calls a second, us a call
+            for _ in range(5):
+                for service, tenants, of_service in zip((off, on, secure), (("", ""), "ab", "ab"), runs, strict=True):
+                    lines = [line for tenant in tenants for line in await service.lines(tenant, width // 2)]
+                    before_s = service.cpu_s()[0]
+                    pumped = await pump(lines, repeated([request], count), seconds_max=SECONDS_MAX)
+                    of_service.append((count / pumped.seconds, (service.cpu_s()[0] - before_s) / count * 1e6))
+            (off_rate, off_us), (on_rate, on_us), (_, secure_us) = (map(median, zip(*each, strict=True)) for each in runs)
+            note = f"{on_rate:,.0f} against {off_rate:,.0f} calls/s; {on_us:,.0f} against {off_us:,.0f} us of CPU"
+            figures.append(Figure(f"{name}: rate lost to tokens and limits", (1 - on_rate / off_rate) * 100, "%", 5, note))
+            figures.append(Figure(f"{name}: CPU for TLS", secure_us - on_us, "us/call", 50 if name == "single" else None))
+    return figures
+
+
+async def callbacks(scale: float) -> list[Figure]:
+    batches = round(500 * scale)
+    count = batches * BATCH
+    async with serving() as service:
+        receiver = await Receiver(0.3).listen(service)
+        await service.call("a", "POST", "/v1/queues/calls:pause")
+        await create(await service.lines("a", 4), receiver.aimed(a_job("calls", 0)), batches)
+        figures = await precise_beside(service, "b", asyncio.sleep(3), "B alone")  # the executor starts meanwhile
+        before_s = service.cpu_s()
+        await service.call("a", "POST", "/v1/queues/calls:resume")
+        figures += await precise_beside(service, "b", wait_done(service, "a", "calls"), "B meanwhile", 200)
+        took_s = (receiver.calls[-1][0] - receiver.calls[0][0]) / 1_000
+        note = f"{count / took_s:,.0f}/s, at most {receiver.in_flight_max:,} in flight"
+        figures.append(Figure(f"{count:,} callbacks", took_s, "s", count / 2_000, note))
+        for name, before, after in zip(("node, B's jobs included", "executor"), before_s, service.cpu_s(), strict=True):
+            figures.append(Figure(f"CPU of the {name}", (after - before) / count * 1e6, "us/call"))
+        await receiver.take_lateness_ms(service, count)
+    return figures
+
+
+async def ways(scale: float) -> list[Figure]:
+    batches, figures = round(500 * scale), []
+    count, job = batches * BATCH, a_job("load", 0)
+    for name, size in (("own workers", 1), ("callbacks", 1), ("three nodes, tokens, TLS", 3)):
+        async with serving(size, tokens=size > 1, tls=size > 1) as service:
+            receiver = await Receiver(0).listen(service) if name == "callbacks" else None
+            lines, began_s, before_s = await service.lines("a", 6), time.monotonic(), sum(service.cpu_s())
+            await create(lines, receiver.aimed(job) if receiver else job, batches)
+            await (wait_done(service, "a", "load") if receiver else client.drain(lines, "load", count, seconds_max=SECONDS_MAX))
+            figures.append(Figure(f"{name}: created and done", count / (time.monotonic() - began_s), "jobs/s"))
+            figures.append(Figure(f"{name}: CPU of nodes and executors", (sum(service.cpu_s()) - before_s) / count * 1e6, "us/job"))
+            if receiver:
+                await receiver.take_lateness_ms(service, count)
+            figures += await precise_beside(service, "a", asyncio.sleep(10 * scale), f"{name}, 100/s", receiver=receiver)
+    return figures
+
+
+def main() -> int:
+    loads: dict[str, Callable[[float], Any]] = {load.__name__: load for load in (isolation, together, weights, cost, callbacks, ways)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("what", choices=loads)
+    parser.add_argument("--scale", type=float, default=1.0, help="times as many jobs or seconds")
+    parser.add_argument("--check", action="store_true", help="exit code 1 where a bound is broken")
+    arguments = parser.parse_args()
+    allow_open_files()
+    figures = client.run_loop(loads[arguments.what](arguments.scale))
+    return report(f"tenants: {arguments.what}, scale {arguments.scale:g}", figures, check=arguments.check)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
