@@ -94,6 +94,10 @@ executor:
   # Folder with what is known of each host, TENANT/HOST/: values of headers, client.pem, ca.pem; empty: nothing.
   secrets_dir: ""
 
+feed:
+  # How long events are kept for readers of the feed and sinks. (3,600 to 604,800)
+  keep_s: 86400
+
 store:
   # rocksdb keeps data in node.data_dir; memory forgets it at exit (tests). (rocksdb or memory)
   kind: rocksdb

@@ -32,6 +32,8 @@ CALLS: list[tuple[str, str, Any, str]] = [
     ("POST", "/v1/jobs/DEAD:discard", None, "DEAD"),
     ("POST", "/v1/queues/mail/dead-letters:redrive", {"all": True, "limit": 1}, "mail"),
     ("POST", "/v1/queues/mail/dead-letters:discard", {"all": True}, "mail"),
+    ("PUT", "/v1/sinks/s", {"url": "https://example.org/", "headers": {"X": "a secret"}}, "s"),
+    ("DELETE", "/v1/sinks/s", None, "s"),
     ("POST", "/v1/signing-secrets:rotate", None, ""),
     ("POST", "/v1/tokens", {"name": "t", "scopes": ["read"]}, "*"),
     ("POST", "/v1/tokens/*:rotate", None, "*"),

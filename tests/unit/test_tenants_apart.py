@@ -29,11 +29,13 @@ async def fill(callers: Callers, tenant: str) -> dict[str, list[str]]:
     (running,) = (await ok("POST", f"/v1/queues/{THEIRS}:claim", {"lease_s": 43_200}))["jobs"]
     await ok("PUT", f"/v1/schedules/{THEIRS}", {"cron": "0 3 * * *", "job_template": {"queue": THEIRS}})
     await ok("POST", "/v1/tokens", {"name": THEIRS, "scopes": ["read"]})
+    await ok("PUT", f"/v1/sinks/{THEIRS}", {"url": "https://example.org/"})
     (token,) = (await ok("GET", "/v1/tokens"))["tokens"]
     return {
         "job_id": [waiting, dead["job_id"], running["job_id"]],
         "lease_token": [running["lease_token"], dead["lease_token"]],
         "queue": [THEIRS],
+        "sink": [THEIRS],
         "schedule": [THEIRS],
         "token_id": [token["token_id"]],
         "tenant": [tenant],

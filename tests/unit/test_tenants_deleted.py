@@ -25,6 +25,7 @@ async def fill(callers: Callers, tenant: str) -> str:
     await ok("POST", "/v1/jobs", {"queue": "hooks", "target": {"type": "http", "url": "https://api.example.org/"}, "delay_s": 86_400})
     await ok("POST", "/v1/jobs", {"queue": "orders", "tasks": {"charge": {}, "ship": {"after": ["charge"]}}})
     await ok("GET", "/v1/signing-secrets?host=api.example.org")
+    await ok("PUT", "/v1/sinks/all", {"url": "https://api.example.org/"})
     await ok("PUT", "/v1/queues/mail", {"max_concurrency": 50, "lease_s": 40_000})
     for outcome in ("succeeded", "retryable_failure", "fatal_failure", None):
         claimed = await callers.ok("POST", "/v1/queues/mail:claim", {"max": 12}, tenant=tenant)

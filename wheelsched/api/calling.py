@@ -1,4 +1,4 @@
-"""The processes that make a node's HTTP callbacks, each with a socket of its own. There are none before there is a callback."""
+"""The processes that make a node's HTTP callbacks, each with a socket of its own. There are none before there is a callback or sink."""
 
 from __future__ import annotations
 
@@ -60,7 +60,12 @@ class Executors:
             path = _spare_path(name, folders)
             server = await serve_executor(node, service, path)
         self._servers.append(server)
-        process = ExecutorProcess(self._settings(path), service.end_all)
+
+        def on_end() -> None:
+            service.end_all()
+            node.sinks.outbox.on_gone(service)
+
+        process = ExecutorProcess(self._settings(path), on_end)
         self._processes.append(process)
         return process
 

@@ -20,7 +20,7 @@ from wheelsched.api import answers, attempts, blobs
 from wheelsched.api.app import Body
 from wheelsched.api.counters import Counters
 from wheelsched.api.request import PROBLEM, Response, ok
-from wheelsched.api.routes import find
+from wheelsched.api.routes import ROUTES, find
 from wheelsched.contract import problem, shapes
 from wheelsched.contract.bodies import encode
 from wheelsched.contract.problem import problem_of
@@ -39,6 +39,10 @@ log = structlog.get_logger(__name__)
 
 # Several times what it takes to make the first signing key of a tenant.
 _FIRST_KEY_S: Final = 0.25
+
+_BATCHES_WAIT_S: Final = 5.0
+# The calls for sinks have no route of their own. They are served as this one: who hangs up waits no longer.
+_CLAIMS: Final = next(route for route in ROUTES if route.path == "/v1/claims")
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -75,6 +79,11 @@ class _Beats(msgspec.Struct, forbid_unknown_fields=True):
     heartbeats: list[_Beat]
 
 
+class _BatchEnd(msgspec.Struct, forbid_unknown_fields=True):
+    number: int
+    error: str
+
+
 class _Message(msgspec.Struct):
     """Of an error."""
 
@@ -106,12 +115,17 @@ class ExecutorApi:
             "/v1/attempts:heartbeat": self._heartbeat,
             "/v1/attempts:complete": self._complete,
             "/v1/attempts/{lease_token}:release": self._release,
+            "/v1/batches:take": self._take_batches,
+            "/v1/batches:report": self._report_batch,
         }
 
     async def handle(self, method: str, target: str, headers: MultiMapping[str], body: Body) -> tuple[Response, str]:
         """See `Api.handle`."""
         request_id = next(self._request_ids)
         try:
+            if target.startswith("/v1/batches:") and target in self._calls:
+                body.on_route(_CLAIMS)
+                return await self._calls[target]("", await body.read(_CLAIMS.body_bytes_max)), request_id
             routes, name = find(target)
             _, route = (routes or {}).get(method, (0, None))
             if route is not None and route.handler is blobs.download:
@@ -173,6 +187,14 @@ class ExecutorApi:
 
     async def _release(self, name: str, _raw: bytes) -> Response:
         return attempts.released(await self._service.release(*_token(name)))
+
+    async def _take_batches(self, _name: str, _raw: bytes) -> Response:
+        return Response(200, encode(await self._node.sinks.outbox.take(self._service, _BATCHES_WAIT_S)))
+
+    async def _report_batch(self, _name: str, raw: bytes) -> Response:
+        end = _decoded(raw, _BatchEnd)
+        self._node.sinks.outbox.report(end.number, end.error)
+        return Response(200, b"{}")
 
 
 def _decoded(raw: bytes, kind: type[T]) -> T:

@@ -11,12 +11,10 @@ from msgspec import UNSET, Raw, UnsetType
 from wheelsched.api.answers import OUTCOME_NAMES, STATUS_NAMES
 from wheelsched.contract.shapes import Attempt, Attempts, Event, Events
 from wheelsched.core.instants import format_instant
-from wheelsched.model.rows import AttemptRow, idempotency_instant_ms
+from wheelsched.model.rows import SCHEDULER, AttemptRow, idempotency_instant_ms
 from wheelsched.model.states import LEASED, Outcome, Status
 from wheelsched.node.views import JobRecord
 
-# Who acts where nobody called.
-_SCHEDULER: Final = "scheduler"
 _NULL: Final = Raw(b"null")
 
 
@@ -108,13 +106,9 @@ class _Story:
             self._due_ms = self._record.state.fire_at_ms
         elif row.cause in ("redrive", "run"):
             self._due_ms = row.at_ms
-        ended = row.outcome != Outcome.NONE
-        by_time = row.outcome in (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT) or row.cause in ("skip", "start_deadline")
-        actor = _SCHEDULER if by_time else row.actor or (row.worker if ended else "")
-        detail = row.detail or (OUTCOME_NAMES[row.outcome] if ended else row.cause)
         self._attempt = row.attempt
         self._version = self._versions[index] - 1
-        self._move(row.at_ms, self._seen, Status(row.after), actor=actor, detail=detail)
+        self._move(row.at_ms, self._seen, Status(row.after), actor=row.actor_shown, detail=row.detail_shown)
         if row.outcome == Outcome.RELEASED and row.after != Status.CANCELLED:
             self._attempt = row.attempt - 1
         if row.after == Status.RETRYING:
@@ -133,7 +127,7 @@ class _Story:
     def _fire(self) -> None:
         if self._seen in (Status.SCHEDULED, Status.RETRYING):
             cause = "fire" if self._seen is Status.SCHEDULED else "timer"
-            self._move(self._due_ms, self._seen, Status.QUEUED, actor=_SCHEDULER, detail=cause, counts=False)
+            self._move(self._due_ms, self._seen, Status.QUEUED, actor=SCHEDULER, detail=cause, counts=False)
 
     def _claim(self, index: int) -> None:
         state = self._record.state

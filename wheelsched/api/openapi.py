@@ -13,6 +13,7 @@ import msgspec
 from wheelsched.api.routes import ROUTES, Param, Route
 from wheelsched.contract import shapes
 from wheelsched.contract.bodies import encode
+from wheelsched.contract.events import EVENT_DATA
 from wheelsched.contract.flows import FlowTask
 from wheelsched.contract.problem import Problem
 from wheelsched.core.errors import BY_CODE
@@ -65,6 +66,7 @@ _EXAMPLES: Final[dict[str, Any]] = {
     "TokenRotate": {"overlap_s": 3600},
     "BackupRequest": {"path": "/var/backups/wheelsched/2026-11-05"},
     "ClockAdvance": {"by_s": 3600},
+    "SinkPut": {"url": "https://alerts.example.com/hook", "types": ["trouble", "dead"]},
     "TargetReset": {"target": "https://api.example.com:443"},
     "SigningRotation": {"overlap_s": 86400},
     "Problem": {
@@ -89,6 +91,7 @@ _PATH_NAMES: Final[dict[str, dict[str, Any]]] = {
     "tenant": {"schema": {"type": "string", "pattern": shapes.NAME_PATTERN}, "example": "acme", "description": "A tenant's name."},
     "token_id": {"schema": {"type": "string", "maxLength": 64}, "example": _TOKEN_ID, "description": "A token's id, which is no secret."},
     "schedule": {"schema": {"type": "string", "pattern": shapes.NAME_PATTERN}, "example": "invoices", "description": "A schedule's name."},
+    "sink": {"schema": {"type": "string", "pattern": shapes.NAME_PATTERN}, "example": "oncall", "description": "A sink's name."},
     "node": {"schema": {"type": "string", "pattern": shapes.NAME_PATTERN}, "example": "n4", "description": "A node's id."},
     "group": {"schema": {"type": "string", "maxLength": 16}, "example": "7", "description": "A group's number, or meta."},
     "payload_ref": {"schema": {"type": "string", "maxLength": 64}, "example": "blob_" + "0" * 32, "description": "A blob's reference."},
@@ -138,7 +141,7 @@ def _models() -> list[type]:
         for model in (route.body, *route.answers.values()):
             if model is not None and model is not bytes:
                 models[model] = None
-    return list(models)
+    return [*models, *EVENT_DATA]
 
 
 def _schemas() -> dict[str, Any]:

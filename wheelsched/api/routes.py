@@ -15,19 +15,22 @@ from wheelsched.api import (
     callbacks,
     claims,
     cluster,
+    events,
     forecast,
     jobs,
     keeping,
     overview,
     queues,
     schedules,
+    sinks,
     tenants,
     tokens,
 )
 from wheelsched.api.request import Request, Response
 from wheelsched.contract import access, insight, shapes
+from wheelsched.contract.events import EventPage, SinkInfo, SinkPage, SinkPut
 from wheelsched.contract.flows import FlowClear
-from wheelsched.contract.names import StatusName, TargetStateName
+from wheelsched.contract.names import EventTypeName, StatusName, TargetStateName
 from wheelsched.core import limits
 from wheelsched.core.ids import group_of
 from wheelsched.model.access import Scope
@@ -157,6 +160,12 @@ _RECENT: Final = Param(
 )
 _QUEUE_ORDER: Final = Param("order", {"enum": ["name", "trouble"], "default": "name"}, "`trouble`: the worst first, up to 2 s old.")
 _TARGET_STATE: Final = Param("state", {"enum": list(get_args(TargetStateName))}, "Targets in this state.")
+_EVENTS: Final = (
+    Param("from", {"anyOf": [{"const": "now"}, _INSTANT]}, "Where to begin, without a cursor; by default at the oldest event."),
+    Param("wait_s", {"type": "number", "minimum": 0, "maximum": limits.WAIT_S_MAX, "default": 0}, "How long to wait for the first event."),
+    Param("type", {"type": "array", "items": {"enum": list(get_args(EventTypeName))}}, "Only of these types.", repeats=True),
+    Param("queue", {"type": "array", "items": _NAME}, "Only of these queues.", repeats=True),
+)
 _HOST: Final = Param("host", _STRING, "Without scheme and port; a name outside ASCII in its xn-- form.")
 _FORCE: Final = Param(
     "force", {"type": "boolean", "default": False}, "The node never comes back, and its groups may be left with fewer replicas."
@@ -367,6 +376,20 @@ ROUTES: Final = (
           handler=callbacks.rotate, tag="callbacks",
           summary="Sign callbacks with new secrets, for all hosts.", body=shapes.SigningRotation, body_optional=True,
           answers={200: shapes.SigningRotated}, errors=(413, 415), group=_of_settings),
+    Route(method="GET", path="/v1/events", scope=_READ,
+          handler=events.read, tag="events", summary="Every transition of every job, as CloudEvents, from a cursor on.",
+          answers={200: EventPage}, errors=(410,), query=(*_PAGING, *_EVENTS), is_poll=True),
+    Route(method="GET", path="/v1/sinks", scope=_READ,
+          handler=sinks.list_sinks, tag="sinks", summary="List sinks by name.", answers={200: SinkPage}, query=_PAGING,
+          group=_of_settings),
+    Route(method="GET", path="/v1/sinks/{sink}", scope=_READ,
+          handler=sinks.get, tag="sinks", summary="Read a sink, and how far behind it is.", answers={200: SinkInfo}, errors=(404,),
+          group=_of_settings),
+    Route(method="PUT", path="/v1/sinks/{sink}", scope=_OPERATE,
+          handler=sinks.put, tag="sinks", summary="Push events to a URL from now on; put again, it goes on where it is.",
+          body=SinkPut, answers={200: SinkInfo, 201: SinkInfo}, errors=(413, 415, 429), group=_of_settings),
+    Route(method="DELETE", path="/v1/sinks/{sink}", scope=_OPERATE,
+          handler=sinks.delete, tag="sinks", summary="Delete a sink.", answers={204: None}, errors=(404,), group=_of_settings),
     Route(method="GET", path="/v1/clock", scope=_READ, level=_CLUSTER,
           handler=admin.clock, tag="clock", summary="The virtual clock's now.",
           answers={200: shapes.ClockInfo}, errors=(404,)),

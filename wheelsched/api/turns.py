@@ -43,6 +43,12 @@ class Turns:
         self._under_way += size
         return True
 
+    async def pass_through(self, tenant: str, size: int) -> None:
+        """Return in the call's turn, without holding it: for one that may go on to wait."""
+        if not self.enter(tenant, size):
+            await self.wait(tenant, size)
+        self.leave(size)
+
     def leave(self, size: int) -> None:
         self._under_way -= size
         if self._waiting:

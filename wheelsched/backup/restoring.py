@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from wheelsched.backup.files import BackupUnusable, GroupEntry, GroupFile, Manifest
 from wheelsched.core.ids import PARTITION_COUNT
-from wheelsched.model import keys, members
+from wheelsched.model import feed, keys, members
 from wheelsched.model.rows import GroupState
 from wheelsched.store import Store
 from wheelsched.store.raftlog import FIRST_INDEX, FIRST_TERM, Puts, add_first_rows
@@ -68,7 +68,7 @@ def fill_group(
 
 
 def _is_of_old_cluster(family: str, key: bytes) -> bool:
-    """Who its members were, and whether it was held: the new cluster has members of its own, and writes them when it is made."""
+    """Who its members were, whether it was held, and what its feed's cursors carried: the new cluster writes its own."""
     return family == keys.META and (
-        key in (members.CLUSTER_KEY, keys.HOLD_KEY) or key.startswith((members.MEMBERS_PREFIX, members.GROUPS_PREFIX))
+        key in (members.CLUSTER_KEY, keys.HOLD_KEY, feed.FEED_ID_KEY) or key.startswith((members.MEMBERS_PREFIX, members.GROUPS_PREFIX))
     )

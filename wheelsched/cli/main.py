@@ -33,6 +33,8 @@ COMMANDS: Final = {
     "dead-letters": ("dead_letters", "dead_letters", "What failed for good: list, redrive, discard."),
     "targets": ("callbacks", "targets", "Where HTTP callbacks go, and how it answers."),
     "signing-secrets": ("callbacks", "signing_secrets", "What receivers of HTTP callbacks check them with."),
+    "events": ("events", "events", "What happens to jobs, as it happens."),
+    "sinks": ("events", "sinks", "URLs that events are pushed to."),
     "tenants": ("tenants", "tenants", "Who shares this cluster."),
     "tokens": ("tokens", "tokens", "What callers show: make, rotate, revoke."),
     "audit": ("audit", "audit", "Who changed what."),

@@ -108,7 +108,7 @@ class Output:
 def table_lines(columns: Sequence[str], rows: Iterable[Sequence[object]], *, width: int | None = None) -> Iterator[str]:
     """A table, line by line. A column whose name begins with `>` is set to the right; one that begins with `~` is cut where the lines
     would be longer than `width`. The others never are: half an id is of no use to anybody."""
-    cells = [[column.lstrip(">~") for column in columns], *([_cell(value) for value in row] for row in rows)]
+    cells = [[column.lstrip(">~") for column in columns], *([printable(value) for value in row] for row in rows)]
     widths = [max(map(cell_len, column)) for column in zip(*cells, strict=True)]
     over = 0 if width is None else sum(widths) + len(_GAP) * (len(widths) - 1) - width
     for index, column in enumerate(columns):
@@ -133,7 +133,7 @@ def short(value: object, length: int = 60) -> str | None:
     return text if len(text) <= length else f"{text[: length - 1]}…"
 
 
-def _cell(value: object) -> str:
+def printable(value: object) -> str:
     """Nothing that moves the cursor or is no letter."""
     text = "-" if value is None else str(value)
     return text if text.isprintable() else "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in text)

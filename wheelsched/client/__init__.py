@@ -25,6 +25,7 @@ a client gets in by; `sync.py` is the facade.
 
 from wheelsched.client.aio import AsyncClient, Completion, Heartbeat
 from wheelsched.client.calls import BatchFailed
+from wheelsched.client.events import FeedEvent, Sink
 from wheelsched.client.jobs import JobOptions, NewJob, RetryPolicy
 from wheelsched.client.schedules import NewSchedule
 from wheelsched.client.sync import Client
@@ -73,6 +74,7 @@ __all__ = [
     "Completion",
     "DataInterval",
     "Event",
+    "FeedEvent",
     "FlowTask",
     "Forecast",
     "Heartbeat",
@@ -96,6 +98,7 @@ __all__ = [
     "Runs",
     "Schedule",
     "SigningSecret",
+    "Sink",
     "Skipped",
     "Target",
     "Tenant",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from datetime import datetime
 from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack
@@ -15,13 +15,14 @@ from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.callbacks import SigningSecrets, Targets
 from wheelsched.client.calls import Calls, Valued, batch_values, chunks, decoded, given, item_error
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
+from wheelsched.client.events import FOLLOW_WAIT_S, Events, FeedEvent, Sinks
 from wheelsched.client.jobs import Jobs
 from wheelsched.client.queues import DeadLetters, Queues
 from wheelsched.client.schedules import Schedules
 from wheelsched.client.tenancy import Audit, Tenants, Tokens
 from wheelsched.client.transport import Backoff, Repeat, Transport, urls_of
 from wheelsched.client.types import ClaimedJob, Completed, Forecast, Lease, ZonesReloaded
-from wheelsched.contract.names import OutcomeName
+from wheelsched.contract.names import EventTypeName, OutcomeName
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX
 
@@ -138,6 +139,9 @@ class AsyncClient:
         self._transport = transport
         self._calls = Calls(transport, auto_idempotency=auto_idempotency)
         self.jobs = Jobs(self._calls)
+        self.events = Events(self._calls)
+        self.sinks = Sinks(self._calls)
+        self.cursor: str | None = None  # see `follow`
         self.queues = Queues(self._calls)
         self.schedules = Schedules(self._calls)
         self.dead_letters = DeadLetters(self._calls)
@@ -304,6 +308,29 @@ class AsyncClient:
         await self._transport.call("POST", _attempt_path(token) + ":release", echo=StaleLease)
 
     # The node
+
+    async def follow(
+        self,
+        *,
+        cursor: str | None = None,
+        from_: datetime | str | None = None,
+        types: Sequence[EventTypeName] = (),
+        queues: Sequence[str] = (),
+    ) -> AsyncIterator[FeedEvent]:
+        """The feed's events as they come, without end: from `cursor` on, or where there is none from `from_` (see `events.list`).
+
+        Store `client.cursor` after the work on an event: it never skips one that is yet to be given. It moves page by page, so a
+        reader that starts again may get a page twice. Raises `CursorExpired`, and what any call raises when its repetitions are used up.
+        """
+        self.cursor, wait_s = cursor, 0.0
+        while True:
+            page = await self.events.list(cursor=cursor, from_=None if cursor else from_, wait_s=wait_s, types=types, queues=queues)
+            for event in page.items[:-1]:
+                yield event
+            self.cursor = cursor = page.next_cursor
+            if page.items:
+                yield page.items[-1]
+            wait_s = FOLLOW_WAIT_S  # not before there is a cursor: a repeated "now" would be a later one
 
     async def forecast(
         self, *, from_at: datetime | str | None = None, to_at: datetime | str | None = None, top: int | None = None

@@ -11,6 +11,7 @@ from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.aio import AsyncClient
 from wheelsched.client.blocking import BlockingTransport, finished
 from wheelsched.client.callbacks import SigningSecrets, Targets
+from wheelsched.client.events import Events, Sinks
 from wheelsched.client.jobs import Jobs
 from wheelsched.client.queues import DeadLetters, Queues
 from wheelsched.client.schedules import Schedules
@@ -112,6 +113,17 @@ class BlockingSigningSecrets(_Blocking[SigningSecrets]):
     rotate = _blocking(SigningSecrets.rotate)
 
 
+class BlockingEvents(_Blocking[Events]):
+    list = _blocking(Events.list)
+
+
+class BlockingSinks(_Blocking[Sinks]):
+    put = _blocking(Sinks.put)
+    get = _blocking(Sinks.get)
+    list = _blocking(Sinks.list)
+    delete = _blocking(Sinks.delete)
+
+
 class BlockingTokens(_Blocking[Tokens]):
     create = _blocking(Tokens.create)
     list = _blocking(Tokens.list)
@@ -159,9 +171,16 @@ class Client(_Blocking[AsyncClient]):
         self.dead_letters = BlockingDeadLetters(client.dead_letters)
         self.targets = BlockingTargets(client.targets)
         self.signing_secrets = BlockingSigningSecrets(client.signing_secrets)
+        self.events = BlockingEvents(client.events)
+        self.sinks = BlockingSinks(client.sinks)
         self.tokens = BlockingTokens(client.tokens)
         self.tenants = BlockingTenants(client.tenants)
         self.audit = BlockingAudit(client.audit)
+
+    @property
+    def cursor(self) -> str | None:
+        """See `follow`."""
+        return self._noun.cursor
 
     def __enter__(self) -> Self:
         return self
@@ -181,6 +200,7 @@ class Client(_Blocking[AsyncClient]):
     complete = _blocking(AsyncClient.complete)
     complete_many = _blocking(AsyncClient.complete_many)
     release = _blocking(AsyncClient.release)
+    follow = _blocking_iterator(AsyncClient.follow)
     forecast = _blocking(AsyncClient.forecast)
     reload_zones = _blocking(AsyncClient.reload_zones)
     clock = _blocking(AsyncClient.clock)

@@ -32,3 +32,9 @@ ScopeName = Literal["produce", "work", "read", "operate", "admin"]
 TroubleCode = Literal[
     "paused", "at-cap", "no-worker", "late", "dying", "node-down", "no-leader", "disk-low", "clock-off", "dispatch-late", "held"
 ]
+
+# The last part of an event's `type`.
+EventTypeName = Literal[
+    "created", "changed", "redriven", "running", "retrying", "released", "cancel_requested", "succeeded", "dead", "cancelled", "skipped",
+    "removed", "trouble",
+]  # fmt: skip

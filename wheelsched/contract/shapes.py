@@ -107,25 +107,26 @@ class SecretHeader(Model, kw_only=True):
     secret: Name
 
 
+TargetUrl = Annotated[
+    str,
+    Meta(
+        min_length=1,
+        max_length=limits.URL_LENGTH_MAX,
+        description="Absolute, http or https, without user, password or fragment; path and query are sent as they are given.",
+    ),
+]
+TargetHeaders = Annotated[
+    dict[str, str | SecretHeader],
+    Meta(max_length=limits.TARGET_HEADERS_MAX, description="Names and values, 8 KiB in all; a value may name a secret."),
+]
+
+
 class HttpTarget(Model, tag_field="type", tag="http", kw_only=True):
     """The cluster makes the call itself."""
 
-    url: Annotated[
-        str,
-        Meta(
-            min_length=1,
-            max_length=limits.URL_LENGTH_MAX,
-            description="Absolute, http or https, without user, password or fragment; path and query are sent as they are given.",
-        ),
-    ]
+    url: TargetUrl
     method: Annotated[MethodName, Meta(extra_json_schema={"default": "POST"})] | UnsetType = UNSET
-    headers: (
-        Annotated[
-            dict[str, str | SecretHeader],
-            Meta(max_length=limits.TARGET_HEADERS_MAX, description="Names and values, 8 KiB in all; a value may name a secret."),
-        ]
-        | UnsetType
-    ) = UNSET
+    headers: TargetHeaders | UnsetType = UNSET
     timeout_s: Annotated[TimeoutS, Meta(description="Another place for the job's.")] | UnsetType = UNSET
     retry_on: (
         Annotated[

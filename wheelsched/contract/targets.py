@@ -60,6 +60,18 @@ class StoredTarget(msgspec.Struct, frozen=True, gc=False):
     retry_on: list[int] = []
 
 
+class OutgoingCall(msgspec.Struct, frozen=True, kw_only=True):
+    """What the executor needs to make a signed call: a sink's batch, or part of a callback."""
+
+    tenant: str
+    target: StoredTarget
+    timeout_s: float
+    idempotency_key: str
+    signing_secrets: tuple[str, ...]
+    payload: msgspec.Raw = msgspec.Raw(b"null")
+    payload_ref: str | None = None
+
+
 _decode = msgspec.json.Decoder(StoredTarget).decode
 
 
@@ -114,13 +126,8 @@ def _fault_of(url: str) -> str:
 
 def store_target(target: HttpTarget, timeout_s: float | UnsetType, faults: list[Fault]) -> tuple[bytes, float]:
     """(the target as it is stored, how long a call may take); what is wrong is added to `faults`. `timeout_s`: the job's."""
-    try:
-        origin_of(target.url)
-    except ValueError as error:
-        faults.append({"pointer": "/target/url", "detail": f"target.url {shown(target.url)} {error}"})
-    headers = given(target.headers, {})
-    _check_headers(headers, faults)
-    stored = StoredTarget(target.url, given(target.method, "POST"), headers, given(target.retry_on, []))
+    stored = StoredTarget(target.url, given(target.method, "POST"), given(target.headers, {}), given(target.retry_on, []))
+    check_target(stored, faults, "target.")
     return encode(stored), _timeout_s(target.timeout_s, timeout_s, faults)
 
 
@@ -131,17 +138,23 @@ def _timeout_s(own: float | UnsetType, job: float | UnsetType, faults: list[Faul
     return given(own, given(job, limits.CALL_TIMEOUT_S_DEFAULT))
 
 
-def _check_headers(headers: dict[str, str | SecretHeader], faults: list[Fault]) -> None:
+def check_target(target: StoredTarget, faults: list[Fault], within: str) -> None:
+    """Add what is wrong with URL and headers to `faults`. `within`: what stands before their names in the body, as `target.`."""
+    pointer = "/" + within.replace(".", "/")
+    try:
+        origin_of(target.url)
+    except ValueError as error:
+        faults.append({"pointer": f"{pointer}url", "detail": f"{within}url {shown(target.url)} {error}"})
     seen: set[str] = set()
     size = 0
-    for name, value in headers.items():
+    for name, value in target.headers.items():
         size += len(name) + (len(value) if isinstance(value, str) else 0)
         if fault := _fault_of_name(name, seen) or _fault_of_value(value):
-            faults.append({"pointer": f"/target/headers/{escape_pointer(name)}", "detail": f"the header {shown(name)} {fault}"})
+            faults.append({"pointer": f"{pointer}headers/{escape_pointer(name)}", "detail": f"the header {shown(name)} {fault}"})
         seen.add(name.lower())
     if size > limits.TARGET_HEADERS_BYTES_MAX:
-        detail = f"target.headers have {size} bytes, above {limits.TARGET_HEADERS_BYTES_MAX}; send the rest in the payload"
-        faults.append({"pointer": "/target/headers", "detail": detail})
+        detail = f"{within}headers have {size} bytes, above {limits.TARGET_HEADERS_BYTES_MAX}; send the rest in the payload"
+        faults.append({"pointer": f"{pointer}headers", "detail": detail})
 
 
 def _fault_of_name(name: str, seen: set[str]) -> str:

@@ -88,6 +88,10 @@ class TaskRunning(WheelschedError):
     code, status, title = "task-running", 409, "Task running"
 
 
+class CursorExpired(WheelschedError):
+    code, status, title = "cursor-expired", 410, "Cursor expired"
+
+
 class VersionMismatch(WheelschedError):
     code, status, title = "version-mismatch", 412, "Version mismatch"
 
@@ -141,6 +145,6 @@ BY_CODE: dict[str, type[WheelschedError]] = {
     for cls in (
         InvalidRequest, InvalidSchedule, RunAtTooFar, Unauthenticated, Forbidden, NotFound, MethodNotAllowed, NotAcceptable,
         JobNotScheduled, JobFinished, NameTaken, StaleLease, ConcurrencyLimit, TaskRunning, VersionMismatch, PayloadTooLarge,
-        UnsupportedMediaType, IdempotencyKeyReused, QuotaExceeded, Unavailable, OutcomeUnknown,
+        UnsupportedMediaType, IdempotencyKeyReused, QuotaExceeded, Unavailable, OutcomeUnknown, CursorExpired,
     )
 }  # fmt: skip

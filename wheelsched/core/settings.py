@@ -170,6 +170,10 @@ class CallbackSettings(_Section, frozen=True):
     ] = ""
 
 
+class FeedSettings(_Section, frozen=True):
+    keep_s: Annotated[int, Meta(ge=3_600, le=604_800, description="How long events are kept for readers of the feed and sinks.")] = 86_400
+
+
 class StoreSettings(_Section, frozen=True):
     kind: Annotated[Literal["rocksdb", "memory"], _doc("rocksdb keeps data in node.data_dir; memory forgets it at exit (tests).")] = (
         "rocksdb"
@@ -226,6 +230,7 @@ class Settings(_Section, frozen=True):
     limits: LimitSettings = LimitSettings()
     scheduler: SchedulerSettings = SchedulerSettings()
     executor: CallbackSettings = CallbackSettings()
+    feed: FeedSettings = FeedSettings()
     store: StoreSettings = StoreSettings()
     blobs: BlobSettings = BlobSettings()
     archive: ArchiveSettings = ArchiveSettings()
@@ -235,7 +240,7 @@ class Settings(_Section, frozen=True):
 
 
 # What is compared when two nodes meet (peers/handshake.py). Files are each node's own.
-_SHARED = ("cluster.", "blobs.", "archive.", "limits.", "scheduler.")
+_SHARED = ("cluster.", "blobs.", "archive.", "feed.", "limits.", "scheduler.")
 _OWN = ("cluster.secret_file", "cluster.tls.")
 
 

@@ -48,11 +48,11 @@ class Target:
 
     __slots__ = ("answers", "breaker", "called_at_ms", "in_flight", "last_error", "name", "parked", "returning", "shares", "tenant")
 
-    def __init__(self, tenant: str, name: str, called_at_ms: int) -> None:
+    def __init__(self, tenant: str, name: str, called_at_ms: int, *, answers: bool = False) -> None:
         self.tenant = tenant
         self.name = name
         self.breaker = Breaker()
-        self.answers = False
+        self.answers = answers
         self.in_flight = 0
         self.parked = Parked()
         # Jobs that were let back and not looked at since. What is let back a second time meanwhile would be put aside again, and
@@ -129,6 +129,16 @@ class Targets:
         now_ms = target.called_at_ms = self._now_ms()
         self._hold(target, 1)
         return HeldPlace(target, target.breaker.begin(), now_ms)
+
+    def take_place(self, target: Target) -> bool:
+        """A place without a breaker, until `leave_place`, if there is one: for sinks, which have targets and a backoff of their own."""
+        has_room = self._left(target) > 0
+        if has_room:
+            self._hold(target, 1)
+        return has_room
+
+    def leave_place(self, target: Target) -> None:
+        self._hold(target, -1)
 
     def _hold(self, target: Target, count: int) -> None:
         """Places more, or less where it is negative."""

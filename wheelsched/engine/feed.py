@@ -8,8 +8,9 @@ from typing import Final
 from wheelsched.engine.context import Context
 from wheelsched.model import keys
 from wheelsched.model.access import SYSTEM
-from wheelsched.model.effects import JobsChanged
-from wheelsched.model.feed import POSITION, FeedRow, encode, feed_prefix, trimmed_key
+from wheelsched.model.commands import NameFeed, Reply, TellTrouble, TrimFeed
+from wheelsched.model.effects import JobsChanged, TroubleTold
+from wheelsched.model.feed import EVENTS, FEED_ID_KEY, POSITION, PROGRESS, TRIMMED, TROUBLE, FeedRow, encode, key_of
 from wheelsched.model.rows import AttemptRow, JobState
 
 _tenant_of: Final = attrgetter("tenant")
@@ -58,12 +59,48 @@ def _append(context: Context, tenant: str, row: FeedRow, event_count: int) -> No
     if tenant != SYSTEM:
         group = context.group_state
         group.event_count += event_count
-        context.txn.put(keys.META, feed_prefix(context.group, tenant) + POSITION.pack(context.time_ms, group.event_count), encode(row))
+        context.txn.put(keys.META, key_of(context.group, EVENTS, tenant) + POSITION.pack(context.time_ms, group.event_count), encode(row))
+
+
+def tell_trouble(context: Context, command: TellTrouble) -> Reply:
+    """One event when it begins and one when it is over, however often leaders say so."""
+    trouble = command.trouble
+    key = key_of(context.group, TROUBLE, command.tenant, trouble.queue, trouble.code)
+    has_begun = context.txn.get(keys.META, key) is not None
+    if has_begun != bool(trouble.until_ms):
+        return Reply(replayed=True)
+    if has_begun:
+        context.txn.delete(keys.META, key)
+    else:
+        context.txn.put(keys.META, key, encode(trouble))
+    if command.is_event:
+        _append(context, command.tenant, FeedRow([], {}, trouble), 1)
+        context.effects.append(TroubleTold(command.tenant))
+    return Reply()
+
+
+def trim_feed(context: Context, command: TrimFeed) -> Reply:
+    """One range deletion for each tenant, and the position of the last event that went: a cursor before it has lost something."""
+    txn = context.txn
+    for tenant in command.tenants:
+        prefix, mark_key = key_of(context.group, EVENTS, tenant), key_of(context.group, TRIMMED, tenant)
+        mark = txn.get(keys.META, mark_key) or b""
+        for last in txn.newest(keys.META, prefix + mark, 1, end=prefix + POSITION.pack(command.before_ms, 0)):
+            txn.delete_range(keys.META, prefix + mark, last + b"\0")
+            txn.put(keys.META, mark_key, last[len(prefix) :])
+    return Reply()
+
+
+def name_feed(context: Context, command: NameFeed) -> Reply:
+    if context.txn.get(keys.META, FEED_ID_KEY) is None:
+        context.txn.put(keys.META, FEED_ID_KEY, command.identity)
+    return Reply()
 
 
 def wipe_feed(context: Context, tenant: str, _limit: int) -> int:
     """All at once, so it counts for nothing. What jobs that go in this entry add is gone with the last pass, which finds no job."""
-    for prefix in (feed_prefix(context.group, tenant), trimmed_key(context.group, tenant)):
+    for letter in (EVENTS, TRIMMED, PROGRESS, TROUBLE):
+        prefix = key_of(context.group, letter, tenant)
         if context.txn.scan(keys.META, prefix, keys.prefix_end(prefix), 1):
             context.txn.delete_range(keys.META, prefix, keys.prefix_end(prefix))
     return 0

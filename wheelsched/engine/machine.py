@@ -20,6 +20,7 @@ from wheelsched.engine import (
     purge,
     runs,
     schedules,
+    sinks,
     wiping,
 )
 from wheelsched.engine.context import CANCEL_REQUESTED, RETRYING, RUNNING, SCHEDULED, Context
@@ -59,6 +60,12 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[Context, Any], Reply]]] = {
     c.ChangeMembers: meta_members.change_members,
     c.ReleaseHold: meta.release_hold,
     c.PutSigningKey: meta_signing.put_signing_key,
+    c.TrimFeed: feed.trim_feed,
+    c.NameFeed: feed.name_feed,
+    c.TellTrouble: feed.tell_trouble,
+    c.PutSink: sinks.put_sink,
+    c.DropSink: sinks.drop_sink,
+    c.NoteSinkProgress: sinks.note_progress,
     c.PutTenant: meta_access.put_tenant,
     c.DropTenant: meta_access.drop_tenant,
     c.WipeTenant: wiping.wipe_tenant,

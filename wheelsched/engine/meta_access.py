@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from wheelsched.core.limits import TOKENS_MAX
 from wheelsched.engine.context import Context
+from wheelsched.engine.sinks import drop_sinks_of
 from wheelsched.model import access, keys
 from wheelsched.model.access import TenantRow, TokenRow, has_expired, token_key
 from wheelsched.model.commands import CreateToken, DropTenant, NoteTokensUsed, PutTenant, Reply, RevokeToken, RotateToken
@@ -37,6 +38,7 @@ def drop_tenant(context: Context, command: DropTenant) -> Reply:
         return Reply("not-found", f"no tenant {command.tenant}")
     if not existing.deleted_at_ms:
         _put_tenant(context, command.tenant, replace(existing, deleted_at_ms=context.time_ms))
+        drop_sinks_of(context, command.tenant)
         context.note(command.author, "", command.tenant)
     return Reply()
 

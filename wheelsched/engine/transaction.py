@@ -233,9 +233,10 @@ class Transaction:
         self._courses[tenant, name] = course
         self._changed_courses[tenant, name] = None
 
-    def newest(self, family: str, prefix: bytes, limit: int) -> list[bytes]:
-        """Keys of at most `limit` stored rows with this prefix, the last first. The transaction's own new rows are not among them."""
-        rows = self._reader.scan_back(family, prefix, keys.prefix_end(prefix), limit)
+    def newest(self, family: str, prefix: bytes, limit: int, *, end: bytes = b"") -> list[bytes]:
+        """Keys of at most `limit` stored rows with this prefix (or from it up to `end`), the last first. The transaction's own new rows
+        are not among them."""
+        rows = self._reader.scan_back(family, prefix, end or keys.prefix_end(prefix), limit)
         own = self.writes[family]
         return [key for key, _ in rows if own.get(key, b"") is not None and not self._is_cleared(family, key)]
 

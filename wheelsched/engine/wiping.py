@@ -7,6 +7,7 @@ from wheelsched.engine.feed import wipe_feed
 from wheelsched.engine.minutes import wipe_minutes
 from wheelsched.engine.purge import forget_finished
 from wheelsched.engine.schedules import forget_schedule, withdraw
+from wheelsched.engine.sinks import drop_sinks_of
 from wheelsched.model import access, keys
 from wheelsched.model.commands import Reply, WipeTenant
 from wheelsched.model.effects import QueueChanged, TenantChanged, TokenChanged
@@ -68,6 +69,7 @@ def _wipe_settings(context: Context, tenant: str, limit: int) -> int:
         context.effects.append(TokenChanged(*access.parse_token_key(key)))
     count = len(queues) + len(tokens)
     if count < limit:
+        drop_sinks_of(context, tenant)  # one that was on its way
         txn.delete(keys.META, signing_row_key(tenant))
         txn.delete(keys.META, access.tenant_key(tenant))
         context.effects.append(TenantChanged(tenant))

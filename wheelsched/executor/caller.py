@@ -23,7 +23,7 @@ from yarl import URL
 
 from wheelsched import tracing
 from wheelsched.contract.shapes import SecretHeader
-from wheelsched.contract.targets import origin_of
+from wheelsched.contract.targets import OutgoingCall, origin_of
 from wheelsched.core.instants import format_instant, to_ms
 from wheelsched.executor.addresses import Network, is_address, may_be_called, plain_host
 from wheelsched.executor.blobs import BlobBody, BlobSource, BlobUnavailable
@@ -136,7 +136,7 @@ class Caller:
         progress.is_dialled = True
         return socket.socket(family=family, type=kind, proto=protocol)
 
-    async def call(self, job: ClaimedCallback) -> HttpAnswer | NoAnswer:
+    async def call(self, job: OutgoingCall) -> HttpAnswer | NoAnswer:
         """Make the call, within the job's `timeout_s` from now. Raises CancelledError alone: whatever happens is an end of the attempt."""
         progress = _Progress(job.tenant)
         _PROGRESS.set(progress)
@@ -152,7 +152,7 @@ class Caller:
                 return _refused(progress.refused)
             return _no_answer(error, job, progress.status)
 
-    async def _call(self, job: ClaimedCallback, progress: _Progress) -> HttpAnswer | NoAnswer:
+    async def _call(self, job: OutgoingCall, progress: _Progress) -> HttpAnswer | NoAnswer:
         place = _place_of(job.target.url)
         if place.address and not may_be_called(place.address, self._allowed):
             return _refused(place.address)  # with a proxy, nobody else looks
@@ -184,7 +184,7 @@ class Caller:
                 raise
         return await _exchange(self._fresh, request, progress)
 
-    async def _signed_body(self, job: ClaimedCallback, signer: Signer, progress: _Progress) -> bytes | BlobBody:
+    async def _signed_body(self, job: OutgoingCall, signer: Signer, progress: _Progress) -> bytes | BlobBody:
         if job.payload_ref is None:
             signer.update(body := bytes(job.payload))
             return body
@@ -199,7 +199,7 @@ class Caller:
         progress.is_signing_blob = False
         return BlobBody(read, size)
 
-    def _headers(self, job: ClaimedCallback, host: Host | None, now_s: float) -> CIMultiDict[str]:
+    def _headers(self, job: OutgoingCall, host: Host | None, now_s: float) -> CIMultiDict[str]:
         """`host`: whose secrets may be sent; None where the connection is open to everybody."""
         headers = CIMultiDict({"User-Agent": self._agent})
         if job.target.method not in _WITHOUT_BODY:
@@ -211,24 +211,25 @@ class Caller:
                 headers[name] = host.value(value.secret)
             else:
                 headers[name] = value
-        own = {
-            "Idempotency-Key": job.idempotency_key,
-            "Wheelsched-Job-Id": job.job_id,
-            "Wheelsched-Queue": job.queue,
-            "Wheelsched-Attempt": str(job.attempt),
-            "Wheelsched-Fencing-Token": str(job.fencing_token),
-            "Wheelsched-Fire-At": job.fire_at,
-            "Wheelsched-Deadline": format_instant(to_ms(now_s + job.timeout_s)),
-        }
-        for name, given in (
-            ("Wheelsched-Schedule", job.schedule),
-            ("Wheelsched-Scheduled-For", job.scheduled_for),
-            ("traceparent", tracing.traceparent() or job.traceparent),
-        ):
-            if given is not None:
-                own[name] = given
+        own = {"Idempotency-Key": job.idempotency_key, "Wheelsched-Deadline": format_instant(to_ms(now_s + job.timeout_s))}
+        if isinstance(job, ClaimedCallback):
+            own |= _job_headers(job)
         headers.update(own)
         return headers
+
+
+def _job_headers(job: ClaimedCallback) -> dict[str, str]:
+    told = {
+        "Wheelsched-Job-Id": job.job_id,
+        "Wheelsched-Queue": job.queue,
+        "Wheelsched-Attempt": str(job.attempt),
+        "Wheelsched-Fencing-Token": str(job.fencing_token),
+        "Wheelsched-Fire-At": job.fire_at,
+        "Wheelsched-Schedule": job.schedule,
+        "Wheelsched-Scheduled-For": job.scheduled_for,
+        "traceparent": tracing.traceparent() or job.traceparent,
+    }
+    return {name: value for name, value in told.items() if value is not None}
 
 
 class _Connector(aiohttp.TCPConnector):
@@ -302,7 +303,7 @@ def _refused(address: str) -> NoAnswer:
     return NoAnswer("address-refused", f"{address} is not a public address; executor.allow_networks can allow it")
 
 
-def _no_answer(error: Exception, job: ClaimedCallback, status: int | None) -> NoAnswer:
+def _no_answer(error: Exception, job: OutgoingCall, status: int | None) -> NoAnswer:
     match error:
         case aiohttp.ConnectionTimeoutError():
             return NoAnswer("connection", f"no connection within {CONNECT_S:g} s")
@@ -329,7 +330,7 @@ def _no_answer(error: Exception, job: ClaimedCallback, status: int | None) -> No
         case aiohttp.ClientError() | OSError():
             return NoAnswer("connection", f"the connection was lost: {error}", status)
     # Ours. It ends this attempt and no other.
-    log.error("callback_failed", job_id=job.job_id, attempt=job.attempt, exc_info=error)
+    log.error("callback_failed", idempotency_key=job.idempotency_key, exc_info=error)
     return NoAnswer("connection", f"the call could not be made: {error}", status)
 
 

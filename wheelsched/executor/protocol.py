@@ -1,7 +1,7 @@
 """What the node and its executor say to each other: a line at the start, then the calls of a worker over a Unix socket.
 
 `POST /v1/claims` without `queues` means callbacks, of all tenants; its jobs are those of any claim with the members below. The other calls
-are as they are for everybody, but for two members of a completion (`outcomes.CallReport`).
+are as they are for everybody, but for two members of a completion (`outcomes.CallReport`). Sinks have two of their own: `batches.py`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from wheelsched.client.calls import decoded
 from wheelsched.client.encoding import encode_json
 from wheelsched.client.pooled import PooledTransport
 from wheelsched.client.transport import Repeat
-from wheelsched.contract.targets import StoredTarget
+from wheelsched.contract.targets import OutgoingCall
 
 # A claim that waits is not broken off when the executor stops, so that no job is on its way to nobody.
 WAIT_S: Final = 1.0
@@ -37,23 +37,16 @@ class ExecutorSettings(msgspec.Struct, frozen=True, kw_only=True):
     log_format: str = "text"
 
 
-class ClaimedCallback(msgspec.Struct, frozen=True, kw_only=True):
+class ClaimedCallback(OutgoingCall, frozen=True, kw_only=True):
     """A claimed job that is a callback. Instants stay as they were written: they go into headers."""
 
-    tenant: str
     job_id: str
     queue: str
     attempt: int
     lease_token: str
     lease_expires_at: str
-    idempotency_key: str
     fencing_token: int
     fire_at: str
-    timeout_s: float
-    target: StoredTarget
-    signing_secrets: tuple[str, ...]
-    payload: msgspec.Raw = msgspec.Raw(b"null")
-    payload_ref: str | None = None
     schedule: str | None = None
     scheduled_for: str | None = None
     traceparent: str | None = None

@@ -16,6 +16,7 @@ from wheelsched.client import AsyncClient, Backoff, Completion, Heartbeat
 from wheelsched.core.errors import NotFound, StaleLease, WheelschedError
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import CLAIM_JOBS_MAX, LEASE_MS_DEFAULT, LEASE_S_MIN
+from wheelsched.executor.batches import send_batches
 from wheelsched.executor.caller import Caller
 from wheelsched.executor.outcomes import end_of
 from wheelsched.executor.protocol import ClaimedCallback, ExecutorSettings, claim_callbacks
@@ -66,6 +67,7 @@ class Executor:
     async def run(self) -> None:
         async with self._caller, self._client, asyncio.TaskGroup() as work:
             beside = [work.create_task(self._reporter.run(), name="reports"), work.create_task(self._keep_leases(), name="leases")]
+            beside.append(work.create_task(send_batches(self._client, self._caller), name="batches"))
             await self._claim(work)
             await self._drain()
             for task in beside:

@@ -12,6 +12,7 @@ import msgspec
 
 from wheelsched.model.access import TenantRow
 from wheelsched.model.audit import NOBODY, Author
+from wheelsched.model.feed import SinkProgress, SinkRow, TroubleRow
 from wheelsched.model.members import GroupRow, MemberRow
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import NextRun, Successor
@@ -332,6 +333,50 @@ class PutSigningKey(Command, frozen=True, tag="signing"):
     author: Author = NOBODY
 
 
+class TrimFeed(Command, frozen=True, tag="trim"):
+    """Remove the events of these tenants that happened before an instant."""
+
+    tenants: list[str]
+    before_ms: int
+
+
+class NameFeed(Command, frozen=True, tag="feed"):
+    """Meta group: what the feed's cursors carry, unless there is something already."""
+
+    identity: bytes
+
+
+class TellTrouble(Command, frozen=True, tag="trouble"):
+    """The group of a queue's name: trouble begins or, with `until_ms`, is over. `is_event` False: nobody listens any more."""
+
+    tenant: str
+    trouble: TroubleRow
+    is_event: bool = True
+
+
+class PutSink(Command, frozen=True, tag="sink"):
+    """Meta group."""
+
+    tenant: str
+    name: str
+    sink: SinkRow
+    author: Author = NOBODY
+
+
+class DropSink(Command, frozen=True, tag="-sink"):
+    tenant: str
+    name: str
+    author: Author = NOBODY
+
+
+class NoteSinkProgress(Command, frozen=True, tag="sent"):
+    """Where the group's next leader goes on; None: the sink is gone."""
+
+    tenant: str
+    name: str
+    progress: SinkProgress | None
+
+
 class PutTenant(Command, frozen=True, tag="tenant"):
     """Meta group: make a tenant, or change its settings."""
 
@@ -403,6 +448,7 @@ AnyCommand = (
     Create | Update | Cancel | Fire | Claim | Complete | Extend | Expire | Release | Redrive | Discard | RunNow | Purge
     | PutQueue | PauseQueue | PutSchedule | DropSchedule | PauseSchedule | Occur | Rezone | StartRun | Backfill
     | ChangeMembers | ReleaseHold | KeepAnswer | PutSigningKey | CreateFlow | Clear
+    | TrimFeed | NameFeed | TellTrouble | PutSink | DropSink | NoteSinkProgress
     | PutTenant | DropTenant | WipeTenant | CreateToken | RotateToken | RevokeToken | NoteTokensUsed | RecordChange
 )  # fmt: skip
 

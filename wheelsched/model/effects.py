@@ -83,4 +83,29 @@ class TokenChanged(msgspec.Struct, frozen=True, gc=False):
     digest: bytes
 
 
-Effect = JobsChanged | Fired | QueueChanged | ScheduleChanged | OccurrencesSkipped | CaughtUp | HoldReleased | TenantChanged | TokenChanged
+class TroubleTold(msgspec.Struct, frozen=True, gc=False):
+    """The feed has an event that is of no job."""
+
+    tenant: str
+
+
+class SinkChanged(msgspec.Struct, frozen=True, gc=False):
+    """A sink's row, of the meta group."""
+
+    tenant: str
+    name: str
+
+
+Effect = (
+    JobsChanged
+    | Fired
+    | QueueChanged
+    | ScheduleChanged
+    | OccurrencesSkipped
+    | CaughtUp
+    | HoldReleased
+    | TenantChanged
+    | TokenChanged
+    | SinkChanged
+    | TroubleTold
+)

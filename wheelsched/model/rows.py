@@ -19,6 +19,8 @@ from wheelsched.model.schedules import Course, Definition, Run, SkipRow
 from wheelsched.model.states import Outcome, Status
 
 FORMAT: Final = b"\x01"
+# Who acts where nobody called.
+SCHEDULER: Final = "scheduler"
 
 # Timer record: at_ms, the job's serial, version, word (wheelsched.timers and wheelsched.timers carry it opaquely).
 TIMER: Final = struct.Struct("<qQII")
@@ -123,6 +125,16 @@ class AttemptRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     actor: str = ""
     detail: str = ""
     next_attempt_at_ms: int = 0  # of a retry
+
+    @property
+    def actor_shown(self) -> str:
+        """Who did it, as events tell."""
+        by_time = self.outcome in (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT) or self.cause in ("skip", "start_deadline")
+        return SCHEDULER if by_time else self.actor or self.worker
+
+    @property
+    def detail_shown(self) -> str:
+        return self.detail or (Outcome(self.outcome).name.lower() if self.outcome else self.cause)
 
 
 class DoneRow(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -38,6 +38,10 @@ from wheelsched.node.backup import Backups
 from wheelsched.node.blobs import Blobs
 from wheelsched.node.calls import Call
 from wheelsched.node.clock_guard import ClockGuard
+from wheelsched.node.feed.alerts import Alerts
+from wheelsched.node.feed.reading import Feed
+from wheelsched.node.feed.sinks import Sinks
+from wheelsched.node.feed.upkeep import FeedUpkeep
 from wheelsched.node.forecast import Forecasts
 from wheelsched.node.jobs import Jobs
 from wheelsched.node.leaders import AGAIN, LOOK_AGAIN_S, NO_LEADER, Leaders, Request, nobody
@@ -161,6 +165,10 @@ class Node:
         )
         self.targets = TargetAdmin(self.dispatcher.callbacks, self.leaders, clock)
         self.signing = Signing(store, clock, self.propose_meta, self._catch_up)
+        self.feed = Feed(store, self.replicas, self.leaders, clock, self._catch_up, group_count=self._group_count)
+        self.sinks = Sinks(store, self.feed, self.dispatcher, self.leaders, self.signing, rng, cluster=settings.cluster.name)
+        alerts = Alerts(store, self.dispatcher, self.leaders, self.sinks, clock, self.queues.trouble)
+        self._feed_upkeep = FeedUpkeep(store, self.dispatcher, self.leaders, alerts, clock, keep_s=settings.feed.keep_s)
         self.executor_restarts: Callable[[], int] = lambda: 0
         self.forecasts = Forecasts(store, self.dispatcher.timetable, self.leaders)
         self.zones = Zones(store, self.dispatcher, self._propose_to, read_zones, interval_s=settings.scheduler.zone_check_interval_s)
@@ -280,6 +288,9 @@ class Node:
         yield "upkeep", self._upkeep()
         yield "time zones", self.zones.run()
         yield "blobs", self.blobs.run()
+        yield "sinks", self.sinks.run()
+        if not self.clock_is_virtual:
+            yield "feed", self._feed_upkeep.run()
         yield "files", self.files.run()
         yield "access", self.access.run()
         yield "quotas", self.quotas.run()
@@ -376,6 +387,7 @@ class Node:
         # While the log is replayed nobody is served yet: memory is made from the rows afterwards.
         if self._started:
             self.dispatcher.on_effects(group, effects)
+            self.sinks.on_effects(group, effects)
             if group == keys.META_GROUP:
                 self.access.on_effects(effects)
                 self.quotas.on_effects(effects)
@@ -386,12 +398,14 @@ class Node:
         if group != keys.META_GROUP:
             self.dispatcher.lead(group)
             self.zones.on_lead(group)
+            self.sinks.on_lead(group)
         self._on_leadership_changed()
 
     def on_follow(self, group: int) -> None:
         if group != keys.META_GROUP:
             self.dispatcher.unlead(group)
             self.zones.on_follow(group)
+            self.sinks.on_follow(group)
         self._on_leadership_changed()
 
     def _on_leadership_changed(self) -> None:
@@ -409,6 +423,7 @@ class Node:
         self.dispatcher.read_settings()
         self.access.read()
         self.quotas.read()
+        self.sinks.read()
 
     # Admission and commands.
 
@@ -603,7 +618,9 @@ class Node:
         if not isinstance(clock, VirtualClock):
             raise NotFound("the clock of this node is real; start it with --clock virtual to move time")
         async with self._advancing:
-            await self._go_to(clock, to_ms)
+            for at_ms in self._feed_upkeep.stops(to_ms):
+                await self._go_to(clock, at_ms)
+                await self._feed_upkeep.turn()
             self._store.write({keys.RAFT_META: {self.CLOCK_KEY: clock.wall_ms().to_bytes(8, "big")}})
             await self._store.sync()
             return clock.wall_ms()

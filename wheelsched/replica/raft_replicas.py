@@ -171,6 +171,11 @@ class RaftReplicas:
     def watermark_ms(self, group: int) -> int:
         return self._members[group].state.watermark_ms
 
+    def feed_head(self, group: int) -> tuple[int, int]:
+        """The position in the feed behind all that was applied here."""
+        state = self._members[group].state
+        return state.time_ms, state.event_count
+
     def applied_index(self, group: int) -> int:
         """Of the last entry whose rows are here."""
         return self._members[group].state.applied_index

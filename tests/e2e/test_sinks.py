@@ -1,0 +1,65 @@
+"""A sink of a real node, read by the packages that a receiver would use; and the feed by the SDK."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from itertools import islice
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from cloudevents.core.formats.json import JSONFormat
+from cloudevents.core.v1.event import CloudEvent
+from http_calls import wait_until
+from standardwebhooks import Webhook
+
+from tests.harness.process import MakeNode
+from wheelsched.client import AsyncClient, Client
+
+JOBS = 20
+
+
+@pytest.fixture
+def url(make_node: MakeNode) -> str:
+    return make_node().start()
+
+
+async def test_a_receiver_that_fails_half_of_its_calls_gets_every_event_signed_and_in_order(url: str) -> None:
+    refused: set[str] = set()
+    taken: asyncio.Queue[tuple[bytes, dict[str, str]]] = asyncio.Queue()
+
+    async def receive(request: web.BaseRequest) -> web.Response:
+        body, key = await request.read(), request.headers["webhook-id"]
+        if key not in refused:
+            refused.add(key)
+            return web.Response(status=400)
+        taken.put_nowait((body, dict(request.headers)))
+        return web.Response(status=204)
+
+    async with RawTestServer(receive) as server, AsyncClient(url) as client:
+        await client.sinks.put("all", str(server.make_url("/")), headers={"X-Team": "a"})
+        (secret,) = await client.signing_secrets.get("127.0.0.1")
+        for _ in range(JOBS):
+            await client.jobs.cancel((await client.jobs.create("mail")).job_id)
+        versions: dict[str | None, list[int]] = {}
+        while sum(map(len, versions.values())) < 2 * JOBS:
+            body, headers = await taken.get()
+            assert (headers["Content-Type"], headers["X-Team"]) == ("application/cloudevents-batch+json", "a")
+            for sent in Webhook(secret.secret).verify(body, headers):
+                event = JSONFormat().read(CloudEvent, json.dumps(sent))
+                versions.setdefault(event.get_subject(), []).append(event.get_data()["version"])
+    assert list(versions.values()) == [[1, 2]] * JOBS
+
+
+def test_a_private_address_is_refused_and_a_follower_goes_on_from_its_cursor(make_node: MakeNode) -> None:
+    node = make_node()
+    with Client(node.start()) as client:
+        client.sinks.put("inside", "http://169.254.169.254/")
+        first = [client.jobs.create("mail").job_id for _ in range(2)]
+        assert wait_until(lambda: client.sinks.get("inside").last_error).startswith("address-refused")
+        next(client.follow())
+        assert {event.subject for event in islice(client.follow(cursor=client.cursor), 2)} == set(first)
+        third = client.jobs.create("mail")
+        assert next(client.follow(cursor=client.cursor)).data["job_id"] == third.job_id
+    assert node.terminate()[0] == 0

@@ -1,0 +1,100 @@
+"""The event feed over HTTP."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Annotated, Final, get_args
+
+import msgspec
+
+from wheelsched.api import cursors, jobs
+from wheelsched.api.request import Request, Response
+from wheelsched.contract.bodies import encode, shown
+from wheelsched.contract.names import EventTypeName
+from wheelsched.contract.problem import invalid
+from wheelsched.contract.shapes import check_name
+from wheelsched.core import limits
+from wheelsched.core.errors import CursorExpired
+from wheelsched.model.feed import EventFilter, Position
+from wheelsched.node import Node
+from wheelsched.node.feed.events import render
+from wheelsched.node.feed.reading import BEGIN_AGAIN, SLICE_EVENTS, UNBEGUN
+
+# A reader that waits looks again, less and less often. Nothing has to tell it, so writers pay nothing for it.
+_LOOK_S_FIRST, _LOOK_S_MAX = 0.05, 0.4
+# A page ends after so many slices, full or not: some 100,000 events that its filter passed over.
+_SLICES_MAX: Final = 100
+_Position = tuple[Annotated[int, msgspec.Meta(ge=0)], Annotated[int, msgspec.Meta(ge=UNBEGUN)]]
+_decode_cursor: Final = msgspec.msgpack.Decoder(tuple[bytes, list[_Position]]).decode
+_decode_wait: Final[Callable[[str], float]] = msgspec.json.Decoder(Annotated[float, msgspec.Meta(ge=0, le=limits.WAIT_S_MAX)]).decode
+
+
+async def read(node: Node, request: Request) -> Response:
+    query, loop = request.query, asyncio.get_running_loop()
+    wanted, limit, until_s = _filter(query), cursors.limit_of(query), loop.time() + _wait_s(query)
+    # Not by the cluster's name: another one's cursor is expired, and no mistake.
+    seal = cursors.Seal("", "events", request.tenant)
+    positions = dict(enumerate(await _start(node, query, seal)))
+    pause_s = _LOOK_S_FIRST
+    while True:
+        events, is_cut = await _page(node, request, positions, wanted, limit)
+        if events or is_cut or loop.time() >= until_s or request.front.draining:
+            break
+        await asyncio.sleep(min(pause_s, until_s - loop.time()))
+        pause_s = min(2 * pause_s, _LOOK_S_MAX)
+    cursor = seal.cursor(msgspec.msgpack.encode((await node.feed.identity(), list(positions.values()))))
+    page = {"events": list(map(msgspec.Raw, events)), "next_cursor": cursor}
+    return Response(200, encode(page | {"has_more": True} if is_cut else page))
+
+
+async def _page(node: Node, request: Request, positions: dict[int, Position], wanted: EventFilter, limit: int) -> tuple[list[bytes], bool]:
+    """The events there are now, and whether the search was broken off; `positions` are moved behind them."""
+    events: list[bytes] = []
+    for _ in range(_SLICES_MAX):
+        # In its tenant's turn, which it does not hold while leaders are waited for.
+        await request.front.turns.pass_through(request.tenant, min(limit, SLICE_EVENTS))
+        found = await node.feed.read(request.tenant, positions, wanted, limit - len(events))
+        node.access.check_valid(request.caller)
+        positions.update(found.reached)
+        events += [render(event, node.settings.cluster.name) for event in found.events]
+        if len(events) == limit or not found.has_more:
+            return events, False
+    return events, True
+
+
+async def _start(node: Node, query: cursors.Query, seal: cursors.Seal) -> list[Position]:
+    group_count = node.settings.cluster.group_count
+    if "cursor" not in query:
+        if query.get("from") == ["now"]:
+            return await node.feed.heads()
+        return [(max(jobs.bound_of(query, "from", 0), 0), UNBEGUN)] * group_count
+    if "from" in query:
+        raise invalid("?from", "from and cursor both say where to begin; leave from out to go on, or cursor to begin anew")
+    try:
+        identity, positions = _decode_cursor(seal.open(query["cursor"][0]))
+    except msgspec.DecodeError:
+        raise invalid("?cursor", "this is no cursor of the feed; send next_cursor as it was answered") from None
+    if identity != await node.feed.identity() or len(positions) != group_count:
+        raise CursorExpired(f"the cursor is of another cluster, or from before a restore; {BEGIN_AGAIN}")
+    return positions
+
+
+def _filter(query: cursors.Query) -> EventFilter:
+    types, queues = (tuple(dict.fromkeys(query.get(name, ()))) for name in ("type", "queue"))
+    for kind in types:
+        if kind not in get_args(EventTypeName):
+            raise invalid("?type", f"type {shown(kind)} is none; it is one of {', '.join(get_args(EventTypeName))}")
+    if len(queues) > limits.FILTER_NAMES_MAX:
+        raise invalid("?queue", f"{len(queues)} queues are more than {limits.FILTER_NAMES_MAX}; read all, and choose by data.queue")
+    for queue in queues:
+        check_name(queue, "?queue", "queue")
+    return EventFilter(types, queues)
+
+
+def _wait_s(query: cursors.Query) -> float:
+    text = query.get("wait_s", ["0"])[0]
+    try:
+        return _decode_wait(text)
+    except msgspec.DecodeError:
+        raise invalid("?wait_s", f"wait_s {shown(text)} is out of its bounds: a number of 0 to {limits.WAIT_S_MAX}") from None

@@ -1,0 +1,144 @@
+"""`wheelsched events` and `wheelsched sinks …`."""
+
+from __future__ import annotations
+
+from typing import Any, Final, get_args
+
+import click
+
+from wheelsched.cli.options import Session, remote_options
+from wheelsched.cli.output import printable, short
+from wheelsched.client.events import FOLLOW_WAIT_S
+from wheelsched.contract.names import EventTypeName
+from wheelsched.core.limits import PAGE_MAX
+
+_COLUMNS: Final = ("NAME", "~URL", "TYPES", ">LAG S", "MISSED UNTIL", "~LAST ERROR")
+_types: Final = click.option(
+    "--type", "types", multiple=True, type=click.Choice(get_args(EventTypeName)), help="Only of this type; may be repeated."
+)
+_queues: Final = click.option("--queue", "queues", multiple=True, help="Only of this queue; may be repeated.")
+
+
+@click.command()
+@click.option("--follow", "-f", is_flag=True, help="Go on with what happens, until Ctrl-C.")
+@click.option("--from", "from_", metavar="now|INSTANT", help="Where to begin.  [default: the oldest event that is kept]")
+@_types
+@_queues
+@remote_options
+def events(session: Session, follow: bool, from_: str | None, **wanted: Any) -> None:
+    """Show what happened to jobs, oldest first. With --json: a CloudEvent a line.
+
+    \b
+    Example:
+      wheelsched events --type dead --queue mail
+      wheelsched events --follow --from now
+    """
+    output, cursor = session.output, None
+    while output.is_read:
+        place: dict[str, Any] = {"cursor": cursor, "wait_s": FOLLOW_WAIT_S * follow} if cursor else {"from_": from_}
+        page = session.remote.asked(session.client.events.list, limit=PAGE_MAX, **place, **wanted)
+        for event in page["events"]:
+            if output.as_json:
+                output.document(event)
+            output.say(_line(event))
+        if not follow and len(page["events"]) < PAGE_MAX and "has_more" not in page:
+            return
+        cursor = page["next_cursor"]
+
+
+def _line(event: dict[str, Any]) -> str:
+    data, kind = event["data"], event["type"].rpartition(".")[2]
+    if kind == "trouble":
+        words = f"{data['code']} is over" if data["until"] else f"{data['code']}: {data['detail']}"
+    else:
+        words = f"{data['job_id']}  v{data['version']}  {short(data.get('error')) or ''}"
+    return printable(f"{event['time']:24}  {kind:16}  {data['queue']}  {words}".rstrip())
+
+
+@click.group()
+def sinks() -> None:
+    """URLs that events are pushed to, signed as callbacks are.
+
+    \b
+    Example:
+      wheelsched sinks put oncall https://alerts.example.com/hook --type trouble --type dead
+      wheelsched sinks list
+    """
+
+
+@sinks.command()
+@click.argument("name")
+@click.argument("to", metavar="URL")
+@_types
+@_queues
+@click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Sent with each batch; may be repeated.")
+@click.option("--secret-header", "secrets", multiple=True, metavar="NAME=SECRET", help="The same, from a file in executor.secrets_dir.")
+@click.option("--batch-max", type=int, help="Events in one request, 1 to 1,000.  [default: 100]")
+@remote_options
+def put(session: Session, name: str, to: str, headers: tuple[str, ...], secrets: tuple[str, ...], **fields: Any) -> None:
+    """Make a sink, which gets what happens from now on; or replace one, which goes on where it is.
+
+    \b
+    Example:
+      wheelsched sinks put warehouse https://etl.example.com/in --secret-header Authorization=etl-token
+    """
+    sent: dict[str, Any] = dict(map(_pair, headers)) | {header: {"secret": secret} for header, secret in map(_pair, secrets)}
+    found = session.remote.asked(session.client.sinks.put, name, to, headers=sent, **fields)
+    if session.output.as_json:
+        session.output.document(found)
+    session.output.table(_COLUMNS, [_cells(found)])
+
+
+def _pair(text: str) -> tuple[str, str]:
+    name, equals, value = text.partition("=")
+    if not equals:
+        raise click.UsageError("a header is written NAME=VALUE")
+    return name, value
+
+
+@sinks.command()
+@click.argument("name")
+@remote_options
+def get(session: Session, name: str) -> None:
+    """Show a sink, and how far behind it is.
+
+    \b
+    Example:
+      wheelsched sinks get oncall
+    """
+    session.output.document(session.remote.asked(session.client.sinks.get, name))
+
+
+@sinks.command("list")
+@remote_options
+def list_(session: Session) -> None:
+    """List sinks.
+
+    \b
+    Example:
+      wheelsched sinks list
+    """
+    found = list(session.remote.pages(session.client.sinks.list, key="sinks", limit=None))
+    if session.output.as_json:
+        session.output.document({"sinks": found})
+    session.output.table(_COLUMNS, map(_cells, found))
+
+
+def _cells(sink: dict[str, Any]) -> tuple[object, ...]:
+    return sink["name"], sink["url"], ",".join(sink["types"] or ["all"]), sink["lag_s"], sink["missed_until"], short(sink["last_error"])
+
+
+@sinks.command()
+@click.argument("name")
+@remote_options
+def delete(session: Session, name: str) -> None:
+    """Delete a sink; what waits for it is not sent.
+
+    \b
+    Example:
+      wheelsched sinks delete oncall
+    """
+    session.remote.told(session.client.sinks.delete, name)
+    if session.output.as_json:
+        session.output.document({"deleted": name})
+    session.output.say(f"sink {name} is deleted")

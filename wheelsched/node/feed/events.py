@@ -1,0 +1,131 @@
+"""From a row of the feed to CloudEvents."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, get_args
+
+import msgspec
+
+from wheelsched.contract.bodies import encode
+from wheelsched.contract.events import CloudEvent, JobEventData, TroubleEventData
+from wheelsched.contract.names import StatusName
+from wheelsched.core.ids import format_job_id
+from wheelsched.core.instants import format_instant
+from wheelsched.model.feed import EventFilter, FeedRow, Position, TroubleRow
+from wheelsched.model.rows import AttemptRow, JobState
+from wheelsched.model.schedules import Run
+from wheelsched.model.states import Status
+
+# By `Status`; a job that is DISCARDED is gone.
+_STATUS_NAMES: Final = (*get_args(StatusName), None)
+_TYPE_BY_STATUS: Final = (
+    "created", "released", "running", "retrying", "cancel_requested", "succeeded", "dead", "cancelled", "skipped", "removed",
+)  # fmt: skip
+_TYPE_BY_CAUSE: Final = {"update": "changed", "run": "changed", "redrive": "redriven", "release": "released"}
+# (from, detail) of the types that may have no record.
+_PLAIN: Final[dict[str, tuple[StatusName | None, str | None]]] = {
+    "created": (None, None),
+    "running": ("QUEUED", "claim"),
+    "succeeded": ("RUNNING", "succeeded"),
+}
+
+
+class FeedEvent(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Of a job (`state`, perhaps `record`) or of `trouble`."""
+
+    at_ms: int
+    group: int
+    number: int
+    type: str
+    queue: str
+    state: JobState | None = None
+    record: AttemptRow | None = None
+    trouble: TroubleRow | None = None
+
+    @property
+    def id(self) -> str:
+        return f"evt_{self.at_ms:x}-{self.group:x}-{self.number:x}"
+
+    @property
+    def position_before(self) -> Position:
+        """From where a reader gets this event first."""
+        return self.at_ms, self.number - 1
+
+
+def events_in(row: FeedRow, group: int, end: Position, after: Position, wanted: EventFilter) -> Iterator[FeedEvent]:
+    """Those that are wanted and lie behind `after`, of the row at `end`."""
+    (at_ms, last), types, queues = end, wanted.types, wanted.queues
+    if row.trouble is not None and (not types or "trouble" in types) and (not queues or row.trouble.queue in queues):
+        yield FeedEvent(at_ms, group, last, "trouble", row.trouble.queue, trouble=row.trouble)
+    first = last - len(row.states) + 1
+    for index, state in enumerate(row.states):
+        record = row.records.get(index)
+        kind = _TYPE_BY_STATUS[state.status] if record is None else _TYPE_BY_CAUSE.get(record.cause, _TYPE_BY_STATUS[record.after])
+        if (not types or kind in types) and (not queues or state.queue in queues) and (at_ms, first + index) > after:
+            yield FeedEvent(at_ms, group, first + index, kind, state.queue, state, record)
+
+
+def render(event: FeedEvent, cluster: str, *, with_error: bool = True) -> bytes:
+    """The JSON of a `CloudEvent`."""
+    data: JobEventData | TroubleEventData
+    if event.trouble is not None:
+        data = _trouble_data(event.trouble)
+        kind, subject = "dev.wheelsched.queue.trouble", event.queue
+    else:
+        data = _job_data(event, with_error=with_error)
+        kind, subject = f"dev.wheelsched.job.{event.type}", data.job_id
+    source, time = f"urn:wheelsched:{cluster}", format_instant(event.at_ms)
+    return encode(CloudEvent(specversion="1.0", id=event.id, source=source, type=kind, subject=subject, time=time, data=data))
+
+
+def _job_data(event: FeedEvent, *, with_error: bool) -> JobEventData:
+    state, record = event.state, event.record
+    assert state is not None
+    if record is None:
+        before, detail = _PLAIN[event.type]
+        after, attempt, actor, worker = state.status, state.attempt, state.worker, state.worker
+    else:
+        before, detail = _STATUS_NAMES[record.before], record.detail_shown
+        after, attempt, actor = record.after, record.attempt, record.actor_shown
+        worker = state.worker if after == Status.CANCEL_REQUESTED else record.worker
+    data = JobEventData(
+        job_id=format_job_id(state.job_id),
+        queue=state.queue,
+        from_=before,
+        to=_STATUS_NAMES[after],
+        attempt=attempt,
+        version=state.version + (event.type == "removed"),  # of which the state is the last there was
+        actor=actor or None,
+        detail=detail,
+        fire_at=format_instant(state.fire_at_ms),
+        worker=worker or msgspec.UNSET,
+    )
+    if state.next_attempt_at_ms and event.type in ("retrying", "changed"):
+        data.next_attempt_at = format_instant(state.next_attempt_at_ms)
+    if record is not None and record.error and with_error:
+        data.error = msgspec.Raw(record.error)
+    if state.run is not None:
+        _add_ties(data, state.run)
+    return data
+
+
+def _add_ties(data: JobEventData, run: Run) -> None:
+    if run.flow_run:
+        data.flow_run, data.flow_task = format_job_id(run.flow_run), run.flow_task
+    if run.schedule:
+        data.schedule = run.schedule
+    if run.scheduled_for_ms >= 0:
+        data.scheduled_for = format_instant(run.scheduled_for_ms)
+
+
+def _trouble_data(trouble: TroubleRow) -> TroubleEventData:
+    return TroubleEventData(
+        queue=trouble.queue,
+        code=trouble.code,
+        severity=trouble.severity,
+        count=trouble.count,
+        since=format_instant(trouble.since_ms),
+        until=format_instant(trouble.until_ms) if trouble.until_ms else None,
+        detail=trouble.detail,
+    )

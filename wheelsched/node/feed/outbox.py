@@ -1,0 +1,62 @@
+"""Batches between whoever sends them and the executors, which take them from here, make the calls and report."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from itertools import count, islice
+from typing import Final
+
+from wheelsched.contract.targets import OutgoingCall
+
+# Beyond the call's own time: for an executor to start, and for its report.
+_SLACK_S: Final = 10.0
+_TAKEN_MAX: Final = 16
+
+
+class Outbox:
+    """Bounded by the places for calls: each sender holds one."""
+
+    def __init__(self) -> None:
+        self._numbers = count()
+        self._waiting: dict[int, OutgoingCall] = {}
+        self._takers: dict[int, object] = {}
+        self._ends: dict[int, asyncio.Future[str]] = {}
+        self._news = asyncio.Event()
+
+    async def send(self, call: OutgoingCall) -> str:
+        """Why it failed; empty where it was answered 2xx."""
+        number = next(self._numbers)
+        self._ends[number] = asyncio.get_running_loop().create_future()
+        self._waiting[number] = call
+        self._news.set()
+        try:
+            async with asyncio.timeout(call.timeout_s + _SLACK_S):
+                return await self._ends[number]
+        except TimeoutError:
+            return "timeout: the executor has not reported"
+        finally:
+            for table in (self._waiting, self._takers, self._ends):
+                table.pop(number, None)
+
+    async def take(self, taker: object, wait_s: float) -> dict[int, OutgoingCall]:
+        """Calls by their numbers; waits so long for the first."""
+        if not self._waiting:
+            self._news.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    await self._news.wait()
+        numbers = list(islice(self._waiting, _TAKEN_MAX))
+        self._takers.update(dict.fromkeys(numbers, taker))
+        return {number: self._waiting.pop(number) for number in numbers}
+
+    def report(self, number: int, error: str) -> None:
+        end = self._ends.get(number)
+        if end is not None and not end.done():
+            end.set_result(error)
+
+    def on_gone(self, taker: object) -> None:
+        """An executor has ended, and its calls with it."""
+        for number, whose in self._takers.items():
+            if whose is taker:
+                self.report(number, "connection: the executor ended during the call")
