@@ -28,7 +28,7 @@ EVERYTHING = {
     "ingress": {"enabled": True, "host": "jobs.example.org", "className": "traefik", "tlsSecret": "public"},
     "networkPolicy": {"enabled": True},
     "podMonitor": {"enabled": True, "tokenSecret": "scraper", "labels": {"release": "prometheus"}},
-    "prometheusRule": {"enabled": True},
+    "prometheusRule": {"enabled": True, "runbooksUrl": "https://wiki.example.org/runbooks"},
     "workers": {"mailer": {"image": "shop:1", "app": "shop.tasks:app", "tokenSecret": "mailer", "env": [{"name": "A", "value": "1"}]}},
     "nodeSelector": {"disk": "ssd"},
     "volumes": [{"name": "backups", "emptyDir": {}}],
@@ -116,7 +116,12 @@ def test_kubernetes_knows_every_field(name: str) -> None:
 
 
 def test_the_operator_is_given_the_alerts_and_a_way_in() -> None:
+    alerts = yaml.safe_load((ROOT / "conf/prometheus/alerts.yaml").read_text())
+    assert the("PrometheusRule", rendered({"prometheusRule": {"enabled": True}}))["spec"] == alerts
     documents = rendered(EVERYTHING)
+    for rule in the("PrometheusRule", documents)["spec"]["groups"][0]["rules"]:
+        assert rule["annotations"]["runbook_url"].startswith("https://wiki.example.org/runbooks#")
+        assert rule["annotations"]["console_url"].startswith("https://jobs.example.org/ui/")
     assert the("PodMonitor", documents)["metadata"]["labels"]["release"] == "prometheus"
     assert the("PodMonitor", documents)["spec"]["podMetricsEndpoints"] == [
         {
@@ -138,6 +143,6 @@ def test_three_pods_form_a_cluster(tls: bool, secrets: Any, make_node: MakeNode,
         node.spawn()
     urls = [node.wait_ready() for node in nodes]
     access = {"token": secrets["wheelsched"]["admin-token"], "ca_file": tmp_path / "0/etc/wheelsched/tls/ca.crt" if tls else None}
-    with Client(urls[0], **access) as first, Client(urls[2], **access) as third:
+    with Client(urls[0], retries=20, **access) as first, Client(urls[2], retries=20, **access) as third:
         job = first.jobs.create("mail")
         assert wait_until(lambda: third.claim("mail", wait_s=5))[0].job_id == job.job_id

@@ -18,6 +18,7 @@ import inspect
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -108,6 +109,9 @@ class Reader:
     def follow(self, page: Path) -> None:
         blocks = list(blocks_of(page))
         code = "".join(block.text for block in blocks if block.language in ("sh", "python"))
+        for program in ("curl", "jq"):
+            if re.search(rf"\b{program} ", code) and not shutil.which(program):
+                pytest.skip(f"no {program}")
         if ("wheelsched" in code or "curl" in code) and not _STARTS_NODE.search(code):
             self._node.start()
         self._open_terminal()

@@ -54,6 +54,7 @@ podMonitor:
   labels: {}
 prometheusRule:
   enabled: false
+  runbooksUrl: docs/runbooks.md # where your people can read that page
   labels: {}
 
 # A Deployment for each:

@@ -29,5 +29,9 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata: {{- include "wheelsched.metadata" . | nindent 2 }}
   {{- with .Values.prometheusRule.labels }}{{ toYaml . | nindent 4 }}{{ end }}
-spec: {{- .Files.Get "alerts.yaml" | fromYaml | toYaml | nindent 2 }}
+{{- $rules := .Files.Get "alerts.yaml" | replace "docs/runbooks.md" .Values.prometheusRule.runbooksUrl }}
+{{- if .Values.ingress.enabled }}
+{{- $rules = regexReplaceAllLiteral "console_url: '.*/ui/" $rules (printf "console_url: 'https://%s/ui/" .Values.ingress.host) }}
+{{- end }}
+spec: {{- $rules | fromYaml | toYaml | nindent 2 }}
 {{- end }}
