@@ -156,6 +156,14 @@ groups:
           console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelschedauditrepairs
 
+      - alert: WheelschedArchiveBehind
+        expr: wheelsched_archive_lag_seconds > 7200
+        labels: {severity: ticket}
+        annotations:
+          summary: '{{ $labels.instance }} has not reached its archive for {{ $value | humanizeDuration }}'
+          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          runbook_url: docs/runbooks.md#wheelschedarchivebehind
+
       - alert: WheelschedBackupOld
         expr: time() - max(wheelsched_backup_success_timestamp_seconds) > 172800
         for: 1h

@@ -165,6 +165,14 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedAuditRepairs"}', value: 1}]}
 
+  - name: WheelschedArchiveBehind
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_archive_lag_seconds', values: '0+60x130'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 110m, exp_samples: []}
+      - {expr: *firing, eval_time: 130m, exp_samples: [{labels: '{alertname="WheelschedArchiveBehind"}', value: 1}]}
+
   - name: WheelschedBackupOld
     interval: 1m
     input_series:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from collections.abc import AsyncIterator
@@ -10,6 +11,7 @@ from typing import IO
 
 import pytest
 
+from tests.harness.cluster import open_test_cluster
 from tests.harness.node import DirectNode, open_test_node
 from tests.harness.objects import archived, names_in, out_of_reach
 from wheelsched.client import Completion, NewJob
@@ -107,3 +109,19 @@ async def test_a_low_disk_does_not_wait_for_a_store_that_is_down(node: DirectNod
     await node.advance(s=2 * DAY_S)
     assert there(node) == younger
     assert node.node.archive is not None and node.node.archive.dropped_count == 20
+
+
+@pytest.mark.virtual_time
+async def test_the_next_leader_archives_what_a_dead_one_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("wheelsched.store.objects.ThreadPoolExecutor", lambda *_: None)  # a virtual loop has no threads
+    monkeypatch.setattr("wheelsched.node.archive.AGAIN_MS", 5_000)
+    async with open_test_cluster(archive={"url": tmp_path.as_uri()}) as cluster:
+        await cluster.call(1, "PUT", "/v1/queues/q", {"retention_s": 1})
+        ids = [(await cluster.call(1, "POST", "/v1/jobs", {"queue": "q"}))["job_id"] for _ in range(20)]
+        for job_id in ids:
+            await cluster.call(2, "DELETE", f"/v1/jobs/{job_id}")
+        dead = cluster.leader_of(0) or 1
+        await cluster.nodes[dead].crash()
+        await asyncio.sleep(12)
+        assert not (await cluster.call(dead % 3 + 1, "GET", "/v1/jobs"))["jobs"]
+    assert sorted(json.loads(line)["job_id"] for line in archived(tmp_path.as_uri())) == sorted(ids)

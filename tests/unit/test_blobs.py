@@ -11,6 +11,8 @@ from typing import Any
 import pytest
 
 from tests.harness.callers import open_callers
+from tests.harness.cluster import open_test_cluster
+from tests.harness.commands import Call
 from tests.harness.node import DirectNode, open_test_node
 from tests.harness.objects import names_in, out_of_reach, store_url
 from tests.harness.serving import ServedNode, on_both_loops, serving
@@ -119,6 +121,25 @@ async def test_a_flow_keeps_the_blobs_of_tasks_that_have_not_started(node: Direc
         await client.complete(task.lease_token)
     assert not await kept_after(node, days=2)
     assert await refused_at(client.schedules.put("s", "q", tasks=tasks)) == "/job_template/tasks/b/payload_ref"
+
+
+@pytest.mark.virtual_time
+async def test_the_sweep_asks_every_leader_and_deletes_nothing_without_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("wheelsched.store.objects.ThreadPoolExecutor", lambda *_: None)  # a virtual loop has no threads
+    url = store_url(tmp_path)
+    async with open_test_cluster(blobs={"url": url}) as cluster:
+        refs = [(await cluster.call(1, "POST", "/v1/blobs", 7))["payload_ref"] for _ in range(20)]
+        for ref in refs[::2]:
+            await cluster.call(2, "POST", "/v1/jobs", {"queue": "q", "payload_ref": ref}, Idempotency_Key=ref)
+        later_ms = cluster.face(3).clock.wall_ms() + 1_000
+        await cluster.nodes[cluster.leader_of(0) or 1].crash()
+        face = next(each.face for each in cluster.nodes.values() if each.face is not None)
+        cluster.isolate(face.leaders.own_id)
+        assert not await face.blobs.sweep("", later_ms) and len(names_in(url)) == 20
+        cluster.heal()
+        await cluster.wait_led()
+        assert await face.blobs.sweep("", later_ms)
+        assert {name.rpartition("/")[2] for name in names_in(url)} == set(refs[::2])
 
 
 async def test_a_held_cluster_sweeps_nothing(node: DirectNode) -> None:
@@ -249,3 +270,20 @@ def test_a_url_that_is_refused_is_not_repeated(url: str) -> None:
     with pytest.raises(SettingsError, match=r"(?s)blobs\.url") as refused:
         load_settings(None, overrides={"blobs.url": url})
     assert "hush" not in str(refused.value)
+
+
+async def test_commands_and_a_backup_under_a_url(call: Call, tmp_path: Path) -> None:
+    (tmp_path / "in").write_bytes(b"\xff\n")
+    url = store_url(tmp_path / "backup")
+    async with open_test_node(serve=True) as node:
+
+        async def run(*arguments: object) -> tuple[int, str, str]:
+            return await asyncio.to_thread(call, *arguments, "--url", node.url)
+
+        ref = (await run("blobs", "put", tmp_path / "in"))[1].split()[-1]
+        assert ref in (await run("jobs", "create", "q", "--payload-ref", ref, "--json"))[1]
+        await run("blobs", "get", ref, tmp_path / "out")
+        assert (tmp_path / "out").read_bytes() == b"\xff\n"
+        assert (await run("backup", url))[0] == 0
+        assert "has objects already" in (await run("backup", url))[2]
+    assert (await asyncio.to_thread(call, "verify", url))[0] == 0

@@ -398,7 +398,7 @@ ROUTES: Final = (
           body=shapes.ClockAdvance, answers={200: shapes.ClockInfo}, errors=(404, 413, 415)),
     Route(method="POST", path="/v1/backups", scope=_ADMIN, level=_CLUSTER,
           handler=backups.take, tag="backups",
-          summary="Write a backup of all groups into a directory of the node that is asked; answered when it is done.",
+          summary="Write a backup of all groups into a directory of the node that is asked, or a bucket; answered when it is done.",
           body=shapes.BackupRequest, answers={201: shapes.BackupInfo}, errors=(413, 415), is_long=True),
     Route(method="GET", path="/v1/backups", scope=_READ, level=_CLUSTER,
           handler=backups.list_backups, tag="backups",

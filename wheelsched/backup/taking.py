@@ -15,12 +15,14 @@ from typing import Final
 import msgspec
 import structlog
 
-from wheelsched.backup.files import GroupEntry, GroupWriter, Manifest, group_name, write_manifest
+from wheelsched.backup.buckets import move_file
+from wheelsched.backup.files import MANIFEST, GroupEntry, GroupWriter, Manifest, group_name, write_manifest
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import Configuration, InstallSnapshot
 from wheelsched.replica.snapshots import SnapshotRefused, SnapshotView
 from wheelsched.store import Store
+from wheelsched.store.objects import ObjectStore
 from wheelsched.store.raftlog import read_group_state
 
 # One call of another node: half of what a message holds, since a chunk may be a large row longer than planned.
@@ -129,9 +131,10 @@ async def take_backup(
     bytes_per_s: int,
     progress: BackupProgress,
     check: Callable[[], None] = lambda: None,
+    objects: ObjectStore | None = None,
 ) -> Manifest:
     """Write a backup into an empty directory; its manifest. `about`: the manifest but for groups and end. `check()` is called now and
-    then and may raise.
+    then and may raise. With `objects` each file is moved there as soon as it is written, the manifest last.
 
     Raises `OSError`, `Unavailable` where a group cannot be read, and what `check` raises. What was written then is no backup."""
     entries = []
@@ -139,9 +142,14 @@ async def take_backup(
     reader = bytes.fromhex(about.id)
     for group in (*range(about.group_count), META_GROUP):
         entries.append(await _take_group(folder, group, reader, read, pace, progress, check))
+        if objects is not None:
+            await move_file(objects, folder / entries[-1].file)
         progress.groups_done += 1
     done = msgspec.structs.replace(about, groups=tuple(entries), ended_at=ended_at())
-    return await asyncio.to_thread(write_manifest, folder, done)
+    done = await asyncio.to_thread(write_manifest, folder, done)
+    if objects is not None:
+        await move_file(objects, folder / MANIFEST)
+    return done
 
 
 async def _take_group(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import tempfile
 import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -13,7 +15,8 @@ from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
 from wheelsched.cli.options import Session, json_option, remote_options
 from wheelsched.cli.output import Output
 from wheelsched.cli.remote import Remote
-from wheelsched.core.errors import WheelschedError
+from wheelsched.core.addresses import check_store_url
+from wheelsched.core.errors import Unavailable, WheelschedError
 from wheelsched.core.settings import Settings
 from wheelsched.runtime.config import Value, load_settings
 
@@ -28,23 +31,25 @@ _TAKE_S: Final = 7 * 86_400.0
 
 
 @click.command()
-@click.argument("path", type=click.Path(path_type=Path))
+@click.argument("path")
 @remote_options
-def backup(session: Session, path: Path) -> int:
-    """Write a backup of a running node or cluster into the directory PATH of the node that is asked.
+def backup(session: Session, path: str) -> int:
+    """Write a backup of a running node or cluster into the directory PATH of the node that is asked, or into a bucket.
 
     \b
     Example:
       wheelsched backup /var/backups/wheelsched/2026-11-05
       wheelsched backup /mnt/nfs/nightly --url http://10.0.0.1:8080 --json
+      wheelsched backup s3://my-bucket/backups/2026-11-05
     """
     # As the node's own directory may be another one, a relative path is that of whoever types it.
-    taking = _Taking(session.remote.again(timeout_s=_TAKE_S), str(path.absolute()))
+    path = path if "://" in path else str(Path(path).absolute())
+    taking = _Taking(session.remote.again(timeout_s=_TAKE_S), path)
     taking.start()
     with session.output.progress() as bar:
         task = None if bar is None else bar.add_task("groups", total=None)
         while not taking.wait(_LOOK_S):
-            if bar is not None and task is not None and (now := _running(session.remote, str(path.absolute()))) is not None:
+            if bar is not None and task is not None and (now := _running(session.remote, path)) is not None:
                 description = f"groups, {now['rows']:,} rows, {_size(now['bytes'])}"
                 bar.update(task, total=now["groups"], completed=now["groups_done"], description=description)
     done = taking.result()
@@ -90,8 +95,28 @@ def _running(remote: Remote, path: str) -> dict[str, Any] | None:
     return next((each for each in found if each["path"] == path), None)
 
 
+def _folder_of(ctx: click.Context, _param: click.Parameter, path: str) -> Path:
+    """A backup in a bucket is copied to a temporary folder, for as long as the command runs."""
+    from wheelsched.backup.buckets import fetch, is_url
+    from wheelsched.runtime.logs import setup_logs
+    from wheelsched.store.objects import ObjectStore
+
+    if not is_url(path):
+        return Path(path)
+    setup_logs(level="warning", format="text")
+    folder = Path(ctx.with_resource(tempfile.TemporaryDirectory(prefix="wheelsched-backup-")))
+    try:
+        check_store_url(path)
+        asyncio.run(fetch(ObjectStore(path, "the backup"), folder))
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+    except (Unavailable, OSError) as error:
+        raise CommandFailed(f"the backup cannot be copied to {folder.parent} (TMPDIR): {error.__cause__ or error}") from error
+    return folder
+
+
 @click.command()
-@click.argument("path", type=click.Path(path_type=Path, file_okay=False))
+@click.argument("path", type=click.Path(file_okay=False), callback=_folder_of)
 @json_option
 def verify(output: Output, path: Path) -> int:
     """Check a backup: every checksum, every count, every row. Exit code 1 where it is not whole.
@@ -125,7 +150,7 @@ def verify(output: Output, path: Path) -> int:
 
 
 @click.command()
-@click.argument("path", type=click.Path(path_type=Path, file_okay=False))
+@click.argument("path", type=click.Path(file_okay=False), callback=_folder_of)
 @click.option(
     "-c", "--config", "file", type=click.Path(path_type=Path, dir_okay=False), required=True, help="Settings (YAML) of the new cluster."
 )

@@ -996,7 +996,7 @@ class BackupRequest(Model, kw_only=True):
         Meta(
             min_length=1,
             max_length=_PATH_LENGTH_MAX,
-            description="Absolute, on the node that takes the call; a directory that is not there yet, or empty.",
+            description="An absolute directory of the node that takes the call, or an s3://, gs:// or az:// URL; not there yet, or empty.",
         ),
     ]
 

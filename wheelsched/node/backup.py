@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import tempfile
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -14,14 +15,19 @@ import structlog
 
 from wheelsched import __version__
 from wheelsched.backup import Manifest, take_backup
+from wheelsched.backup.buckets import is_url
 from wheelsched.backup.taking import BackupProgress, Read
+from wheelsched.contract.problem import invalid
+from wheelsched.core.addresses import check_store_url
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, Unavailable, WheelschedError
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.instants import format_instant
 from wheelsched.core.settings import Settings
 from wheelsched.model import keys
+from wheelsched.runtime.config import data_dir
 from wheelsched.store import Store
+from wheelsched.store.objects import ObjectStore
 
 RECENT_MAX: Final = 20
 MIB: Final = 1024 * 1024
@@ -74,8 +80,10 @@ class Backups:
 
     async def take(self, path: str) -> BackupRecord:
         """Write a backup into the directory `path` of this machine, which is made, or is empty. Nothing is left where that fails.
+        Or under a URL that has no objects yet; what a failure leaves there has no manifest.
 
         Raises `InvalidRequest` for a path that cannot be used, `Unavailable`."""
+        objects = await _empty_store(path) if is_url(path) else None
         self._check_running()
         if self._recent and self._recent[-1].state == "running":
             raise Unavailable(f"a backup is being written to {self._recent[-1].path}; wait for it", retry_after_s=10)
@@ -85,7 +93,7 @@ class Backups:
         )
         self._recent.append(record)
         try:
-            await self._take(record, path)
+            await (self._take(record, path) if objects is None else self._take_to(record, objects))
         except BaseException as error:
             record.state, record.ended_at_ms = "failed", self._clock.wall_ms()
             record.error = error.detail if isinstance(error, WheelschedError) else str(error) or type(error).__name__
@@ -97,7 +105,13 @@ class Backups:
         log.info("backup_done", path=path, id=record.id, rows=record.progress.rows, bytes=record.progress.bytes)
         return record
 
-    async def _take(self, record: BackupRecord, path: str) -> None:
+    async def _take_to(self, record: BackupRecord, objects: ObjectStore) -> None:
+        # In a container nothing may be writable but the data directory.
+        parent = data_dir(self._settings).absolute() if self._settings.store.kind == "rocksdb" else None
+        with tempfile.TemporaryDirectory(prefix=".backup-", dir=parent) as folder:
+            await self._take(record, folder, objects)
+
+    async def _take(self, record: BackupRecord, path: str, objects: ObjectStore | None = None) -> None:
         folder, made = await asyncio.to_thread(_make_folder, path)
         cluster = self._settings.cluster
         about = Manifest(
@@ -112,7 +126,7 @@ class Backups:
             partition_count=PARTITION_COUNT,
             groups=(),
         )
-        log.info("backup_begins", path=path, id=record.id)
+        log.info("backup_begins", path=record.path, id=record.id)
         try:
             record.manifest = await take_backup(
                 folder,
@@ -122,6 +136,7 @@ class Backups:
                 bytes_per_s=cluster.snapshot_mib_per_s * MIB,
                 progress=record.progress,
                 check=self._check_running,
+                objects=objects,
             )
         except OSError as error:
             await asyncio.to_thread(_clear, folder, made)
@@ -133,6 +148,17 @@ class Backups:
     def _check_running(self) -> None:
         if self._draining:
             raise Unavailable("the node is shutting down; ask another node, or again in a moment", retry_after_s=1)
+
+
+async def _empty_store(url: str) -> ObjectStore:
+    try:
+        check_store_url(url)
+    except ValueError as error:
+        raise invalid("/path", f"path {error}") from None
+    objects = ObjectStore(url, "the backup")
+    if await anext(objects.names(), None):
+        raise _bad_path(url, "has objects already; name another prefix")
+    return objects
 
 
 def _make_folder(path: str) -> tuple[Path, bool]:
@@ -152,8 +178,7 @@ def _make_folder(path: str) -> tuple[Path, bool]:
 
 
 def _bad_path(path: str, what: str) -> InvalidRequest:
-    detail = f"path {path} {what}"
-    return InvalidRequest(detail, errors=({"pointer": "/path", "detail": detail},))
+    return invalid("/path", f"path {path} {what}")
 
 
 def _clear(folder: Path, made: bool) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -142,9 +141,11 @@ def _write_durably(folder: Path, name: Path, file: IO[bytes]) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     try:
         with partial_path.open("wb") as written:
-            shutil.copyfileobj(file, written, PIECE_BYTES)
-            written.flush()
-            os.fsync(written.fileno())
+            # Piece by piece: on the disk of the node's log, its fsyncs would else wait behind all 64 MiB.
+            while piece := file.read(PIECE_BYTES):
+                written.write(piece)
+                written.flush()
+                os.fsync(written.fileno())
         partial_path.replace(path)
     finally:
         with suppress(OSError):
