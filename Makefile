@@ -57,9 +57,9 @@ soak: setup
 	E2E_CRASH_ROUNDS=$(or $(ROUNDS),60) E2E_SCHEMA_EXAMPLES=100 E2E_HANGUP_ROUNDS=1000 E2E_WAITERS=1000 E2E_SOCKET_ROUNDS=20000 \
 	  $(PYTHON) -m pytest --maxfail=5 tests/e2e
 
-# make demo DEMO=cluster: three nodes, and the one that leads most is killed.
+# make demo DEMO=cluster: three nodes, and the one that leads most is killed. DEMO=watch: the node stays, for a look at its console.
 demo: setup
-	@$(PYTHON) -m wheelsched.cli demo $(if $(filter cluster,$(DEMO)),--cluster)
+	@$(PYTHON) -m wheelsched.cli demo $(if $(filter cluster,$(DEMO)),--cluster) $(if $(filter watch,$(DEMO)),--watch)
 
 # make chaos FAULTS=100 NODES=5 SEED=7; the report goes into docs/chaos.md, too.
 chaos: setup

@@ -51,6 +51,8 @@ http:
   behind_proxy: false
   # true: /metrics and /status need no token. (true or false)
   open_metrics: false
+  # false: no web console at /ui/, and no login by cookie. (true or false)
+  console: true
   # TLS for clients.
   tls:
     # Certificate and chain (PEM) for the names by which clients call this node; empty: no TLS.

@@ -150,7 +150,7 @@ class Wire:
         status = int(status_line.split()[1])
         if status == 100:
             return Answer(status, headers, b"")
-        size = 0 if is_head or status == 204 else int(headers["content-length"])
+        size = 0 if is_head or status in (204, 304) else int(headers["content-length"])
         return Answer(status, headers, await self.reader.readexactly(size))
 
     async def end(self) -> bytes:

@@ -16,12 +16,12 @@ ROOT = Path(wheelsched.__file__).parent
 
 LINES = {
     "cli": 9,
-    "api": 8, "web": 8,
+    "api": 8,
     "node": 7,
     "members": 6, "backup": 6,
     "peers": 5, "dispatch": 5,
     "replica": 4,
-    "store": 3, "cron": 3, "runtime": 3,
+    "store": 3, "cron": 3, "runtime": 3, "web": 3,
     "engine": 2, "raft": 2, "timers": 2,
     "model": 1, "contract": 1,
     "core": 0,

@@ -43,10 +43,10 @@ async def everybody(callers: Callers) -> dict[str, tuple[str | None, bool, froze
         "unknown": ("wst_" + "A" * 43, False, nobody),
         "expired": (expired, False, nobody),
         "revoked": (revoked, False, nobody),
-        "of the file": (ADMIN, True, frozenset(SCOPES)),
+        "of the file": (ADMIN, True, frozenset({"any", *SCOPES})),
     }
     for scope in SCOPES:
-        includes = frozenset(SCOPES if scope == "admin" else (scope,))
+        includes = frozenset(SCOPES if scope == "admin" else (scope,)) | {"any"}
         kinds[f"tenant, {scope}"] = await callers.token(scope), False, includes
         kinds[f"cluster, {scope}"] = await callers.token(scope, tenant=None), True, includes
     await callers.ok("DELETE", f"/v1/tokens/{token_id}")

@@ -14,7 +14,7 @@ from urllib.parse import unquote, unquote_plus
 import structlog
 from multidict import MultiMapping
 
-from wheelsched import tracing
+from wheelsched import tracing, web
 from wheelsched.api import admin, archive, openapi
 from wheelsched.api.audit import author_of
 from wheelsched.api.counters import Counters
@@ -70,6 +70,8 @@ class Api:
         self._request_ids = map(f"req_{node.rng.getrandbits(40):010x}{{:06x}}".format, count())
         if node.archive is not None:
             node.archive.line_of = partial(archive.line_of, node)
+        if node.settings.http.console:
+            web.files()  # read now, so that no call waits for the disk
 
     async def handle(self, method: str, target: str, headers: MultiMapping[str], body: Body) -> tuple[Response, str]:
         """(the answer, its request id). Never raises but to be cancelled."""

@@ -59,6 +59,8 @@ _LINE_BYTES_MAX: Final = limits.HEADER_BYTES_MAX + 64
 _STATUS_LINES: Final = {int(status): f"HTTP/1.1 {int(status)} {status.phrase}\r\n".encode() for status in HTTPStatus}
 # Answers are data: never sniffed, never cached.
 _COMMON: Final = b"\r\nX-Content-Type-Options: nosniff\r\nCache-Control: no-store\r\nX-Request-Id: "
+_COMMON_OF_FILES: Final = _COMMON.replace(b"no-store", b"no-cache")
+_WITHOUT_CONTENT: Final = frozenset({204, 304})
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
@@ -389,11 +391,12 @@ class Connection(BaseProtocol):
         else:
             is_old = message is not None and message.version.minor == 0
             ending = b"Connection: keep-alive\r\n\r\n" if is_old else b"\r\n"
-        if response.status == HTTPStatus.NO_CONTENT:
+        common = _COMMON_OF_FILES if response.may_be_stored else _COMMON
+        if response.status in _WITHOUT_CONTENT:
             # Has neither (RFC 9110, 8.6), and so not their end of line either.
-            content, common = b"", _COMMON.removeprefix(b"\r\n")
+            content, common = b"", common.removeprefix(b"\r\n")
         else:
-            content, common = b"Content-Type: %b\r\nContent-Length: %d" % (response.content_type, size), _COMMON
+            content = b"Content-Type: %b\r\nContent-Length: %d" % (response.content_type, size)
         head = b"".join(
             (
                 _STATUS_LINES[response.status],

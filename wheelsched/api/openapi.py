@@ -63,6 +63,7 @@ _EXAMPLES: Final[dict[str, Any]] = {
     "NodeAdd": {"id": "n4", "http": "10.0.0.4:8080", "peer": "10.0.0.4:7080"},
     "GroupTransfer": {"to": "n2"},
     "TokenCreate": {"name": "shop", "scopes": ["produce", "read"], "queues": ["mail", "report-*"]},
+    "Login": {"token": "wst_…"},
     "TokenRotate": {"overlap_s": 3600},
     "BackupRequest": {"path": "/var/backups/wheelsched/2026-11-05"},
     "ClockAdvance": {"by_s": 3600},
@@ -180,7 +181,7 @@ def _operation(route: Route) -> dict[str, Any]:
         errors.update(_ANY_ERRORS)
     if route.scope is not None:
         errors.update(_TOKEN_ERRORS)
-        operation["security"] = [{"token": [scope_name(route.scope)]}]
+        operation["security"] = [{"token": [scope_name(scope) for scope in route.scope]}]
     for status in sorted(errors - set(route.answers)):
         operation["responses"][str(status)] = {"$ref": f"#/components/responses/Problem{status}"}
     if route.body is bytes:
@@ -220,6 +221,8 @@ def _answer(route: Route, status: int, model: type | None) -> dict[str, Any]:
         return answer | {"content": {"text/plain": {"schema": {"type": "string"}}}}
     if model is bytes:
         return answer | {"content": _OCTETS}
+    if route.tag == "console":
+        return answer | {"content": {"text/html": {"schema": {"type": "string"}}}}
     if status == 204:
         return answer
     schema = {"type": "object"} if model is None else _ref(model)

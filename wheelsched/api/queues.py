@@ -99,7 +99,7 @@ def _settings(model: shapes.QueuePut) -> QueueSettings:
 
 
 async def pause(node: Node, request: Request) -> Response:
-    return await _pause(node, request, True, bodies.decode(shapes.PauseRequest, request.body).note)
+    return await _pause(node, request, True, given(bodies.decode(shapes.PauseRequest, request.body).note, ""))
 
 
 async def resume(node: Node, request: Request) -> Response:

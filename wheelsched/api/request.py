@@ -62,6 +62,7 @@ class Response(msgspec.Struct, gc=False):
     headers: tuple[bytes, ...] = ()
     hand_out: list[ClaimedJob] | None = None
     download: Download | None = None  # instead of `body`
+    may_be_stored: bool = False  # by a browser, which asks before each use
 
 
 def ok(answer: msgspec.Struct) -> Response:

@@ -15,6 +15,7 @@ from wheelsched.api import (
     callbacks,
     claims,
     cluster,
+    console,
     events,
     forecast,
     jobs,
@@ -420,6 +421,15 @@ ROUTES: Final = (
           answers={200: None}, strict=False, plain=True),
     Route(method="GET", path="/openapi.json", scope=None,
           handler=admin.openapi, tag="node", summary="This document.", answers={200: None}),
+    Route(method="GET", path="/ui/", scope=None,
+          handler=console.file, tag="console", summary="The web console.", answers={200: None}, errors=(404,), strict=False),
+    Route(method="GET", path="/v1/session", scope=Scope.ANY, level=Level.EITHER, keeps=keeping.by_handler,
+          handler=console.get, tag="session", summary="Who calls, and what they may.", answers={200: access.SessionInfo}),
+    Route(method="POST", path="/v1/session", scope=None,
+          handler=console.log_in, tag="session", summary="Log in: a cookie that stands for the token.",
+          body=access.Login, answers={200: access.SessionInfo}, errors=(401, 404, 413, 415), body_bytes_max=limits.HEADER_BYTES_MAX),
+    Route(method="DELETE", path="/v1/session", scope=Scope.ANY, level=Level.EITHER, keeps=keeping.by_handler,
+          handler=console.log_out, tag="session", summary="Log out: the browser forgets the cookie.", answers={204: None}),
     Route(method="GET", path="/v1/audit", scope=_ADMIN, level=Level.EITHER,
           handler=audit.list_entries, tag="audit", summary="Who changed what, newest first, for 90 days.",
           answers={200: access.AuditPage}, errors=(404,), query=(*_AUDIT, *_PAGING)),
@@ -457,7 +467,7 @@ def _key(path: str) -> str:
 _BY_PATH: Final[dict[str, dict[str, tuple[int, Route]]]] = {}
 for _index, _route in enumerate(ROUTES):
     _BY_PATH.setdefault(_key(_route.path), {})[_route.method] = (_index, _route)
-_FIXED: Final = {path: methods for path, methods in _BY_PATH.items() if "*" not in path}
+_FIXED: Final = {path: methods for path, methods in _BY_PATH.items() if "*" not in path and path != "/ui/"}
 
 
 def find(path: str) -> tuple[dict[str, tuple[int, Route]] | None, str]:
@@ -466,6 +476,9 @@ def find(path: str) -> tuple[dict[str, tuple[int, Route]] | None, str]:
     if methods is not None:
         return methods, ""
     parts = path.split("/")
+    if parts[1] == "ui":
+        # The name of a file counts as it is written: none needs encoding.
+        return _BY_PATH["/ui/"], path.removeprefix("/ui").replace("%", "%25")
     if len(parts) == 4:
         name, colon, verb = parts[3].rpartition(":")
         if colon:

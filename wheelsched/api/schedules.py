@@ -407,7 +407,7 @@ async def delete(node: Node, request: Request) -> Response:
 
 
 async def pause(node: Node, request: Request) -> Response:
-    return await _pause(node, request, True, bodies.decode(shapes.PauseRequest, request.body).note)
+    return await _pause(node, request, True, given(bodies.decode(shapes.PauseRequest, request.body).note, ""))
 
 
 async def resume(node: Node, request: Request) -> Response:
@@ -492,7 +492,9 @@ async def backfill(node: Node, request: Request) -> Response:
     name = name_of(request)
     model = bodies.decode(shapes.BackfillRequest, request.body)
     from_ms, to_ms = _interval(model)
-    counts = await node.schedules.backfill(request.tenant, name, from_ms=from_ms, to_ms=to_ms, dry_run=model.dry_run, author=request.author)
+    counts = await node.schedules.backfill(
+        request.tenant, name, from_ms=from_ms, to_ms=to_ms, dry_run=model.dry_run is True, author=request.author
+    )
     return ok(shapes.BackfillInfo(created=counts.created, skipped=counts.skipped, existing=counts.existing))
 
 

@@ -19,7 +19,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any, Final
@@ -60,35 +60,52 @@ DEADLINE_S: Final = 70.0
 @click.option("--cluster", "is_cluster", is_flag=True, help="Three nodes: the one that leads most is killed, and the others go on.")
 @click.option("--fast", is_flag=True, help="The same in a quarter of a minute: too quick to watch.")
 @click.option("--keep", is_flag=True, help="Keep the nodes' data and logs also when all is well.")
+@click.option("--watch", is_flag=True, help="Keep the node running at the end, until Ctrl-C, for a look at its console.")
 @json_option
-def demo(output: Output, output_dir: Path, is_cluster: bool, fast: bool, keep: bool) -> int:
+def demo(output: Output, output_dir: Path, is_cluster: bool, fast: bool, keep: bool, watch: bool) -> int:
     """See it work: jobs, workers, a kill -9 in the middle, and nothing lost. Takes a minute.
 
     \b
     Example:
       wheelsched demo
-      wheelsched demo --cluster
+      wheelsched demo --cluster --watch
       wheelsched demo --output-dir /tmp/demo --json
     """
     from wheelsched.cli.demo_cluster import ClusterDemo
 
     output_dir.mkdir(parents=True, exist_ok=True)
     data = Path(tempfile.mkdtemp(prefix="run-", dir=output_dir)).absolute()
+    show = (ClusterDemo if is_cluster else Demo)(data, output, pace=_FAST if fast else 1.0)
     try:
-        account = (ClusterDemo if is_cluster else Demo)(data, output, pace=_FAST if fast else 1.0).run()
+        with show.run() as account:
+            _report(account, output, output_dir / "lateness.png")
+            if watch:
+                _wait_for_interrupt(output, f"console: {show.console_url}; Ctrl-C ends the demo")
+            else:
+                output.say(f"the console was at {show.console_url}; `make demo DEMO=watch` or --watch keeps the node running for a look")
     except BaseException:
         click.echo(f"logs and data are kept in {data}", err=True)
         raise
     if account.good and not keep:
         shutil.rmtree(data, ignore_errors=True)
+    return OK if account.good else FAILURE
+
+
+def _report(account: Account, output: Output, picture: Path) -> None:
     if output.as_json:
         output.document(account.document())
     else:
         print_report(account, console())
-    picture = output_dir / "lateness.png"
     drawn = draw_lateness(account, picture)
     output.say(f"picture: {picture}" if drawn else "no picture: matplotlib is missing; pip install 'wheelsched[plot]'")
-    return OK if account.good else FAILURE
+
+
+def _wait_for_interrupt(output: Output, words: str) -> None:
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # else the nodes would outlive the demo
+    with suppress(KeyboardInterrupt):
+        output.say(words)
+        sys.stdout.flush()
+        threading.Event().wait()
 
 
 @dataclass
@@ -103,10 +120,17 @@ class Demo:
     start_s: float = 0.0
     url: str = ""
 
-    def run(self) -> Account:
+    @property
+    def console_url(self) -> str:
+        return f"{self.url.partition(',')[0]}/ui/"
+
+    @contextmanager
+    def run(self) -> Iterator[Account]:
+        """Nodes and workers run until the end of the block."""
         with ExitStack() as stack:
             self._callback_url = stack.enter_context(receiving(self.data))
             self._start(stack)
+            self.output.say(f"console: {self.console_url}")
             self.start_s = time.time()
             self._create_planned()
             steady = threading.Thread(target=self._create_steadily, name="steady creates", daemon=True)
@@ -116,7 +140,7 @@ class Demo:
             replayed, mistakes = self._repeat()
             steady.join(max(0.0, self.start_s + DEADLINE_S - time.time()))
             self._watch(until_s=self.start_s + DEADLINE_S, until_done=True)
-            return self._account(outage, replayed, mistakes)
+            yield self._account(outage, replayed, mistakes)
 
     def _start(self, stack: ExitStack) -> None:
         """Everything that runs, ready for jobs."""

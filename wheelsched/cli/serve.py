@@ -256,6 +256,8 @@ def _announce(settings: Settings, port: int, output: Output) -> None:
     where = f"data in {directory}" if kept else "data in memory only"
     clock = ", virtual clock" if settings.clock.kind == "virtual" else ""
     output.say(f"wheelsched {wheelsched.__version__} listens on {url}, {where}{clock}; Ctrl-C or SIGTERM stops it")
+    if settings.http.console:
+        output.say(f"console: {url}/ui/")
     sys.stdout.flush()
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
@@ -74,6 +74,21 @@ class TokenMade(TokenInfo, kw_only=True):
 class TokenPage(Answer, kw_only=True):
     tokens: list[TokenInfo]
     next_cursor: str | None
+
+
+class Login(Model, kw_only=True):
+    token: str
+
+
+class SessionInfo(Answer, kw_only=True):
+    """Who calls. `tenant` null: a cluster token. `expires_at`: of the token."""
+
+    auth: Literal["none", "token"]
+    tenant: Name | None
+    name: str | None
+    scopes: list[ScopeName]
+    queues: list[str] | None
+    expires_at: Instant | None
 
 
 class AuditActor(Answer, kw_only=True):

@@ -426,11 +426,11 @@ class RunCreate(Model, kw_only=True):
 
 
 class BackfillRequest(Interval, kw_only=True):
-    dry_run: Annotated[bool, Meta(description="The same answer, and nothing is made.")] = False
+    dry_run: Annotated[bool, Meta(description="The same answer, and nothing is made.")] | UnsetType = UNSET
 
 
 class PauseRequest(Model, kw_only=True):
-    note: Annotated[str, Meta(max_length=limits.NOTE_LENGTH_MAX, description="Why, for whoever finds it paused.")] = ""
+    note: Annotated[str, Meta(max_length=limits.NOTE_LENGTH_MAX, description="Why, for whoever finds it paused.")] | UnsetType = UNSET
 
 
 class DeadSelection(Model, kw_only=True):

@@ -122,6 +122,7 @@ class HttpSettings(_Section, frozen=True):
     drain_s: Annotated[Positive, _doc("How long a shutdown waits for calls under way.")] = 3.0
     behind_proxy: Annotated[bool, _doc("true: TLS ends before this node, in a proxy or a mesh.")] = False
     open_metrics: Annotated[bool, _doc("true: /metrics and /status need no token.")] = False
+    console: Annotated[bool, _doc("false: no web console at /ui/, and no login by cookie.")] = True
     tls: Annotated[HttpTlsSettings, _doc("TLS for clients.")] = HttpTlsSettings()
 
 

@@ -32,6 +32,7 @@ SYSTEM: Final = "system"  # the cluster's own
 class Scope(IntFlag):
     """What a token may do. ADMIN includes the others, nothing else includes anything."""
 
+    ANY = 0  # of a call that every token may make
     PRODUCE = 1
     WORK = 2
     READ = 4

@@ -16,6 +16,7 @@ from hashlib import sha256
 from itertools import islice
 from pathlib import Path
 from typing import Final, Protocol
+from urllib.parse import unquote
 
 from multidict import istr
 
@@ -27,6 +28,7 @@ from wheelsched.model import access, keys
 from wheelsched.model.access import DEFAULT, SYSTEM, Scope, TenantRow, TokenRow, scope_name
 from wheelsched.model.commands import AnyCommand, NoteTokensUsed
 from wheelsched.model.effects import Effect, TenantChanged, TokenChanged
+from wheelsched.runtime.config import is_loopback
 from wheelsched.runtime.files import Files
 from wheelsched.store import Store
 
@@ -41,6 +43,10 @@ _ALL: Final = sum(Scope)
 # Looked up in every call; a plain `str` takes twice as long.
 _AUTHORIZATION: Final = istr("Authorization")
 _TENANT: Final = istr("Wheelsched-Tenant")
+
+# The prefix makes browsers refuse it from other hosts of the domain, and without TLS (RFC 6265bis, 4.1.3.2).
+SECURE_COOKIE: Final = "__Host-wheelsched"
+_LOOPBACK_COOKIE: Final = "wheelsched"
 
 # One text for all: nobody is to learn whether a token ever was one.
 _NO_TOKEN: Final = "this call needs a token that is valid now; send it as `Authorization: Bearer TOKEN`"
@@ -117,7 +123,10 @@ class Access:
         self._failed: WheelschedError | None = None  # the last one
         self._tell = tell
         self.is_open = settings.auth.mode == "none"
-        self._tells_anybody = settings.http.open_metrics
+        http = settings.http
+        self._tells_anybody = http.open_metrics
+        self._takes_cookies = http.console
+        self.cookie_name = SECURE_COOKIE if http.tls.cert_file or http.behind_proxy or not is_loopback(http.host) else _LOOPBACK_COOKIE
         self._callers: dict[bytes, Principal] = {}  # by the token's digest
         self._tenants: dict[str, TenantRow] = {}  # those that have a row
         path = settings.auth.admin_token_file
@@ -136,7 +145,7 @@ class Access:
         try:
             caller = ANYBODY
             if not self.is_open and route.scope is not None and not (route.level is Level.NODE and self._tells_anybody):
-                caller = await self._caller(headers)
+                caller = await self._caller(self._token(headers))
             named = headers.get(_TENANT)
             # The same call by the same caller, as nearly all are: what was found right then is.
             admitted = caller.admitted.get(id(route)) if named is None else None
@@ -150,11 +159,27 @@ class Access:
             raise
         return admitted
 
-    async def _caller(self, headers: Mapping[str, str]) -> Principal:
+    async def log_in(self, token: str) -> Principal:
+        """Whose token it is. Raises as `admit` does."""
+        try:
+            return await self._caller(token)
+        except Unauthenticated as error:
+            self._refusals[error.code] += 1
+            raise
+
+    def _token(self, headers: Mapping[str, str]) -> str:
         text = headers.get(_AUTHORIZATION, "")
-        if text[:7].lower() != "bearer ":
-            raise Unauthenticated(_NO_TOKEN)
-        digest = sha256(text[7:].strip().encode("utf-8", "surrogateescape")).digest()
+        if text[:7].lower() == "bearer ":
+            return text[7:].strip()
+        if not text and self._takes_cookies:
+            for cookie in headers.get("Cookie", "").split(";"):
+                name, _, value = cookie.strip().partition("=")
+                if name == self.cookie_name:
+                    return unquote(value)
+        raise Unauthenticated(_NO_TOKEN)
+
+    async def _caller(self, token: str) -> Principal:
+        digest = sha256(token.encode("utf-8", "surrogateescape")).digest()
         now_ms = self._clock.wall_ms()
         caller = self._find(digest, now_ms)
         if caller is None:

@@ -1,0 +1,123 @@
+"""The machine's own Chromium, somebody who uses it, and a morning on which things have gone wrong."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any, Final
+
+from playwright.async_api import Browser, Locator, Page, async_playwright, expect
+
+from wheelsched.testing import TestNode
+
+CHROMIUM: Final = os.environ.get("WHEELSCHED_CHROMIUM") or shutil.which("chromium") or shutil.which("google-chrome")
+# Whatever is waited for comes at once or never; this is for a machine that is busy with something else.
+PATIENCE_MS: Final = 90_000
+_TABS_MAX: Final = 300
+
+# The morning is Wednesday's, four days before the clocks of Berlin change.
+SATURDAY: Final = "2027-03-20T12:00:00Z"
+NINE_O_ONE: Final = "2027-03-24T08:01:05Z"
+
+
+@asynccontextmanager
+async def open_browser() -> AsyncIterator[Browser]:
+    expect.set_options(timeout=PATIENCE_MS)
+    async with (
+        async_playwright() as playwright,
+        await playwright.chromium.launch(executable_path=CHROMIUM, args=["--disable-gpu"]) as browser,
+    ):
+        yield browser
+
+
+@asynccontextmanager
+async def open_page(browser: Browser, **options: Any) -> AsyncIterator[Page]:
+    """In Berlin. Fails at its end if a script has thrown, or the content security policy had to step in."""
+    async with await browser.new_context(timezone_id="Europe/Berlin", locale="en-GB", **options) as context:
+        context.set_default_timeout(PATIENCE_MS)
+        page = await context.new_page()
+        faults: list[str] = []
+        page.on("pageerror", lambda error: faults.append(error.stack or error.message))
+        page.on("console", lambda message: faults.append(message.text) if "Content Security Policy" in message.text else None)
+        try:
+            yield page
+        finally:
+            assert not faults, "\n".join(faults)
+
+
+class User:
+    """Finds things by role and name; uses the mouse, or Tab and Enter alone. `clicks`: links and buttons."""
+
+    def __init__(self, page: Page, *, by_keyboard: bool = False) -> None:
+        self.page = page
+        self.clicks = 0
+        self._by_keyboard = by_keyboard
+
+    async def follow(self, name: str) -> None:
+        await self._activate(self.page.get_by_role("link", name=name, exact=True).first)
+
+    async def press(self, name: str) -> None:
+        await self._activate(self.page.get_by_role("button", name=name, exact=True).first)
+
+    async def write(self, label: str, text: str, *, enter: bool = False) -> None:
+        field = self.page.get_by_label(label, exact=True)
+        if self._by_keyboard:
+            await self.tab_to(field)
+        await field.fill(text)
+        if enter:
+            await field.press("Enter")
+
+    async def sees(self, *texts: str) -> None:
+        for text in texts:
+            await expect(self.page.locator("#app")).to_contain_text(text, use_inner_text=True)
+
+    async def tab_to(self, target: Locator) -> None:
+        element = await target.element_handle()
+        for _ in range(_TABS_MAX):
+            if await element.evaluate("element => element === document.activeElement"):
+                return
+            await self.page.keyboard.press("Tab")
+        raise AssertionError(f"Tab does not reach {target}")
+
+    async def _activate(self, target: Locator) -> None:
+        self.clicks += 1
+        if self._by_keyboard:
+            await expect(target).to_be_enabled()
+            await self.tab_to(target)
+            await self.page.keyboard.press("Enter")
+        else:
+            await target.click()
+
+
+async def work(node: TestNode, queue: str, outcome: Any = "succeeded", *, most: int = 100, **end: Any) -> None:
+    """Claim what is due, and end it so."""
+    for job in await node.client.claim(queue, jobs_max=most, worker="host-9"):
+        await node.client.complete(job.lease_token, outcome, **end)
+
+
+async def nights_before(node: TestNode) -> None:
+    """From `SATURDAY` to an hour before `NINE_O_ONE`. The rollup has run twice, died once, and was paused last night."""
+    schedules = node.client.schedules
+    await schedules.put("nightly-rollup", "reports", cron="30 2 * * *", time_zone="Europe/Berlin")
+    for day, outcome in ((21, "succeeded"), (22, "fatal_failure"), (23, "succeeded")):
+        await node.advance(to=f"2027-03-{day}T01:30:00Z")
+        await work(node, "reports", outcome, error="disk full" if day == 22 else None)
+    await schedules.pause("nightly-rollup")
+    await node.advance(to="2027-03-24T07:01:05Z")
+    await schedules.resume("nightly-rollup")
+
+
+async def things_go_wrong(node: TestNode) -> None:
+    """Thumbnails have no worker, mail is at its cap, exports are paused, invoices die, and a campaign waits for ten o'clock."""
+    client = node.client
+    await client.schedules.put("digest", "reports", cron="30 7 * * MON-FRI", time_zone="America/New_York")
+    await client.queues.put("mail", max_concurrency=4)
+    await client.queues.pause("exports")
+    for queue, count in (("thumbnails", 56), ("mail", 12), ("exports", 3), ("invoices", 18)):
+        await client.jobs.create_many({"queue": queue, "payload": {"order": n}, "labels": {queue: str(n)}} for n in range(count))
+    await client.jobs.create_many([{"queue": "campaigns", "run_at": "2027-03-24T09:00:00Z", "labels": {"campaign": "spring"}}] * 30)
+    await client.claim("mail", jobs_max=4, lease_s=3_600, worker="host-3")
+    await work(node, "invoices", "fatal_failure", most=5, error={"type": "KeyError", "message": "'vat_id'"})
+    await work(node, "invoices", "fatal_failure", error="Timeout: invoice service did not answer in 30 s")

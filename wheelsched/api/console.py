@@ -1,0 +1,78 @@
+"""The web console over HTTP: its files, and who is logged in.
+
+The cookie is the token itself and no session on record: so it holds on every node, works without a quorum, and ends with the token.
+"""
+
+from __future__ import annotations
+
+from typing import Final, cast
+from urllib.parse import quote
+
+from wheelsched import web
+from wheelsched.api.request import Request, Response, ok
+from wheelsched.contract import bodies
+from wheelsched.contract.access import Login, SessionInfo
+from wheelsched.contract.names import ScopeName
+from wheelsched.core.errors import NotFound
+from wheelsched.core.instants import format_instant
+from wheelsched.model.access import DEFAULT, Scope, scope_name
+from wheelsched.node import Node
+from wheelsched.node.access import ANYBODY, SECURE_COOKIE, Principal
+
+_COOKIE_S: Final = 12 * 3_600
+
+
+async def file(node: Node, request: Request) -> Response:
+    _require_console(node)
+    if not request.name:
+        # Relative, so that it holds below any path of a proxy.
+        return Response(308, b"", b"text/plain", (b"Location: ui/\r\n",))
+    asset = web.files().get(request.name)
+    if asset is None:
+        raise NotFound("the console has no such file")
+    headers = (*web.HEADERS, b"ETag: %b\r\n" % asset.etag.encode())
+    if asset.etag in request.headers.get("If-None-Match", ""):
+        return Response(304, b"", headers=headers, may_be_stored=True)
+    return Response(200, asset.body, asset.content_type, headers, may_be_stored=True)
+
+
+async def get(node: Node, request: Request) -> Response:
+    return ok(_session(request.caller))
+
+
+async def log_in(node: Node, request: Request) -> Response:
+    _require_console(node)
+    token = bodies.decode(Login, request.body).token.strip()
+    if node.access.is_open:
+        return ok(_session(ANYBODY))
+    caller = await node.access.log_in(token)
+    return Response(200, bodies.encode(_session(caller)), headers=_set_cookie(node, token, _COOKIE_S))
+
+
+async def log_out(node: Node, request: Request) -> Response:
+    return Response(204, b"", headers=_set_cookie(node, "", 0))
+
+
+def _require_console(node: Node) -> None:
+    if not node.settings.http.console:
+        raise NotFound("this node has no console: http.console is false")
+
+
+def _set_cookie(node: Node, token: str, age_s: int) -> tuple[bytes, ...]:
+    name = node.access.cookie_name
+    secure = "Secure; " if name == SECURE_COOKIE else ""
+    return (f"Set-Cookie: {name}={quote(token)}; HttpOnly; {secure}SameSite=Strict; Path=/; Max-Age={age_s}\r\n".encode(),)
+
+
+def _session(caller: Principal) -> SessionInfo:
+    scopes = [cast(ScopeName, scope_name(scope)) for scope in Scope(caller.scopes)]
+    if caller is ANYBODY:
+        return SessionInfo(auth="none", tenant=DEFAULT, name=None, scopes=scopes, queues=None, expires_at=None)
+    return SessionInfo(
+        auth="token",
+        tenant=caller.tenant or None,
+        name=caller.name,
+        scopes=["admin"] if "admin" in scopes else scopes,
+        queues=None if caller.queues is None else list(caller.queues),
+        expires_at=format_instant(caller.expires_at_ms) if caller.expires_at_ms else None,
+    )

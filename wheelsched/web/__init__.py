@@ -1,0 +1,43 @@
+"""The web console's files. It is a client of the HTTP API like any other, and can do nothing that the API cannot (docs/console.md).
+
+What lies in `assets/` is what the browser gets: there is no build step. Read `app.js` first (frame and router), then `api.js` (calls and
+polling), `parts.js`, and any of `pages/`. `tools/vendor_web.py` writes `vendor/`.
+
+- No path of a request reaches the disk: `files()` is a table, read once.
+- Text of jobs is hostile. It is only ever set as text, no link leads where it says, and the policy below is the second fence.
+- Payloads are never parsed: a browser rounds 9007199254740993.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cache
+from hashlib import sha256
+from pathlib import Path
+from typing import Final
+
+ASSETS: Final = Path(__file__).with_name("assets")
+HEADERS: Final = (
+    b"Content-Security-Policy: default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; "
+    b"base-uri 'none'; form-action 'none'; frame-ancestors 'none'\r\n",
+    b"Referrer-Policy: no-referrer\r\n",
+)
+_TYPES: Final = {".html": b"text/html; charset=utf-8", ".css": b"text/css; charset=utf-8", ".js": b"text/javascript; charset=utf-8"}
+
+
+@dataclass(frozen=True, slots=True)
+class Asset:
+    body: bytes
+    content_type: bytes
+    etag: str
+
+
+@cache
+def files() -> dict[str, Asset]:
+    """By their path below `/ui`."""
+    table = {}
+    for path in ASSETS.rglob("*"):
+        if path.suffix in _TYPES:
+            body = path.read_bytes()
+            table[f"/{path.relative_to(ASSETS).as_posix()}"] = Asset(body, _TYPES[path.suffix], f'"{sha256(body).hexdigest()[:20]}"')
+    return table | {"/": table["/index.html"]}

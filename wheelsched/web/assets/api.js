@@ -1,0 +1,165 @@
+// What all pages share: the state of the tab, its address, calls to the node, and polling.
+
+import { useEffect, useRef, useState } from "./vendor/hooks.js";
+
+// Relative to the page, so that it works below any path of a proxy.
+const API = new URL("../v1/", import.meta.url);
+const READ_TIMEOUT_MS = 15_000;
+const RETRY_S = [4, 8, 16, 30];
+
+// --- state
+
+export const state = {
+  session: undefined, // the answer of GET /v1/session; null: nobody is logged in
+  now: null, // the node's clock at its last answer, in ms: ages are never measured by the browser's
+  isSilent: false, // the last call got no answer
+  dialog: null,
+  announcement: "",
+  revision: 0, // counts what this tab has changed; each time, every poll asks at once
+  theme: stored("theme") ?? "system",
+  zone: stored("zone") ?? "local",
+  shortcuts: stored("shortcuts") ?? "on",
+};
+
+export function update(changes) {
+  Object.assign(state, changes);
+  dispatchEvent(new Event("statechange"));
+}
+
+export const refresh = () => update({ revision: state.revision + 1 });
+export const announce = (announcement) => update({ announcement });
+export const openDialog = (dialog) => update({ dialog });
+
+export function prefer(name, value) {
+  update({ [name]: value });
+  try {
+    localStorage.setItem(name, value);
+  } catch {
+    // Storage is switched off: the choice lasts as long as the tab.
+  }
+}
+
+function stored(name) {
+  try {
+    return localStorage.getItem(name);
+  } catch {
+    return null;
+  }
+}
+
+// --- the address: #/section/name?query
+
+export function address() {
+  const [, section, name, query] = location.hash.match(/^#?\/?([^/?]*)\/?([^?]*)\??(.*)$/);
+  // Names and ids need no encoding, so whatever else stands here is encoded and unknown to the node.
+  return { section, name: encodeURIComponent(name), query: new URLSearchParams(query) };
+}
+
+/** The link to a page, in the tenant that is being looked at. */
+export const href = (path, query) => `#/${path}${queryString({ tenant: address().query.get("tenant"), ...query })}`;
+
+/** The link to this page with some parameters changed, from the start of its list. */
+export function hrefWith(changes) {
+  const { section, name, query } = address();
+  const kept = Object.fromEntries([...query.keys()].map((key) => [key, query.getAll(key)]));
+  return href(name ? `${section}/${name}` : section, { ...kept, cursor: null, ...changes });
+}
+
+/** These parameters of the address, for a call that has the same. */
+export const pick = (query, ...names) => Object.fromEntries(names.map((name) => [name, query.getAll(name)]));
+
+function queryString(query = {}) {
+  const pairs = Object.entries(query).flatMap(([name, values]) => [values].flat().map((value) => [name, value]));
+  const text = String(new URLSearchParams(pairs.filter(([, value]) => value))).replaceAll("%3A", ":");
+  return text && `?${text}`;
+}
+
+// --- calls
+
+export const get = (path, query, signal) => request("GET", path + queryString(query), undefined, signal).then(parse);
+export const send = (method, path, body) => request(method, path, body).then(parse);
+export const post = (path, body = {}) => send("POST", path, body);
+
+/** The response. Throws an Error with `title`, and `status` and `request_id` where the node has answered. */
+export async function request(method, path, body, signal) {
+  const tenant = path !== "session" && address().query.get("tenant");
+  const headers = { ...(body && { "Content-Type": "application/json" }), ...(tenant && { "Wheelsched-Tenant": encodeURI(tenant) }) };
+  const limited = signal && AbortSignal.any([signal, AbortSignal.timeout(READ_TIMEOUT_MS)]);
+  const response = await fetch(API + path, { method, headers, body: JSON.stringify(body), signal: limited }).catch(() => null);
+  signal?.throwIfAborted();
+
+  const isProblem = response?.headers.get("Content-Type")?.includes("problem+json");
+  if (!response?.ok && !isProblem) {
+    update({ isSilent: true });
+    const detail = response ? `A proxy answered ${response.status} in the node's place.` : "The node cannot be reached.";
+    throw Object.assign(new Error(detail), { title: "No answer" });
+  }
+  state.now = Date.parse(response.headers.get("Date")) || Date.now();
+  if (state.isSilent) update({ isSilent: false });
+  if (response.ok) return response;
+
+  const problem = await response.json();
+  if (response.status === 401) update({ session: null, dialog: null });
+  throw Object.assign(new Error(problem.detail), problem);
+}
+
+/** The same call as a command for a shell. */
+export function curl(path, ...options) {
+  const tenant = address().query.get("tenant");
+  const token = state.session.auth === "token" && `-H "Authorization: Bearer $WHEELSCHED_TOKEN"`;
+  return [`curl -s ${API}${path}`, token, tenant && `-H 'Wheelsched-Tenant: ${tenant}'`, ...options].filter(Boolean).join(" \\\n  ");
+}
+
+async function parse(response) {
+  // An error or a progress may hold a number that a double cannot: it stays as it was written.
+  const keepDigits = (_, value, context) =>
+    typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER && context ? JSON.rawJSON(context.source) : value;
+  return response.status === 204 ? null : JSON.parse(await response.text(), keepDigits);
+}
+
+// --- polling
+
+/**
+ * Calls `load(get)` now, whenever the address changes, and every so many seconds (a number, or a function of the data) while the tab is
+ * visible. Returns { data, error, at, newest }: after an error the last data stays, with the instant `at` which it came. While `hold` is
+ * set or a dialog is open, `data` stands still and only `newest` moves.
+ */
+export function usePoll(load, seconds, { hold = false } = {}) {
+  const [result, setResult] = useState({});
+
+  useEffect(() => {
+    const left = new AbortController();
+    const { signal } = left;
+    let timer;
+    let failures = 0;
+    let isAsking = false;
+
+    async function ask() {
+      clearTimeout(timer);
+      if (isAsking || document.hidden) return;
+      isAsking = true;
+      const outcome = await load((path, query) => get(path, query, signal)).then(
+        (data) => ({ data, at: state.now, error: null }),
+        (error) => ({ error }),
+      );
+      isAsking = false;
+      if (signal.aborted) return;
+      setResult((before) => ({ ...before, ...outcome }));
+      failures = outcome.error ? Math.min(failures + 1, RETRY_S.length) : 0;
+      const wait = RETRY_S[failures - 1] ?? (typeof seconds === "function" ? seconds(outcome.data) : seconds);
+      timer = setTimeout(ask, wait * 1000);
+    }
+
+    addEventListener("online", ask, { signal });
+    addEventListener("visibilitychange", ask, { signal });
+    ask();
+    return () => {
+      left.abort();
+      clearTimeout(timer);
+    };
+  }, [location.hash, state.revision]);
+
+  const shown = useRef();
+  if (shown.current === undefined || !(hold || state.dialog)) shown.current = result.data;
+  return { ...result, data: shown.current, newest: result.data };
+}

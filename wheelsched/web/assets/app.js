@@ -1,0 +1,150 @@
+// The frame around every page, the router, and the keyboard.
+
+import { render } from "./vendor/preact.js";
+import { useEffect, useErrorBoundary, useState } from "./vendor/hooks.js";
+import { address, announce, href, openDialog, prefer, state, update, usePoll } from "./api.js";
+import { LOCAL_ZONE, clock, viewerZone } from "./format.js";
+import { Empty, Loaded, Page, Problem, html, submitting } from "./parts.js";
+
+// `list` and `one` are modules in pages/: of #/path and of #/path/name. `letter` follows `g` on the keyboard.
+const SECTIONS = [
+  { path: "", title: "Overview", letter: "o", list: "overview" },
+  { path: "jobs", title: "Jobs", letter: "j", list: "jobs", one: "job" },
+  { path: "schedules", title: "Schedules", letter: "s", list: "schedules", one: "schedule" },
+  { path: "queues", title: "Queues", letter: "q", list: "queues", one: "queue" },
+  { path: "dead-letters", title: "Dead letters", letter: "d", list: "dead-letters" },
+  { path: "forecast", title: "Forecast", letter: "f", list: "forecast" },
+  { path: "cluster", title: "Cluster", letter: "c", list: "cluster" },
+];
+const ROUTES = [...SECTIONS, { path: "overview", list: "overview" }, { path: "search", list: "search" }];
+const ANNOUNCEMENT_MS = 6000;
+
+function App() {
+  return html`
+    <button class="skip" onClick=${() => document.querySelector("h1")?.focus()}>Skip to the page</button>
+    <header>
+      <a class="brand" href=${href("")}>
+        <svg viewBox="0 0 24 24" aria-hidden="true"><circle cx="12" cy="12" r="10" /><path d="M12 7v5l3 2" /></svg>
+        wheelsched
+      </a>
+      ${state.session && html`<${Navigation} /><${Tools} />`}
+    </header>
+    <main class="stack"><${Router} /></main>
+    ${state.dialog}
+    <${Announcement} />
+  `;
+}
+
+function Navigation() {
+  const link = ({ path, title }) => html`<a href=${href(path)} aria-current=${path === address().section ? "page" : null}>${title}</a>`;
+  return html`<nav aria-label="Pages">${SECTIONS.map(link)}</nav>`;
+}
+
+function Tools() {
+  const isUtc = state.zone === "UTC";
+  const { auth, name, tenant } = state.session;
+  const who = [name, address().query.get("tenant") ?? (auth === "token" && (tenant ?? "default"))].filter(Boolean).join(" · ");
+  return html`
+    <div class="tools">
+      <form role="search" onSubmit=${submitting(search)}>
+        <input id="search" name="text" type="search" aria-label="Search" placeholder="Job id, label:value, name" autocomplete="off" />
+      </form>
+      <button class="quiet" title="Switch times to ${isUtc ? LOCAL_ZONE : "UTC"}" onClick=${() => prefer("zone", isUtc ? "local" : "UTC")}>
+        ${viewerZone()}
+      </button>
+      <button class="quiet" title="Settings and shortcuts" onClick=${openSettings}>${who || "Settings"}</button>
+      <span class="pulse ${state.isSilent ? "bad" : "good"}">${state.isSilent ? `no answer since ${clock(state.now)}` : "live"}</span>
+    </div>
+  `;
+}
+
+function search(values, form) {
+  const text = values.text.trim();
+  if (/^job_[0-9a-z]{20,}$/.test(text)) location.assign(href(`jobs/${text}`));
+  else if (text.includes(":")) location.assign(href("jobs", { label: text }));
+  else if (text) location.assign(href("search", { for: text }));
+  form.reset();
+}
+
+async function openSettings() {
+  const { Settings } = await import("./settings.js");
+  openDialog(html`<${Settings} sections=${SECTIONS} />`);
+}
+
+function Announcement() {
+  useEffect(() => {
+    const timer = state.announcement && setTimeout(announce, ANNOUNCEMENT_MS, "");
+    return () => clearTimeout(timer);
+  }, [state.announcement]);
+  return html`<div class="announcement" role="status">${state.announcement && html`<p>${state.announcement}</p>`}</div>`;
+}
+
+// --- the router
+
+function Router() {
+  if (state.session === undefined) return html`<${AwaitSession} then=${(session) => update({ session })} />`;
+  if (state.session === null) return html`<${LazyPage} key="login" module="login" />`;
+  const { section, name, query } = address();
+  const module = ROUTES.find(({ path }) => path === section)?.[name ? "one" : "list"];
+  if (!module) return html`<${Page} title="No such page"><${Empty} title="Nothing has this address">Choose a page above.<//><//>`;
+  return html`<${LazyPage} key="${module} ${name} ${query.get("tenant")}" module=${module} name=${name} query=${query} />`;
+}
+
+function AwaitSession({ then }) {
+  return html`<${Loaded} poll=${usePoll((get) => get("session").then(then), 60)} />`;
+}
+
+function LazyPage({ module, ...props }) {
+  const [loaded, setLoaded] = useState({});
+  const [crash] = useErrorBoundary(reportError.bind(window));
+  useEffect(() => {
+    import(`./pages/${module}.js`).then(setLoaded, async (error) => {
+      const isReachable = await fetch(".").then((response) => response.ok, () => false);
+      setLoaded(isReachable ? { error } : { isCutOff: true });
+    });
+  }, []);
+  // A browser never asks again for a module that it could not fetch.
+  if (loaded.isCutOff) return html`<${AwaitSession} then=${() => location.reload()} />`;
+  if (crash || loaded.error) return html`<${Problem} error=${crash ?? loaded.error}><p>Reload the page.</p><//>`;
+  return loaded.default && html`<${loaded.default} ...${props} />`;
+}
+
+// --- the keyboard
+
+const KEYS = {
+  "/": () => document.getElementById("search").focus(),
+  "?": openSettings,
+  j: () => moveInList(1),
+  k: () => moveInList(-1),
+  x: () => document.activeElement.closest("tr")?.querySelector("[type=checkbox]")?.click(),
+};
+let lastKey;
+
+function onKey(event) {
+  const isTyping = event.target.matches("input:not([type=checkbox]), select");
+  if (state.shortcuts === "off" || !state.session || state.dialog || isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
+  const section = lastKey === "g" && SECTIONS.find(({ letter }) => letter === event.key);
+  lastKey = event.key;
+  if (section) location.assign(href(section.path));
+  else if (event.key in KEYS) KEYS[event.key]();
+  else return;
+  event.preventDefault();
+}
+
+function moveInList(step) {
+  const rows = [...document.querySelectorAll(".list tbody tr:has(a, button), .troubles li")];
+  const current = rows.findIndex((row) => row.contains(document.activeElement));
+  rows[Math.max(0, current + step)]?.querySelector("a, button").focus();
+}
+
+// --- start
+
+function draw() {
+  document.documentElement.dataset.theme = state.theme;
+  render(html`<${App} />`, document.getElementById("app"));
+}
+
+addEventListener("statechange", () => queueMicrotask(draw));
+addEventListener("hashchange", () => update({ dialog: null }));
+addEventListener("keydown", onKey);
+draw();

@@ -1,0 +1,188 @@
+// One verb on many jobs: a dry run counts, the user confirms, and this tab works through them in slices.
+
+import { useEffect, useState } from "./vendor/hooks.js";
+import { announce, openDialog, post, refresh, state } from "./api.js";
+import { Dialog, closeDialog } from "./dialogs.js";
+import { count, number, spaced, sum, time } from "./format.js";
+import { Button, Command, Field, html } from "./parts.js";
+
+export const VERBS = {
+  cancel: { name: "Cancel", done: "Cancelled", statuses: ["SCHEDULED", "QUEUED", "RETRYING", "RUNNING"], isFinal: true },
+  run: { name: "Run", button: "Run now", done: "Made due", statuses: ["SCHEDULED", "RETRYING"] },
+  redrive: { name: "Redrive", done: "Redriven", statuses: ["DEAD"] },
+  discard: { name: "Discard", done: "Discarded", statuses: ["DEAD"], isFinal: true },
+};
+const SLICE_MAX = 1000;
+const SLICE_S = 60;
+const TYPED_ABOVE = 1000;
+const RATE_DEFAULT = 5;
+
+/** `selection`: { job_ids } or { filter }, as the API takes it. `what`: the same in words. */
+export function BulkButton({ verb, selection, what, ...rest }) {
+  const open = () => openDialog(html`<${BulkDialog} verb=${verb} selection=${selection} what=${what} />`);
+  return html`<${Button} needs="operate" onClick=${open} ...${rest}>${VERBS[verb].button ?? VERBS[verb].name}…<//>`;
+}
+
+/** The work of one dialog. `phase`: counting, asking, then working and stopped in turns, and done. */
+class Work {
+  phase = "counting";
+  matched = 0;
+  isExact = true;
+  changed = 0;
+  refused = {};
+  error = null;
+  #cursor;
+  #nextSliceAt = 0; // by performance.now()
+  #isStopped = false;
+  #isHandedOver = false;
+  #spreadOfRest;
+  #wake = () => {};
+
+  constructor(verb, selection, onChange) {
+    this.call = (options) => post(`jobs:${verb}`, { ...selection, ...options });
+    this.set = (changes) => onChange(Object.assign(this, changes));
+  }
+
+  get left() {
+    return Math.max(0, this.matched - this.changed - sum(Object.values(this.refused)));
+  }
+
+  async count() {
+    try {
+      const { matched, is_exact } = await this.call({ dry_run: true });
+      this.set({ phase: "asking", matched, isExact: is_exact });
+    } catch (error) {
+      this.set({ error });
+    }
+  }
+
+  /** From where it stands to the end, at `rate` jobs a second if one is given. */
+  async run(rate) {
+    this.#isStopped = false;
+    this.set({ phase: "working", error: null });
+    try {
+      while (this.#cursor !== null) {
+        await this.#waitForTurn();
+        if (this.#isStopped) break;
+        await this.#slice(rate);
+      }
+    } catch (error) {
+      this.error = error;
+    }
+    this.#isHandedOver = false;
+    this.#spreadOfRest = undefined;
+    this.set({ phase: this.#cursor === null ? "done" : "stopped" });
+    refresh();
+  }
+
+  stop() {
+    this.#isStopped = true;
+    this.#wake();
+  }
+
+  /** Sends all that is left without waiting; the node keeps the rate. */
+  handOver() {
+    this.#isHandedOver = true;
+    this.#wake();
+  }
+
+  async #waitForTurn() {
+    const waitMs = this.#nextSliceAt - performance.now();
+    if (waitMs <= 0 || this.#isStopped || this.#isHandedOver || (this.isExact && !this.left)) return;
+    await new Promise((resolve) => setTimeout((this.#wake = resolve), waitMs));
+  }
+
+  async #slice(rate) {
+    const { changed, refused, next_cursor } = await this.call({ cursor: this.#cursor, ...(rate && this.#pace(rate)) });
+    for (const [code, jobs] of Object.entries(refused)) this.refused[code] = (this.refused[code] ?? 0) + jobs;
+    if (rate) this.#nextSliceAt = performance.now() + (changed / rate) * 1000;
+    this.#cursor = next_cursor;
+    this.set({ changed: this.changed + changed });
+  }
+
+  #pace(rate) {
+    const seconds = (jobs) => Math.max(1, jobs / rate);
+    // Each slice over the whole time, so that together they make the rate.
+    if (this.#isHandedOver) return { spread_s: (this.#spreadOfRest ??= seconds(this.left)) };
+    const limit = Math.min(SLICE_MAX, Math.ceil(rate * SLICE_S));
+    return { limit, spread_s: seconds(Math.min(limit, this.left || limit)) };
+  }
+}
+
+function BulkDialog({ verb, selection, what }) {
+  const [, redraw] = useState();
+  const [work] = useState(() => new Work(verb, selection, () => redraw({})));
+  const [rate, setRate] = useState(RATE_DEFAULT);
+  const [typed, setTyped] = useState("");
+  useEffect(() => {
+    work.count();
+    return () => work.stop();
+  }, []);
+
+  const { name, done, isFinal, statuses } = VERBS[verb];
+  const { phase, matched } = work;
+  const label = `${name} ${work.isExact ? "" : "more than "}${count(matched, "job")}`;
+  const isPaced = verb === "redrive" && matched > 1;
+  const mustType = phase === "asking" && matched > TYPED_ABOVE;
+
+  async function onSubmit() {
+    if (phase === "working") return;
+    await work.run(isPaced && rate);
+    if (matched === 1 && work.changed === 1) {
+      announce(`${done}: 1 job.`);
+      closeDialog();
+    }
+  }
+
+  const isConfirmed = !mustType || typed.replaceAll(/\D/g, "") === String(matched);
+  const buttons = {
+    asking: matched > 0 && html`<button class=${isFinal ? "danger" : "primary"} disabled=${!isConfirmed}>${label}</button>`,
+    working: html`<button type="button" onClick=${(event) => (event.preventDefault(), work.stop())}>Stop</button>`,
+    stopped: html`<button class="primary">Go on</button>`,
+  };
+  const title = `${name} jobs`;
+  if (phase === "counting") return html`<${Dialog} title=${title} error=${work.error}>${!work.error && html`<p>Counting…</p>`}<//>`;
+  return html`
+    <${Dialog} title=${title} onSubmit=${onSubmit} error=${work.error} buttons=${buttons[phase]}>
+      <p><strong>${label}</strong>: ${what}.</p>
+      ${matched === 0 && html`<p class="muted">None of them is ${statuses.join(" or ")}.</p>`}
+      ${phase === "asking" && matched > 0 && isFinal && html`<p class="muted">This cannot be undone.</p>`}
+      ${phase === "asking" && statuses.includes("DEAD") && html`<${Export} queue=${selection.filter?.queue} />`}
+      ${isPaced && html`<${Pace} work=${work} rate=${rate} setRate=${setRate} />`}
+      ${mustType && html`<${Field} label="Type ${matched} to confirm" inputmode="numeric" onInput=${({ target }) => setTyped(target.value)} />`}
+      ${phase !== "asking" && html`<${Account} work=${work} done=${done} />`}
+    <//>
+  `;
+}
+
+function Export({ queue }) {
+  const command = `wheelsched jobs list --queue ${queue} --status DEAD --all --json > dead.json`;
+  return queue && html`<div><small>To export the queue's dead letters first:</small><${Command} text=${command} /></div>`;
+}
+
+function Pace({ work, rate, setRate }) {
+  if (work.phase === "done") return html`<p class="muted">They start at ${rate} a second, also without this page.</p>`;
+  if (work.phase === "working") {
+    return html`
+      <p class="muted">
+        This tab sends a minute's worth at a time, and Stop leaves the rest dead. Without this page all are sent at once, spread to the same
+        rate: then only a pause of the queue holds them up.
+      </p>
+      <div><button type="button" disabled=${!work.isExact} onClick=${() => work.handOver()}>Go on without this page</button></div>
+    `;
+  }
+  const hint = rate >= 0.1 && `Done at ${time(state.now + (work.left / rate) * 1000)}.`;
+  const onInput = ({ target }) => setRate(target.value);
+  return html`<${Field} label="Jobs a second" type="number" min="0.1" step="any" required value=${rate} hint=${hint} onInput=${onInput} />`;
+}
+
+function Account({ work: { phase, matched, changed, refused, left }, done }) {
+  const ending = { working: "Closing this stops it.", stopped: "Stopped: the rest is as it was.", done: "Done." }[phase];
+  return html`
+    <progress aria-label="Progress" max=${matched} value=${phase === "done" ? matched : matched - left} />
+    <div role="status" aria-busy=${phase === "working"}>
+      <p>${done}: ${number(changed)} of ${number(matched)}. ${ending}</p>
+      ${Object.entries(refused).map(([code, jobs]) => html`<p>Refused: ${number(jobs)} (${spaced(code)}).</p>`)}
+    </div>
+  `;
+}

@@ -1,0 +1,87 @@
+// Dialogs, and the actions that several pages have. `openDialog` shows one at a time.
+
+import { useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
+import { announce, openDialog, post, refresh } from "./api.js";
+import { relative } from "./format.js";
+import { Button, Field, Problem, html, submitting } from "./parts.js";
+
+// Through the element, which gives the focus back to where it came from.
+export const closeDialog = () => document.querySelector("dialog")?.close();
+
+export function Dialog({ title, onSubmit = closeDialog, error, buttons, children }) {
+  const element = useRef();
+  useLayoutEffect(() => element.current.showModal(), []);
+  return html`
+    <dialog ref=${element} aria-labelledby="dialog-title" onClose=${() => openDialog(null)}>
+      <form class="stack" onSubmit=${submitting(onSubmit)}>
+        <h2 id="dialog-title">${title}</h2>
+        ${children}
+        <${Problem} error=${error} />
+        <div class="row end"><button type="button" onClick=${closeDialog}>Close</button>${buttons}</div>
+      </form>
+    </dialog>
+  `;
+}
+
+/** Returns [run, error]: `run` does `action`, not twice at once, and announces what that returns. */
+export function useAction(action) {
+  const [error, setError] = useState();
+  const isBusy = useRef(false);
+  async function run(values) {
+    if (isBusy.current) return;
+    isBusy.current = true;
+    try {
+      announce(await action(values));
+      setError(null);
+      closeDialog();
+      refresh();
+    } catch (failure) {
+      setError(failure);
+    }
+    isBusy.current = false;
+  }
+  return [run, error];
+}
+
+/** Asks before `action(values)`; the values are those of the fields inside. */
+export function Confirm({ title, verb, action, disabled, children }) {
+  const [run, error] = useAction(action);
+  const button = html`<button class="primary" disabled=${disabled}>${verb}</button>`;
+  return html`<${Dialog} title=${title} onSubmit=${run} error=${error} buttons=${button}>${children}<//>`;
+}
+
+/** Acts without asking. */
+export async function act(path, body, announcement) {
+  try {
+    await post(path, body);
+    announce(announcement);
+    refresh();
+  } catch (error) {
+    openDialog(html`<${Dialog} title="That did not work" error=${error} />`);
+  }
+}
+
+// --- pausing a queue or a schedule
+
+const PAUSE_MEANS = {
+  queue: "Workers get no more jobs of it. Jobs still become due, and those that run go on.",
+  schedule: "It starts no more runs. What falls into the pause is not made up for.",
+};
+
+export function PauseButton({ kind, of: { name, paused }, look }) {
+  const verb = paused ? "Resume" : "Pause";
+  const resume = () => act(`${kind}s/${name}:resume`, {}, `Resumed ${name}.`);
+  const pause = ({ note }) => post(`${kind}s/${name}:pause`, note ? { note } : {}).then(() => `Paused ${name}.`);
+  const ask = () =>
+    openDialog(html`
+      <${Confirm} title="Pause ${name}" verb="Pause ${kind}" action=${pause}>
+        <p>${PAUSE_MEANS[kind]}</p>
+        <${Field} label="Note" name="note" maxlength="200" hint="Why, for whoever finds it paused." />
+      <//>
+    `);
+  return html`<${Button} needs="operate" class=${look} aria-label="${verb} ${name}" onClick=${paused ? resume : ask}>${verb}<//>`;
+}
+
+export function pauseText({ at, by, note }) {
+  return `Paused ${by ? `by ${by} ` : ""}${relative(at)}${note ? `: “${note}”` : ""}`;
+}

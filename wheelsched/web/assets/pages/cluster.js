@@ -1,0 +1,109 @@
+// Nodes and groups. A node that is alone is a cluster of one.
+
+import { useRef } from "../vendor/hooks.js";
+import { openDialog, post, state, usePoll } from "../api.js";
+import { Confirm, act } from "../dialogs.js";
+import { NONE, count, duration, number } from "../format.js";
+import { Badge, Button, Loaded, Page, Table, Time, html } from "../parts.js";
+
+export default function Cluster() {
+  // Whoever drains a node waits for it.
+  const poll = usePoll((get) => get("cluster"), ({ nodes, groups }) => (nodes.some((node) => isHandingOver(node, groups)) ? 2 : 10));
+  const note = poll.data && `${poll.data.name}, replication factor ${poll.data.replication_factor}`;
+  return html`<${Page} title="Cluster" note=${note}><${Loaded} poll=${poll}>${(cluster) => html`<${Body} ...${cluster} />`}<//><//>`;
+}
+
+// By the groups: `leads` does not count the meta group.
+const isHandingOver = (node, groups) => node.state === "draining" && groups.some(({ leader }) => leader === node.id || !leader);
+
+function Body({ nodes: all, groups }) {
+  const nodes = all.filter((node) => node.state !== "removed");
+  const columns = [
+    { title: "Node", cell: ({ id, http }) => html`<strong>${id}</strong><small>${http}</small>` },
+    { title: "State", cell: (node) => html`<${State} node=${node} groups=${groups} />` },
+    { title: "Leads", look: "number", cell: ({ leads }) => leads },
+    { title: "Holds", look: "number", cell: ({ holds }) => holds },
+    { title: "Clock", look: "number", cell: clockOffset },
+    { title: "Dispatch lag", look: "number", cell: ({ dispatch_lag_s }) => duration(dispatch_lag_s) },
+    { title: "Disk free", look: "number", cell: ({ disk_free_bytes: bytes }) => (bytes == null ? NONE : `${number(bytes / 1e9)} GB`) },
+    { title: "Up for", look: "number", cell: ({ uptime_s }) => duration(uptime_s) },
+    { title: "Release", cell: (node) => html`${node.release ?? NONE}${node.time_zone_data && html`<small>zones ${node.time_zone_data}</small>`}` },
+    { title: "Actions", look: "actions", cell: (node) => html`<${Drain} node=${node} isAlone=${nodes.length === 1} />` },
+  ];
+  return html`
+    <${LeaderChanges} groups=${groups} />
+    <${Table} label="Nodes" columns=${columns} rows=${nodes} rowKey="id" />
+    <details class="card">
+      <summary>${summary(groups)}</summary>
+      <${Table} label="Groups" columns=${GROUP_COLUMNS} rows=${groups} rowKey="group" />
+    </details>
+  `;
+}
+
+function clockOffset({ clock_offset_s: offset, clock_off }) {
+  const text = offset == null ? NONE : `${offset < 0 ? "−" : "+"}${duration(Math.abs(offset))}`;
+  return clock_off ? html`<${Badge} tone="bad">off by ${text}<//>` : text;
+}
+
+function State({ node, groups }) {
+  if (!node.up) return html`<${Badge} tone="bad">down<//>`;
+  const note = node.state === "draining" ? drainNote(node, groups) : node.reasons.join("; ");
+  const text = node.state === "active" && !node.ready ? "not ready" : node.state;
+  return html`<${Badge} tone=${text === "active" ? "good" : "warn"}>${text}<//><small>${note}</small>`;
+}
+
+function drainNote(node, groups) {
+  function needsIt({ replicas }) {
+    const voters = replicas.filter(({ role }) => role === "voter");
+    return voters.filter((voter) => voter.up && voter.node !== node.id).length <= voters.length / 2;
+  }
+  if (isHandingOver(node, groups)) return "may be stopped when it leads 0";
+  return groups.some(needsIt) ? "keep it running: without it there is no majority" : "may be stopped now";
+}
+
+function Drain({ node: { id, http, peer, state: standing }, isAlone }) {
+  if (standing === "draining") {
+    const takeBack = () => act("cluster/nodes", { id, http, peer }, `Took ${id} back.`);
+    return html`<${Button} needs="admin" class="small" aria-label="Take back ${id}" onClick=${takeBack}>Take back<//>`;
+  }
+  const drain = () => post(`cluster/nodes/${id}:drain`).then(() => `${id} is draining.`);
+  const ask = () =>
+    openDialog(html`
+      <${Confirm} title="Drain ${id}" verb="Drain node" action=${drain}>
+        <p>It hands over the groups that it leads, and what it holds where another node has room. Jobs go on, and it can be taken back.</p>
+      <//>
+    `);
+  const refusal = isAlone && "A node that is alone has nobody to hand over to.";
+  return html`<${Button} needs="admin" class="small" aria-label="Drain ${id}" refusal=${refusal} onClick=${ask}>Drain…<//>`;
+}
+
+// --- groups
+
+const GROUP_COLUMNS = [
+  { title: "Group", cell: ({ group }) => group },
+  { title: "Leader", cell: ({ leader }) => leader ?? html`<${Badge} tone="bad">none<//>` },
+  { title: "Term", look: "number", cell: ({ term }) => number(term) },
+  { title: "Committed", look: "number", cell: ({ commit }) => number(commit) },
+  { title: "Replicas", look: "rest", cell: ({ replicas, change }) => html`${replicas.map(replicaText).join(", ")}<small>${change?.fault}</small>` },
+];
+
+function replicaText({ node, role, up, lag }) {
+  const notes = [role === "learner" && role, !up && "down", lag && `${number(lag)} behind`].filter(Boolean);
+  return notes.length ? `${node} (${notes.join(", ")})` : node;
+}
+
+function summary(groups) {
+  const unled = groups.filter(({ leader }) => !leader).length;
+  const replicas = groups.flatMap(({ group, replicas }) => replicas.map((replica) => ({ group, ...replica })));
+  const [last] = replicas.filter(({ lag }) => lag).sort((one, other) => other.lag - one.lag);
+  const behind = last ? `most behind: group ${last.group} on ${last.node}, ${count(last.lag, "entry", "entries")}` : "no replica is behind";
+  return `${count(groups.length - 1, "group")} and the meta group: ${unled ? `${unled} without a leader` : "all led"} · ${behind}`;
+}
+
+/** The last change that was seen while this page was open. */
+function LeaderChanges({ groups }) {
+  const seen = useRef({ groups }).current;
+  const moved = groups.filter(({ leader }, index) => leader && leader !== seen.groups[index]?.leader).length;
+  Object.assign(seen, { groups }, moved && { moved, at: state.now });
+  return seen.at && html`<p class="notice">The leader of ${count(seen.moved, "group")} changed, seen at <${Time} at=${seen.at} />.</p>`;
+}

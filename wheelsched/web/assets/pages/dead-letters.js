@@ -1,0 +1,41 @@
+// Jobs that failed for good, grouped by error.
+
+import { pick, usePoll } from "../api.js";
+import { BulkButton } from "../bulk.js";
+import { count, number } from "../format.js";
+import { Empty, JobLink, Loaded, Page, QueueLink, Table, Time, html } from "../parts.js";
+import { QueueFilter } from "./queues.js";
+
+const GROUPS_SHOWN = 200;
+
+const COLUMNS = [
+  { title: "Queue", cell: ({ queue }) => html`<${QueueLink} name=${queue} />` },
+  { title: "Error", look: "rest", cell: ({ error }) => (error ? html`<code>${error}</code>` : "none given, or the queue is private") },
+  { title: "Jobs", look: "number", cell: ({ jobs }) => html`<strong>${number(jobs)}</strong>` },
+  { title: "First", cell: ({ first_at }) => html`<${Time} at=${first_at} />` },
+  { title: "Last", cell: ({ last_at }) => html`<${Time} at=${last_at} />` },
+  { title: "Example", cell: ({ job_id }) => html`<${JobLink} id=${job_id} />` },
+  { title: "Actions", look: "actions", cell: actions },
+];
+
+function actions({ queue, error_group, error }) {
+  const props = { selection: { filter: { queue, error_group } }, what: error ? `queue ${queue}, error “${error}”` : `a group of ${queue}` };
+  return html`<${BulkButton} class="small" verb="redrive" ...${props} /> <${BulkButton} class="small" verb="discard" ...${props} />`;
+}
+
+export default function DeadLetters({ query }) {
+  const poll = usePoll((get) => get("dead-letters", pick(query, "queue")), 5);
+  const { jobs, is_exact } = poll.data ?? {};
+  const note = jobs > 0 && `${is_exact ? "" : "The newest "}${count(jobs, "job")} that failed for good, by error. # stands for any number.`;
+  return html`<${Page} title="Dead letters" note=${note} actions=${html`<${QueueFilter} />`}><${Loaded} poll=${poll}>${list}<//><//>`;
+}
+
+function list({ groups }) {
+  if (!groups.length) {
+    return html`<${Empty} title="No dead letters">A job that uses up its attempts, or fails fatally, waits here to be run again.<//>`;
+  }
+  return html`
+    <${Table} label="Dead letters" columns=${COLUMNS} rows=${groups.slice(0, GROUPS_SHOWN)} rowKey="error_group" />
+    ${groups.length > GROUPS_SHOWN && html`<p class="muted">And ${count(groups.length - GROUPS_SHOWN, "smaller group")}: choose a queue.</p>`}
+  `;
+}

@@ -1,0 +1,220 @@
+// One job: why it waits, where its time went, and what it carries.
+
+import { useEffect, useState } from "../vendor/hooks.js";
+import { curl, openDialog, post, request, state, usePoll } from "../api.js";
+import { BulkButton, VERBS } from "../bulk.js";
+import { Confirm } from "../dialogs.js";
+import { NONE, count, duration, errorText, relative, secondsBetween, spaced, time } from "../format.js";
+import { Button, Card, Copy, Facts, Field, JobLink, Labels, Loaded, Page, Problem, QueueLink } from "../parts.js";
+import { ScheduleLink, STATUS_TONES, Status, Table, Time, html } from "../parts.js";
+
+const AHEAD_MAX = 1000;
+const OUTCOMES = { retryable_failure: "failed", fatal_failure: "failed for good", lease_expired: "lease ran out" };
+const outcomeText = (outcome) => OUTCOMES[outcome] ?? spaced(outcome);
+const took = (from, to) => (from && to ? duration(secondsBetween(from, to)) : NONE);
+
+export default function Job({ name: id }) {
+  const poll = usePoll((get) => load(get, id), ({ job }) => (job.finished_at ? 30 : 2));
+  const { job, waiting } = poll.data ?? {};
+  const heading = job && html`${job.queue} <${Status} of=${job.status} /> <small>${age(job, waiting)}</small>`;
+  const note = html`<code>${id}</code> <${Copy} text=${id} what="id" />`;
+  return html`
+    <${Page} title="Job" heading=${heading} note=${note} actions=${job && html`<${Actions} job=${job} />`}>
+      <${Loaded} poll=${poll}>${(data) => html`<${Body} ...${data} />`}<//>
+    <//>
+  `;
+}
+
+async function load(get, id) {
+  try {
+    const parts = ["", "/waiting", "/events", "/attempts"];
+    const [job, waiting, { events }, { attempts }] = await Promise.all(parts.map((part) => get(`jobs/${id}${part}`)));
+    return { job, waiting, events, attempts };
+  } catch (error) {
+    if (error.status === 404) error.message += ": it is unknown, purged after its retention, or another tenant's.";
+    throw error;
+  }
+}
+
+function age(job, { since }) {
+  if (job.finished_at) return relative(job.finished_at);
+  const seconds = Math.round(secondsBetween(since, state.now));
+  return since && seconds > 0 && `for ${duration(seconds)}`;
+}
+
+function Actions({ job: { job_id, queue, status } }) {
+  const verbs = Object.keys(VERBS).filter((verb) => VERBS[verb].statuses.includes(status));
+  return verbs.map((verb) => html`<${BulkButton} verb=${verb} selection=${{ job_ids: [job_id] }} what="…${job_id.slice(-8)} of ${queue}" />`);
+}
+
+function Body({ job, waiting, events, attempts }) {
+  return html`
+    <${Why} job=${job} ...${waiting} />
+    ${job.tasks && html`<${Tasks} flow=${job} />`}
+    <div class="columns">
+      <div class="stack">
+        <${Card} title="What happened"><${Timeline} job=${job} events=${events} /><//>
+        ${job.last_error != null && html`<${Card} title="Last error"><${Value} of=${job.last_error} /><//>`}
+        ${job.progress != null && html`<${Card} title="Progress"><${Value} of=${job.progress} /><//>`}
+        ${job.result != null && html`<${Bytes} title="Result" job=${job} part="result" />`}
+      </div>
+      <div class="stack">
+        <${Payload} job=${job} />
+        <${Details} job=${job} events=${events} />
+      </div>
+    </div>
+    ${attempts.length > 0 && html`<${Card} title="Attempts"><${Table} label="Attempts" columns=${ATTEMPTS} rows=${attempts} /><//>`}
+  `;
+}
+
+function Why({ job, reasons, until, ahead }) {
+  if (!reasons.length) return null;
+  const lead = reasons[0].code === "running" ? "Running:" : "Waits because";
+  return html`
+    <div class="notice ${STATUS_TONES[job.status]}">
+      <strong>${lead} ${reasons.map(({ detail }) => inViewerZone(detail)).join("; ")}.</strong>
+      ${until && html`<p>Until <${Time} at=${until} />, ${relative(until)}.</p>`}
+      ${ahead > 0 && html`<p>${ahead >= AHEAD_MAX && "At least "}${count(ahead, "job is", "jobs are")} before it.</p>`}
+    </div>
+  `;
+}
+
+const inViewerZone = (text) => text.replaceAll(/\d{4}-\d\d-\d\dT[\d:.]+Z/g, (at) => (Date.parse(at) ? time(at) : at));
+
+// --- what happened
+
+function Timeline({ job, events }) {
+  const item = (event, index) => html`
+    <li class=${STATUS_TONES[event.to]}>
+      <p>${eventText(event, events[index + 1], job)}<small><${Time} at=${event.at} /></small></p>
+      ${index > 0 && html`<span class="muted">+${duration(Math.max(0, secondsBetween(events[index - 1].at, event.at)))}</span>`}
+    </li>
+  `;
+  return html`<ol class="timeline">${events.map(item)}</ol>`;
+}
+
+function eventText({ at, from, to, attempt, actor, detail }, following, job) {
+  const by = actor && actor !== "scheduler" ? ` by ${actor}` : "";
+  if (!from) return `created${by}`;
+  if (to === "RETRYING") {
+    const next = following ? following.detail === "timer" && following.at : job.next_attempt_at;
+    return `${outcomeText(detail)}${next ? `, next try in ${took(at, next)}` : ""}`;
+  }
+  const known = {
+    fire: "due",
+    timer: "due again",
+    claim: `claimed${by}, attempt ${attempt}`,
+    update: `changed${by}`,
+    run: `made due${by}`,
+    redrive: `redriven${by}`,
+    cancel: `${to === "CANCELLED" ? "cancelled" : "asked to stop"}${by}`,
+    succeeded: "succeeded",
+  };
+  return known[detail] ?? [spaced(to.toLowerCase()), detail && outcomeText(detail)].filter(Boolean).join(": ");
+}
+
+const ATTEMPTS = [
+  { title: "Attempt", cell: ({ attempt }) => attempt },
+  { title: "Worker", look: "tight", cell: ({ worker }) => worker ?? NONE },
+  { title: "Started", cell: ({ started_at }) => html`<${Time} at=${started_at} />` },
+  { title: "Took", look: "number", cell: ({ started_at, ended_at }) => took(started_at, ended_at) },
+  { title: "Outcome", look: "tight", cell: ({ outcome, http_status }) => outcomeText(outcome) + (http_status ? `, HTTP ${http_status}` : "") },
+  { title: "Error", look: "rest", cell: ({ error }) => errorText(error) },
+];
+
+// --- what it carries
+
+/** Text as it is; of an object each member on a line, so that a traceback keeps its own. */
+function Value({ of }) {
+  const text = (value) => (typeof value === "string" ? value : JSON.stringify(value));
+  const isObject = Object.getPrototypeOf(of) === Object.prototype;
+  const lines = isObject ? Object.entries(of).map(([name, value]) => `${name}: ${text(value)}`) : [text(of)];
+  return html`<pre tabindex="0">${lines.join("\n")}</pre>`;
+}
+
+function Payload({ job }) {
+  if (job.payload != null || job.payload_ref) return html`<${Bytes} title="Payload" job=${job} part="payload" blob=${job.payload_ref} />`;
+  const why = "payload" in job ? "None." : "The queue is private: payloads, results and errors are shown to the scope operate alone.";
+  return html`<${Card} title="Payload"><p class="muted">${why}</p><//>`;
+}
+
+/** A payload or a result, byte for byte. A `blob` may be large and no text: it is fetched only to be saved. */
+function Bytes({ title, job, part, blob }) {
+  const [{ text, error }, setResult] = useState({});
+  const read = () => request("GET", `jobs/${job.job_id}/${part}`).then((response) => response.blob());
+  const fail = (error) => setResult({ text, error });
+  useEffect(() => {
+    if (!blob) read().then(async (bytes) => setResult({ text: await bytes.text() }), fail);
+  }, [job.version]);
+
+  function save(bytes) {
+    const href = URL.createObjectURL(bytes);
+    Object.assign(document.createElement("a"), { href, download: `${job.job_id}-${part}.${blob ? "bin" : "json"}` }).click();
+    URL.revokeObjectURL(href);
+  }
+
+  const actions = html`
+    ${text && html`<${Copy} text=${text} what=${part} />`}
+    <button class="small" aria-label="Download ${part}" onClick=${() => read().then(save, fail)}>Download</button>
+  `;
+  return html`<${Card} title=${title} actions=${actions}><pre tabindex="0">${blob ?? text}</pre><${Problem} error=${error} /><//>`;
+}
+
+function Details({ job, events }) {
+  const { job_id, timing, target, retry, labels, data_interval: interval, tasks } = job;
+  // A redrive moves `fire_at`; the key keeps the instant at which the job was due first.
+  const firstDue = (job.attempt && events.find(({ to }) => to === "QUEUED")?.at) || job.fire_at;
+  const facts = {
+    Queue: html`<${QueueLink} name=${job.queue} />`,
+    Schedule: job.schedule && html`<${ScheduleLink} name=${job.schedule} /> <span class="muted">${spaced(job.trigger ?? "")}</span>`,
+    Flow: job.flow_run && html`<${JobLink} id=${job.flow_run} />, task ${job.flow_task}`,
+    Due: html`<${Time} at=${job.fire_at} />, ${timing.class}${timing.window_s && ` within ${duration(timing.window_s)}`}`,
+    Covers: interval && html`<${Time} at=${interval.from} /> to <${Time} at=${interval.to} />`,
+    Priority: job.priority,
+    Calls: target?.url && html`<code>${target.method} ${target.url}</code>`,
+    Limits: !tasks && `${count(retry.max_attempts, "attempt")} of at most ${duration(job.timeout_s)}`,
+    Labels: Object.keys(labels).length && html`<${Labels} of=${labels} />`,
+    Key: !tasks && html`<code>${job_id}@${firstDue}</code>`,
+    Trace: job.traceparent && html`<code>${job.traceparent.split("-")[1]}</code>`,
+  };
+  const copy = html`<${Copy} text=${curl(`jobs/${job_id}`)} what="command">Copy as curl<//>`;
+  return html`<${Card} title="Details" actions=${copy}><${Facts} of=${facts} /><//>`;
+}
+
+// --- the tasks of a flow
+
+function Tasks({ flow }) {
+  function clear(task) {
+    const open = () => openDialog(html`<${Clear} flow=${flow} task=${task} />`);
+    const label = `Clear ${task ?? "what failed"}`;
+    const refusal = flow.status === "SCHEDULED" && "The flow has not begun.";
+    return html`<${Button} needs="operate" class="small" aria-label=${label} refusal=${refusal} onClick=${open}>${task ? "Clear" : label}…<//>`;
+  }
+  const columns = [
+    { title: "Task", cell: ({ name }) => html`<strong>${name}</strong>` },
+    { title: "Status", cell: ({ status }) => html`<${Status} of=${status} />` },
+    { title: "After", cell: ({ after, when }) => (after.length ? after.join(", ") + (when === "ended" ? " (however it ends)" : "") : NONE) },
+    { title: "Job", cell: ({ job_id }) => html`<${JobLink} id=${job_id} />` },
+    { title: "Started", cell: ({ started_at }) => html`<${Time} at=${started_at} />` },
+    { title: "Took", look: "number", cell: ({ started_at, finished_at }) => took(started_at, finished_at) },
+    { title: "Actions", look: "actions", cell: ({ name }) => clear(name) },
+  ];
+  const rows = Object.entries(flow.tasks).map(([name, task]) => ({ name, ...task }));
+  return html`<${Card} title="Tasks" actions=${clear()}><${Table} label="Tasks" columns=${columns} rows=${rows} rowKey="name" /><//>`;
+}
+
+function Clear({ flow, task }) {
+  async function clear({ only }) {
+    await post(`jobs/${flow.job_id}:clear`, task ? { tasks: [task], following: !only } : {});
+    return "Cleared.";
+  }
+  return html`
+    <${Confirm} title="Clear ${task ?? "what failed"}" verb="Clear and run again" action=${clear}>
+      <p>A task that had not succeeded goes on as the same job, with the same idempotency key.</p>
+      ${task && html`
+        <p>One that had succeeded does its work again, with a new key.</p>
+        <${Field} label="Run again" name="only" options=${{ "": `${task} and all that comes after it`, only: `${task} alone` }} />
+      `}
+    <//>
+  `;
+}

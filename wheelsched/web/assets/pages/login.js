@@ -1,0 +1,33 @@
+// The token goes to the node once and comes back as a cookie that no script can read.
+
+import { get, href, post, update } from "../api.js";
+import { useAction } from "../dialogs.js";
+import { Command, Field, Page, Problem, html, submitting } from "../parts.js";
+
+export default function Login() {
+  const [logIn, error] = useAction(async ({ token }) => {
+    await post("session", { token }).catch(explain("This token is unknown, expired or revoked."));
+    const session = await get("session").catch(explain("The browser did not keep the cookie. Open the console by https."));
+    // The overview is closed to a token that is good for some queues alone.
+    if (session.queues && !location.hash) location.replace(href("queues"));
+    update({ session });
+    return `Logged in as ${session.name}.`;
+  });
+  return html`
+    <form class="card stack login" onSubmit=${submitting(logIn)}>
+      <${Page} title="Log in" note="With a token, for 12 hours.">
+        <${Field} label="Token" name="token" type="password" autocomplete="current-password" placeholder="wst_…" required />
+        <${Problem} error=${error} />
+        <button class="primary">Log in</button>
+        <div>
+          <small>An administrator makes you one of your own:</small>
+          <${Command} text="wheelsched tokens create ada --scope read --scope operate" />
+        </div>
+      <//>
+    </form>
+  `;
+}
+
+const explain = (message) => (error) => {
+  throw error.status === 401 ? Object.assign(error, { message }) : error;
+};

@@ -1,0 +1,64 @@
+// One queue: how it stands, what helps, and its settings.
+
+import { href, send, usePoll } from "../api.js";
+import { PauseButton, pauseText, useAction } from "../dialogs.js";
+import { duration } from "../format.js";
+import { Button, Card, Facts, Field, Loaded, Page, Problem, html, submitting } from "../parts.js";
+import { FIGURES, badges, workers } from "./queues.js";
+
+const ADVICE = {
+  "no-worker": "Jobs are due and no worker asks for them. Start one, or see why they have stopped.",
+  late: "Workers ask, but they do not keep up. Add some.",
+  "at-cap": "Jobs wait because a cap or a rate is reached. Raise it below, if what they call can stand that.",
+  dying: "Jobs have died in the last 15 minutes. The dead letters say of what.",
+};
+
+export default function Queue({ name }) {
+  const poll = usePoll((get) => get(`queues/${name}`), 2);
+  const queue = poll.data;
+  const actions = html`
+    <a class="button" href=${href("jobs", { queue: name })}>Its jobs</a>
+    <a class="button" href=${href("dead-letters", { queue: name })}>Its dead letters</a>
+    ${queue && html`<${PauseButton} kind="queue" of=${queue} />`}
+  `;
+  return html`
+    <${Page} title=${name} heading=${queue && [name, badges(queue)]} note=${queue && ["Workers: ", workers(queue)]} actions=${actions}>
+      <${Loaded} poll=${poll}>${body}<//>
+    <//>
+  `;
+}
+
+function body(queue) {
+  const notices = [queue.pause && pauseText(queue.pause), ...queue.trouble.map((code) => ADVICE[code])];
+  return html`
+    ${notices.map((text) => text && html`<p class="notice warn">${text}</p>`)}
+    <${Facts} look="figures" of=${Object.fromEntries(Object.entries(FIGURES).map(([title, figure]) => [title, figure(queue)]))} />
+    <${Card} title="Settings"><${Settings} ...${queue} /><//>
+  `;
+}
+
+function Settings({ name, settings }) {
+  const [save, error] = useAction(async ({ privacy, ...texts }) => {
+    const numbers = Object.fromEntries(Object.entries(texts).map(([key, text]) => [key, text === "" ? null : Number(text)]));
+    const { critical, default: normal, bulk, ...rest } = numbers;
+    await send("PUT", `queues/${name}`, { ...settings, ...rest, weights: { critical, default: normal, bulk }, private: privacy === "true" });
+    return `Saved the settings of ${name}.`;
+  });
+  const field = (label, key, rest) => html`<${Field} label=${label} name=${key} value=${settings[key]} type="number" step="any" ...${rest} />`;
+  return html`
+    <form class="stack" onSubmit=${submitting(save)}>
+      <div class="fields three">
+        ${field("Running at once", "max_concurrency", { hint: "max_concurrency, in the whole cluster", placeholder: "No limit" })}
+        ${field("Starts a second", "rate_per_s", { hint: "rate_per_s", placeholder: "No limit" })}
+        ${field("Lease, seconds", "lease_s", { hint: "lease_s, unless the worker names one", required: true })}
+        ${field("Late after, seconds", "late_after_s", { hint: "late_after_s, when waiting becomes trouble", required: true })}
+        ${field("Keep finished jobs, seconds", "retention_s", { hint: `retention_s, now ${duration(settings.retention_s)}`, required: true })}
+        <${Field} label="Payloads, results and errors" name="privacy" hint="private" value=${String(settings.private)}
+          options=${{ false: "Shown to the scope read", true: "Shown to the scope operate alone" }} />
+        ${Object.entries(settings.weights).map(([priority, value]) => field(`Weight of ${priority}`, priority, { value, required: true }))}
+      </div>
+      <${Problem} error=${error} />
+      <div><${Button} needs="operate" type="submit" class="primary">Save settings<//></div>
+    </form>
+  `;
+}

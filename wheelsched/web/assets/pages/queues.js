@@ -1,0 +1,70 @@
+// All queues, the worst first.
+
+import { useState } from "../vendor/hooks.js";
+import { get, href, pick, usePoll } from "../api.js";
+import { PauseButton, pauseText } from "../dialogs.js";
+import { count, duration, number, spaced, sum } from "../format.js";
+import { Badge, Empty, Filter, Loaded, Page, Pager, QueueLink, Table, Time, html } from "../parts.js";
+
+/** What is told of a queue, here in columns and on its own page in large. */
+export const FIGURES = {
+  Due: (queue) => jobsIn(queue, "QUEUED"),
+  Oldest: (queue) => duration(queue.oldest_ready_age_s),
+  "p99 late": (queue) => duration(queue.lateness.p99_s),
+  Running: ({ running, settings }) => number(running) + (settings.max_concurrency ? ` of ${number(settings.max_concurrency)}` : ""),
+  "Rate/s": (queue) => number(queue.starts_per_s),
+  "Empty in": (queue) => duration(queue.empty_in_s || null),
+  Later: (queue) => jobsIn(queue, "SCHEDULED", "RETRYING"),
+  Dead: (queue) => jobsIn(queue, "DEAD"),
+};
+
+function jobsIn({ name, depth }, ...status) {
+  const jobs = sum(status.flatMap((one) => Object.values(depth[one] ?? {})));
+  return jobs ? html`<a href=${href("jobs", { queue: name, status })}>${number(jobs)}</a>` : "0";
+}
+
+export function workers({ waiting_workers, last_claim_at, trouble }) {
+  if (waiting_workers) return count(waiting_workers, "waits", "wait");
+  if (!last_claim_at) return "none seen";
+  return html`${trouble.includes("no-worker") ? "none since" : "asked at"} <${Time} at=${last_claim_at} />`;
+}
+
+export function badges({ trouble, paused }) {
+  const tone = (code) => (code === "no-worker" || code === "late" ? "bad" : "warn");
+  return [...new Set(paused ? ["paused", ...trouble] : trouble)].map((code) => html` <${Badge} tone=${tone(code)}>${spaced(code)}<//>`);
+}
+
+const title = (queue) => html`<${QueueLink} name=${queue.name} />${badges(queue)}${queue.pause && html`<small>${pauseText(queue.pause)}</small>`}`;
+
+const COLUMNS = [
+  { title: "Queue", look: "long", cell: title },
+  ...Object.entries(FIGURES).map(([title, cell]) => ({ title, look: "number", cell })),
+  { title: "Workers", look: "tight", cell: workers },
+  { title: "Actions", look: "actions", cell: (queue) => html`<${PauseButton} kind="queue" look="small" of=${queue} />` },
+];
+
+export default function Queues({ query }) {
+  const poll = usePoll((get) => get("queues", { ...pick(query, "prefix", "cursor"), order: query.get("order") ?? "trouble", limit: 50 }), 2);
+  const filters = html`
+    <${Filter} label="Name begins with" name="prefix" />
+    <${Filter} label="Order" name="order" options=${{ "": "Trouble first", name: "By name" }} />
+  `;
+  return html`<${Page} title="Queues" actions=${filters}><${Loaded} poll=${poll}>${list}<//><//>`;
+}
+
+function list({ queues, next_cursor }) {
+  if (!queues.length) {
+    return html`<${Empty} title="No queue here" command="wheelsched jobs create mail">A queue exists from its first job, claim or setting.<//>`;
+  }
+  return html`<${Table} label="Queues" columns=${COLUMNS} rows=${queues} rowKey="name" /><${Pager} next=${next_cursor} />`;
+}
+
+/** The filter by queue of other pages. It suggests names where it can get them, and works without. */
+export function QueueFilter() {
+  const [queues, setQueues] = useState([]);
+  const suggest = ({ target }) => get("queues", { prefix: target.value, limit: 20 }).then((page) => setQueues(page.queues), () => {});
+  return html`
+    <${Filter} label="Queue" name="queue" placeholder="Any" list="queue-names" onFocus=${suggest} onInput=${suggest} />
+    <datalist id="queue-names">${queues.map(({ name }) => html`<option value=${name} />`)}</datalist>
+  `;
+}

@@ -1,0 +1,127 @@
+// One schedule: what ran, what did not and why, and what comes next.
+
+import { useEffect, useState } from "../vendor/hooks.js";
+import { openDialog, pick, post, state, usePoll } from "../api.js";
+import { Confirm, PauseButton, pauseText } from "../dialogs.js";
+import { count, duration, errorText, fromInput, number, spaced, toInput, viewerZone } from "../format.js";
+import { Badge, Button, Card, Facts, Field, JobLink, Loaded, Page, Pager, Problem, QueueLink, Status, Table, Time, html } from "../parts.js";
+import { reading, skipText } from "./schedules.js";
+
+const RUNS_SHOWN = 20;
+const DAY_MS = 86_400_000;
+
+export default function Schedule({ name, query }) {
+  const poll = usePoll((get) => load(get, name, query), 10);
+  const schedule = poll.data?.schedule;
+  const note = schedule && `${schedule.words}${schedule.time_zone ? `, in ${schedule.time_zone}` : ""}`;
+  const actions = html`
+    <${Button} needs="produce" onClick=${() => openDialog(html`<${RunNow} name=${name} />`)}>Run now<//>
+    <${Button} needs="operate" onClick=${() => openDialog(html`<${Backfill} name=${name} />`)}>Backfill<//>
+    <${PauseButton} kind="schedule" of=${schedule} />
+  `;
+  return html`<${Page} title=${name} note=${note} actions=${schedule && actions}><${Loaded} poll=${poll}>${body}<//><//>`;
+}
+
+async function load(get, name, query) {
+  const path = `schedules/${name}`;
+  const [schedule, runs] = await Promise.all([get(path), get(`${path}/runs`, { ...pick(query, "cursor"), limit: RUNS_SHOWN })]);
+  const { cron, time_zone, every_s, anchor_at, start_at, end_at, next_runs } = schedule;
+  if (!next_runs.length) return { schedule, runs, upcoming: schedule };
+  // From the occurrence that waits: one before it may have been run or cancelled ahead of its time.
+  const after = new Date(Date.parse(next_runs[0]) - 1);
+  const upcoming = await post("schedules:preview", { name, cron, time_zone, every_s, anchor_at, start_at, end_at, after, count: RUNS_SHOWN });
+  return { schedule, runs, upcoming };
+}
+
+function body({ schedule, runs, upcoming }) {
+  const facts = {
+    Queue: html`<${QueueLink} name=${schedule.job_template.queue} />`,
+    Cron: schedule.cron && html`<code>${schedule.cron}</code>`,
+    Overlap: spaced(schedule.overlap),
+    "Missed runs": spaced(schedule.missed_runs.policy),
+    "Running at once": schedule.max_concurrency,
+    Jitter: schedule.jitter_s && duration(schedule.jitter_s),
+    Begins: schedule.start_at && html`<${Time} at=${schedule.start_at} />`,
+    Ends: schedule.end_at && html`<${Time} at=${schedule.end_at} />`,
+    Shadow: schedule.shadow && "records, runs nothing",
+    Changed: html`<${Time} at=${schedule.updated_at} />`,
+  };
+  return html`
+    ${schedule.pause && html`<p class="notice warn">${pauseText(schedule.pause)}</p>`}
+    ${schedule.warnings.length > 0 && html`<div class="notice">${schedule.warnings.map((text) => html`<p>⚑ ${text}</p>`)}</div>`}
+    <${Facts} look="figures modest" of=${facts} />
+    <div class="columns uneven">
+      <${Card} title="Runs and skips"><${Runs} ...${runs} /><//>
+      <${Card} title="Next runs"><${Upcoming} zone=${schedule.time_zone} ...${upcoming} /><//>
+    </div>
+  `;
+}
+
+const RUN_COLUMNS = [
+  { title: "For", cell: ({ at }) => html`<${Time} at=${at} withDay />` },
+  { title: "Status", cell: ({ status }) => html`<${Status} of=${status} />` },
+  { title: "Job", cell: ({ job_id }) => html`<${JobLink} id=${job_id} />` },
+  { title: "Why", look: "rest", cell: ({ why }) => why },
+];
+
+function Runs({ jobs, skipped, next_cursor }) {
+  const ofJob = (job) => ({
+    ...job,
+    at: job.scheduled_for ?? job.fire_at,
+    why: errorText(job.last_error)?.split("\n")[0] ?? (job.trigger !== "on_time" && spaced(job.trigger ?? "")),
+  });
+  const ofSkip = (skip) => ({
+    at: skip.to,
+    status: "SKIPPED",
+    why: html`${skipText(skip.reason)}${skip.count > 1 && html`<small>${number(skip.count)} runs since <${Time} at=${skip.from} /></small>`}`,
+  });
+  const rows = [...jobs.map(ofJob), ...skipped.map(ofSkip)].sort((one, other) => Date.parse(other.at) - Date.parse(one.at));
+  if (!rows.length) return html`<p class="muted">None yet.</p>`;
+  return html`<${Table} label="Runs and skips" columns=${RUN_COLUMNS} rows=${rows} /><${Pager} next=${next_cursor} />`;
+}
+
+function Upcoming({ zone, next_runs, next_runs_local }) {
+  if (!next_runs.length) return html`<p class="muted">None is planned.</p>`;
+  const offset = (index) => next_runs_local[index].slice(19);
+  const change = (index) => index > 0 && offset(index) !== offset(index - 1) && html`<${Badge} tone="warn">${offset(index)}<//>`;
+  const columns = [
+    zone && { title: zone, cell: (index) => html`${reading(next_runs_local[index])} ${change(index)}` },
+    zone !== viewerZone() && { title: `Here, ${viewerZone()}`, cell: (index) => html`<${Time} at=${next_runs[index]} withDay />` },
+  ];
+  return html`<${Table} label="Next runs" columns=${columns.filter(Boolean)} rows=${[...next_runs.keys()]} />`;
+}
+
+function RunNow({ name }) {
+  const run = () => post(`schedules/${name}/runs`).then(() => `Started a run of ${name}.`);
+  return html`<${Confirm} title="Run ${name} now" verb="Start a run" action=${run}><p>One more run. The timetable stays as it is.</p><//>`;
+}
+
+function Backfill({ name }) {
+  const path = `schedules/${name}:backfill`;
+  const [inputs, setInputs] = useState({ from: toInput(state.now - DAY_MS), to: toInput(state.now) });
+  const [dryRun, setDryRun] = useState({});
+  const range = { from: fromInput(inputs.from), to: fromInput(inputs.to) };
+  useEffect(() => {
+    if (!range.from || !range.to) return;
+    let isCurrent = true;
+    const show = (outcome) => isCurrent && setDryRun({ inputs, ...outcome });
+    post(path, { ...range, dry_run: true }).then(show, (error) => show({ error }));
+    return () => (isCurrent = false);
+  }, [inputs]);
+
+  const { created, existing, skipped, error } = dryRun.inputs === inputs ? dryRun : {};
+  const leftOut = skipped ? `, ${number(skipped)} would be left out (overlap or shadow)` : "";
+  const backfill = () => post(path, range).then((made) => `Made ${count(made.created, "run")} of ${name}.`);
+  const onInput = ({ target }) => setInputs({ ...inputs, [target.name]: target.value });
+  return html`
+    <${Confirm} title="Backfill ${name}" verb="Make ${created ? count(created, "run") : "runs"}" action=${backfill} disabled=${!created}>
+      <p>A run for each occurrence that has none. Times in ${viewerZone()}.</p>
+      <div class="fields" onInput=${onInput}>
+        <${Field} label="From" name="from" type="datetime-local" value=${inputs.from} />
+        <${Field} label="To" name="to" type="datetime-local" value=${inputs.to} />
+      </div>
+      <p role="status">${created >= 0 && `This would make ${count(created, "run")}, ${count(existing, "exists", "exist")}${leftOut}.`}</p>
+      <${Problem} error=${error} />
+    <//>
+  `;
+}
