@@ -30,10 +30,10 @@ from benchmarks.client import run_loop
 from benchmarks.common import BenchmarkFailed, Row, main_of, row, temporary_directory
 from wheelsched.core.ids import new_job_id
 from wheelsched.core.settings import Settings, StoreSettings
-from wheelsched.engine import GroupMachine, Transaction, needs_reading, prefetch_job_keys, prefetch_state_keys
+from wheelsched.engine import Book, GroupMachine, Transaction
 from wheelsched.model import keys
 from wheelsched.model.commands import COMMAND_VERSION, AnyCommand, Claim, Complete, Create, EntryPayload, Fire, Reply
-from wheelsched.model.rows import TIMER, GroupState, JobSpec, JobState, QueueCounts, encode_spec, job_key_of
+from wheelsched.model.rows import TIMER, GroupState, JobSpec, QueueCounts, encode_spec
 from wheelsched.model.states import Outcome, Priority
 from wheelsched.node import Node
 from wheelsched.node.build import open_alone
@@ -85,6 +85,9 @@ class Rows:
     def get(self, family: str, key: bytes) -> bytes | None:
         return self.families[family].get(key)
 
+    def multiget(self, family: str, names: Sequence[bytes]) -> list[bytes | None]:
+        return [*map(self.families[family].get, names)]
+
     def scan(self, family: str, start: bytes, end: bytes, limit: int) -> list[tuple[bytes, bytes]]:
         raise NotImplementedError
 
@@ -102,7 +105,7 @@ class Rows:
 
 
 class Group:
-    """One group, driven as `replica/` drives it; `cpu_ns` counts preloading, applying and encoding the rows."""
+    """One group, driven as `replica/` drives it; `cpu_ns` counts reading, applying and encoding the rows."""
 
     def __init__(self, store: RocksStore) -> None:
         self.rows = Rows()
@@ -111,32 +114,16 @@ class Group:
         self.cpu_ns = 0
         self.write_ns = 0
         self.counts: dict[tuple[str, str], QueueCounts] = {}
-        # What the replica keeps of leased jobs from their claim to their end.
-        self.kept_states: dict[bytes, JobState] = {}
-        self.kept_rows: dict[bytes, bytes] = {}
+        self.book = Book()
         self._store = store
-
-    def _keep_leased(self, replies: Sequence[Reply]) -> None:
-        for state in [state for reply in replies for state in reply.states if state is not None]:
-            row = self.rows.get(keys.JOBS, job_key_of(0, state))
-            assert row is not None
-            self.kept_states[state.job_id], self.kept_rows[state.job_id] = state, row
 
     def apply(self, stamp_ms: int, commands: Sequence[AnyCommand]) -> list[Reply]:
         entry = EntryPayload(COMMAND_VERSION, stamp_ms, list(commands))
         began = time.thread_time_ns()
-        txn = Transaction(0, self.rows, self.counts, self.kept_states, self.kept_rows)
-        unread = needs_reading(entry.commands, self.kept_states, self.kept_rows)
-        if unread:
-            reading = EntryPayload(COMMAND_VERSION, stamp_ms, unread)
-            job_ids = prefetch_state_keys(reading)
-            txn.preload(job_ids, [self.rows.get(keys.STATE, keys.state_key(0, job_id)) for job_id in job_ids])
-            for key in prefetch_job_keys(reading, txn):
-                txn.preload_row(keys.JOBS, key, self.rows.get(keys.JOBS, key))
+        txn = Transaction(0, self.rows, self.counts, self.book)
         replies, _ = self.machine.apply(self.state, txn, entry)
         txn.finish()
         self.cpu_ns += time.thread_time_ns() - began
-        self._keep_leased(replies)
         self.rows.take(txn.writes)
         began = time.thread_time_ns()
         self._store.write(txn.writes, txn.ranges)
@@ -245,10 +232,10 @@ class RecordingStore(RocksStore):
         self.recorded = recorded
         super().__init__(data_dir, settings)
 
-    def write(self, puts: Writes, ranges: Ranges = ()) -> None:
+    def _write(self, puts: Writes, ranges: Ranges) -> None:
         if self.recorded.on:
             self.recorded.calls.append(({family: dict(rows) for family, rows in puts.items() if rows}, list(ranges)))
-        super().write(puts, ranges)
+        super()._write(puts, ranges)
 
     async def sync(self) -> None:
         if self.recorded.on:

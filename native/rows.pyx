@@ -6,8 +6,6 @@ Types and functions of ours come in as arguments. Keys are big-endian, rows are 
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
-from cpython.dict cimport PyDict_GetItem
-from cpython.object cimport PyObject
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.string cimport memcmp, memcpy
@@ -20,11 +18,13 @@ cdef enum:
     PRIORITIES = 3
     HELD = 1
     START_DEADLINE = 2
-    CALLBACK = 8
+    CALLBACK = 4
     PARTITIONS = 1024
     SEEK_BYTES = 19         # group, lane, fire_at, serial: what a job row's key begins with
 
 cdef int64_t ORDER_MS_MAX = (<int64_t>1 << 44) - 1      # as in core/ids.py
+
+cdef bytes FORMAT = b"\x01"
 
 ctypedef unsigned char* Bytes
 
@@ -118,126 +118,6 @@ cdef const char* id_of(bytes job_id) except NULL:
     return PyBytes_AS_STRING(job_id)
 
 
-def create_rows(
-    list commands not None, Py_ssize_t start, tuple stamps not None, kinds, calls, dict job_rows not None, dict index_rows not None,
-    list tallies not None,
-):
-    """States of the jobs made by the creates without a key that stand one behind the other from `start` on, as `jobs.create` makes
-    them; their job and index rows go into the dictionaries, and how many there are, as (tenant, queue, priority, count, bytes), into
-    `tallies`.
-
-    `stamps`: group, stamp, time that dates rows, watermark, order of the job made last. `kinds`: Create, JobState. `calls`:
-    `decode_spec`, `queue_prefix`, `spread_hash`.
-    """
-    cdef int group
-    cdef int64_t stamp_ms, watermark_ms, base_ms, fire_at_ms, window_ms, spread_ms, run_at_ms, stored_bytes, made = 0, made_bytes = 0
-    cdef uint64_t spread, order, now_order, serial
-    cdef Py_ssize_t place
-    cdef int lane, priority, flags = 0, counted_priority = -1
-    cdef bint held
-    cdef const char* raw_id
-    cdef bytes spec_bytes = None, prefix = None, job_id, payload
-    cdef str tenant = None, queue = None
-    cdef list states = []
-    cdef Py_ssize_t made_at = 0
-    cdef list index_values = [None] * (2 * PRIORITIES)
-    cdef object one = 1, zero = 0, scheduled = 0, never = False, empty_text = "", empty = b""
-    create_type, state_type = kinds
-    decode_spec, queue_prefix, spread_hash = calls
-    group, stamp_ms, now, watermark_ms, order = stamps
-    now_order = <uint64_t>min(<int64_t>now, ORDER_MS_MAX) << 10
-    for place in range(start, len(commands)):
-        command = commands[place]
-        if type(command) is not create_type or command.fingerprint or command.minute_max or not command.payload:
-            break
-        job_id = <bytes?>command.job_id
-        raw_id = id_of(job_id)
-        if command.tenant is not tenant or command.queue is not queue:
-            if command.tenant != tenant or command.queue != queue:
-                prefix = <bytes?>queue_prefix(group, command.tenant, command.queue)
-                if made:
-                    tallies.append((tenant, queue, counted_priority, made, made_bytes))
-                    made = made_bytes = 0
-            tenant, queue = <str?>command.tenant, <str?>command.queue
-        new_spec = command.spec
-        if spec_bytes is None or new_spec != spec_bytes:
-            spec_bytes = <bytes?>new_spec
-            spec = decode_spec(spec_bytes)
-            max_attempts, initial_ms, max_ms = spec.max_attempts, spec.initial_backoff_ms, spec.max_backoff_ms
-            timeout_ms, deadline_ms = spec.timeout_ms, spec.start_deadline_ms
-            flags = (START_DEADLINE if deadline_ms >= 0 else 0) | (CALLBACK if spec.target else 0)
-        run_at_ms = command.run_at_ms
-        base_ms = run_at_ms if run_at_ms != -1 else stamp_ms + <int64_t>command.delay_ms
-        spread_ms, window_ms = command.spread_ms, command.window_ms
-        if spread_ms > 0 or window_ms > 0:
-            spread = spread_hash(job_id)
-            if spread_ms > 0:
-                base_ms += <int64_t>(spread % <uint64_t>spread_ms)
-        lane, fire_at_ms = 0, base_ms
-        if window_ms > 0:
-            # The upper half, and nine tenths: see `context.placed`.
-            lane, fire_at_ms = 1, base_ms + <int64_t>((spread >> 32) % <uint64_t>max(1, window_ms * 9 // 10))
-        held = False
-        if fire_at_ms <= stamp_ms:
-            fire_at_ms = stamp_ms
-        else:
-            held = fire_at_ms <= watermark_ms
-        priority = command.priority
-        if not 0 <= priority < PRIORITIES:
-            raise ValueError(f"priority {priority} is none")
-        order = max(order + 1, <uint64_t>command.order or now_order)
-        serial = order << 10 | partition_of(raw_id)
-        payload = <bytes?>command.payload
-        stored_bytes = PyBytes_GET_SIZE(spec_bytes) + PyBytes_GET_SIZE(payload)
-        states.append(state_type(
-            job_id, scheduled, one, tenant, queue, lane, priority, fire_at_ms, now, now, True if held else never,
-            zero, zero, zero, zero, zero, zero, zero, zero, zero, zero, zero, empty_text, empty, zero,
-            max_attempts, initial_ms, max_ms, timeout_ms, deadline_ms, base_ms, serial,
-        ))  # fmt: skip
-        field_set(states[made_at], places_of(state_type).stored_bytes, stored_bytes)
-        if flags & CALLBACK:
-            field_set(states[made_at], places_of(state_type).callback, True)
-        made_at += 1
-        job_rows[job_key(group, lane, fire_at_ms, serial, raw_id)] = job_row(
-            tenant, queue, 1, priority, flags | (HELD if held else 0), spec_bytes, payload
-        )
-        value = index_values[lane * PRIORITIES + priority]
-        if value is None:
-            value = index_values[lane * PRIORITIES + priority] = index_row(lane, priority)
-        index_rows[place_key(prefix, fire_at_ms, serial, raw_id)] = value
-        if priority != counted_priority:
-            if made:
-                tallies.append((tenant, queue, counted_priority, made, made_bytes))
-                made = made_bytes = 0
-            counted_priority = priority
-        made += 1
-        made_bytes += stored_bytes
-    if made:
-        tallies.append((tenant, queue, counted_priority, made, made_bytes))
-    return states
-
-
-def state_rows(changed, dict states not None, dict encoded not None, int group, encode, bytes format not None, dict rows not None):
-    """Put the state rows of the ids in `changed` into `rows`; None where the state is None. `encoded`: what `encode` gave already."""
-    cdef bytes packed, row
-    cdef Py_ssize_t size, ahead = PyBytes_GET_SIZE(format)
-    cdef Bytes at
-    cdef PyObject* found
-    for job_id in changed:
-        state = states[job_id]
-        if state is None:
-            rows[state_key(group, id_of(<bytes?>job_id))] = None
-            continue
-        found = PyDict_GetItem(encoded, job_id)
-        packed = <bytes?>encode(state) if found == NULL else <bytes?><object>found
-        size = PyBytes_GET_SIZE(packed)
-        row = PyBytes_FromStringAndSize(NULL, ahead + size)
-        at = new_bytes(row)
-        memcpy(at, PyBytes_AS_STRING(format), ahead)
-        memcpy(at + ahead, PyBytes_AS_STRING(packed), size)
-        rows[state_key(group, id_of(<bytes?>job_id))] = row
-
-
 # --- what a leader does with created jobs ---------------------------------------------------------------------------------------
 
 cdef enum:
@@ -325,7 +205,7 @@ def sort_created(list states not None, int64_t watermark_ms, int64_t loaded_prec
     return tallies, (cut[0], cut[1]), (cut[2], cut[3]), (earliest[0], earliest[1]), odd, has_callbacks
 
 
-# --- jobs that are claimed, and that succeed ------------------------------------------------------------------------------------
+# --- jobs that are made, claimed, and succeed -----------------------------------------------------------------------------------
 
 cdef enum:
     SCHEDULED = 0
@@ -342,7 +222,8 @@ cdef class _Places:
     cdef object kind
     cdef Py_ssize_t job_id, status, version, tenant, queue, lane, priority, fire_at_ms, updated_at_ms, held, attempt, fencing, lease_ms
     cdef Py_ssize_t lease_expires_at_ms, next_attempt_at_ms, first_started_at_ms, started_at_ms, finished_at_ms, outcome, worker
-    cdef Py_ssize_t fingerprint, keep_until_ms, start_deadline_ms, run, serial, callback, stored_bytes
+    cdef Py_ssize_t fingerprint, keep_until_ms, start_deadline_ms, run, serial, callback, stored_bytes, created_at_ms, run_at_ms
+    cdef Py_ssize_t max_attempts, initial_backoff_ms, max_backoff_ms, timeout_ms
 
     def __cinit__(self, kind):
         self.kind = kind
@@ -359,6 +240,9 @@ cdef class _Places:
         self.fingerprint, self.keep_until_ms = place_of(kind, "fingerprint"), place_of(kind, "keep_until_ms")
         self.start_deadline_ms, self.stored_bytes = place_of(kind, "start_deadline_ms"), place_of(kind, "stored_bytes")
         self.run, self.serial, self.callback = place_of(kind, "run"), place_of(kind, "serial"), place_of(kind, "callback")
+        self.created_at_ms, self.run_at_ms = place_of(kind, "created_at_ms"), place_of(kind, "run_at_ms")
+        self.max_attempts, self.timeout_ms = place_of(kind, "max_attempts"), place_of(kind, "timeout_ms")
+        self.initial_backoff_ms, self.max_backoff_ms = place_of(kind, "initial_backoff_ms"), place_of(kind, "max_backoff_ms")
 
 
 cdef _Places _places = None
@@ -369,62 +253,6 @@ cdef _Places places_of(kind):
     if _places is None or _places.kind is not kind:
         _places = _Places(kind)
     return _places
-
-
-def claim_rows(
-    list jobs not None, Py_ssize_t start, tuple stamps not None, int64_t fencing, lease_ms, str worker not None, kind,
-    dict states not None, dict changed not None, list befores not None, list afters not None,
-):
-    """Lease the jobs from `start` on, as `attempts.claim` does, up to the first that is anything but plainly QUEUED at its version,
-    without a start deadline and of no schedule; returns where it stopped.
-
-    `stamps`: stamp, time that dates rows, watermark; `fencing`: the last token minted, one more is minted with each. New states go into
-    `states` and `changed`."""
-    cdef _Places at = places_of(kind)
-    cdef int64_t watermark_ms = stamps[2], due_at_ms, version
-    cdef int status
-    cdef PyObject* found
-    cdef object running = RUNNING, outcome = OUTCOME_RUNNING, zero = 0, now = stamps[1]
-    cdef object expires = stamps[0] + lease_ms
-    while start < len(jobs):
-        job_id, named = <tuple?>jobs[start]
-        found = PyDict_GetItem(states, job_id)
-        if found == NULL or type(<object>found) is not kind:
-            break
-        before = <object>found
-        status = field(before, at.status)
-        if status == SCHEDULED:
-            due_at_ms = field(before, at.fire_at_ms)
-        elif status == RETRYING:
-            due_at_ms = field(before, at.next_attempt_at_ms)
-        else:
-            break
-        version = field(before, at.version)
-        if due_at_ms > watermark_ms or field(before, at.held) is not False or <int64_t>field(before, at.start_deadline_ms) >= 0:
-            break
-        if (named and <int64_t>named != version) or field(before, at.run) is not None:
-            break
-        fencing += 1
-        after = before.__copy__()
-        field_set(after, at.status, running)
-        field_set(after, at.version, version + 1)
-        field_set(after, at.attempt, field(before, at.attempt) + 1)
-        field_set(after, at.fencing, fencing)
-        field_set(after, at.lease_ms, lease_ms)
-        field_set(after, at.lease_expires_at_ms, expires)
-        field_set(after, at.next_attempt_at_ms, zero)
-        field_set(after, at.started_at_ms, now)
-        if not field(before, at.first_started_at_ms):
-            field_set(after, at.first_started_at_ms, now)
-        field_set(after, at.outcome, outcome)
-        field_set(after, at.worker, worker)
-        field_set(after, at.updated_at_ms, now)
-        states[job_id] = after
-        changed[job_id] = None
-        befores.append(before)
-        afters.append(after)
-        start += 1
-    return start
 
 
 cdef Bytes put_bin(Bytes at, bytes value) noexcept:
@@ -445,202 +273,317 @@ cdef Bytes put_bin(Bytes at, bytes value) noexcept:
     return at + size
 
 
+cdef inline Py_ssize_t bin_size(bytes value) noexcept:
+    cdef Py_ssize_t size = PyBytes_GET_SIZE(value)
+    return size + (2 if size < 256 else 3 if size < 65536 else 5)
+
+
 cdef bytes done_row(bytes packed, bytes job, bytes result):
     """Format 1, an array of four: the state, the job row, no error, the result."""
     cdef Py_ssize_t packed_size = PyBytes_GET_SIZE(packed)
-    cdef bytes room = PyBytes_FromStringAndSize(NULL, packed_size + PyBytes_GET_SIZE(job) + PyBytes_GET_SIZE(result) + 14)
-    cdef Bytes first = new_bytes(room)
-    cdef Bytes at = first
+    cdef bytes row = PyBytes_FromStringAndSize(NULL, 2 + packed_size + bin_size(job) + bin_size(b"") + bin_size(result))
+    cdef Bytes at = new_bytes(row)
     at[0], at[1] = 1, 0x94
     memcpy(at + 2, PyBytes_AS_STRING(packed), packed_size)
-    at = put_bin(at + 2 + packed_size, job)
-    at[0], at[1] = 0xC4, 0
-    at = put_bin(at + 2, result)
-    return PyBytes_FromStringAndSize(<const char*>first, at - first)
+    put_bin(put_bin(put_bin(at + 2 + packed_size, job), b""), result)
+    return row
 
 
-def succeed_rows(
-    list commands not None, Py_ssize_t start, int group, now, keep_until, kinds, calls, dict states not None, dict changed not None,
-    dict encoded not None, dict kept_states not None, dict kept_rows not None, dict job_rows not None, dict index_rows not None,
-    dict done_rows not None, list befores not None, list afters not None,
-):
-    """End attempts as `attempts.complete` does, from the command at `start` on, up to the first that is no success of a RUNNING job
-    whose state and row are kept, which this entry has not touched, and which no schedule made; returns where it stopped.
+cdef class Runs:
+    """Each method applies what stands at `start` and behind it, up to the first with which anything is unusual, and does all that the rule
+    would: rows, book, counts, effects. `context`: as the handlers get it; see `engine/runs.py` for the arguments."""
 
-    `keep_until`: how long one with a key is kept, ms. `kinds`: Complete, JobState. `calls`: encoder of a state, `queue_prefix`. What was
-    encoded goes into `encoded` too.
-    """
-    complete_kind, state_kind = kinds
-    encode, queue_prefix = calls
-    cdef _Places at = places_of(state_kind)
-    cdef PyObject* found
-    cdef bytes job_id, job, prefix = None, done_prefix = None, packed, row
-    cdef const char* raw_id
-    cdef int64_t fire_at_ms
-    cdef uint64_t serial
-    cdef int lane
-    cdef str tenant = None, queue = None
-    cdef object succeeded = SUCCEEDED, outcome = OUTCOME_SUCCEEDED
-    while start < len(commands):
-        command = commands[start]
-        if type(command) is not complete_kind or command.outcome != OUTCOME_SUCCEEDED:
-            break
-        job_id = <bytes?>command.job_id
-        # A job that this entry has touched may have another row than the one kept.
-        if job_id in changed:
-            break
-        found = PyDict_GetItem(kept_states, job_id)
-        if found == NULL or type(<object>found) is not state_kind:
-            break
-        before = <object>found
-        found = PyDict_GetItem(kept_rows, job_id)
-        if found == NULL:
-            break
-        job = <bytes?><object>found
-        if (
-            <int>field(before, at.status) != RUNNING or field(before, at.fencing) != command.fencing
-            or field(before, at.attempt) != command.attempt or field(before, at.run) is not None
-            or (command.tenant and command.tenant != field(before, at.tenant))
-        ):
-            break
-        after = before.__copy__()
-        field_set(after, at.status, succeeded)
-        field_set(after, at.version, field(before, at.version) + 1)
-        field_set(after, at.outcome, outcome)
-        field_set(after, at.updated_at_ms, now)
-        field_set(after, at.finished_at_ms, now)
-        if command.result:
-            field_set(after, at.stored_bytes, field(before, at.stored_bytes) + len(command.result))
-        if field(before, at.fingerprint) and field(before, at.keep_until_ms) < keep_until:
-            field_set(after, at.keep_until_ms, keep_until)
-        new_tenant, new_queue = field(before, at.tenant), field(before, at.queue)
-        if new_tenant is not tenant or new_queue is not queue:
-            if new_tenant != tenant or new_queue != queue:
-                prefix = <bytes?>queue_prefix(group, new_tenant, new_queue)
+    cdef _Places at
+    cdef object page_kind, create_kind, complete_kind, reply_kind, effect_kind, blank, copy
+    cdef object encode, decode_spec, queue_prefix, spread_hash
+    cdef str jobs, states, index, done
+    cdef int64_t keep_keyed_ms, near_ms, page_bytes
+
+    def __cinit__(self, *, kinds, calls, families, bounds):
+        state_kind, self.page_kind, self.create_kind, self.complete_kind, self.reply_kind, self.effect_kind = kinds
+        self.encode, self.decode_spec, self.queue_prefix, self.spread_hash = calls
+        self.jobs, self.states, self.index, self.done = families
+        self.keep_keyed_ms, self.near_ms, self.page_bytes = bounds
+        self.at = places_of(state_kind)
+        self.blank = state_kind(b"", SCHEDULED, 1, "", "", 0, 0, 0, 0, 0)
+        self.copy = state_kind.__copy__
+
+    def create(self, context, list commands not None, Py_ssize_t start):
+        """As `jobs.create`; the replies. Unusual: a key that may have made a job, a blob, a limit for its minute."""
+        txn, group_state = context.txn, context.group_state
+        book, writes = txn.book, txn.writes
+        cdef _Places at = self.at
+        cdef dict pages = book.pages, by_serial = book.by_serial
+        cdef dict job_rows = writes[self.jobs], index_rows = writes[self.index], state_rows = writes[self.states]
+        cdef set absent = txn.absent
+        cdef int group = context.group, lane, priority, flags = 0
+        cdef int64_t now_ms = context.time_ms, stamp_ms = context.stamp_ms, watermark_ms = group_state.watermark_ms
+        cdef int64_t room_bytes = book.room_bytes, base_ms, fire_at_ms, window_ms, spread_ms
+        cdef uint64_t spread = 0, serial, order = group_state.order, now_order = <uint64_t>min(now_ms, ORDER_MS_MAX) << 10
+        cdef bint held
+        cdef const char* raw_id
+        cdef bytes spec = None, prefix = None, job_id, payload, row
+        cdef str tenant = None, queue = None
+        cdef list states = [], job_keys = [], index_keys = []
+        keep_until = now_ms + self.keep_keyed_ms
+        for start in range(start, len(commands)):
+            command = commands[start]
+            if type(command) is not self.create_kind or command.minute_max:
+                break
+            job_id, payload, fingerprint, priority = <bytes?>command.job_id, <bytes?>command.payload, command.fingerprint, command.priority
+            if not payload or not 0 <= priority < PRIORITIES or (job_id not in absent if fingerprint else job_id in pages):
+                break
+            absent.discard(job_id)
+            raw_id = id_of(job_id)
+            if command.queue != queue or command.tenant != tenant or command.spec != spec:
+                tenant, queue, spec = <str?>command.tenant, <str?>command.queue, <bytes?>command.spec
+                prefix = <bytes?>self.queue_prefix(group, tenant, queue)
+                shared = self.shared_state(tenant, queue, self.decode_spec(spec), context.time_ms)
+                flags = (START_DEADLINE if shared.start_deadline_ms >= 0 else 0) | (CALLBACK if shared.callback else 0)
+            base_ms, spread_ms, window_ms = command.run_at_ms, command.spread_ms, command.window_ms
+            if base_ms == -1:
+                base_ms = stamp_ms + <int64_t>command.delay_ms
+            if spread_ms > 0 or window_ms > 0:
+                spread = self.spread_hash(job_id)
+            if spread_ms > 0:
+                base_ms += <int64_t>(spread % <uint64_t>spread_ms)
+            lane, fire_at_ms = 0, base_ms
+            if window_ms > 0:
+                # The upper half, and nine tenths: see `context.placed`.
+                lane, fire_at_ms = 1, base_ms + <int64_t>((spread >> 32) % <uint64_t>max(1, window_ms * 9 // 10))
+            fire_at_ms = max(fire_at_ms, stamp_ms)
+            held = stamp_ms < fire_at_ms <= watermark_ms
+            order = max(order + 1, <uint64_t>command.order or now_order)
+            serial = order << 10 | partition_of(raw_id)
+            state = self.copy(shared)
+            field_set(state, at.job_id, job_id)
+            field_set(state, at.lane, lane)
+            field_set(state, at.priority, priority)
+            field_set(state, at.fire_at_ms, fire_at_ms)
+            field_set(state, at.run_at_ms, base_ms)
+            field_set(state, at.held, held)
+            field_set(state, at.serial, serial)
+            field_set(state, at.stored_bytes, len(spec) + len(payload))
+            if fingerprint:
+                field_set(state, at.fingerprint, fingerprint)
+                field_set(state, at.keep_until_ms, keep_until)
+            states.append(state)
+            row = job_row(tenant, queue, 1, priority, flags | (HELD if held else 0), spec, payload)
+            key = job_key(group, lane, fire_at_ms, serial, raw_id)
+            index_key = place_key(prefix, fire_at_ms, serial, raw_id)
+            job_rows[key] = row
+            index_rows[index_key] = index_row(lane, priority)
+            state_rows[state_key(group, raw_id)] = FORMAT + self.encode(state)
+            if fire_at_ms <= now_ms + self.near_ms and room_bytes > 0:
+                pages[job_id] = by_serial[field(state, at.serial)] = self.page_kind(state, row)
+                room_bytes -= self.page_bytes + len(row)
+                job_keys.append(key)  # no serial comes twice
+                index_keys.append(index_key)
+        if job_keys:
+            txn.fresh += ((self.jobs, job_keys), (self.index, index_keys))
+        group_state.order, book.room_bytes = order, room_bytes
+        self.tell(context, "create", [], states)
+        return [self.reply_kind("", "", state) for state in states]
+
+    cdef shared_state(self, str tenant, str queue, spec, now):
+        """What the new jobs of one queue and spec have in common."""
+        cdef _Places at = self.at
+        state = self.copy(self.blank)
+        field_set(state, at.tenant, tenant)
+        field_set(state, at.queue, queue)
+        field_set(state, at.created_at_ms, now)
+        field_set(state, at.updated_at_ms, now)
+        field_set(state, at.max_attempts, spec.max_attempts)
+        field_set(state, at.initial_backoff_ms, spec.initial_backoff_ms)
+        field_set(state, at.max_backoff_ms, spec.max_backoff_ms)
+        field_set(state, at.timeout_ms, spec.timeout_ms)
+        field_set(state, at.start_deadline_ms, spec.start_deadline_ms)
+        field_set(state, at.callback, bool(spec.target))
+        return state
+
+    def claim(self, context, command, Py_ssize_t start):
+        """As `attempts.claim`; the states. Unusual: anything but plainly QUEUED at its version, a start deadline, a schedule or flow."""
+        txn, group_state = context.txn, context.group_state
+        cdef _Places at = self.at
+        cdef dict pages = txn.book.pages, state_rows = txn.writes[self.states]
+        cdef int group = context.group, status
+        cdef int64_t watermark_ms = group_state.watermark_ms, fencing = group_state.fencing, due_at_ms, version, named
+        cdef list jobs = command.jobs, befores = [], afters = []
+        now, lease_ms, worker = context.time_ms, command.lease_ms, command.worker
+        expires = context.stamp_ms + lease_ms
+        for start in range(start, len(jobs)):
+            job_id, named = <tuple?>jobs[start]
+            page = pages.get(job_id)
+            if page is None or type(before := page.state) is not at.kind:
+                break
+            status, version = field(before, at.status), field(before, at.version)
+            due_at_ms = field(before, at.fire_at_ms if status == SCHEDULED else at.next_attempt_at_ms)
+            if (
+                (status != SCHEDULED and status != RETRYING) or due_at_ms > watermark_ms or field(before, at.held) is not False
+                or (named and named != version) or <int64_t>field(before, at.start_deadline_ms) >= 0 or field(before, at.run) is not None
+            ):
+                break
+            fencing += 1
+            after = self.copy(before)
+            field_set(after, at.status, <int>RUNNING)
+            field_set(after, at.version, version + 1)
+            field_set(after, at.attempt, field(before, at.attempt) + 1)
+            field_set(after, at.fencing, fencing)
+            field_set(after, at.lease_ms, lease_ms)
+            field_set(after, at.lease_expires_at_ms, expires)
+            field_set(after, at.next_attempt_at_ms, 0)
+            field_set(after, at.started_at_ms, now)
+            if not field(before, at.first_started_at_ms):
+                field_set(after, at.first_started_at_ms, now)
+            field_set(after, at.outcome, <int>OUTCOME_RUNNING)
+            field_set(after, at.worker, worker)
+            field_set(after, at.updated_at_ms, now)
+            page.state = after
+            state_rows[state_key(group, id_of(<bytes?>job_id))] = FORMAT + self.encode(after)
+            befores.append(before)
+            afters.append(after)
+        group_state.fencing = fencing
+        self.tell(context, "claim", befores, afters)
+        return afters
+
+    def succeed(self, context, list commands not None, Py_ssize_t start):
+        """As `attempts.complete`; the replies. Unusual: anything but the success of a RUNNING job's attempt, a schedule or flow."""
+        book, writes = context.txn.book, context.txn.writes
+        cdef _Places at = self.at
+        cdef dict pages = book.pages, by_serial = book.by_serial, job_rows = writes[self.jobs], index_rows = writes[self.index]
+        cdef dict state_rows = writes[self.states], done_rows = writes[self.done]
+        cdef int group = context.group
+        cdef int64_t fire_at_ms, room_bytes = book.room_bytes
+        cdef uint64_t serial
+        cdef const char* raw_id
+        cdef bytes job_id, prefix = None, done_prefix = None, packed, row, result
+        cdef list befores = [], afters = []
+        tenant = queue = None
+        now = context.time_ms
+        keep_until = now + self.keep_keyed_ms
+        for start in range(start, len(commands)):
+            command = commands[start]
+            if type(command) is not self.complete_kind or <int>command.outcome != OUTCOME_SUCCEEDED:
+                break
+            job_id, result = <bytes?>command.job_id, <bytes?>command.result
+            page = pages.get(job_id)
+            if page is None or type(before := page.state) is not at.kind:
+                break
+            if (
+                <int>field(before, at.status) != RUNNING or field(before, at.fencing) != command.fencing
+                or field(before, at.attempt) != command.attempt or field(before, at.run) is not None
+                or (command.tenant != field(before, at.tenant) and command.tenant)
+            ):
+                break
+            after = self.copy(before)
+            field_set(after, at.status, <int>SUCCEEDED)
+            field_set(after, at.version, field(before, at.version) + 1)
+            field_set(after, at.outcome, <int>OUTCOME_SUCCEEDED)
+            field_set(after, at.updated_at_ms, now)
+            field_set(after, at.finished_at_ms, now)
+            if result:
+                field_set(after, at.stored_bytes, field(before, at.stored_bytes) + len(result))
+            if field(before, at.fingerprint) and field(before, at.keep_until_ms) < keep_until:
+                field_set(after, at.keep_until_ms, keep_until)
+            if field(before, at.queue) != queue or field(before, at.tenant) != tenant:
+                tenant, queue = field(before, at.tenant), field(before, at.queue)
+                prefix = <bytes?>self.queue_prefix(group, tenant, queue)
                 done_prefix = prefix + bytes((SUCCEEDED,))
-            tenant, queue = new_tenant, new_queue
-        raw_id = id_of(job_id)
-        fire_at_ms, lane, serial = field(before, at.fire_at_ms), field(before, at.lane), field(before, at.serial)
-        packed = <bytes?>encode(after)
-        job_rows[job_key(group, lane, fire_at_ms, serial, raw_id)] = None
-        index_rows[place_key(prefix, fire_at_ms, serial, raw_id)] = None
-        done_rows[place_key(done_prefix, fire_at_ms, serial, raw_id)] = done_row(packed, job, <bytes?>command.result)
-        states[job_id] = after
-        changed[job_id] = None
-        encoded[job_id] = packed
-        befores.append(before)
-        afters.append(after)
-        start += 1
-    return start
+            raw_id = id_of(job_id)
+            fire_at_ms, serial = field(before, at.fire_at_ms), field(before, at.serial)
+            packed, row = <bytes?>self.encode(after), <bytes?>page.row
+            job_rows[job_key(group, field(before, at.lane), fire_at_ms, serial, raw_id)] = None
+            index_rows[place_key(prefix, fire_at_ms, serial, raw_id)] = None
+            done_rows[place_key(done_prefix, fire_at_ms, serial, raw_id)] = done_row(packed, row, result)
+            state_rows[state_key(group, raw_id)] = FORMAT + packed
+            del pages[job_id]
+            by_serial.pop(field(before, at.serial), None)
+            room_bytes += self.page_bytes + len(row)
+            befores.append(before)
+            afters.append(after)
+        book.room_bytes = room_bytes
+        self.tell(context, "succeeded", befores, afters)
+        return [self.reply_kind("", "", after) for after in afters]
 
-
-def tally_moves(list befores not None, list afters not None, kind):
-    """How many states moved alike, one behind the other: (tenant, queue, status before, after, priority, lane, count, bytes more)."""
-    cdef _Places at = places_of(kind)
-    cdef Py_ssize_t place, count = len(befores)
-    cdef int64_t made = 0, made_bytes = 0
-    cdef int old, new, priority, lane, last_old = -1, last_new = -1, last_priority = -1, last_lane = -1
-    cdef str tenant = None, queue = None
-    cdef list tallies = []
-    if len(afters) != count:
-        raise ValueError("a state after each before")
-    for place in range(count):
-        before, after = befores[place], afters[place]
-        if type(before) is not kind or type(after) is not kind:
-            raise TypeError(f"states are {kind.__name__}")
-        old, new = field(before, at.status), field(after, at.status)
-        priority, lane = field(before, at.priority), field(before, at.lane)
-        new_tenant, new_queue = field(before, at.tenant), field(before, at.queue)
-        if old != last_old or new != last_new or priority != last_priority or lane != last_lane or new_queue != queue or new_tenant != tenant:
-            if made:
-                tallies.append((tenant, queue, last_old, last_new, last_priority, last_lane, made, made_bytes))
-                made = made_bytes = 0
-            tenant, queue, last_old, last_new, last_priority, last_lane = new_tenant, new_queue, old, new, priority, lane
-        made += 1
-        made_bytes += <int64_t>field(after, at.stored_bytes) - <int64_t>field(before, at.stored_bytes)
-    if made:
-        tallies.append((tenant, queue, last_old, last_new, last_priority, last_lane, made, made_bytes))
-    return tallies
-
-
-def needs_reading(list commands not None, create_kind, complete_kind, dict kept_states not None, dict kept_rows not None):
-    """The commands that may ask for rows: not creates without a key, nor ends of attempts whose state and row are kept."""
-    cdef list rest = []
-    for command in commands:
-        kind = type(command)
-        if kind is create_kind:
-            if not command.fingerprint:
+    cdef tell(self, context, str cause, list befores, list afters):
+        """What `Context.change` does beside storing the row, once for all that moved alike. No `befores`: they were made."""
+        cdef _Places at = self.at
+        cdef Py_ssize_t place, first = 0
+        cdef int64_t grown_bytes = 0
+        cdef list tallies = []
+        for place in range(len(afters)):
+            after = afters[place]
+            grown_bytes += <int64_t>field(after, at.stored_bytes) - (<int64_t>field(befores[place], at.stored_bytes) if befores else 0)
+            if place + 1 < len(afters) and self.are_alike((befores or afters)[place], (befores or afters)[place + 1]):
                 continue
-        elif kind is complete_kind:
-            job_id = command.job_id
-            if job_id in kept_states and job_id in kept_rows:
-                continue
-        rest.append(command)
-    return rest
+            count, priority = place + 1 - first, after.priority
+            counts = context.txn.counts(after.tenant, after.queue)
+            counts.stored_bytes += grown_bytes
+            counts.cells[after.status * PRIORITIES + priority] += count
+            if befores:
+                counts.cells[befores[place].status * PRIORITIES + priority] -= count
+                tallies.append((after.tenant, after.queue, befores[place].status, after.status, priority, after.lane, count, grown_bytes))
+            first, grown_bytes = place + 1, 0
+        if afters:
+            context.effects.append(self.effect_kind(cause, befores, afters, tallies or ()))
+
+    cdef bint are_alike(self, one, other) except -1:
+        cdef _Places at = self.at
+        return (
+            field(one, at.status) == field(other, at.status) and field(one, at.priority) == field(other, at.priority)
+            and field(one, at.lane) == field(other, at.lane) and field(one, at.queue) == field(other, at.queue)
+            and field(one, at.tenant) == field(other, at.tenant)
+        )
 
 
 # --- claims: from ready records to jobs handed over -----------------------------------------------------------------------------
 
-cdef enum:
-    FLAGS_AT = 6
-    RUN = 4
+
+cdef Py_ssize_t size_of(bytes records) except -1:
+    if PyBytes_GET_SIZE(records) % RECORD_BYTES:
+        raise ValueError(f"{PyBytes_GET_SIZE(records)} bytes of records are not a multiple of {RECORD_BYTES}")
+    return PyBytes_GET_SIZE(records)
 
 
-def seeks_of(list taken not None, int group_count):
-    cdef list wanted = []
-    cdef bytes records, seek
+cdef inline int group_of_serial(uint64_t serial, int group_count) noexcept nogil:
+    return <int>((serial & (PARTITIONS - 1)) * group_count // PARTITIONS)
+
+
+def seeks_of(taken, dict pages not None, int group_count):
+    cdef list seeks = []
+    cdef bytes seek
     cdef Py_ssize_t place
     cdef Record record
     cdef Bytes at
-    cdef int lane
-    for number, packed in taken:
-        lane, records = number, <bytes?>packed
-        if PyBytes_GET_SIZE(records) % RECORD_BYTES:
-            raise ValueError(f"{PyBytes_GET_SIZE(records)} bytes of records are not a multiple of {RECORD_BYTES}")
-        for place in range(0, PyBytes_GET_SIZE(records), RECORD_BYTES):
-            memcpy(&record, PyBytes_AS_STRING(records) + place, RECORD_BYTES)
-            seek = PyBytes_FromStringAndSize(NULL, SEEK_BYTES)
-            at = new_bytes(seek)
-            put_u16(at, <int>((record.serial & (PARTITIONS - 1)) * group_count // PARTITIONS))
-            at[2] = <uint8_t>lane
-            put_u64(at + 3, <uint64_t>record.at_ms)
-            put_u64(at + 11, record.serial)
-            wanted.append((seek, record.version, lane, PyBytes_FromStringAndSize(PyBytes_AS_STRING(records) + place, RECORD_BYTES)))
-    wanted.sort()
-    return wanted
+    for lane, records in taken:
+        for place in range(size_of(<bytes?>records) // RECORD_BYTES):
+            memcpy(&record, PyBytes_AS_STRING(records) + place * RECORD_BYTES, RECORD_BYTES)
+            if record.serial not in pages:
+                seek = PyBytes_FromStringAndSize(NULL, SEEK_BYTES)
+                at = new_bytes(seek)
+                put_u16(at, group_of_serial(record.serial, group_count))
+                at[2] = <uint8_t>lane
+                put_u64(at + 3, <uint64_t>record.at_ms)
+                put_u64(at + 11, record.serial)
+                seeks.append(seek)
+    seeks.sort()
+    return seeks
 
 
-def rows_found(list wanted not None, list rows not None, kind):
+def found_in(taken, dict pages not None, int group_count, kind):
     cdef dict by_group = {}
-    cdef list runs = [], of_group = None
+    cdef list runs = []
     cdef Py_ssize_t place, stale = 0
-    cdef bytes seek, key, row, job_id
-    cdef Bytes at
-    cdef const char* raw
-    cdef int group, last_group = -1
-    if len(rows) != len(wanted):
-        raise ValueError("a row for each seek")
-    for place in range(len(wanted)):
-        found = rows[place]
-        if found is None:
-            stale += 1
-            continue
-        seek, version, lane, record = <tuple?>wanted[place]
-        key, row = <bytes?>(<tuple?>found)[0], <bytes?>(<tuple>found)[1]
-        if PyBytes_GET_SIZE(key) != SEEK_BYTES + ID_BYTES or memcmp(PyBytes_AS_STRING(key), PyBytes_AS_STRING(seek), SEEK_BYTES) != 0:
-            stale += 1
-            continue
-        raw = PyBytes_AS_STRING(key)
-        job_id = PyBytes_FromStringAndSize(raw + SEEK_BYTES, ID_BYTES)
-        made = tuple.__new__(kind, (job_id, version, lane, record, row, ""))
-        if PyBytes_GET_SIZE(row) > FLAGS_AT and <uint8_t>PyBytes_AS_STRING(row)[FLAGS_AT] & RUN:
-            runs.append(made)
-            continue
-        group = <uint8_t>raw[0] << 8 | <uint8_t>raw[1]
-        if group != last_group:
-            of_group = by_group.setdefault(group, [])
-            last_group = group
-        of_group.append(made)
+    cdef Record record
+    for lane, records in taken:
+        for place in range(size_of(<bytes?>records) // RECORD_BYTES):
+            memcpy(&record, PyBytes_AS_STRING(records) + place * RECORD_BYTES, RECORD_BYTES)
+            page = pages.get(record.serial)
+            if page is None or <int64_t>(state := page.state).fire_at_ms != record.at_ms or state.lane != lane:
+                stale += 1
+                continue
+            found = kind(state.job_id, record.version, lane, PyBytes_FromStringAndSize(<const char*>&record, RECORD_BYTES), page.row)
+            (<list>by_group.setdefault(group_of_serial(record.serial, group_count), []) if state.run is None else runs).append(found)
     return by_group, runs, stale
 
 
@@ -660,7 +603,7 @@ def hand_over(list founds not None, tuple states not None, int rank, decode_spec
         if state is None:
             dropped += 1
             continue
-        row = <bytes?>founds[place][4]
+        row = <bytes?>founds[place].row
         size = PyBytes_GET_SIZE(row)
         at = new_bytes(row)
         if size < JOB_HEADER_BYTES or at[0] != 1:

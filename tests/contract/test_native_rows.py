@@ -15,11 +15,13 @@ from msgspec.structs import replace
 
 from tests.harness.checks import check_audit
 from tests.harness.node import open_test_node
+from wheelsched._native import compiled
 from wheelsched.core.ids import order_at
 from wheelsched.dispatch import found as finding
 from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.dispatch.found import ClaimedJob, Found
-from wheelsched.engine import Transaction, needs_reading
+from wheelsched.engine import runs
+from wheelsched.engine.book import Page
 from wheelsched.model import keys
 from wheelsched.model.commands import (
     COMMAND_VERSION,
@@ -36,7 +38,6 @@ from wheelsched.model.commands import (
 )
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.rows import (
-    FORMAT,
     KIND_JOB,
     TIMER,
     JobSpec,
@@ -46,7 +47,6 @@ from wheelsched.model.rows import (
     encode_body,
     encode_job,
     encode_spec,
-    job_key_of,
     timer_word,
 )
 from wheelsched.model.schedules import Run
@@ -55,13 +55,12 @@ from wheelsched.raft import EntryKind, HardState, make_entry
 from wheelsched.replica.applying import Applier, Member, ToApply
 from wheelsched.replica.batches import by_group
 from wheelsched.replica.proposals import command_bytes, may_be_due
-from wheelsched.runtime.clock import VirtualClock
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog
 
-if Transaction.compiled is None:
+native: Any = compiled("rows")
+if native is None:
     pytest.skip("nothing was compiled, or it is not wanted", allow_module_level=True)
-native = Transaction.compiled
 
 NOW_MS = 1_800_000_000_000
 GROUP = 513
@@ -117,30 +116,29 @@ class WrittenStore(MemoryStore):
 
     written: Any = None
 
-    def write(self, puts: Any, ranges: Any = ()) -> None:
-        self.written = [(family, list(rows.items())) for family, rows in puts.items()], list(ranges)
-        super().write(puts, ranges)
+    def write_behind(self, group: int, puts: Any, fresh: Any = ()) -> None:
+        self.written = {family: list(rows.items()) for family, rows in puts.items() if rows}
+        assert not any(self.get(family, key) for family, names in fresh for key in names)
+        super().write_behind(group, puts, fresh)
 
 
 class Group:
     """A group as a replica applies it: with compiled code, or one by one."""
 
-    def __init__(self, *, one_by_one: bool, keeps_rows: bool) -> None:
+    def __init__(self, *, one_by_one: bool, keeps_book: bool) -> None:
         self.store = WrittenStore()
         self.log = RaftLog(self.store, (GROUP,))
         self._effects: list[Effect] = []
-        self.applier = Applier(
-            self.store, self.log, VirtualClock(1), on_effects=lambda _group, effects: self._effects.extend(effects), digest_window=4
-        )
+        self.applier = Applier(self.store, self.log, on_effects=lambda _group, effects: self._effects.extend(effects), digest_window=4)
         self.member = Member(GROUP, self.log.group_state(GROUP))
         self._one_by_one = one_by_one
-        self._keeps_rows = keeps_rows
+        self._keeps_book = keeps_book
 
     def apply(self, entry: EntryPayload) -> Any:
         """Everything that came of it."""
-        kept = self.applier.kept
-        before = {job_id: encode_body(state) for job_id, state in kept.states.items()}
-        states = dict(kept.states)
+        book = self.applier.book
+        states = {job_id: page.state for job_id, page in book.pages.items()}
+        before = {job_id: encode_body(state) for job_id, state in states.items()}
         self._effects.clear()
         told = Told()
         index = self.log.last_index(GROUP) + 1
@@ -149,21 +147,16 @@ class Group:
         self.store.write(puts)
         with pytest.MonkeyPatch.context() as patch:
             if self._one_by_one:
-                patch.setattr(Transaction, "compiled", None)
-            self.applier.apply([ToApply(self.member, index, 1, entry, (told,))])
+                patch.setattr(runs, "RUNS", None)
+            self.applier.apply(ToApply(self.member, index, 1, entry, (told,)))
         assert before == {job_id: encode_body(state) for job_id, state in states.items()}, "a state that others hold was written to"
-        if self._keeps_rows:
-            kept.keep_rows([(state, self.row(state)) for state in kept.states.values()])
-        kept.check(self.store, lambda _job_id: GROUP)
+        book.check(self.store, lambda _job_id: GROUP)
+        if not self._keeps_book:
+            book.clear()
         changes = [(effect.cause, *pair) for effect in self._effects if isinstance(effect, JobsChanged) for pair in effect.pairs()]
         others = [effect for effect in self._effects if not isinstance(effect, JobsChanged)]
         counts = {name: list(counts.cells) for name, counts in self.member.counts.items()}
         return told.replies, changes, others, self.store.written, counts, repr(self.member.state)
-
-    def row(self, state: JobState) -> bytes:
-        row = self.store.get(keys.JOBS, job_key_of(GROUP, state))
-        assert row is not None
-        return row
 
     def states(self) -> list[JobState]:
         return [decode_state(row) for _, row in self.store.scan(keys.STATE, b"", b"", 10_000)]
@@ -190,11 +183,11 @@ def _end(draw: Any, leased: list[JobState]) -> AnyCommand:
 
 
 @SETTINGS
-@given(data=st.data(), keeps_rows=st.booleans())
-def test_any_entries_come_to_the_same_as_command_by_command(data: st.DataObject, keeps_rows: bool) -> None:
-    """Creates, claims and ends as they fall into entries, with and without what a replica keeps of leased jobs. The clock steps back now
+@given(data=st.data(), keeps_book=st.booleans())
+def test_any_entries_come_to_the_same_as_command_by_command(data: st.DataObject, keeps_book: bool) -> None:
+    """Creates, claims and ends as they fall into entries, with and without the book. The clock steps back now
     and then, so that jobs are held."""
-    many, single = (Group(one_by_one=one_by_one, keeps_rows=keeps_rows) for one_by_one in (False, True))
+    many, single = (Group(one_by_one=one_by_one, keeps_book=keeps_book) for one_by_one in (False, True))
     stamp_ms, numbers = NOW_MS, count()
     for _ in range(data.draw(st.integers(1, 8))):
         stamp_ms += data.draw(st.sampled_from([0, 2, 700_000, -3]))
@@ -223,7 +216,7 @@ def test_what_is_usual_is_done_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The test above would pass if nothing were."""
     from wheelsched.engine import machine
 
-    group = Group(one_by_one=False, keeps_rows=True)
+    group = Group(one_by_one=False, keeps_book=True)
     monkeypatch.setattr(machine, "_HANDLERS", {Fire: machine._HANDLERS[Fire], Claim: machine._HANDLERS[Claim]})
     monkeypatch.setattr("wheelsched.engine.attempts._claim_one", None)
     made = [a_create(number) for number in range(5)]
@@ -240,16 +233,9 @@ def test_what_is_usual_is_done_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @SETTINGS
 @given(commands=st.lists(creates(), max_size=5), ended=st.lists(st.binary(min_size=16, max_size=16), max_size=4), data=st.data())
-def test_what_needs_reading_and_how_it_groups(commands: list[Create], ended: list[bytes], data: st.DataObject) -> None:
+def test_commands_by_their_groups(commands: list[Create], ended: list[bytes], data: st.DataObject) -> None:
     mixed: list[Any] = [*commands, *(Complete(job_id, 1, 1, 2, 0, b"e" * 3, b"r" * 5) for job_id in ended)]
     mixed = data.draw(st.permutations(mixed))
-    states: dict[bytes, Any] = dict.fromkeys(ended[:3])
-    rows = dict.fromkeys(ended[1:], b"")
-    assert needs_reading(mixed, states, rows) == [
-        command
-        for command in mixed
-        if (command.fingerprint if type(command) is Create else command.job_id not in states or command.job_id not in rows)
-    ]
     routed = [(place % 3, command) for place, command in enumerate(mixed)]
     found = by_group(routed, Create, Complete)
     assert found is not None
@@ -324,22 +310,19 @@ def states(draw: st.DrawFn) -> JobState:
 @SETTINGS
 @given(made=st.lists(states(), min_size=1, max_size=8, unique_by=lambda state: state.serial), rank=st.integers(0, 99), data=st.data())
 def test_from_ready_records_to_jobs_handed_over(made: list[JobState], rank: int, data: st.DataObject) -> None:
-    seeks_of, rows_found, hand_over = finding.PLAIN
+    seeks_of, found_in, hand_over = finding.PLAIN
     group_count = 8
     records = [TIMER.pack(state.fire_at_ms, state.serial, state.version, timer_word(3, state.priority, KIND_JOB)) for state in made]
     taken = [(0, b"".join(records[:4])), (1, b"".join(records[4:]))]
-    wanted = native.seeks_of(taken, group_count)
-    assert wanted == seeks_of(taken, group_count)
-    by_serial = {state.serial: state for state in made}
-    by_id: dict[bytes, JobState] = {}
-    rows: list[tuple[bytes, bytes] | None] = []
-    for seek, _, _, record in wanted:
-        state = by_serial[TIMER.unpack(record)[1]]
-        row = encode_job(state, encode_spec(data.draw(st.sampled_from(SPECS))), data.draw(PAYLOADS))
-        by_id[state.job_id] = state
-        rows.append(data.draw(st.sampled_from([(seek + state.job_id, row)] * 4 + [None, (b"\xff" * 35, row)])))
-    found = native.rows_found(wanted, rows, Found)
-    assert found == rows_found(wanted, rows, Found)
+    by_id = {state.job_id: state for state in made}
+    pages = {
+        state.serial: Page(state, encode_job(state, encode_spec(data.draw(st.sampled_from(SPECS))), data.draw(PAYLOADS)))
+        for state in made
+        if data.draw(st.integers(0, 4))
+    }
+    assert native.seeks_of(taken, pages, group_count) == seeks_of(taken, pages, group_count)
+    found = native.found_in(taken, pages, group_count, Found)
+    assert found == found_in(taken, pages, group_count, Found)
     for founds in found[0].values():
         replies = tuple(data.draw(st.sampled_from([by_id[one.job_id]] * 3 + [None])) for one in founds)
 
@@ -355,14 +338,14 @@ def test_from_ready_records_to_jobs_handed_over(made: list[JobState], rank: int,
 
 def test_what_is_no_job_id_or_row_is_refused() -> None:
     with pytest.raises(ValueError, match="16 bytes"):
-        native.state_rows({b"x": None}, {b"x": None}, {}, GROUP, encode_body, FORMAT, {})
+        Group(one_by_one=False, keeps_book=True).apply(EntryPayload(COMMAND_VERSION, NOW_MS, [replace(a_create(1), job_id=b"x")]))
     with pytest.raises(ValueError, match="multiple of 24"):
-        native.seeks_of([(0, b"x" * 23)], 8)
+        native.seeks_of([(0, b"x" * 23)], {}, 8)
     state = JobState(bytes(16), 0, 1, "t", "q", 0, 1, NOW_MS, NOW_MS, NOW_MS)
     with pytest.raises(ValueError, match="no job row"):
         native.hand_over([Found(bytes(16), 1, 0, b"", b"\x02" * 20)], (state,), 0, decode_spec, ClaimedJob, [], [])
     with pytest.raises(TypeError, match="no slot"):
-        native.tally_moves([], [], _NoSlots)
+        native.sort_created([_NoSlots()], 0, 0, 0, None)
 
 
 class _NoSlots:
@@ -371,7 +354,7 @@ class _NoSlots:
 
 def test_jobs_with_and_without_keys_succeed_alike() -> None:
     """One with a key is kept for a day after its end, whoever ends it: the random stories come there once in thousands."""
-    many, single = (Group(one_by_one=one_by_one, keeps_rows=True) for one_by_one in (False, True))
+    many, single = (Group(one_by_one=one_by_one, keeps_book=True) for one_by_one in (False, True))
     made = [
         Create(bytes((number,)) * 16, "acme", "mail", 1, -1, 0, 0, 0, encode_spec(JobSpec()), b"1", b"f" * 16 if number % 3 == 1 else b"")
         for number in range(6)

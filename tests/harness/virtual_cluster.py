@@ -54,7 +54,7 @@ PING_S: Final = 1.0
 # A link that is cut is noticed by whoever would use it after this long; until then what is sent waits for an answer.
 NOTICED_MS: Final = 1_000
 # What a replica keeps of rows is held against the store at every entry whose index this divides: it reads all that is kept.
-CHECK_KEPT_EVERY: Final = 8
+CHECK_BOOK_EVERY: Final = 8
 
 Result = TypeVar("Result")
 
@@ -462,20 +462,18 @@ class VirtualNode:
         applier, life = replicas._applier, self.life
         apply, run = applier.apply, applier._run
 
-        def ran(member: Member, entry: EntryPayload) -> Any:
-            done = run(member, entry)
+        def ran(member: Member, txn: Any, entry: EntryPayload) -> Any:
+            done = run(member, txn, entry)
             if self.life == life:
-                self.cluster.watcher.on_run(member.group, member.state.applied_index + 1, done[2])
+                self.cluster.watcher.on_run(member.group, member.state.applied_index + 1, done[1])
             return done
 
-        def watched(waiting: Sequence[ToApply]) -> int:
-            applied = apply(waiting)
+        def watched(item: ToApply) -> None:
+            apply(item)
             if self.life == life:
-                if any(not item.index % CHECK_KEPT_EVERY for item in waiting[:applied]):
-                    applier.kept.check(self.store, lambda job_id: group_of(job_id, self.cluster.settings.cluster.group_count))
-                for item in waiting[:applied]:
-                    self.cluster.watcher.on_applied(self, item.member.group, item.index)
-            return applied
+                if not item.index % CHECK_BOOK_EVERY:
+                    applier.book.check(self.store, lambda job_id: group_of(job_id, self.cluster.settings.cluster.group_count))
+                self.cluster.watcher.on_applied(self, item.member.group, item.index)
 
         applier.apply = watched  # type: ignore[method-assign]
         applier._run = ran  # type: ignore[method-assign]

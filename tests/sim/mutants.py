@@ -197,16 +197,16 @@ def wakes_nobody(self: Dispatcher, group: int, lane: int, records: bytes) -> Non
         self.queues.by_number(key >> 2).make_ready(group, lane, key & 3, batch)
 
 
-def writes_other_rows(self: Applier, member: Any, entry: Any) -> Any:
+def writes_other_rows(self: Applier, member: Any, txn: Any, entry: Any) -> Any:
     """On one node, now and then."""
-    txn, replies, effects = _run(self, member, entry)
+    done = _run(self, member, txn, entry)
     states = txn.writes[keys.STATE]
     if getattr(self._store, "_node", 0) == 2 and entry.stamp_ms % 7 == 0:
         for key, row in states.items():
             if row is not None:
                 state = decode_state(row)
                 states[key] = encode_row(msgspec.structs.replace(state, updated_at_ms=state.updated_at_ms + 1))
-    return txn, replies, effects
+    return done
 
 
 def looks_the_same(self: cluster_sim.SimNode, group: int) -> int:

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tests.harness.checks import check_stored_bytes
-from wheelsched.engine import GroupMachine, Transaction, prefetch_job_keys, prefetch_state_keys
+from wheelsched.engine import Book, GroupMachine, Transaction
 from wheelsched.model import keys
 from wheelsched.model.commands import COMMAND_VERSION, AnyCommand, Claim, Complete, Create, EntryPayload, Fire, Reply
 from wheelsched.model.effects import Effect, JobsChanged
@@ -33,7 +33,7 @@ from wheelsched.model.rows import (
     is_final,
     job_key_of,
 )
-from wheelsched.model.states import LEASED, Outcome, Status, status_of
+from wheelsched.model.states import Outcome, Status, status_of
 
 GROUP = 3
 NOW_MS = 1_800_000_000_000
@@ -53,6 +53,9 @@ class DictReader:
     def get(self, family: str, key: bytes) -> bytes | None:
         self.get_count += 1
         return self.families[family].get(key)
+
+    def multiget(self, family: str, names: Sequence[bytes]) -> list[bytes | None]:
+        return [*map(self.families[family].get, names)]
 
     def scan(self, family: str, start: bytes, end: bytes, limit: int) -> list[tuple[bytes, bytes]]:
         rows = self.families[family]
@@ -92,7 +95,7 @@ def one_by_one(effects: Sequence[Effect]) -> list[Effect]:
 class EngineGroup:
     """One group: its rows, its state, and the stamp that the next entry gets. `check()` runs after every entry."""
 
-    def __init__(self, now_ms: int = NOW_MS, group: int = GROUP, *, prefetch: bool = True) -> None:
+    def __init__(self, now_ms: int = NOW_MS, group: int = GROUP, *, keeps_book: bool = True) -> None:
         self.now_ms = now_ms
         self.group = group
         self.reader = DictReader()
@@ -100,35 +103,21 @@ class EngineGroup:
         self.machine = GroupMachine(group)
         self.effects: list[Effect] = []  # of the last entry
         self.last: Transaction | None = None
-        self._prefetch = prefetch
-        self._kept_states: dict[bytes, JobState] = {}
-        self._kept_rows: dict[bytes, bytes] = {}
+        self._keeps_book = keeps_book
+        self.book = Book()
 
     def apply(self, *commands: AnyCommand) -> list[Reply]:
         """Apply one entry at `now_ms`."""
         return self.apply_entry(EntryPayload(COMMAND_VERSION, self.now_ms, list(commands)))
 
     def apply_entry(self, entry: EntryPayload) -> list[Reply]:
-        txn = self.last = Transaction(self.group, self.reader, None, self._kept_states, self._kept_rows)
-        if self._prefetch:
-            job_ids = prefetch_state_keys(entry)
-            txn.preload(job_ids, [self.reader.families[keys.STATE].get(keys.state_key(self.group, job_id)) for job_id in job_ids])
-            for key in prefetch_job_keys(entry, txn):
-                txn.preload_row(keys.JOBS, key, self.reader.families[keys.JOBS].get(key))
+        txn = self.last = Transaction(self.group, self.reader, None, self.book if self._keeps_book else None)
         replies, self.effects = self.machine.apply(self.state, txn, entry)
         txn.finish()
         self.reader.write(txn.writes, txn.ranges)
-        if self._prefetch:
-            self._keep_leased()
+        txn.book.check(self.reader, lambda _job_id: self.group)
         self.check()
         return replies
-
-    def _keep_leased(self) -> None:
-        """What a replica keeps of leased jobs from entry to entry: states and job rows."""
-        families = self.reader.families
-        states = [decode_state(row) for row in families[keys.STATE].values()]
-        self._kept_states = {state.job_id: state for state in states if state.status in LEASED}
-        self._kept_rows = {state.job_id: families[keys.JOBS][job_key_of(self.group, state)] for state in self._kept_states.values()}
 
     def do(self, command: AnyCommand) -> Reply:
         """Apply one command alone."""

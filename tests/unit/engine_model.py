@@ -475,9 +475,9 @@ def random_stories(rng: random.Random, count: int) -> Iterator[Story]:
         )
 
 
-def play_again(entries: list[bytes], *, prefetch: bool) -> tuple[EngineGroup, list[Effect]]:
+def play_again(entries: list[bytes], *, keeps_book: bool) -> tuple[EngineGroup, list[Effect]]:
     """A second replica, fed the same bytes."""
-    group, effects = EngineGroup(prefetch=prefetch), []
+    group, effects = EngineGroup(keeps_book=keeps_book), []
     for payload in entries:
         group.apply_entry(decode_entry(payload))
         effects += group.effects

@@ -3,28 +3,15 @@
 from __future__ import annotations
 
 import pytest
-from builders import NOW_MS, DictReader, EngineGroup, a_completion, a_create, an_id, must
+from builders import NOW_MS, DictReader, EngineGroup, a_completion, a_create, must
 from hypothesis import given
 from hypothesis import strategies as st
 
 from wheelsched.core.invariants import InvariantBroken
 from wheelsched.core.limits import KEEP_KEYED_MS
-from wheelsched.engine import GroupMachine, Transaction, prefetch_state_keys
+from wheelsched.engine import GroupMachine, Transaction
 from wheelsched.model import keys
-from wheelsched.model.commands import (
-    AnyCommand,
-    Cancel,
-    Claim,
-    EntryPayload,
-    Expire,
-    Fire,
-    PauseQueue,
-    Purge,
-    PutQueue,
-    Release,
-    RunNow,
-    Update,
-)
+from wheelsched.model.commands import Cancel, EntryPayload, Expire, PauseQueue, Purge, PutQueue, Release, RunNow, Update
 from wheelsched.model.effects import QueueChanged
 from wheelsched.model.rows import GroupState, QueueSettings, decode_queue, encode_row
 from wheelsched.model.states import Outcome, Status
@@ -168,7 +155,7 @@ def test_an_entry_of_another_version_stops_the_node() -> None:
 
 
 def test_a_missing_job_row_stops_the_node() -> None:
-    group = EngineGroup(prefetch=False)  # nothing is kept from the claim
+    group = EngineGroup(keeps_book=False)  # nothing is kept from the claim
     running = group.running()
     group.reader.families[keys.JOBS].clear()
     with pytest.raises(InvariantBroken, match="job_row_of_unfinished_job"):
@@ -183,25 +170,9 @@ def test_a_scan_reads_on_past_a_cleared_range() -> None:
     assert [key[0] for key, _ in txn.scan(keys.DONE, b"", b"", 3)] == [12, 13, 14]
 
 
-def test_state_rows_are_read_ahead_once_and_for_creates_only_with_a_key() -> None:
-    one, two, three, four = (an_id(name) for name in ("one", "two", "three", "four"))
-    commands: list[AnyCommand] = [
-        a_create("plain"),
-        a_create("two", fingerprint=b"body"),
-        Claim([(one, 1), (two, 1)], 1_000),
-        Fire(NOW_MS, [(three, 1)]),
-        Cancel(four, "acme"),
-        Cancel(one, "acme"),
-        Fire(NOW_MS),
-        a_purge(),
-        PutQueue("acme", "mail"),
-    ]
-    assert prefetch_state_keys(EntryPayload(1, NOW_MS, commands)) == [two, one, three, four]
-
-
 def test_job_rows_are_read_ahead_for_what_ends_a_job_or_moves_it() -> None:
     """Method: the reader counts what apply still reads singly: the counts row of the queue, nothing else."""
-    group = EngineGroup()
+    group = EngineGroup(keeps_book=False)
     ending = [group.running(name) for name in ("succeeded", "fatal", "requested")]
     last, retried, lost = group.running("last", max_attempts=1), group.running("retried"), group.running("lost", max_attempts=1)
     waiting = [group.create(name, delay_ms=60_000) for name in ("cancelled", "updated", "run")]

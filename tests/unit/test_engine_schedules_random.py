@@ -319,8 +319,8 @@ def test_the_promises_hold_whatever_is_done_to_schedules(steps: list[Step]) -> N
 def test_two_replicas_hold_the_same_bytes(steps: list[Step]) -> None:
     """`applied_agrees`: from the same log, with and without rows read ahead."""
     story = told(steps)
-    for prefetch in (True, False):
-        group = ScheduleGroup(prefetch=prefetch)
+    for keeps_book in (True, False):
+        group = ScheduleGroup(keeps_book=keeps_book)
         for payload in story.entries:
             group.apply_entry(decode_entry(payload))
         assert group.rows() == story.group.rows() and group.state == story.group.state

@@ -35,7 +35,6 @@ from wheelsched.replica.applying import Applier, Member, ToApply
 from wheelsched.replica.digests import Note, ReplicasDiffer, compare, end_window, fold, note_of, read_note
 from wheelsched.replica.raft_member import RaftMember
 from wheelsched.replica.raft_settings import ReplicaSettings
-from wheelsched.runtime.clock import VirtualClock
 from wheelsched.store import Store
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog
@@ -68,9 +67,9 @@ def entries() -> list[list[AnyCommand]]:
     ]
 
 
-def state_after(store: Store, *, keeps_leased: bool = True) -> GroupState:
+def state_after(store: Store, *, keeps_book: bool = True) -> GroupState:
     raft_log = RaftLog(store, (GROUP,))
-    applier = Applier(store, raft_log, VirtualClock(1), on_effects=lambda _group, _effects: None, digest_window=10_000)
+    applier = Applier(store, raft_log, on_effects=lambda _group, _effects: None, digest_window=10_000)
     member = Member(GROUP, raft_log.group_state(GROUP))
     for number, commands in enumerate(entries()):
         entry = EntryPayload(COMMAND_VERSION, 1_700_000_000_000 + number, commands)
@@ -78,15 +77,15 @@ def state_after(store: Store, *, keeps_leased: bool = True) -> GroupState:
         puts: dict[str, dict[bytes, bytes | None]] = {}
         raft_log.append(puts, GROUP, [make_entry(GROUP, index, 1, EntryKind.COMMANDS, encode_entry(entry))], HardState(1, 0, index))
         store.write(puts)
-        applier.apply([ToApply(member, index, 1, entry)])
-        if not keeps_leased:
-            applier.kept.forget()
+        applier.apply(ToApply(member, index, 1, entry))
+        if not keeps_book:
+            applier.book.clear()
             member.counts.clear()
     return member.state
 
 
 def test_it_does_not_depend_on_what_is_kept_in_memory() -> None:
-    assert state_after(MemoryStore()) == state_after(MemoryStore(), keeps_leased=False)
+    assert state_after(MemoryStore()) == state_after(MemoryStore(), keeps_book=False)
 
 
 @pytest.mark.blocking_allowed

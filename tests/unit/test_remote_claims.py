@@ -19,6 +19,7 @@ from tests.harness.http import end
 from tests.harness.node import START_MS, DirectNode, open_test_node
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
+from wheelsched.engine import Book
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Create
 from wheelsched.model.rows import JobSpec, JobState, encode_spec
@@ -29,7 +30,6 @@ from wheelsched.node.pages import ANSWER_BYTES_MAX
 from wheelsched.node.remote_claims import INTEREST_MS, PROMISE_MS, RemoteClaims
 from wheelsched.node.views import ClaimedJob
 from wheelsched.peers.errors import NotConnected
-from wheelsched.replica.kept import Kept
 from wheelsched.replica.proposals import Batch
 from wheelsched.runtime.clock import VirtualClock
 
@@ -681,8 +681,8 @@ class Moving:
         return self._replicas.propose_many(commands, **options)
 
     @property
-    def kept(self) -> Kept:
-        return self._replicas.kept
+    def book(self) -> Book:
+        return self._replicas.book
 
 
 @asynccontextmanager

@@ -13,15 +13,16 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.dispatch.caps import Caps
-from wheelsched.dispatch.found import ClaimedJob, Found, hand_over, rows_found, seeks_of
+from wheelsched.dispatch.found import ClaimedJob, Found, find, hand_over
 from wheelsched.dispatch.parked import Place
 from wheelsched.dispatch.queues import QueueMemory, Taken, TenantCap, Waiter
-from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Release, Reply
-from wheelsched.model.rows import TIMER, JobState, decode_spec, decode_state, shelf_of_word
+from wheelsched.model.rows import TIMER, JobState, decode_spec, shelf_of_word
 from wheelsched.replica import Batch, RaftReplicas
 from wheelsched.store import Store
 
@@ -344,7 +345,7 @@ class Claims:
                 self._put_back(queue, taken)
                 continue
             for group, of_group in self._find(queue, taken).items():
-                names = [(found[0], found[1]) for found in of_group]
+                names = [(found.job_id, found.version) for found in of_group]
                 commands.append((group, Claim(names, queue.settings.lease_ms if lease_ms is None else lease_ms, worker)))
                 parts.append(_Part(queue, of_group))
         flights, refused = self._propose(commands, parts)
@@ -453,8 +454,6 @@ class Claims:
             # Not with the effect of the claim: whoever leads no more at that instant, be it for a moment, hears of none. So for part of
             # a turn a job counts twice, as reserved and as running; whoever found no room then is served after this.
             queue.reserved -= len(of_group) - dropped
-            leased = zip(reply.states, of_group, strict=True)
-            self._replicas.kept.keep_rows((state, found[4]) for state, found in leased if state is not None)
             if queue.has_callbacks:
                 self._note_calls(of_group, reply.states)
             self._on_started(queue, [job[0] for job in handed[first:]])
@@ -469,10 +468,8 @@ class Claims:
                 self.calls.on_claimed(state)
 
     def _find(self, queue: QueueMemory, taken: Taken) -> dict[int, list[Found]]:
-        """The rows of reserved records by group, by sorted seeks; a record whose row is gone is stale."""
-        wanted = seeks_of([*taken], self._group_count)  # compiled, it takes a plain list alone
-        rows = self._store.cursor(keys.JOBS).seek_each([seek for seek, _, _, _ in wanted])
-        by_group, runs, stale = rows_found(wanted, rows, Found)
+        """The jobs of reserved records that may be claimed, by group."""
+        by_group, runs, stale = find(self._store, self._replicas.book, taken, self._group_count)
         for _ in range(stale):
             queue.drop_reserved()
         if stale:
@@ -493,7 +490,7 @@ class Claims:
                 if taken.are_callbacks and self.calls is not None:
                     self.calls.on_unclaimed(found.job_id)
                 continue
-            by_group.setdefault(self._group_of(found.job_id), []).append(found._replace(schedule=schedule))
+            by_group.setdefault(self._group_of(found.job_id), []).append(replace(found, schedule=schedule))
         return by_group
 
     def _let_through(self, queue: QueueMemory, founds: Sequence[Found]) -> list[Found]:
@@ -505,8 +502,7 @@ class Claims:
         return through
 
     def _schedule_of(self, job_id: bytes) -> str:
-        row = self._store.get(keys.STATE, keys.state_key(self._group_of(job_id), job_id))
-        run = None if row is None else decode_state(row).run
+        run = self._replicas.book.pages[job_id].state.run
         return "" if run is None else run.schedule
 
     def _end_reservations(self, parts: Sequence[_Part]) -> None:

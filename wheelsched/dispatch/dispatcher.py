@@ -119,6 +119,7 @@ class Dispatcher:
         self.loader = Loader(
             store,
             heads,
+            replicas.book,
             clock,
             self.timers,
             self.queues,

@@ -1,6 +1,6 @@
-"""From ready records to jobs handed over: their rows are found by sorted seeks, group by group.
+"""From ready records to jobs handed over: their pages are in the book, or are read into it.
 
-`native/rows.pyx` has the three functions compiled, and takes their places where it could be built.
+`native/rows.pyx` has the three loops compiled, and takes their places where it could be built.
 """
 
 from __future__ import annotations
@@ -8,10 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+import msgspec
+
 from wheelsched._native import compiled
 from wheelsched.core.ids import group_of_serial
+from wheelsched.engine.book import Book, Page
 from wheelsched.model import keys
-from wheelsched.model.rows import TIMER, JobSpec, JobState, is_run, split_job
+from wheelsched.model.rows import TIMER, JobSpec, JobState, split_job
+from wheelsched.store import Store
 
 
 class ClaimedJob(NamedTuple):
@@ -22,7 +26,7 @@ class ClaimedJob(NamedTuple):
     payload: bytes
 
 
-class Found(NamedTuple):
+class Found(msgspec.Struct, frozen=True, gc=False):
     """A reserved record with its row."""
 
     job_id: bytes
@@ -33,38 +37,40 @@ class Found(NamedTuple):
     schedule: str = ""  # whose cap it was reserved under
 
 
-Wanted = tuple[bytes, int, int, bytes]  # where a record's row begins, its version, its lane, itself
+Records = Sequence[tuple[int, bytes]]  # by lane, packed
 
 
-def seeks_of(taken: Sequence[tuple[int, bytes]], group_count: int, /) -> list[Wanted]:
-    """Where the rows of reserved records (by lane, packed) are, in the order of their keys."""
-    wanted = []
-    for lane, records in taken:
-        if len(records) % TIMER.size:
-            raise ValueError(f"{len(records)} bytes of records are not a multiple of {TIMER.size}")
-        for position in range(0, len(records), TIMER.size):
-            record = records[position : position + TIMER.size]
-            fire_at_ms, serial, version, _ = TIMER.unpack(record)
-            wanted.append((keys.job_seek(group_of_serial(serial, group_count), lane, fire_at_ms, serial), version, lane, record))
-    wanted.sort()
-    return wanted
+def find(store: Store, book: Book, taken: Records, group_count: int) -> tuple[dict[int, list[Found]], list[Found], int]:
+    """(the jobs of reserved records by group, those that are runs of schedules, how many records are stale: their rows are gone)."""
+    if seeks := seeks_of(taken, book.by_serial, group_count):
+        book.add_rows(store, store.find(keys.JOBS, seeks))
+    return found_in(taken, book.by_serial, group_count, Found)
 
 
-def rows_found(
-    wanted: Sequence[Wanted], rows: Sequence[tuple[bytes, bytes] | None], kind: type[Found], /
+def seeks_of(taken: Records, pages: dict[int, Page], group_count: int, /) -> list[bytes]:
+    """How the keys begin of the jobs that have no page, sorted."""
+    return sorted(
+        keys.job_seek(group_of_serial(serial, group_count), lane, fire_at_ms, serial)
+        for lane, records in taken
+        for fire_at_ms, serial, _, _ in TIMER.iter_unpack(records)
+        if serial not in pages
+    )
+
+
+def found_in(
+    taken: Records, pages: dict[int, Page], group_count: int, kind: type[Found], /
 ) -> tuple[dict[int, list[Found]], list[Found], int]:
-    """(those that were found by group, those of runs of schedules, how many are stale): `rows` are the first rows at or after each
-    seek. `kind`: Found."""
     by_group: dict[int, list[Found]] = {}
     runs: list[Found] = []
     stale = 0
-    for (seek, version, lane, record), row in zip(wanted, rows, strict=True):
-        if row is None or not row[0].startswith(seek):
-            stale += 1
-            continue
-        group, _, _, _, job_id = keys.parse_job_key(row[0])
-        found = kind(job_id, version, lane, record, row[1])
-        (runs if is_run(row[1]) else by_group.setdefault(group, [])).append(found)
+    for lane, records in taken:
+        for fire_at_ms, serial, version, word in TIMER.iter_unpack(records):
+            page = pages.get(serial)
+            if page is None or page.state.fire_at_ms != fire_at_ms or page.state.lane != lane:
+                stale += 1
+                continue
+            found = kind(page.state.job_id, version, lane, TIMER.pack(fire_at_ms, serial, version, word), page.row)
+            (by_group.setdefault(group_of_serial(serial, group_count), []) if page.state.run is None else runs).append(found)
     return by_group, runs, stale
 
 
@@ -85,6 +91,6 @@ def hand_over(
     return dropped
 
 
-PLAIN = (seeks_of, rows_found, hand_over)
+PLAIN = (seeks_of, found_in, hand_over)
 if not TYPE_CHECKING and (_rows := compiled("rows")) is not None:
-    seeks_of, rows_found, hand_over = _rows.seeks_of, _rows.rows_found, _rows.hand_over
+    seeks_of, found_in, hand_over = _rows.seeks_of, _rows.found_in, _rows.hand_over

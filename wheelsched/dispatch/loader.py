@@ -15,6 +15,7 @@ from wheelsched.dispatch.leases import Lease, Leases
 from wheelsched.dispatch.queues import QueueMemory, Queues
 from wheelsched.dispatch.timers import Timers, pack
 from wheelsched.dispatch.waking import Waking
+from wheelsched.engine import Book
 from wheelsched.model import keys
 from wheelsched.model.rows import (
     CALLBACK_SHELF,
@@ -55,6 +56,7 @@ class Loader:
         self,
         store: Store,
         heads: RangeHeads,
+        book: Book,
         clock: Clock,
         timers: Timers,
         queues: Queues,
@@ -70,6 +72,8 @@ class Loader:
     ) -> None:
         self._store = store
         self._heads = heads
+        self._book = book
+        self._is_running = False  # a start does not wait for the book
         self._clock = clock
         self._timers = timers
         self._queues = queues
@@ -146,6 +150,8 @@ class Loader:
             marks[group] = until_ms
         while rows := self._next_slice(self._ahead, group, lane):
             self._add_timers(group, lane, rows)
+            if lane == Lane.PRECISE and self._is_running and self._book.room_bytes > 0:
+                self._book.add_rows(self._store, rows)  # now there is time for it, at their instant there is none
             self._on_timers()
             if (lane, group) not in self._ahead:
                 break
@@ -211,6 +217,7 @@ class Loader:
         return min(found, default=None)
 
     async def run(self) -> None:
+        self._is_running = True
         while True:
             await self.rebuild_lane(Lane.PRECISE)
             await self.load_ahead()

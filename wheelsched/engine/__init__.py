@@ -4,15 +4,15 @@
 `wiping.py` that of a tenant, `flows.py` and `clearing.py` jobs that consist of tasks, `meta.py` and its like the meta group's commands;
 what comes many at a time (creates, claims, successes) is
 done in runs by compiled code, where there is any (`runs.py`). It reads through a `StateReader` and writes into a `Transaction`, which the
-replica hands to the store as one batch together with the applied index.
+replica hands to the store as one batch together with the applied index. Jobs that are about to run are at hand in `book.py`.
 
 Promises: `one_live_lease`, `token_grows`, `never_early`, `one_job_per_occurrence`. A command that no longer applies changes
 nothing and says so in its reply; only an unknown kind is an error. Read `machine.py` first, then `context.py`: the one rule for
 what is due (`settle_due`) and the ways to change a job are there.
 """
 
-from wheelsched.engine.machine import GroupMachine, prefetch_job_keys, prefetch_state_keys
-from wheelsched.engine.runs import needs_reading
+from wheelsched.engine.book import Book
+from wheelsched.engine.machine import GroupMachine
 from wheelsched.engine.transaction import StateReader, Transaction
 
-__all__ = ["GroupMachine", "StateReader", "Transaction", "needs_reading", "prefetch_job_keys", "prefetch_state_keys"]
+__all__ = ["Book", "GroupMachine", "StateReader", "Transaction"]

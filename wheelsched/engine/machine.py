@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container, Sequence
 from typing import Any, Final
 
 from wheelsched.core.invariants import invariant
@@ -23,13 +23,12 @@ from wheelsched.engine import (
     sinks,
     wiping,
 )
-from wheelsched.engine.context import CANCEL_REQUESTED, RETRYING, RUNNING, SCHEDULED, Context
+from wheelsched.engine.context import Context
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import commands as c
 from wheelsched.model.commands import COMMAND_VERSION, EntryPayload, Reply
 from wheelsched.model.effects import Effect
-from wheelsched.model.rows import GroupState, JobState, job_key_of
-from wheelsched.model.states import Outcome
+from wheelsched.model.rows import GroupState, JobState
 
 _HANDLERS: Final[dict[type[c.Command], Callable[[Context, Any], Reply]]] = {
     c.Create: jobs.create,
@@ -75,9 +74,8 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[Context, Any], Reply]]] = {
     c.NoteTokensUsed: meta_access.note_tokens_used,
     c.RecordChange: meta.record_change,
 }
-# Commands with one job id whose state row they read; Create only where a key may have made the job before.
+# Commands with one job id whose state row they read.
 _OF_ONE_JOB: Final = (c.Complete, c.Cancel, c.Update, c.Extend, c.Expire, c.Release, c.Redrive, c.Discard, c.RunNow, c.KeepAnswer)
-_FAILED: Final = (int(Outcome.RETRYABLE_FAILURE), int(Outcome.LEASE_EXPIRED), int(Outcome.TIMED_OUT))
 
 
 class GroupMachine:
@@ -97,6 +95,8 @@ class GroupMachine:
         invariant(entry.version == COMMAND_VERSION, "entry_version_known", version=entry.version)
         context = Context(self._group, state, txn, entry.stamp_ms, _run_ended)
         commands = entry.commands
+        if unread := _unread(commands, txn.book.pages):
+            txn.read_ahead(unread)
         replies: list[Reply] = []
         while len(replies) < len(commands):
             start = len(replies)
@@ -119,62 +119,16 @@ def _run_ended(context: Context, state: JobState) -> None:
         schedules.run_ended(context, state)
 
 
-def prefetch_state_keys(entry: EntryPayload) -> list[bytes]:
-    """Ids of the jobs whose state rows `apply` will read, each once: for one multiget, then `Transaction.preload`."""
-    ids: dict[bytes, None] = {}
-    command: Any
-    for command in entry.commands:
+def _unread(commands: Sequence[Any], pages: Container[bytes]) -> list[bytes]:
+    """Ids of the jobs that the commands name and the book has not; of a create only where its key may have made the job before."""
+    ids: list[bytes] = []
+    for command in commands:
         kind = type(command)
         if kind is c.Create:
             if command.fingerprint:
-                ids[command.job_id] = None
-        elif kind is c.Claim:
-            for job_id, _ in command.jobs:
-                ids[job_id] = None
-        elif kind is c.Fire:
-            for job_id, _ in command.held:
-                ids[job_id] = None
+                ids.append(command.job_id)
         elif kind in _OF_ONE_JOB:
-            ids[command.job_id] = None
-    return list(ids)
-
-
-def prefetch_job_keys(entry: EntryPayload, txn: Transaction) -> list[bytes]:
-    """Keys in JOBS whose rows `apply` will most likely read: for `Transaction.preload_row`, after the state rows were preloaded.
-
-    A guess: what it misses is read singly, what it names too much is read in vain.
-    """
-    wanted: dict[bytes, None] = {}
-    group = txn.group
-    command: Any
-    for command in entry.commands:
-        kind = type(command)
-        if kind is c.Fire:
-            for job_id, _ in command.held:
-                _want(wanted, group, txn.state(job_id))
-        elif kind in _OF_ONE_JOB:
-            state = txn.state(command.job_id)
-            if state is not None and _reads_job(command, state):
-                _want(wanted, group, state)
-    return list(wanted)
-
-
-def _want(wanted: dict[bytes, None], group: int, state: JobState | None) -> None:
-    if state is not None and state.status <= CANCEL_REQUESTED:
-        wanted[job_key_of(group, state)] = None
-
-
-def _reads_job(command: Any, state: JobState) -> bool:
-    """Whether this command, on a job in this state, ends it or moves its row."""
-    kind, status = type(command), state.status
-    if kind is c.Complete or (kind is c.Expire and command.attempt > 0):
-        if status == RUNNING:
-            return command.outcome not in _FAILED or state.attempt - state.attempt_base >= state.max_attempts
-        return status == CANCEL_REQUESTED
-    if kind is c.Expire or kind is c.Update:
-        return status == SCHEDULED
-    if kind is c.Release:
-        return status == CANCEL_REQUESTED
-    if kind is c.Cancel:
-        return status in (SCHEDULED, RETRYING)
-    return kind is c.RunNow and status == SCHEDULED
+            ids.append(command.job_id)
+        elif kind is c.Claim or kind is c.Fire:
+            ids += [job_id for job_id, _ in (command.jobs if kind is c.Claim else command.held)]
+    return [job_id for job_id in ids if job_id not in pages]

@@ -2,33 +2,21 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
-from types import ModuleType
-from typing import ClassVar, Final, Protocol
+from typing import Final, Protocol
 
-from wheelsched._native import compiled
-from wheelsched.core.ids import spread_hash
-from wheelsched.core.limits import KEEP_KEYED_MS
+from wheelsched.core.ids import ID_BYTES
+from wheelsched.engine.book import NEAR_MS, Book, RowReader
 from wheelsched.model import keys
-from wheelsched.model.commands import AnyCommand, Complete, Create
-from wheelsched.model.rows import (
-    FORMAT,
-    JobState,
-    QueueCounts,
-    decode_counts,
-    decode_course,
-    decode_spec,
-    decode_state,
-    encode_body,
-    encode_row,
-)
+from wheelsched.model.rows import JobState, QueueCounts, decode_counts, decode_course, decode_state, encode_row, job_key_of
 from wheelsched.model.schedules import Course
+from wheelsched.model.states import Status
 
-_CREATE_CALLS: Final = (decode_spec, keys.queue_prefix, spread_hash)
-_SUCCEED_CALLS: Final = (encode_body, keys.queue_prefix)
+_UNFINISHED_MAX: Final = int(Status.CANCEL_REQUESTED)
 
 
-class StateReader(Protocol):
+class StateReader(RowReader, Protocol):
     """What the state machine needs of a store."""
 
     def get(self, family: str, key: bytes, /) -> bytes | None: ...
@@ -41,52 +29,53 @@ class StateReader(Protocol):
 class Transaction:
     """Reads see the transaction's own writes; `writes` and `ranges` are what to hand to `Store.write`, ranges first.
 
-    State and counts rows are kept decoded until `finish`, since several commands of an entry often touch the same ones: go
-    through `state` and `counts` for those, never through `get`. What the replica read for many commands at once comes in by
-    `preload` and `preload_row`; it must be as of the state the entry starts from.
+    Counts and courses are kept decoded until `finish`, since several commands of an entry often touch the same ones, and states are in the
+    book: go through `counts`, `course` and `state` for those, never through `get`.
     """
 
-    # `native/rows.pyx`, for many jobs at once; None: there is none, and they are done one by one.
-    compiled: ClassVar[ModuleType | None] = compiled("rows")
-
     __slots__ = (
-        "_changed", "_changed_courses", "_counts", "_courses", "_encoded", "_kept_counts", "_kept_rows", "_kept_states", "_loaded",
-        "_reader", "_states", "group", "ranges", "writes",
-    )  # fmt: skip
+        "_changed_courses",
+        "_counts",
+        "_courses",
+        "_kept_counts",
+        "_reader",
+        "absent",
+        "book",
+        "fresh",
+        "group",
+        "ranges",
+        "writes",
+    )
 
     def __init__(
-        self,
-        group: int,
-        reader: StateReader,
-        kept_counts: dict[tuple[str, str], QueueCounts] | None = None,
-        kept_states: dict[bytes, JobState] | None = None,
-        kept_rows: dict[bytes, bytes] | None = None,
+        self, group: int, reader: StateReader, kept_counts: dict[tuple[str, str], QueueCounts] | None = None, book: Book | None = None
     ) -> None:
-        """`kept_counts`: the group's counts as applied last, kept by the caller from entry to entry and brought up to date here.
-        `kept_states`, `kept_rows`: of leased jobs by id, the state as applied last and the job row; only read here."""
+        """`kept_counts` and `book` are kept by the caller from entry to entry, and brought up to date here."""
         self.group = group
+        self.book = book or Book()
         self._reader = reader
-        self._states: dict[bytes, JobState | None] = {}
-        self._changed: dict[bytes, None] = {}  # job ids in the order of their first write
-        self._encoded: dict[bytes, bytes] = {}  # states that were encoded on the way, as they are now
         self._counts: dict[tuple[str, str], QueueCounts] = {}
         self._courses: dict[tuple[str, str], Course | None] = {}
         self._changed_courses: dict[tuple[str, str], None] = {}
         self._kept_counts = {} if kept_counts is None else kept_counts
-        self._kept_states = {} if kept_states is None else kept_states
-        self._kept_rows = {} if kept_rows is None else kept_rows
-        self._loaded: dict[str, dict[bytes, bytes | None]] = {}
-        self.writes: dict[str, dict[bytes, bytes | None]] = {family: {} for family in keys.STATE_FAMILIES}
+        self.absent: set[bytes] = set()  # ids that are known to have no job
+        self.writes: defaultdict[str, dict[bytes, bytes | None]] = defaultdict(dict)
+        self.fresh: list[tuple[str, list[bytes]]] = []  # as of `Store.write_behind`
         self.ranges: list[tuple[str, bytes, bytes]] = []
 
-    def preload(self, job_ids: Sequence[bytes], rows: Sequence[bytes | None]) -> None:
-        """Take state rows that were read already (None: there is none), before anything else."""
-        assert not self._states
-        self._states = {job_id: None if row is None else decode_state(row) for job_id, row in zip(job_ids, rows, strict=True)}
-
-    def preload_row(self, family: str, key: bytes, value: bytes | None) -> None:
-        """Take a row of another family that was read already (None: there is none)."""
-        self._loaded.setdefault(family, {})[key] = value
+    def read_ahead(self, job_ids: Sequence[bytes]) -> None:
+        """Bring these jobs into the book by two reads instead of two each; before anything is written."""
+        prefix = keys.group_prefix(self.group)
+        rows = self._reader.multiget(keys.STATE, [prefix + job_id for job_id in job_ids])
+        self.absent.update(job_ids)
+        if not any(rows):
+            return
+        found = [decode_state(row) for row in rows if row is not None]
+        self.absent.difference_update([state.job_id for state in found])
+        states = [state for state in found if state.status <= _UNFINISHED_MAX]
+        for state, row in zip(states, self._reader.multiget(keys.JOBS, [job_key_of(self.group, state) for state in states]), strict=True):
+            if row is not None:
+                self.book.add(state, row)
 
     def get(self, family: str, key: bytes) -> bytes | None:
         rows = self.writes[family]
@@ -94,28 +83,22 @@ class Transaction:
             return rows[key]
         if self.ranges and self._is_cleared(family, key):
             return None
-        loaded = self._loaded.get(family)
-        if loaded is not None and key in loaded:
-            return loaded[key]
-        if family == keys.JOBS and (row := self._kept_row(key)) is not None:
-            return row
+        if family == keys.JOBS and (page := self.book.pages.get(key[-ID_BYTES:])) and job_key_of(self.group, page.state) == key:
+            return page.row
         return self._reader.get(family, key)
 
-    def _kept_row(self, key: bytes) -> bytes | None:
-        _, lane, fire_at_ms, _, job_id = keys.parse_job_key(key)
-        row, state = self._kept_rows.get(job_id), self._kept_states.get(job_id)
-        is_its = row is not None and state is not None and state.lane == lane and state.fire_at_ms == fire_at_ms
-        return row if is_its else None
-
-    def put(self, family: str, key: bytes, value: bytes) -> None:
+    def put(self, family: str, key: bytes, value: bytes | None) -> None:
         self.writes[family][key] = value
+        if family == keys.JOBS:
+            self.book.drop(key[-ID_BYTES:])
 
     def delete(self, family: str, key: bytes) -> None:
-        self.writes[family][key] = None
+        self.put(family, key, None)
 
     def delete_range(self, family: str, start: bytes, end: bytes) -> None:
         """Remove all rows of [start, end), stored and written so far; what is put there later stays."""
         assert start < end
+        assert family not in (keys.JOBS, keys.STATE), "the book would not hear of it"
         rows = self.writes[family]
         # The store clears ranges before it puts rows, so a row put earlier in the transaction has to go here.
         for key in [key for key in rows if start <= key < end]:
@@ -138,74 +121,28 @@ class Transaction:
         return sorted(rows.items())[:limit]
 
     def state(self, job_id: bytes) -> JobState | None:
-        states = self._states
-        if job_id in states:
-            return states[job_id]
-        kept = self._kept_states.get(job_id)
-        if kept is not None:
-            states[job_id] = kept
-            return kept
-        row = self._reader.get(keys.STATE, keys.state_key(self.group, job_id))
-        state = states[job_id] = None if row is None else decode_state(row)
-        return state
+        if (page := self.book.pages.get(job_id)) is not None:
+            return page.state
+        if job_id in self.absent:
+            return None
+        key, rows = keys.state_key(self.group, job_id), self.writes[keys.STATE]
+        row = rows[key] if key in rows else self._reader.get(keys.STATE, key)
+        return None if row is None else decode_state(row)
 
     def put_state(self, job_id: bytes, state: JobState | None) -> None:
-        """Write the state row (None: delete it) when the transaction ends."""
-        self._states[job_id] = state
-        self._changed[job_id] = None
-        if self._encoded:
-            self._encoded.pop(job_id, None)
-
-    # Many jobs at once, where there is compiled code for it; each call stops at the first with which anything is unusual. For `runs.py`.
-
-    def create_many(
-        self, commands: Sequence[AnyCommand], start: int, stamps: tuple[int, int, int, int]
-    ) -> tuple[list[JobState], list[tuple[str, str, int, int, int]]]:
-        """(states made, how many as (tenant, queue, priority, count, bytes)). `stamps`: stamp, time that dates rows, watermark, order of
-        the job made last."""
-        assert self.compiled is not None
-        tallies: list[tuple[str, str, int, int, int]] = []
-        writes = self.writes
-        states: list[JobState] = self.compiled.create_rows(
-            commands, start, (self.group, *stamps), (Create, JobState), _CREATE_CALLS, writes[keys.JOBS], writes[keys.INDEX], tallies
-        )
-        by_id = {state.job_id: state for state in states}
-        self._states.update(by_id)
-        self._changed.update(dict.fromkeys(by_id))
-        for job_id in self._encoded.keys() & by_id.keys() if self._encoded else ():
-            del self._encoded[job_id]
-        return states, tallies
-
-    def claim_many(
-        self, jobs: Sequence[tuple[bytes, int]], start: int, stamps: tuple[int, int, int], fencing: int, lease_ms: int, worker: str
-    ) -> tuple[list[JobState], list[JobState]]:
-        """States before and after, of as many jobs as were claimed."""
-        assert self.compiled is not None
-        befores: list[JobState] = []
-        afters: list[JobState] = []
-        self.compiled.claim_rows(jobs, start, stamps, fencing, lease_ms, worker, JobState, self._states, self._changed, befores, afters)
-        for state in afters if self._encoded else ():
-            self._encoded.pop(state.job_id, None)
-        return befores, afters
-
-    def succeed_many(self, commands: Sequence[AnyCommand], start: int, time_ms: int) -> tuple[list[JobState], list[JobState]]:
-        """States before and after, of as many jobs as have succeeded."""
-        assert self.compiled is not None
-        befores: list[JobState] = []
-        afters: list[JobState] = []
-        writes = self.writes
-        self.compiled.succeed_rows(
-            commands, start, self.group, time_ms, time_ms + KEEP_KEYED_MS, (Complete, JobState), _SUCCEED_CALLS, self._states,
-            self._changed, self._encoded, self._kept_states, self._kept_rows, writes[keys.JOBS], writes[keys.INDEX], writes[keys.DONE],
-            befores, afters,
-        )  # fmt: skip
-        return befores, afters
-
-    def tally_moves(self, befores: list[JobState], afters: list[JobState]) -> list[tuple[str, str, int, int, int, int, int, int]]:
-        """How many states moved alike, one behind the other: (tenant, queue, status before, after, priority, lane, count, bytes more)."""
-        assert self.compiled is not None
-        tallies: list[tuple[str, str, int, int, int, int, int, int]] = self.compiled.tally_moves(befores, afters, JobState)
-        return tallies
+        """Write the state row; None: delete it. A job whose row was just written gets a page, where it is near."""
+        self.writes[keys.STATE][keys.state_key(self.group, job_id)] = None if state is None else encode_row(state)
+        self.absent.discard(job_id)
+        book = self.book
+        page = book.pages.get(job_id)
+        if state is None or state.status > _UNFINISHED_MAX or (page is not None and page.state.serial != state.serial):
+            book.drop(job_id)
+        elif page is not None:
+            page.state = state
+        elif book.room_bytes > 0 and state.fire_at_ms <= state.updated_at_ms + NEAR_MS:
+            row = self.writes[keys.JOBS].get(job_key_of(self.group, state))
+            if row is not None:
+                book.add(state, row)
 
     def counts(self, tenant: str, queue: str) -> QueueCounts:
         """The queue's counts, to be changed in place and written when the transaction ends."""
@@ -243,13 +180,6 @@ class Transaction:
     def finish(self) -> None:
         """Encode what was kept decoded. Call once, before `writes` is handed on."""
         group = self.group
-        state_rows = self.writes[keys.STATE]
-        if self.compiled is not None:
-            self.compiled.state_rows(self._changed, self._states, self._encoded, group, encode_body, FORMAT, state_rows)
-        else:
-            for job_id in self._changed:
-                state = self._states[job_id]
-                state_rows[keys.state_key(group, job_id)] = None if state is None else encode_row(state)
         counts_rows = self.writes[keys.COUNTS]
         for (tenant, queue), counts in self._counts.items():
             # A queue with nothing in it leaves no row behind.

@@ -257,8 +257,7 @@ def decode_skip(row: bytes) -> SkipRow:
 # format, version, priority, flags, lengths of tenant and queue, length of spec
 _JOB_HEADER = struct.Struct(">BIBBBBI")
 _JOB_HEADER_SIZE = _JOB_HEADER.size
-_HELD, _START_DEADLINE, _RUN, _CALLBACK = 1, 2, 4, 8
-_FLAGS_AT = 6
+_HELD, _START_DEADLINE, _CALLBACK = 1, 2, 4
 _INDEX = struct.Struct(">BBBI")  # format, lane, priority, version
 
 
@@ -281,8 +280,7 @@ def encode_spec(spec: JobSpec) -> bytes:
 def encode_job(state: JobState, spec: bytes, payload: bytes) -> bytes:
     """A job row: header, tenant, queue, spec (msgpack), payload (the client's JSON bytes; empty: a payload_ref)."""
     tenant, queue = state.tenant.encode(), state.queue.encode()
-    flags = _HELD * state.held | _START_DEADLINE * (state.start_deadline_ms >= 0) | _RUN * (state.run is not None)
-    flags |= _CALLBACK * state.callback
+    flags = _HELD * state.held | _START_DEADLINE * (state.start_deadline_ms >= 0) | _CALLBACK * state.callback
     header = _JOB_HEADER.pack(1, state.version, state.priority, flags, len(tenant), len(queue), len(spec))
     return b"".join((header, tenant, queue, spec, payload))
 
@@ -294,11 +292,6 @@ def decode_header(row: bytes) -> JobHeader:
     tenant = row[_JOB_HEADER_SIZE:tenant_end].decode()
     queue = row[tenant_end : tenant_end + queue_size].decode()
     return JobHeader(version, priority, bool(flags & _HELD), bool(flags & _START_DEADLINE), bool(flags & _CALLBACK), tenant, queue)
-
-
-def is_run(row: bytes) -> bool:
-    """Whether a job row is of a schedule's run: its definition may limit how many run at once."""
-    return bool(row[_FLAGS_AT] & _RUN)
 
 
 def split_job(row: bytes) -> tuple[bytes, bytes]:

@@ -53,7 +53,7 @@ def fold(digest: int, writes: Mapping[str, Mapping[bytes, bytes | None]], ranges
     for family, start, end in ranges:
         digest = crc32(b"%b %b %b" % (family.encode(), start, end), digest)
     for family in keys.STATE_FAMILIES:
-        rows = writes[family]
+        rows = writes.get(family)
         if rows:
             digest = crc32(b"".join(rows), crc32(_NAMES[family], digest))
             if family not in _KEYS_ALONE:

@@ -17,13 +17,13 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice
 
 import structlog
 
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX
+from wheelsched.engine import Book
 from wheelsched.model.commands import AnyCommand, Complete, Create, decode_entry
 from wheelsched.model.effects import Effect
 from wheelsched.model.keys import META_GROUP, RAFT_LOG, RAFT_META
@@ -47,7 +47,6 @@ from wheelsched.replica.batches import by_group
 from wheelsched.replica.compaction import compacted_to, half_of, is_much
 from wheelsched.replica.digests import Note, compare, note_of, read_note
 from wheelsched.replica.inboxes import BY_LEASE, Inboxes, fail_all
-from wheelsched.replica.kept import Kept
 from wheelsched.replica.leaderships import Leaderships
 from wheelsched.replica.leaving import LOOK_MS, Leaving, is_farewell
 from wheelsched.replica.loading import load_member
@@ -67,7 +66,6 @@ log = structlog.get_logger()
 # The loop never starves sockets and timers: what is left is first in the next turn.
 MESSAGES_A_TURN_MAX, DRAIN_BUDGET_MS = 1_000, 5
 APPLY_BUDGET_MS = 5
-APPLY_AHEAD = 32  # entries looked at for one batch
 # Turns written and not durable. Behind a disk that slow nothing is taken any more, heartbeats included.
 TURNS_UNSYNCED_MAX = 8
 INBOUND_MESSAGES_MAX = 20_000
@@ -116,7 +114,7 @@ class RaftReplicas:
         self._on_replaced = on_replaced
         self._members = {group: load_member(store, raft_log, group, node_id, self.settings, rng, first_configuration) for group in groups}
         self._is_alone = all(member.is_alone() for member in self._members.values())
-        self._applier = Applier(store, raft_log, clock, on_effects=self._give_effects, digest_window=self.settings.digest_window)
+        self._applier = Applier(store, raft_log, on_effects=self._give_effects, digest_window=self.settings.digest_window)
         self._inboxes = Inboxes()
         self._leaderships = Leaderships(clock, self.settings, self._inboxes, self._touch, on_lead, on_follow)
         self._snapshots = SnapshotTraffic(store, raft_log, peers, self.settings, self._touch, self._take_in)
@@ -149,9 +147,9 @@ class RaftReplicas:
         for member in self._members.values():
             self._dirty[member] = None
         self._collect()
-        count = 0
+        count = len(self._to_apply)
         while self._to_apply:
-            count += self._apply_batch()
+            self._apply_next()
         for member in self._members.values():
             if member.is_alone():
                 member.raft.campaign()  # there is nobody to wait for
@@ -190,8 +188,8 @@ class RaftReplicas:
         return self._inboxes.count
 
     @property
-    def kept(self) -> Kept:
-        return self._applier.kept
+    def book(self) -> Book:
+        return self._applier.book
 
     def leads(self, group: int) -> bool:
         """Whether this node may act for the group at this instant."""
@@ -534,7 +532,7 @@ class RaftReplicas:
         return bool(self._snapshots.sending_from(member.group)) or any(item.member is member for item in self._to_apply)
 
     def _on_left(self, member: RaftMember) -> None:
-        self._applier.kept.forget()
+        self.book.clear()
         self._written_turn += 1
         self._sync_wanted.set()
         self._leaderships.review(member)
@@ -583,7 +581,7 @@ class RaftReplicas:
             if ready.snapshot is not None:
                 self._overtake(member)
                 if self._snapshots.begin(member, ready, puts):
-                    self._applier.kept.forget()  # its rows go now, and the new ones come a slice at a time
+                    self.book.clear()  # its rows go now, and the new ones come a slice at a time
                     continue
             if member.installation is not None:
                 member.installation.waiting.append(ready)
@@ -603,7 +601,7 @@ class RaftReplicas:
         group = member.group
         if ready.snapshot is not None:
             self._snapshots.put(member, ready, puts, ranges)
-            self._applier.kept.forget()
+            self.book.clear()
         assert ready.hard_state is not None
         if ready.entries:
             self._log.append(puts, group, ready.entries, ready.hard_state)
@@ -750,33 +748,28 @@ class RaftReplicas:
     def _apply(self) -> None:
         until_ms = self._clock.mono_ms() + APPLY_BUDGET_MS
         while self._to_apply:
-            self._apply_batch()
+            self._apply_next()
             if self._clock.mono_ms() >= until_ms:
                 return
 
-    def _apply_batch(self) -> int:
-        """Apply some of what is committed, and tell the cores."""
-        batch = list(islice(self._to_apply, APPLY_AHEAD))
-        # A leadership or lease that ended is let go of before rows change: whoever drops its memory of a group counts by the rows, and one
-        # entry's effects are told after all rows of the batch are written.
-        for member in {item.member.group: item.member for item in batch}.values():
-            assert isinstance(member, RaftMember)
-            self._review(member)
-        count = self._applier.apply(batch)
-        for _ in range(count):
-            item = self._to_apply.popleft()
-            member = item.member
-            assert isinstance(member, RaftMember)
-            member.raft.applied(item.index)
-            if item.configure is not None or member.raft.configuration.is_joint:
-                self._dirty[member] = None  # the way out of a joint configuration is proposed once it is applied
-            if member.awaiting_apply:
-                member.settle_reads()
-            if member.state.checked_index > member.told_digest:
-                self._note_digest(member)
-            self._review(member)
-            self._compact(member)
-        return count
+    def _apply_next(self) -> None:
+        """Apply the next entry that is committed, and tell its core."""
+        item = self._to_apply[0]
+        member = item.member
+        assert isinstance(member, RaftMember)
+        # A leadership or lease that ended is let go of before rows change: whoever drops its memory of a group counts by the rows.
+        self._review(member)
+        self._applier.apply(item)
+        self._to_apply.popleft()
+        member.raft.applied(item.index)
+        if item.configure is not None or member.raft.configuration.is_joint:
+            self._dirty[member] = None  # the way out of a joint configuration is proposed once it is applied
+        if member.awaiting_apply:
+            member.settle_reads()
+        if member.state.checked_index > member.told_digest:
+            self._note_digest(member)
+        self._review(member)
+        self._compact(member)
 
     def _review(self, member: RaftMember) -> None:
         """Look whether a leadership or lease began or ended; of a node that is alone they only begin."""

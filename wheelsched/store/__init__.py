@@ -2,12 +2,13 @@
 
 Promises: `write` is atomic over all families; nothing is durable before `sync` returned; a write or sync that failed ends the
 process (`fatal`), because what the disk holds is then unknown. Keys and values are bytes; families are named in `model/keys.py`.
-Read `rocks.py` for the settings and why they are what they are; `raftlog.py` and `heads.py` are built on any `Store`.
+Read `behind.py` for when rows are written, `rocks.py` for the settings and why they are what they are;
+`raftlog.py` and `heads.py` are built on any `Store`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -37,10 +38,6 @@ class Cursor(Protocol):
         """The first row at or after `key`."""
         ...
 
-    def seek_each(self, keys: Sequence[bytes]) -> list[tuple[bytes, bytes] | None]:
-        """`seek` for each of them; sorted keys are cheapest."""
-        ...
-
     def next(self) -> tuple[bytes, bytes] | None: ...
 
 
@@ -50,6 +47,10 @@ class Store(Protocol):
     def get(self, family: str, key: bytes) -> bytes | None: ...
 
     def multiget(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]: ...
+
+    def find(self, family: str, prefixes: Sequence[bytes]) -> Rows:
+        """The rows whose keys begin so, where no two keys do; sorted prefixes are cheapest."""
+        ...
 
     def scan(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
         """At most `limit` rows with start <= key < end (end empty: no bound), ascending."""
@@ -65,6 +66,17 @@ class Store(Protocol):
         """Delete ranges [start, end), then put (or with None delete) rows, all or nothing; visible at once, durable after `sync`.
 
         Range deletes are applied first, so that a batch may clear a range and fill it. End empty: to the end of the family."""
+        ...
+
+    def write_behind(
+        self, group: int, puts: Mapping[str, Mapping[bytes, bytes | None]], fresh: Iterable[tuple[str, Iterable[bytes]]] = ()
+    ) -> None:
+        """`write`, of what an entry of a group has changed: visible at once, but a `sync` need not make it durable. After a crash a group
+        is as one of these calls left it. `fresh`: keys among them, by family, that have never had a row."""
+        ...
+
+    def flush(self, group: int | None = None) -> None:
+        """Write what waits behind, of a group or of all."""
         ...
 
     async def sync(self) -> None:

@@ -11,8 +11,9 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NoReturn
 
-from wheelsched.model.keys import FAMILIES
+from wheelsched.model.keys import FAMILIES, prefix_end
 from wheelsched.store import Rows, StoreStatistics
+from wheelsched.store.behind import WritesBehind
 from wheelsched.store.errors import StoreFailed
 from wheelsched.store.failure import Failure, Faults, NoFaults, exit_now
 
@@ -21,10 +22,11 @@ CHUNK_ROWS = 512
 _Batch = tuple[dict[str, dict[bytes, bytes | None]], tuple[tuple[str, bytes, bytes], ...]]
 
 
-class MemoryStore:
+class MemoryStore(WritesBehind):
     """Implements `Store`. Tests may set `disk_free_bytes`, `writable` and `must_stop`; `check_disk` leaves them alone."""
 
     def __init__(self, *, fatal: Callable[[str], NoReturn] = exit_now, faults: Faults | None = None) -> None:
+        super().__init__()
         self._failure = Failure(fatal)
         self._faults = faults or NoFaults()
         self._families = {family: SortedRows() for family in FAMILIES}
@@ -39,25 +41,28 @@ class MemoryStore:
 
     # ---- reads
 
-    def get(self, family: str, key: bytes) -> bytes | None:
+    def _get(self, family: str, key: bytes) -> bytes | None:
         return self._rows(family).get(key)
 
-    def multiget(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]:
+    def _multiget(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]:
         rows = self._rows(family)
         return [rows.get(key) for key in keys]
 
-    def scan(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
+    def _find(self, family: str, prefixes: Sequence[bytes]) -> Rows:
+        return [row for prefix in prefixes for row in self._scan(family, prefix, prefix_end(prefix), 1)]
+
+    def _scan(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
         return self._rows(family).scan(start, end, limit)
 
-    def scan_back(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
+    def _scan_back(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
         return self._rows(family).scan_back(start, end, limit)
 
-    def cursor(self, family: str) -> MemoryCursor:
+    def _cursor(self, family: str) -> MemoryCursor:
         return MemoryCursor(self, self._rows(family).snapshot())
 
     # ---- writes
 
-    def write(self, puts: Mapping[str, Mapping[bytes, bytes | None]], ranges: Sequence[tuple[str, bytes, bytes]] = ()) -> None:
+    def _write(self, puts: Mapping[str, Mapping[bytes, bytes | None]], ranges: Sequence[tuple[str, bytes, bytes]]) -> None:
         """Delete ranges, then put or delete rows. O(log n) a row."""
         self.check_open()
         self._failure.check()
@@ -103,6 +108,8 @@ class MemoryStore:
 
     def close(self) -> None:
         """Forget nothing, refuse everything from now on."""
+        if not self._closed and not self._failure.message:
+            self.flush()
         self._closed = True
         self._answer_sync(StoreFailed("the store is closed"))
 
@@ -120,6 +127,7 @@ class MemoryStore:
                 break
             _apply(after._families, batch)
         after._synced = after._image()
+        self._waiting.clear()
         self.close()
         return after
 
@@ -181,9 +189,6 @@ class MemoryCursor:
         self._store.check_open()
         self._chunk, self._row = self._rows.position(key)
         return self._at()
-
-    def seek_each(self, keys: Sequence[bytes]) -> list[tuple[bytes, bytes] | None]:
-        return [self.seek(key) for key in keys]
 
     def next(self) -> tuple[bytes, bytes] | None:
         self._store.check_open()

@@ -25,6 +25,7 @@ import rocksdict
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, INDEX, JOBS, META, RAFT_LOG, RAFT_META, STATE
 from wheelsched.store import Rows, StoreStatistics
+from wheelsched.store.behind import WritesBehind
 from wheelsched.store.directory import IDENTITY_KEY, DataDirectory, DirectoryIdentity
 from wheelsched.store.disk import DiskSpace, measure_disk
 from wheelsched.store.errors import StoreCorrupt, StoreError, StoreFailed, StoreRefused
@@ -35,12 +36,14 @@ from wheelsched.store.syncer import Syncer
 MIB = 1024 * 1024
 # RocksDB knows no range without an end. No key of ours is as long as this one and full of 0xff.
 BEYOND_ALL_KEYS = b"\xff" * 64
+# Keys that begin alike so far (of jobs: due within 256 ms) may be neighbours. Between others a step could run over a million deleted rows.
+_NEAR_BYTES = 10
 DEFAULT_IDENTITY = DirectoryIdentity()
 _REMEDY = "Restore a backup, or move {} away and let this node join anew"
 
 
-class RocksStore:
-    """Implements `Store`. One thread writes; any may read. `identity` is checked against what the directory says it is."""
+class RocksStore(WritesBehind):
+    """Implements `Store`. `identity` is checked against what the directory says it is."""
 
     def __init__(
         self,
@@ -56,6 +59,7 @@ class RocksStore:
         """Open the database in `data_dir`, creating it in an empty directory.
 
         Raises `StoreRefused` (in use, foreign, unknown format), `StoreCorrupt`, `StoreError`. Nothing is repaired silently."""
+        super().__init__()
         self._failure = Failure(fatal)
         self._faults = faults or NoFaults()
         self._cache = rocksdict.Cache(settings.block_cache_mib * MIB)
@@ -84,7 +88,7 @@ class RocksStore:
 
     # ---- reads
 
-    def get(self, family: str, key: bytes) -> bytes | None:
+    def _get(self, family: str, key: bytes) -> bytes | None:
         """The row, or None. 2.6 to 5 µs."""
         column = self._columns[family]
         try:
@@ -93,17 +97,36 @@ class RocksStore:
             raise self._read_failed(family, error) from error
         return row
 
-    def multiget(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]:
+    def _multiget(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]:
         """Rows in the order of `keys`, None where there is none. 2 to 3.6 µs a key; the GIL is free meanwhile."""
         column = self._columns[family]
-        ordered = sorted(set(keys))  # sorted keys share blocks: 3.6 against 4.6 µs a key
         try:
-            found = dict(zip(ordered, column.get(ordered), strict=True))
+            rows: list[bytes | None] = column.get([*keys])
         except Exception as error:
             raise self._read_failed(family, error) from error
-        return [found[key] for key in keys]
+        return rows
 
-    def scan(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
+    def _find(self, family: str, prefixes: Sequence[bytes]) -> Rows:
+        """About 2 µs each, and a third of it for one that is the neighbour of the one before, as jobs of a backlog are."""
+        column = self._columns[family]
+        rows: Rows = []
+        try:
+            iterator = column.iter()
+            for prefix in prefixes:
+                if rows and prefix[:_NEAR_BYTES] == rows[-1][0][:_NEAR_BYTES] and iterator.valid():
+                    iterator.next()
+                if not (iterator.valid() and (key := iterator.key()).startswith(prefix)):
+                    iterator.status()
+                    iterator.seek(prefix)
+                    if not (iterator.valid() and (key := iterator.key()).startswith(prefix)):
+                        continue
+                rows.append((key, iterator.value()))
+            iterator.status()
+        except Exception as error:
+            raise self._read_failed(family, error) from error
+        return rows
+
+    def _scan(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
         """At most `limit` rows with start <= key < end (end empty: no bound), ascending. 8 µs and 0.7 µs a row.
 
         Deleted rows from `start` to the first live one cost 0.2 µs each: begin at `RangeHeads.lower_bound`."""
@@ -124,7 +147,7 @@ class RocksStore:
             raise self._read_failed(family, error) from error
         return rows
 
-    def scan_back(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
+    def _scan_back(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
         """The rows of `scan` from the end, descending. Where fewer than `limit` are left it reads on below `start`, as far as
         the next live row of the family: RocksDB's own lower bound cannot be set."""
         column = self._columns[family]
@@ -147,7 +170,7 @@ class RocksStore:
             raise self._read_failed(family, error) from error
         return rows
 
-    def cursor(self, family: str) -> RocksCursor:
+    def _cursor(self, family: str) -> RocksCursor:
         """Sorted seeks (4 µs each) over the family as it is now. Drop it soon: it keeps old files and memtables alive."""
         column = self._columns[family]
         cursor = RocksCursor(column.iter(), lambda error: self._read_failed(family, error))
@@ -156,7 +179,7 @@ class RocksStore:
 
     # ---- writes
 
-    def write(self, puts: Mapping[str, Mapping[bytes, bytes | None]], ranges: Sequence[tuple[str, bytes, bytes]] = ()) -> None:
+    def _write(self, puts: Mapping[str, Mapping[bytes, bytes | None]], ranges: Sequence[tuple[str, bytes, bytes]]) -> None:
         """Delete ranges [start, end) (end empty: to the end of the family), then put rows or, with None, delete them.
 
         All or nothing, visible at once, durable after `sync`. Holds the GIL for 1.2 to 2 µs a row operation: keep to some 500."""
@@ -168,12 +191,12 @@ class RocksStore:
             if start < end:
                 batch.delete_range(start, end, self._handles[family])
         for family, rows in puts.items():
-            handle = self._handles[family]
+            batch.set_default_column_family(self._handles[family])
             for key, value in rows.items():
                 if value is None:
-                    batch.delete(key, handle)
+                    del batch[key]
                 else:
-                    batch.put(key, value, handle)
+                    batch[key] = value
         if batch.is_empty():
             return
         try:
@@ -228,6 +251,7 @@ class RocksStore:
         self._syncer.stop()
         try:
             if not self._failure.message:
+                self.flush()
                 self._flush_wal()
         except Exception as error:
             raise self._failure.fail("sync of the store failed", error) from error
@@ -297,16 +321,6 @@ class RocksCursor:
         """The first row at or after `key`."""
         self._iterator.seek(key)
         return self._row()
-
-    def seek_each(self, keys: Sequence[bytes]) -> list[tuple[bytes, bytes] | None]:
-        """`seek` for each of them; sorted keys are cheapest: about 2 µs each."""
-        rows: list[tuple[bytes, bytes] | None] = []
-        iterator = self._iterator
-        seek, valid, key_of, value_of = iterator.seek, iterator.valid, iterator.key, iterator.value
-        for key in keys:
-            seek(key)
-            rows.append((key_of(), value_of()) if valid() else self._row())
-        return rows
 
     def next(self) -> tuple[bytes, bytes] | None:
         """The row after the last one returned; None at the end, and before the first `seek`."""
@@ -397,6 +411,9 @@ def _family_options(family: str, settings: StoreSettings, cache: Any) -> Any:
         table.set_block_size(16 * 1024)  # scans: 1.2 against 1.6 µs a row with 4 KiB
     if family == STATE:
         table.set_bloom_filter(10, False)
+        # Every create with a key asks for a row that is not there.
+        options.set_memtable_prefix_bloom_ratio(0.02)
+        options.set_memtable_whole_key_filtering(True)
         table.set_data_block_index_type(rocksdict.DataBlockIndexType.binary_and_hash())
         table.set_data_block_hash_ratio(0.75)
     options.set_block_based_table_factory(table)

@@ -42,6 +42,8 @@ class PriorityShares:
         if n < 0 or min(available) < 0:
             raise ValueError(f"n {n} and available {available} must be 0 or more")
         left = min(n, sum(available))
+        if available.count(0) == 2 and not any(self._credit):
+            return available[0] and left, available[1] and left, available[2] and left  # as in most queues: nobody to share with
         taken = [0, 0, 0]
         self._forget_credit(available, taken)
         while left:
@@ -62,6 +64,9 @@ class PriorityShares:
     def _serve(self, n: int, available: Shares, taken: list[int]) -> int:
         """Serve up to `n` claims one by one until a class runs out of work; how many were served."""
         active = [i for i in range(3) if taken[i] < available[i]]
+        if len(active) == 1:
+            taken[active[0]] += n  # it pays what it is credited
+            return n
         for served in range(n):
             if any(taken[i] == available[i] for i in active):
                 self._forget_credit(available, taken)

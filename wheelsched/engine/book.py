@@ -1,0 +1,93 @@
+"""The book: jobs that are about to run, or run, with their states decoded and their rows at hand.
+
+A job is claimed and ended from its page, so neither reads the store. The book decides nothing: replicas may hold different pages, and any
+page may be dropped at any time between entries.
+
+`book_agrees`: a page is what the store holds. `Transaction` keeps it so: a new state goes onto the page, and whoever writes a job's row
+drops it. Where rows are replaced behind its back, as by a snapshot, the book is cleared.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import islice
+from typing import Final, Protocol
+
+import msgspec
+
+from wheelsched.core.invariants import invariant
+from wheelsched.model import keys
+from wheelsched.model.rows import JobState, decode_state, job_key_of
+
+# A new job gets a page where it is due so soon, and while the book has room: some 70,000 with payloads of 500 bytes.
+NEAR_MS: Final = 300_000
+ROOM_BYTES: Final = 96 * 1024 * 1024
+# What is read for a claim or an end gets one in any case, and others go for it.
+BYTES_MAX: Final = 128 * 1024 * 1024
+PAGE_BYTES: Final = 900  # beside its row: state, numbers, two entries of dictionaries
+# Where there is no room so many of the oldest go each second, or jobs that nobody claims would fill it for good.
+AGED_PAGES: Final = 1_000
+
+
+class RowReader(Protocol):
+    def multiget(self, family: str, keys: Sequence[bytes], /) -> Sequence[bytes | None]: ...
+
+
+class Page(msgspec.Struct, gc=False):
+    """An unfinished job."""
+
+    state: JobState
+    row: bytes
+
+
+class Book:
+    """Of all groups of a node. `pages` by job id, oldest first; `by_serial`, as a timer names a job."""
+
+    __slots__ = ("_aged_s", "by_serial", "pages", "room_bytes")
+
+    def __init__(self) -> None:
+        self.pages: dict[bytes, Page] = {}
+        self.by_serial: dict[int, Page] = {}
+        self.room_bytes = ROOM_BYTES
+        self._aged_s = 0
+
+    def add(self, state: JobState, row: bytes) -> None:
+        if state.job_id not in self.pages:
+            self.pages[state.job_id] = self.by_serial[state.serial] = Page(state, row)
+            self.room_bytes -= PAGE_BYTES + len(row)
+
+    def add_rows(self, reader: RowReader, rows: Sequence[tuple[bytes, bytes]]) -> None:
+        """Job rows that were just read, with their keys; their states are read here."""
+        states = reader.multiget(keys.STATE, [key[:2] + key[-16:] for key, _ in rows])  # group and id
+        for state, (_, row) in zip(states, rows, strict=True):
+            if state is not None:
+                self.add(decode_state(state), row)
+
+    def drop(self, job_id: bytes) -> None:
+        page = self.pages.pop(job_id, None)
+        if page is not None:
+            self.by_serial.pop(page.state.serial, None)
+            self.room_bytes += PAGE_BYTES + len(page.row)
+
+    def trim(self, now_ms: int) -> None:
+        """Keep the bounds."""
+        while self.room_bytes < (ROOM_BYTES - BYTES_MAX if self._aged_s == now_ms // 1_000 else 1) and self.pages:
+            self._aged_s = now_ms // 1_000
+            for job_id in [*islice(self.pages, AGED_PAGES)]:
+                self.drop(job_id)
+
+    def clear(self) -> None:
+        self.pages.clear()
+        self.by_serial.clear()
+        self.room_bytes = ROOM_BYTES
+
+    def check(self, reader: RowReader, group_of: Callable[[bytes], int]) -> None:
+        """Hold `book_agrees` against the store. For tests: it reads every page."""
+        for job_id, page in self.pages.items():
+            (state,) = reader.multiget(keys.STATE, [keys.state_key(group_of(job_id), job_id)])
+            (row,) = reader.multiget(keys.JOBS, [job_key_of(group_of(job_id), page.state)])
+            invariant(state is not None and decode_state(state) == page.state and row == page.row, "book_agrees", state=page.state)
+        invariant(self.by_serial == {page.state.serial: page for page in self.pages.values()}, "book_agrees", of="serials")
+        invariant(
+            self.room_bytes == ROOM_BYTES - sum(PAGE_BYTES + len(page.row) for page in self.pages.values()), "book_agrees", of="bytes"
+        )

@@ -1,0 +1,172 @@
+"""Rows written behind: the log is durable already, so the database gets the net effect of many entries, not each one.
+
+A state that is replaced meanwhile is written once, and the rows of a job that is made and ended meanwhile never. Four rules carry it:
+
+1. **Nobody can tell.** A read by key looks at what waits; a scan has what waits in its range written first.
+2. **A group's rows go together**, between entries and with the applied index. After a crash the log is applied again from there.
+3. **What is written at once comes after** what waits of the groups it touches.
+4. **The log is kept from where the rows stand.** That follows from 3, for entries are dropped by a range of their group.
+
+Keys begin with their group (`model/keys.py`), but for those of `raft_meta`: who reads one of these has everything written.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from wheelsched.model.keys import RAFT_META, STATE_FAMILIES, group_prefix
+from wheelsched.store import Cursor, Rows
+
+# A write holds the GIL for some 2 us a row, and as long for each KiB: of one group 2 ms at a time, of all 10.
+GROUP_ROWS_MAX: Final = 1_200
+ROWS_MAX: Final = 5_000
+ROW_BYTES: Final = 1_024
+# Where little happens a write stays short, and so does the start after a crash.
+ENTRIES_MAX: Final = 32
+
+Changes = Mapping[str, Mapping[bytes, bytes | None]]
+
+
+class _Waiting:
+    """Of one group. `fresh`: keys that the database has never had. `size`: rows, large ones counting for several."""
+
+    __slots__ = ("entry_count", "fresh", "rows", "size")
+
+    def __init__(self) -> None:
+        self.rows: dict[str, dict[bytes, bytes | None]] = {}
+        self.fresh: list[tuple[str, Iterable[bytes]]] = []
+        self.entry_count = self.size = 0
+
+
+class WritesBehind(ABC):
+    """The reads and writes of `Store`, over those of a database. One thread."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[bytes, _Waiting] = {}  # by group prefix, the longest waiting first
+        self._waiting_size = 0
+
+    # ---- reads
+
+    def get(self, family: str, key: bytes) -> bytes | None:
+        rows = self._waiting_rows(family, key[:2])
+        return rows[key] if key in rows else self._get(family, key)
+
+    def multiget(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]:
+        if len(keys) == 1:
+            return [self.get(family, keys[0])]
+        waiting = [self._waiting_rows(family, prefix) for prefix in {key[:2] for key in keys}]
+        found = self._multiget(family, keys)
+        for rows in waiting:
+            if not rows.keys().isdisjoint(keys):
+                found = [*map(rows.get, keys, found)]
+        return found
+
+    def find(self, family: str, prefixes: Sequence[bytes]) -> Rows:
+        found = self._find(family, prefixes)
+        waiting = {prefix: self._waiting_rows(family, prefix) for prefix in {key[:2] for key in prefixes}}
+        if not any(waiting.values()) or (len(found) == len(prefixes) and not any(key in waiting[key[:2]] for key, _ in found)):
+            return found
+        self._flush(waiting)
+        return self._find(family, prefixes)
+
+    def scan(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
+        self._flush_range(family, start, end)
+        return self._scan(family, start, end, limit)
+
+    def scan_back(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
+        self._flush_range(family, start, end)
+        return self._scan_back(family, start, end, limit)
+
+    def cursor(self, family: str) -> Cursor:
+        self._flush_range(family, b"", b"")
+        return self._cursor(family)
+
+    def _waiting_rows(self, family: str, prefix: bytes) -> Mapping[bytes, bytes | None]:
+        if family == RAFT_META:
+            self.flush()
+        waiting = self._waiting.get(prefix)
+        return {} if waiting is None else waiting.rows.get(family, {})
+
+    # ---- writes
+
+    def write(self, puts: Changes, ranges: Sequence[tuple[str, bytes, bytes]] = ()) -> None:
+        for _, start, end in ranges:
+            self._flush(self._groups_between(start, end))
+        for family, rows in puts.items():
+            if family in STATE_FAMILIES:
+                self._flush({key[:2] for key in rows})
+        self._write(puts, ranges)
+
+    def write_behind(self, group: int, puts: Changes, fresh: Iterable[tuple[str, Iterable[bytes]]] = ()) -> None:
+        prefix = group_prefix(group)
+        waiting = self._waiting.get(prefix) or self._waiting.setdefault(prefix, _Waiting())
+        grown = 0
+        for family, rows in puts.items():
+            if rows:
+                own = waiting.rows.setdefault(family, {})
+                grown -= len(own)
+                own.update(rows)
+                grown += len(own) + sum(map(len, filter(None, rows.values()))) // ROW_BYTES
+        waiting.fresh += fresh
+        waiting.entry_count += 1
+        waiting.size += grown
+        self._waiting_size += grown
+        if waiting.size >= GROUP_ROWS_MAX or waiting.entry_count >= ENTRIES_MAX:
+            self._flush((prefix,))
+        while self._waiting_size > ROWS_MAX:
+            self._flush((next(iter(self._waiting)),))
+
+    def flush(self, group: int | None = None) -> None:
+        self._flush(self._waiting if group is None else (group_prefix(group),))
+
+    def _flush_range(self, family: str, start: bytes, end: bytes) -> None:
+        if family == RAFT_META:
+            self.flush()
+        for prefix in self._groups_between(start, end):
+            if any(start <= key and (key < end or not end) for key in self._waiting[prefix].rows.get(family, ())):
+                self._flush((prefix,))
+
+    def _groups_between(self, start: bytes, end: bytes) -> list[bytes]:
+        """Of those that have rows waiting."""
+        first = start[:2]
+        if end and first == end[:2]:
+            return [first] if first in self._waiting else []
+        return [prefix for prefix in self._waiting if first <= prefix and (prefix < end or not end)]
+
+    def _flush(self, prefixes: Iterable[bytes]) -> None:
+        for prefix in sorted(prefixes):
+            waiting = self._waiting.pop(prefix, None)
+            if waiting is None:
+                continue
+            self._waiting_size -= waiting.size
+            for family, keys in waiting.fresh:
+                rows = waiting.rows[family]
+                for key in keys:
+                    if rows[key] is None:
+                        del rows[key]
+            self._write(waiting.rows, ())
+
+    # ---- the database: each as in `Store`, of what was written to it
+
+    @abstractmethod
+    def _get(self, family: str, key: bytes) -> bytes | None: ...
+
+    @abstractmethod
+    def _multiget(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]: ...
+
+    @abstractmethod
+    def _find(self, family: str, prefixes: Sequence[bytes]) -> Rows: ...
+
+    @abstractmethod
+    def _scan(self, family: str, start: bytes, end: bytes, limit: int) -> Rows: ...
+
+    @abstractmethod
+    def _scan_back(self, family: str, start: bytes, end: bytes, limit: int) -> Rows: ...
+
+    @abstractmethod
+    def _cursor(self, family: str) -> Cursor: ...
+
+    @abstractmethod
+    def _write(self, puts: Changes, ranges: Sequence[tuple[str, bytes, bytes]]) -> None: ...
