@@ -32,6 +32,7 @@ def test_the_demo_accounts_for_every_job_through_a_kill(tmp_path: Path) -> None:
     assert told["good"]
     assert (told["lost"], told["run_twice"], told["keys_created_twice"], told["jobs_nobody_asked_for"]) == (0, 0, 0, 0)
     assert all(kind["created"] == kind["succeeded"] + kind["dead"] for kind in told["kinds"].values())
+    assert list(told["flow"]) == ["rollup", "rates", "invoices", "mails"] and len(told["flow"]["invoices"]) >= 2
     assert told["outage_s"] > 0
     assert (tmp_path / "lateness.png").read_bytes().startswith(b"\x89PNG")
     assert [path.name for path in tmp_path.iterdir()] == ["lateness.png"], "data and logs go when all is well"

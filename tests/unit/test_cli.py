@@ -385,7 +385,7 @@ def finished(
 )
 def test_demo_account_tells_lost_and_doubled_jobs_from_honest_retries(one: Finished, lost: bool, twice: bool) -> None:
     assert (one.lost, one.run_twice) == (lost, twice)
-    account = Account([one], Outage(0, 3, 4), 0, replayed=1, replay_mistakes=0, unknown_jobs=0)
+    account = Account([one], Outage(0, 3, 4), 0, replayed=1, replay_mistakes=0, unknown_jobs=0, flow={"status": "SUCCEEDED", "tasks": {}})
     assert account.good is not (lost or twice)
 
 

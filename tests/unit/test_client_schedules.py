@@ -103,9 +103,23 @@ async def test_a_schedule_says_what_it_was_told() -> None:
         made = await client.schedules.put("poll", "feeds", {"n": 1}, retry=RetryPolicy(max_attempts=3, initial_backoff_s=1), **told)
         assert {name: getattr(made, name) for name in told} == told
         assert (made.queue, made.payload, made.retry["max_attempts"]) == ("feeds", {"n": 1}, 3)
-        assert {*NewSchedule.__struct_fields__} - {"payload"} <= set(Schedule.__struct_fields__)
+        assert {*NewSchedule.__struct_fields__} - {"payload", "tasks"} <= set(Schedule.__struct_fields__)
         assert {*NewSchedule.__struct_fields__} - {"name", "queue", "payload"} == set(ScheduleOptions.__annotations__)
         assert {*NewJob.__struct_fields__} - {"queue", "payload"} == set(JobOptions.__annotations__)
+
+
+async def test_a_schedule_becomes_one_of_flows_whose_results_are_asked_for() -> None:
+    async with served() as (_, client):
+        await client.schedules.put("a", "q", 17, timeout_s=5)
+        await client.schedules.set("a", tasks={"first": {"retry": RetryPolicy(max_attempts=2), "payload": None}})
+        assert (await client.schedules.set("a", priority="bulk")).tasks["first"]["retry"]["max_attempts"] == 2
+        flow = await client.schedules.run("a", data_interval=(utc(1), utc(2)))
+        (job,) = await client.claim("first")
+        assert (job.flow_run, job.payload, job.data_interval) == (flow.job_id, None, DataInterval(from_at=utc(1), to_at=utc(2)))
+        await client.complete(job.lease_token, "succeeded", result=[1])
+        assert await client.jobs.task_result(flow.job_id, "first") == [1]
+        assert (await client.jobs.clear(flow.job_id, tasks=["first"])).tasks["first"].status == "QUEUED"
+        assert await client.jobs.task_result(flow.job_id, "first") is None
 
 
 async def test_what_is_not_named_stays_as_it_is() -> None:

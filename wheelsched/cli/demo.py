@@ -1,10 +1,10 @@
 """`wheelsched demo`: real processes, a real disk, a real kill -9, and an account of every job.
 
 A node (`wheelsched dev`) and two workers run as processes of their own. A few hundred jobs are created over HTTP with
-idempotency keys; some are due at once, most over the next 40 seconds, some are calls to a URL, some fail on purpose. In the middle the
-node is killed and started again on the same data, while jobs go on being created. At the end what the node says of each job is held
-against what the workers, and the server that was called, have noted. With `--cluster` it is three nodes, and the one that leads most is
-killed: demo_cluster.py.
+idempotency keys; some are due at once, most over the next 40 seconds, some are calls to a URL, some fail on purpose, one is a flow.
+In the middle the node is killed and started again on the same data, while jobs go on being created. At the end what the node says of
+each job is held against what the workers, and the server that was called, have noted. With `--cluster` it is three nodes, and the one that
+leads most is killed: demo_cluster.py.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from typing import IO, Any, Final
 
 import click
 
-from wheelsched.cli.demo_plan import KIND_BY_NAME, LEASE_S, QUEUE, STEADY, PlannedJob, planned_jobs, steady_job
+from wheelsched.cli.demo_plan import FLOW_TASK, KIND_BY_NAME, LEASE_S, QUEUE, STEADY, PlannedJob, flow_job, planned_jobs, steady_job
 from wheelsched.cli.demo_receiver import receiving
 from wheelsched.cli.demo_report import Account, Finished, Outage, draw_lateness, print_report, read_runs
 from wheelsched.cli.errors import FAILURE, OK, UNREACHABLE, CommandFailed
@@ -175,6 +175,7 @@ class Demo:
                 if result["status"] >= 300:
                     raise CommandFailed(f"job {job.key} was refused: {result['problem'].get('detail')}")
                 self._acknowledge(job, result["job"]["job_id"])
+        self._flow_id = remote.post("/v1/jobs", flow_job(self.pace * (KILL_AT_S - 2)), headers={"Idempotency-Key": "flow"})["job_id"]
         self.output.say(f"{len(jobs)} jobs created in batches, due over the next {40 * self.pace:.0f} s; some fail on purpose")
 
     def _create_steadily(self) -> None:
@@ -225,7 +226,7 @@ class Demo:
                 finished = self._finished_count()
                 if bar is not None and task is not None and finished is not None:
                     bar.update(task, completed=finished)
-                if until_done and finished is not None and finished >= len(self.acknowledged):
+                if until_done and finished is not None and finished >= len(self.acknowledged) + FLOW_TASK.count:
                     return
                 time.sleep(min(0.25, max(0.0, until_s - time.time())))
 
@@ -241,12 +242,14 @@ class Demo:
         known = {job["job_id"]: job for job in remote.pages(remote.client.jobs.list, key="jobs", limit=None, queue=QUEUE)}
         runs = read_runs(self.data)
         finished = []
-        for job, job_id in self.acknowledged.values():
+        flow = remote.get(f"/v1/jobs/{self._flow_id}")
+        wanted = [(job.kind, job_id) for job, job_id in self.acknowledged.values()]
+        for kind, job_id in wanted + [(FLOW_TASK, task["job_id"]) for task in flow["tasks"].values()]:
             found = known.pop(job_id, None)
             attempts = [] if found is None else remote.get(f"/v1/jobs/{job_id}/attempts")["attempts"]
-            finished.append(Finished(job.kind, job_id, found, attempts, runs.get(job_id, [])))
+            finished.append(Finished(kind, job_id, found, attempts, runs.get(job_id, [])))
         # What is left was made without being asked for: a create that was carried out twice, for one.
-        return Account(finished, outage, self.start_s, replayed, mistakes, unknown_jobs=len(known))
+        return Account(finished, outage, self.start_s, replayed, mistakes, unknown_jobs=len(known), flow=flow)
 
 
 @dataclass(frozen=True, slots=True)

@@ -55,8 +55,9 @@ KINDS: Final = (
 )
 # Created one by one while the node dies and comes back, each sent again with its key until it is answered.
 STEADY: Final = DemoKind("through the kill", 60, 0, 0, {})
+FLOW_TASK: Final = DemoKind("tasks of a flow", 4, 0, 0, {}, run_s=1.0)
 
-KIND_BY_NAME: Final = {kind.name: kind for kind in (*KINDS, STEADY)}
+KIND_BY_NAME: Final = {kind.name: kind for kind in (*KINDS, STEADY, FLOW_TASK)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +77,14 @@ def planned_jobs(start_s: float, callback_url: str, pace: float = 1.0) -> Iterat
 
 def steady_job(number: int) -> PlannedJob:
     return PlannedJob(f"steady-{number}", STEADY, {"queue": QUEUE, "payload": _payload(STEADY)})
+
+
+def flow_job(delay_s: float) -> dict[str, Any]:
+    """A night's billing, in which the invoices fail once."""
+    task = {"queue": QUEUE, "retry": {"initial_backoff_s": 1, "max_backoff_s": 2}}
+    invoices = task | {"after": ["rollup", "rates"], "payload": _payload(FLOW_TASK) | {"fail_times": 1}}
+    tasks = {"rollup": task, "rates": task, "invoices": invoices, "mails": task | {"after": ["invoices"]}}
+    return {"queue": "billing", "delay_s": delay_s, "payload": _payload(FLOW_TASK), "tasks": tasks}
 
 
 def _payload(kind: DemoKind) -> dict[str, Any]:

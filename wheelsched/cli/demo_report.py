@@ -14,6 +14,7 @@ from rich.console import Console, Group
 from rich.panel import Panel
 from rich.text import Text
 
+from wheelsched.cli import flows
 from wheelsched.cli.demo_plan import KIND_BY_NAME, DemoKind
 from wheelsched.cli.output import table_lines
 from wheelsched.cli.queues import seconds
@@ -107,6 +108,7 @@ class Account:
     replayed: int
     replay_mistakes: int
     unknown_jobs: int
+    flow: dict[str, Any]  # as the node tells it; its tasks' jobs are among `finished`
     by_kind: dict[str, list[Finished]] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -125,7 +127,10 @@ class Account:
 
     @property
     def good(self) -> bool:
-        return not (self.lost or self.run_twice or self.replay_mistakes or self.unknown_jobs)
+        return self.flow["status"] == "SUCCEEDED" and not (self.lost or self.run_twice or self.replay_mistakes or self.unknown_jobs)
+
+    def outcomes(self, job_id: object) -> list[str]:
+        return [attempt["outcome"] for one in self.finished if one.job_id == job_id for attempt in one.attempts]
 
     def during_outage(self, one: Finished) -> bool:
         return one.job is not None and self.outage.killed_s - 0.5 <= one.fire_at_s <= self.outage.ready_s
@@ -152,6 +157,7 @@ class Account:
         return {
             "good": self.good,
             "kinds": kinds,
+            "flow": {name: self.outcomes(task["job_id"]) for name, task in self.flow["tasks"].items()},
             "lost": self.lost,
             "run_twice": self.run_twice,
             "keys_repeated": self.replayed,
@@ -191,6 +197,7 @@ def print_report(account: Account, screen: Console) -> None:
     screen.print()
     screen.print(_table(account))
     screen.print()
+    screen.print(_flow(account))
     screen.print(_histogram(account))
     screen.print(_timeline(account))
     screen.print(_verdict(account))
@@ -216,6 +223,14 @@ def _table(account: Account) -> Group:
             style="dim",
         ),
     )
+
+
+def _flow(account: Account) -> Panel:
+    rows = [
+        (name, status, after, ", ".join(account.outcomes(job))) for name, status, _, job, after in flows.task_rows(account.flow["tasks"])
+    ]
+    lines = Text.from_ansi("\n".join(table_lines(("TASK", "STATUS", "AFTER", "ATTEMPTS"), rows)), no_wrap=True)
+    return Panel(lines, title=f"A flow, through the kill: {account.flow['status']}", title_align="left", expand=False)
 
 
 _BOUNDS: Final = (

@@ -9,6 +9,7 @@ from typing import IO, Any, Final
 
 import click
 
+from wheelsched.cli import flows
 from wheelsched.cli.errors import FAILURE, OK
 from wheelsched.cli.many import each, lines_of, once, send, tell_lines
 from wheelsched.cli.options import DURATION, KEY, Session, callback_option, labels_of, remote_options, said, work_options
@@ -34,6 +35,9 @@ def jobs() -> None:
     """
 
 
+jobs.add_command(flows.clear)
+
+
 def _job_options(command: Any) -> Any:
     """What `create` and `set` have in common."""
     command = work_options(command)
@@ -44,6 +48,7 @@ def _job_options(command: Any) -> Any:
 @jobs.command()
 @click.argument("queue", required=False)
 @callback_option
+@flows.tasks_option
 @_job_options
 @click.option("--start-deadline", "start_deadline_s", type=DURATION, help="Skip the job if it has not started this long after its time.")
 @click.option("--key", type=KEY, help="Idempotency-Key: the same key and body give the same job; with --from, the same key and lines.")
@@ -57,6 +62,7 @@ def create(session: Session, queue: str | None, key: str | None, source: IO[byte
       wheelsched jobs create mail --delay 10m --payload '{"to": "ada"}' --key welcome-ada
       wheelsched jobs create report --at 2026-11-01T07:00:00Z --window 1h
       wheelsched jobs create hooks --callback https://api.example.com/paid --payload '{"order": 4711}'
+      wheelsched jobs create orders --tasks '{charge: {}, ship: {after: [charge]}}'
       wheelsched jobs create --from jobs.jsonl
     """
     given = said(options)
@@ -94,13 +100,17 @@ def _with_key(text: bytes, job: dict[str, Any], key: str) -> bytes:
 @click.argument("job_id")
 @remote_options
 def get(session: Session, job_id: str) -> None:
-    """Show a job, whole.
+    """Show a job, whole; the tasks of a flow as a tree.
 
     \b
     Example:
       wheelsched jobs get job_01j9x2m4r8t6v0c3e5g7k9n1p4
     """
-    session.output.document(session.remote.asked(session.client.jobs.get, job_id, fetch_blob=False))
+    job = session.remote.asked(session.client.jobs.get, job_id, fetch_blob=False)
+    tasks = None if session.output.as_json else job.pop("tasks", None)
+    session.output.document(job)
+    if tasks:
+        session.output.table(flows.COLUMNS, flows.task_rows(tasks))
 
 
 @jobs.command("list")

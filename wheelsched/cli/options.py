@@ -55,9 +55,12 @@ class JsonValue(click.ParamType[bytes]):
             except OSError as error:
                 self.fail(f"{value[1:]} cannot be read: {error.strerror}", param, ctx)
         try:
-            return exact.encode(exact.read(text))
+            return exact.encode(self.read(text))
         except ValueError as error:
             self.fail(f'not JSON ({error}); quote it for the shell: \'{{"to": "ada"}}\'', param, ctx)
+
+    def read(self, text: str | bytes) -> Any:
+        return exact.read(text)
 
 
 class IdempotencyKey(click.ParamType[str]):

@@ -10,6 +10,7 @@ from typing import IO, Any, Final
 import click
 
 from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
+from wheelsched.cli.flows import tasks_option
 from wheelsched.cli.jobs import COLUMNS as JOB_COLUMNS
 from wheelsched.cli.jobs import job_cells
 from wheelsched.cli.many import each, lines_of, once, send, tell_lines
@@ -22,7 +23,7 @@ COLUMNS: Final = ("SCHEDULE", "WHEN", "ZONE", "QUEUE", "NEXT RUN", "LAST RUN", "
 # What `set --unset` returns to its default.
 UNSETTABLE: Final = (
     "cron", "time_zone", "every_s", "anchor_at", "start_at", "end_at", "jitter_s", "missed_runs", "starting_deadline_s", "overlap",
-    "max_concurrency", "shadow", "window_s", "start_deadline_s",
+    "max_concurrency", "shadow", "window_s", "start_deadline_s", "tasks",
 )  # fmt: skip
 
 
@@ -89,7 +90,7 @@ def _spec_options(command: Any) -> Any:
         )
     ):
         command = option(command)
-    return _timing_options(callback_option(work_options(command)))
+    return _timing_options(callback_option(tasks_option(work_options(command))))
 
 
 def _whole(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -415,6 +416,7 @@ def _state(schedule: dict[str, Any] | None) -> str:
 @click.option("--delay", "delay_s", type=DURATION, help="How long from now: 90, 10m, 2h30m.")
 @click.option("--payload", type=JSON, metavar="JSON", help="Instead of the schedule's; @FILE or @- reads it.")
 @click.option("--payload-ref", metavar="BLOB", help="The same by reference.")
+@click.option("--covers", "data_interval", nargs=2, metavar="FROM TO", help="Its data_interval, two instants; none by default.")
 @click.option("--key", type=KEY, help="Idempotency-Key: the same key and body give the same run.")
 @remote_options
 def run(session: Session, name: str, key: str | None, **options: Any) -> None:

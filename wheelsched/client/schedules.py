@@ -112,11 +112,13 @@ class _Current(msgspec.Struct):
             if named.keys() & {"payload", "payload_ref"}:  # either takes the place of the other
                 kept.pop("payload", None)
                 kept.pop("payload_ref", None)
+            if named.get("tasks"):  # a flow has none of these
+                kept = {name: value for name, value in kept.items() if name not in ("target", "retry", "timeout_s", "start_deadline_s")}
             if "window_s" in named:
                 del kept["timing"]
             fresh = work_of({name: value for name, value in named.items() if name != "payload"})
             if "retry" in fresh:
-                fresh["retry"] = _raw({**decoded(self.job_template["retry"], dict[str, msgspec.Raw]), **fresh["retry"]})
+                fresh["retry"] = _raw({**decoded(self.job_template.get("retry", b"{}"), dict[str, msgspec.Raw]), **fresh["retry"]})
             if "payload" in named:
                 fresh["payload"] = msgspec.Raw(encode_json(named["payload"]))
             body["job_template"] = _raw({**kept, **fresh})

@@ -292,6 +292,7 @@ class Schedule(_Record, frozen=True, kw_only=True):
     window_s: float | None = None
     priority: str = "default"
     target: Mapping[str, Any] = {}
+    tasks_raw: msgspec.Raw = field(name="tasks", default=_NULL)
     retry: Mapping[str, Any] = {}
     timeout_s: float | None = None
     start_deadline_s: float | None = None
@@ -309,6 +310,11 @@ class Schedule(_Record, frozen=True, kw_only=True):
     @property
     def payload(self) -> Any:
         return _payload(self.payload_raw, self.payload_ref)
+
+    @property
+    def tasks(self) -> Any:
+        """Of a schedule of flows, as they may be sent again; else None."""
+        return decode_json(self.tasks_raw)
 
 
 class Preview(_Record, frozen=True, kw_only=True):

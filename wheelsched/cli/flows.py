@@ -1,0 +1,114 @@
+"""Flows in commands: `--tasks`, the tree of tasks, and `wheelsched jobs clear`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from graphlib import TopologicalSorter
+from typing import Any, Final
+
+import click
+
+from wheelsched.cli import exact
+from wheelsched.cli.options import JsonValue, Session, be_sure, remote_options
+from wheelsched.contract.names import FINAL
+
+Tasks = Mapping[str, Mapping[str, Any]]  # as a flow's answer has them
+
+COLUMNS: Final = ("TASK", "STATUS", "QUEUE", "JOB", "~AFTER")
+_INDENT_MAX: Final = 36  # a chain may be 200 long
+
+
+class _YamlValue(JsonValue):
+    def read(self, text: str | bytes) -> Any:
+        import yaml
+
+        class Loader(yaml.SafeLoader):
+            """JSON has no dates: they stay text."""
+
+        Loader.add_constructor("tag:yaml.org,2002:timestamp", lambda _, node: node.value)
+        try:
+            return super().read(text)
+        except ValueError:
+            try:
+                return super().read(exact.encode(yaml.load(text, Loader)))
+            except (yaml.YAMLError, TypeError, ValueError, RecursionError) as error:
+                raise click.BadParameter(f"neither JSON nor YAML that JSON can say: {error}") from None
+
+
+def _tasks_of(_ctx: click.Context, _param: click.Parameter, text: bytes | None) -> Tasks | None:
+    if text is None:
+        return None
+    tasks = exact.read(text)
+    if not tasks or not isinstance(tasks, dict) or not all(isinstance(task, dict | None) for task in tasks.values()):
+        raise click.BadParameter("write tasks by name, as '{charge: {}, ship: {after: [charge]}}', or @FILE")
+    # In YAML a task of which nothing is said is null. A payload keeps its digits; durations are any number.
+    plain = json.loads(text)
+    return {
+        name: (plain[name] or {}) | ({"payload": exact.encode(task["payload"])} if "payload" in (task or ()) else {})
+        for name, task in tasks.items()
+    }
+
+
+tasks_option: Final = click.option(
+    "--tasks", type=_YamlValue(), metavar="YAML", callback=_tasks_of, help="Make it a flow of these tasks (YAML or JSON); @FILE reads them."
+)
+
+
+def task_rows(tasks: Tasks) -> Iterator[tuple[object, ...]]:
+    """The tasks as a tree, for a table of `COLUMNS`: each below the last one that it comes after."""
+    below: dict[str, list[str]] = {}
+    for name, task in tasks.items():
+        below.setdefault(task["after"][-1] if task["after"] else "", []).append(name)
+
+    def rows(parent: str, indent: str) -> Iterator[tuple[object, ...]]:
+        for name in below.get(parent, ()):
+            task, is_last = tasks[name], name == below[parent][-1]
+            after = ", ".join(task["after"]) + (" (ended)" if task["when"] == "ended" else "")
+            yield f"{indent}{'└─' if is_last else '├─'} {name}", task["status"], task["queue"], task["job_id"], after or None
+            yield from rows(name, (indent + ("   " if is_last else "│  "))[:_INDENT_MAX])
+
+    return rows("", "")
+
+
+@click.command()
+@click.argument("job_id")
+@click.argument("names", nargs=-1, metavar="[TASK]...")
+@click.option("--only", is_flag=True, help="Not the tasks that come after them.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@remote_options
+def clear(session: Session, job_id: str, names: tuple[str, ...], only: bool, yes: bool) -> None:
+    """Run tasks of a flow again: all that did not succeed, or these and what follows them.
+
+    \b
+    Example:
+      wheelsched jobs clear job_01j9x2m4r8t6v0c3e5g7k9n1p4
+      wheelsched jobs clear job_01j9x2m4r8t6v0c3e5g7k9n1p4 invoices --only --yes
+    """
+    if only and not names:
+        raise click.UsageError("--only is for tasks that are named: wheelsched jobs clear JOB_ID TASK --only")
+    output = session.output
+    flow = session.remote.asked(session.client.jobs.get, job_id, fetch_blob=False)
+    tasks = flow.get("tasks", {})
+    if again := _again(tasks, names, following=not only):
+        notes = {"SUCCEEDED": "had succeeded: does its work again, with a new idempotency key"}
+        rows = ((name, tasks[name]["status"], notes.get(tasks[name]["status"])) for name in again)
+        output.table(("TASK", "STATUS", "NOTE"), rows, title="will run again")
+        be_sure(yes, f"run {len(again)} of {len(tasks)} tasks again")
+    # Also where nothing is to run: the node says best what is wrong.
+    after = session.remote.asked(session.client.jobs.clear, job_id, names or None, following=not only)
+    if output.as_json:
+        output.document(after)
+    output.say(f"{job_id} {after['status']}{', nothing to clear' if after['version'] == flow['version'] else ''}")
+
+
+def _again(tasks: Tasks, names: Sequence[str], *, following: bool) -> list[str]:
+    """Which of the tasks that have ended a clear makes run."""
+    if not tasks.keys() >= set(names):
+        return []
+    ended = [name for name, task in tasks.items() if task["status"] in (*FINAL, "UPSTREAM_FAILED")]
+    chosen = set(names) or {name for name in ended if tasks[name]["status"] != "SUCCEEDED"}
+    for name in TopologicalSorter({name: task["after"] for name, task in tasks.items()}).static_order():
+        if ((names and following) or tasks[name]["status"] == "UPSTREAM_FAILED") and chosen.intersection(tasks[name]["after"]):
+            chosen.add(name)
+    return [name for name in ended if name in chosen]
