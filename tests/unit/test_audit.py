@@ -34,6 +34,10 @@ CALLS: list[tuple[str, str, Any, str]] = [
     ("POST", "/v1/queues/mail/dead-letters:discard", {"all": True}, "mail"),
     ("PUT", "/v1/sinks/s", {"url": "https://example.org/", "headers": {"X": "a secret"}}, "s"),
     ("DELETE", "/v1/sinks/s", None, "s"),
+    ("POST", "/v1/jobs:redrive", {"filter": {"queue": "mail"}}, "1 jobs"),
+    ("POST", "/v1/jobs:discard", {"filter": {"queue": "mail"}}, "1 jobs"),
+    ("POST", "/v1/jobs:run", {"filter": {"schedule": "c"}}, "1 jobs"),
+    ("POST", "/v1/jobs:cancel", {"filter": {"schedule": "d"}}, "1 jobs"),
     ("POST", "/v1/signing-secrets:rotate", None, ""),
     ("POST", "/v1/tokens", {"name": "t", "scopes": ["read"]}, "*"),
     ("POST", "/v1/tokens/*:rotate", None, "*"),
@@ -69,7 +73,7 @@ async def test_each_call_that_changes_something_leaves_one_entry(tmp_path: Path)
         last = ""
         for method, path, body, thing in CALLS:
             before = len(await entries(callers))
-            if "DEAD" in path or "dead-letters" in path:
+            if path.endswith((":redrive", ":discard")):
                 last = (await dead_jobs(callers, 1))[0]
                 before = len(await entries(callers))
             if path.endswith(":clear"):

@@ -264,7 +264,7 @@ def test_a_node_that_would_be_open_by_mistake_is_refused_as_usage(call: Call, tm
 
 def test_doctor_tells_that_nothing_can_be_written() -> None:
     """A limit on the size of files stands for a full disk."""
-    command = f"ulimit -f 1; exec {sys.executable} -m wheelsched.cli doctor --json"
+    command = f"ulimit -f 1; exec {sys.executable} -B -m wheelsched.cli doctor --json"  # -B, or it leaves .pyc files cut short
     done = subprocess.run(["bash", "-c", command], capture_output=True, text=True, check=False)
     found = {finding["check"]: finding for finding in json.loads(done.stdout)["findings"]}
     assert done.returncode == 1 and found["disk fsync"]["found"].endswith("File too large")

@@ -14,7 +14,6 @@ from wheelsched.model.access import scope_name
 from wheelsched.node.access import Level
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs/api.md").read_text(encoding="utf-8")
-CONTRACT, _, NOT_BUILT = PAGE.partition("\n## Agreed and not built yet\n")
 DOCUMENT: dict[str, Any] = json.loads(openapi.document())
 
 
@@ -44,12 +43,7 @@ def fields_of(schema: Any) -> set[str]:
 
 
 def test_the_page_and_a_node_have_the_same_calls() -> None:
-    assert calls_on(CONTRACT) == calls_of_a_node()
-
-
-def test_what_the_page_calls_missing_is_missing() -> None:
-    assert calls_on(NOT_BUILT)
-    assert not calls_on(NOT_BUILT) & calls_of_a_node()
+    assert calls_on(PAGE) == calls_of_a_node()
 
 
 def test_the_page_names_all_that_a_caller_may_send() -> None:
@@ -57,7 +51,7 @@ def test_the_page_names_all_that_a_caller_may_send() -> None:
     sent = set().union(*(fields_of(operation.get("requestBody")) for operation in operations))
     sent |= {parameter["name"] for operation in operations for parameter in operation.get("parameters", ()) if parameter["in"] == "query"}
     assert sent
-    code = re.findall(r"`[^`]+`", re.sub(r"(?s)```.*?```", "", CONTRACT))
+    code = re.findall(r"`[^`]+`", re.sub(r"(?s)```.*?```", "", PAGE))
     missing = sent - set(re.findall(r"\w+", " ".join(code)))
     assert not missing
 
@@ -69,7 +63,7 @@ def test_the_page_names_every_error() -> None:
 
 def test_the_page_says_which_token_each_call_needs() -> None:
     """Written down twice on purpose: a scope that slipped in the routes would let in whom nobody meant."""
-    table = CONTRACT.partition("\n| scope | calls |\n")[2].partition("\n\n")[0]
+    table = PAGE.partition("\n| scope | calls |\n")[2].partition("\n\n")[0]
     said = {}
     for line in table.splitlines()[1:]:
         _, who, calls, _ = line.split("|")

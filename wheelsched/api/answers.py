@@ -251,14 +251,14 @@ def lateness(quantiles: Quantiles | None) -> shapes.LatenessInfo:
 # --- schedules ------------------------------------------------------------------------------------------------------------------
 
 
-def schedule(record: ScheduleRecord) -> shapes.Schedule:
+def schedule(record: ScheduleRecord, *, has_content: bool = True) -> shapes.Schedule:
     definition, course = record.definition, record.course
     deadline_ms = definition.starting_deadline_ms
     shown = shapes.Schedule(
         schedule_id=format_schedule_id(definition.schedule_id),
         name=definition.name,
         words=record.words,
-        job_template=_template(definition),
+        job_template=_template(definition, has_content),
         jitter_s=to_seconds(definition.jitter_ms),
         missed_runs=shapes.MissedRunsInfo(
             policy=cast(MissedPolicy, Missed(definition.missed).name.lower()),
@@ -286,21 +286,20 @@ def schedule(record: ScheduleRecord) -> shapes.Schedule:
     return shown
 
 
-def _template(definition: Definition) -> shapes.JobTemplateInfo:
+def _template(definition: Definition, has_content: bool) -> shapes.JobTemplateInfo:
     spec = decode_spec(definition.spec)
-    asked = _asked_of_flow(spec) if spec.graph else _asked(spec)
-    return shapes.JobTemplateInfo(
-        queue=definition.queue, priority=PRIORITY_NAMES[definition.priority], **_content(spec, definition.payload), **asked
-    )
+    content = _content(spec, definition.payload) if has_content else {}
+    asked = _asked_of_flow(spec, has_content) if spec.graph else _asked(spec)
+    return shapes.JobTemplateInfo(queue=definition.queue, priority=PRIORITY_NAMES[definition.priority], **content, **asked)
 
 
-def _asked_of_flow(spec: JobSpec) -> dict[str, Any]:
+def _asked_of_flow(spec: JobSpec, has_content: bool) -> dict[str, Any]:
     graph = decode_graph(spec.graph)
     shown = {}
     for task in graph.tasks:
         own = decode_spec(task.spec)
         members = shown[task.name] = _in_graph(graph, task) | _asked(own)
-        if task.payload or own.payload_ref:
+        if has_content and (task.payload or own.payload_ref):
             members |= _content(own, task.payload)
         if task.priority != -1:
             members["priority"] = PRIORITY_NAMES[task.priority]

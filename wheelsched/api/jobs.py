@@ -11,7 +11,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import astuple, replace
 
-from wheelsched.api import answers, blobs, cursors, flows, history
+from wheelsched.api import answers, blobs, cursors, flows, history, privacy
 from wheelsched.api.batches import BATCHES
 from wheelsched.api.idempotency import checked_key, digest, fingerprint, header_key
 from wheelsched.api.items import decode_envelope, in_turns, refused, results_json
@@ -43,7 +43,8 @@ from wheelsched.model.flows import TaskState, decode_graph, task_queues
 from wheelsched.model.rows import AttemptRow, JobSpec, encode_spec
 from wheelsched.model.states import Status, status_of
 from wheelsched.node import Node
-from wheelsched.node.views import JobFilter, JobRecord
+from wheelsched.node.pages import in_slices
+from wheelsched.node.views import JobFilter, JobPage, JobRecord
 
 _PRIORITIES: Final = {"critical": 0, "default": 1, "bulk": 2}
 _DAYS_MS: Final = limits.DELAY_S_MAX * 1000
@@ -462,15 +463,20 @@ async def _record_after(node: Node, request: Request, job_id: bytes) -> JobRecor
 
 
 async def get(node: Node, request: Request) -> Response:
-    return _answer(200, await record_of(node, request, job_id_of(request)))
+    return _answer(node, request, 200, await record_of(node, request, job_id_of(request)))
 
 
-def _answer(status: int, record: JobRecord) -> Response:
-    return Response(status, encode(answers.job(record)), headers=(answers.etag(record.state.version),))
+def _answer(node: Node, request: Request, status: int, record: JobRecord) -> Response:
+    return Response(status, encode(privacy.job(node, request, record)), headers=(answers.etag(record.state.version),))
 
 
 async def attempts(node: Node, request: Request) -> Response:
-    return ok(history.attempts(*await _history(node, request)))
+    record, rows = await _history(node, request)
+    shown = history.attempts(record, rows)
+    if privacy.hides(node, request, record.state.queue):
+        for attempt in shown.attempts:
+            attempt.error = msgspec.Raw(b"null")
+    return ok(shown)
 
 
 async def events(node: Node, request: Request) -> Response:
@@ -492,7 +498,12 @@ async def list_jobs(node: Node, request: Request) -> Response:
     seal = cursors.Seal(node.settings.cluster.name, "jobs", wanted)
     position = cursors.position_of(query, seal)
     found = await node.jobs.page(wanted, cursor=position, limit=limit)
-    return ok(shapes.JobPage(jobs=[answers.job(record) for record in found.jobs], next_cursor=seal.cursor(found.cursor)))
+    return await page_of(node, request, found, seal, is_basic=wanted.is_basic)
+
+
+async def page_of(node: Node, request: Request, page: JobPage, seal: cursors.Seal, *, is_basic: bool = False) -> Response:
+    shown = [privacy.job(node, request, job, is_basic=is_basic) async for some in in_slices(page.jobs, _ITEMS_AT_ONCE) for job in some]
+    return ok(shapes.JobPage(jobs=shown, next_cursor=seal.cursor(page.cursor)))
 
 
 def _filter(request: Request) -> JobFilter:
@@ -511,8 +522,9 @@ def _filter(request: Request) -> JobFilter:
         labels.append((key, value))
     from_ms, to_ms = bound_of(query, "from", 0), bound_of(query, "to", 2**62)
     return JobFilter(
-        request.tenant, name_in(request, "queue"), frozenset(statuses), tuple(labels), from_ms, to_ms, name_in(request, "schedule")
-    )
+        request.tenant, name_in(request, "queue"), frozenset(statuses), tuple(labels), from_ms, to_ms, name_in(request, "schedule"),
+        descending=choice_in(request, "order", "asc", "desc") == "desc", is_basic=choice_in(request, "view", "full", "basic") == "basic",
+    )  # fmt: skip
 
 
 def name_in(request: Request, parameter: str) -> str:
@@ -619,7 +631,7 @@ async def delete(node: Node, request: Request) -> Response:
         raise refusal(reply)
     record = await _record_after(node, request, job_id)
     assert reply.state is not None
-    return _answer(202 if status_of(reply.state, 0) is Status.CANCEL_REQUESTED else 200, record)
+    return _answer(node, request, 202 if status_of(reply.state, 0) is Status.CANCEL_REQUESTED else 200, record)
 
 
 async def run(node: Node, request: Request) -> Response:
@@ -650,7 +662,7 @@ async def clear(node: Node, request: Request) -> Response:
 async def _changed(node: Node, request: Request, job_id: bytes, reply: Reply) -> Response:
     if reply.refusal:
         raise refusal(reply)
-    return _answer(200, await _record_after(node, request, job_id))
+    return _answer(node, request, 200, await _record_after(node, request, job_id))
 
 
 async def discard(node: Node, request: Request) -> Response:

@@ -43,6 +43,8 @@ _EXAMPLES: Final[dict[str, Any]] = {
     "HeartbeatBatch": {"heartbeats": [{"token": _TOKEN}]},
     "CompletionBatch": {"completions": [{"token": _TOKEN, "outcome": "succeeded"}]},
     "QueuePut": {"max_concurrency": 50, "rate_per_s": 100, "lease_s": 60},
+    "BulkRequest": {"filter": {"queue": "mail", "labels": {"campaign": "autumn"}}, "dry_run": True},
+    "BulkRedrive": {"filter": {"queue": "mail"}, "limit": 300, "spread_s": 60},
     "DeadSelection": {"job_ids": [_JOB_ID]},
     "DeadRedrive": {"all": True, "error_contains": "timeout", "spread_s": 600},
     "ScheduleCreate": {
@@ -225,7 +227,7 @@ def _answer(route: Route, status: int, model: type | None) -> dict[str, Any]:
         return answer | {"content": {"text/html": {"schema": {"type": "string"}}}}
     if status == 204:
         return answer
-    schema = {"type": "object"} if model is None else _ref(model)
+    schema = {"type": "object"} if model is None else {} if model is msgspec.Raw else _ref(model)
     headers = []
     if model in (shapes.Job, shapes.Schedule):
         headers.append("ETag")

@@ -28,6 +28,7 @@ class PassedOn(msgspec.Struct, array_like=True, frozen=True):
     request_id: str
     tenant: str
     actor: str
+    scopes: int
     queues: tuple[str, ...] | None
     traceparent: str
     number: int
@@ -95,7 +96,8 @@ class Passing:
             raise InvalidRequest(f"{passed.method} {passed.path} is no call here: the nodes run different releases")
         request = Request(
             self._front, passed.method, passed.path, passed.headers, passed.body, passed.request_id, passed.name, passed.query,
-            passed.tenant, Principal(passed.actor, passed.tenant, 0, passed.queues), passed.traceparent, passed.number, passed.author,
+            passed.tenant, Principal(passed.actor, passed.tenant, passed.scopes, passed.queues), passed.traceparent, passed.number,
+            passed.author,
         )  # fmt: skip
         self._node.leaders.require(route.group(self._node, request))
         response = await self._do(route, request)
@@ -106,5 +108,5 @@ def _passed_on(route: Route, request: Request) -> PassedOn:
     headers = {param.name: value for param in route.headers if (value := request.headers.get(param.name)) is not None}
     return PassedOn(
         route.method, route.path, request.name, request.query, headers, request.body, request.request_id, request.tenant, request.actor,
-        request.caller.queues, request.traceparent, request.number, request.author,
+        request.caller.scopes, request.caller.queues, request.traceparent, request.number, request.author,
     )  # fmt: skip

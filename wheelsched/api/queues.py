@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from wheelsched.api import answers, cursors
 from wheelsched.api.idempotency import fingerprint, header_key
-from wheelsched.api.jobs import choice_in, name_in
+from wheelsched.api.jobs import choice_in, name_in, page_of
 from wheelsched.api.overview import KEEP_S
 from wheelsched.api.request import Request, Response, ok
 from wheelsched.contract import bodies, shapes
@@ -94,7 +94,7 @@ def _settings(model: shapes.QueuePut) -> QueueSettings:
         retention_ms=ms_of(model.retention_s, usual.retention_ms),
         weights=(given(weights.critical, critical), given(weights.default, default), given(weights.bulk, bulk)),
         late_after_ms=ms_of(model.late_after_s, usual.late_after_ms),
-        private=model.private,
+        private=given(model.private, False),
     )
 
 
@@ -122,7 +122,7 @@ async def dead_letters(node: Node, request: Request) -> Response:
     found = await node.jobs.page(wanted, cursor=position, limit=limit)
     if not found.jobs and position is None and await node.queues.view(request.tenant, wanted.queue) is None:
         raise NotFound(f"no queue {wanted.queue}; it exists from its first job, claim or setting")
-    return ok(shapes.JobPage(jobs=[answers.job(record) for record in found.jobs], next_cursor=seal.cursor(found.cursor)))
+    return await page_of(node, request, found, seal)
 
 
 async def redrive(node: Node, request: Request) -> Response:

@@ -6,18 +6,22 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, get_args
 
+import msgspec
+
 from wheelsched.api import (
     admin,
     attempts,
     audit,
     backups,
     blobs,
+    bulk,
     callbacks,
     claims,
     cluster,
     console,
     events,
     forecast,
+    inspection,
     jobs,
     keeping,
     overview,
@@ -80,7 +84,7 @@ class Route:
     strict: bool = True
     # End of file while it is answered means that the client hung up, and cancels it.
     is_poll: bool = False
-    # It may take minutes, little of them on the loop: it takes no turn.
+    # It may take long, little of it on the loop at a time. It takes no turn: a full batch would wait for its end, and all behind that.
     is_long: bool = False
     plain: bool = False
     # What each of many items has, and a body besides them seldom: they are counted by it.
@@ -142,6 +146,8 @@ _JOB_FILTER: Final = (
     Param("schedule", _NAME, "Runs of this schedule."),
     Param("from", _INSTANT, "`fire_at` at or after this instant."),
     Param("to", _INSTANT, "`fire_at` before this instant."),
+    Param("order", {"enum": ["asc", "desc"], "default": "asc"}, "`desc`: the newest `fire_at` first."),
+    Param("view", {"enum": ["full", "basic"], "default": "full"}, "`basic`: `error_summary` for payload, result, progress and last_error."),
 )
 _AUDIT: Final = (
     Param("from", _INSTANT, "Changes at or after this instant."),
@@ -188,8 +194,8 @@ ROUTES: Final = (
           body=shapes.JobCreate, answers={201: shapes.Job, 200: shapes.Job}, errors=(409, 413, 415, 422, 429),
           headers=(_KEY,), creates=True),
     Route(method="GET", path="/v1/jobs", scope=_READ, keeps=keeping.query,
-          handler=jobs.list_jobs, tag="jobs", summary="List jobs, newest fire_at last.",
-          answers={200: shapes.JobPage}, query=_JOB_FILTER + _PAGING),
+          handler=jobs.list_jobs, tag="jobs", summary="List jobs by fire_at.",
+          answers={200: shapes.JobPage}, query=_JOB_FILTER + _PAGING, is_long=True),
     Route(method="POST", path="/v1/jobs:batch", scope=_PRODUCE, keeps=keeping.by_handler,
           handler=jobs.create_batch, tag="jobs",
           summary="Create up to 1,000 jobs; each has its own result.", body=shapes.JobBatch, answers={200: shapes.JobResults},
@@ -209,6 +215,15 @@ ROUTES: Final = (
     Route(method="GET", path="/v1/jobs/{job_id}/events", scope=_READ, keeps=keeping.job,
           handler=jobs.events, tag="jobs", summary="Every transition of a job.",
           answers={200: shapes.Events}, errors=(404,), group=_of_job),
+    Route(method="GET", path="/v1/jobs/{job_id}/payload", scope=_READ, keeps=keeping.job,
+          handler=inspection.payload, tag="jobs", summary="A job's payload, byte for byte, as an attachment.",
+          answers={200: msgspec.Raw}, errors=(404,), group=_of_job),
+    Route(method="GET", path="/v1/jobs/{job_id}/result", scope=_READ, keeps=keeping.job,
+          handler=inspection.result, tag="jobs", summary="A job's result, byte for byte, as an attachment.",
+          answers={200: msgspec.Raw}, errors=(404,), group=_of_job),
+    Route(method="GET", path="/v1/jobs/{job_id}/waiting", scope=_READ, keeps=keeping.by_handler,
+          handler=inspection.waiting, tag="jobs", summary="Why a job does not run.",
+          answers={200: insight.Waiting}, errors=(404,), is_long=True),
     Route(method="POST", path="/v1/jobs/{job_id}:run", scope=_PRODUCE, keeps=keeping.job,
           handler=jobs.run, tag="jobs", summary="Fire a waiting job now.",
           body=shapes.Nothing, body_optional=True, answers={200: shapes.Job}, errors=(404, 409, 415), group=_of_job),
@@ -221,15 +236,30 @@ ROUTES: Final = (
     Route(method="POST", path="/v1/jobs/{job_id}:discard", scope=_OPERATE, keeps=keeping.job_elsewhere,
           handler=jobs.discard, tag="jobs", summary="Forget a DEAD job.",
           body=shapes.Nothing, body_optional=True, answers={200: shapes.Discarded}, errors=(404, 409, 415)),
+    Route(method="POST", path="/v1/jobs:cancel", scope=_OPERATE, keeps=keeping.by_handler,
+          handler=bulk.cancel_many, tag="jobs", summary="Cancel jobs, up to 1,000 a call; or count them.",
+          body=insight.BulkRequest, answers={200: insight.BulkResult}, errors=(413, 415), is_long=True),
+    Route(method="POST", path="/v1/jobs:run", scope=_OPERATE, keeps=keeping.by_handler,
+          handler=bulk.run_many, tag="jobs", summary="Fire waiting jobs now, up to 1,000 a call; or count them.",
+          body=insight.BulkRequest, answers={200: insight.BulkResult}, errors=(413, 415), is_long=True),
+    Route(method="POST", path="/v1/jobs:redrive", scope=_OPERATE, keeps=keeping.by_handler,
+          handler=bulk.redrive_many, tag="jobs", summary="Run DEAD jobs again, up to 1,000 a call; or count them.",
+          body=insight.BulkRedrive, answers={200: insight.BulkResult}, errors=(413, 415), is_long=True),
+    Route(method="POST", path="/v1/jobs:discard", scope=_OPERATE, keeps=keeping.by_handler,
+          handler=bulk.discard_many, tag="jobs", summary="Forget DEAD jobs, up to 1,000 a call; or count them.",
+          body=insight.BulkRequest, answers={200: insight.BulkResult}, errors=(413, 415), is_long=True),
+    Route(method="GET", path="/v1/dead-letters", scope=_READ, keeps=keeping.query,
+          handler=inspection.dead_letter_groups, tag="queues", summary="The newest 20,000 DEAD jobs grouped by error; up to 10 s old.",
+          answers={200: insight.DeadLetterSummary}, query=_JOB_FILTER[:1], is_long=True),
     Route(method="GET", path="/v1/overview", scope=_READ,
           handler=overview.overview, tag="queues", summary="What needs a look, sums of all queues, and the last hour; up to 2 s old.",
-          answers={200: insight.Overview}),
+          answers={200: insight.Overview}, is_long=True),
     Route(method="GET", path="/v1/queues", scope=_READ, keeps=keeping.by_handler,
           handler=queues.list_queues, tag="queues", summary="List queues, by name or the worst first.",
-          answers={200: shapes.QueuePage}, query=(_PREFIX, _QUEUE_ORDER, *_PAGING)),
+          answers={200: shapes.QueuePage}, query=(_PREFIX, _QUEUE_ORDER, *_PAGING), is_long=True),
     Route(method="GET", path="/v1/queues/{queue}", scope=_READ, keeps=keeping.queue,
           handler=queues.get, tag="queues", summary="Depth, lateness and settings of a queue.",
-          answers={200: shapes.Queue}, errors=(404,)),
+          answers={200: shapes.Queue}, errors=(404,), is_long=True),
     Route(method="PUT", path="/v1/queues/{queue}", scope=_OPERATE, keeps=keeping.queue,
           handler=queues.put, tag="queues", summary="Replace a queue's settings.",
           body=shapes.QueuePut, answers={200: shapes.Queue}, errors=(413, 415, 429), group=_of_settings),
@@ -331,7 +361,7 @@ ROUTES: Final = (
           query=_PAGING, group=_of_schedule),
     Route(method="GET", path="/v1/forecast", scope=_READ,
           handler=forecast.forecast, tag="schedules",
-          summary="Jobs that will be due, by minute and queue.", answers={200: shapes.Forecast}, query=_FORECAST),
+          summary="Jobs that will be due, by minute and queue.", answers={200: shapes.Forecast}, query=_FORECAST, is_long=True),
     Route(method="POST", path="/v1/time-zones:reload", scope=_ADMIN, level=_CLUSTER,
           handler=schedules.reload_zones, tag="schedules",
           summary="Read the time-zone data again; waiting runs of zones that changed move.", body=shapes.Nothing, body_optional=True,

@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api import answers, blobs, cursors, jobs
+from wheelsched.api import answers, blobs, cursors, jobs, privacy
 from wheelsched.api.idempotency import fingerprint, header_key
 from wheelsched.api.items import decode_envelope, in_turns, refused
 from wheelsched.api.request import Request, Response, ok
@@ -55,8 +55,8 @@ async def create(node: Node, request: Request) -> Response:
     record, is_new = await node.schedules.put(definition, create=True, paused=_paused(model), author=request.author)
     location = b"Location: /v1/schedules/%b\r\n" % record.definition.name.encode()
     if is_new:
-        return _answer(201, record, location)
-    return _answer(200, record, location, b"Idempotent-Replayed: true\r\n")
+        return _answer(node, request, 201, record, location)
+    return _answer(node, request, 200, record, location, b"Idempotent-Replayed: true\r\n")
 
 
 def _digest(key: str) -> bytes:
@@ -68,7 +68,7 @@ async def put(node: Node, request: Request) -> Response:
     model = bodies.decode(shapes.SchedulePut, request.body)
     _check_same_name(model.name, name)
     record, is_new = await _put(node, request, name, model, jobs.if_match(request))
-    return _answer(201 if is_new else 200, record, *((b"Location: /v1/schedules/%b\r\n" % name.encode(),) if is_new else ()))
+    return _answer(node, request, 201 if is_new else 200, record, *((b"Location: /v1/schedules/%b\r\n" % name.encode(),) if is_new else ()))
 
 
 async def _put(
@@ -98,7 +98,7 @@ async def patch(node: Node, request: Request) -> Response:
         return _definition(node, request, model, existing)
 
     record, _ = await _change(node, request, name, change, jobs.if_match(request), paused=_paused(model))
-    return _answer(200, record)
+    return _answer(node, request, 200, record)
 
 
 async def _change(
@@ -361,8 +361,8 @@ def missing(name: str) -> NotFound:
     return NotFound(f"no schedule {name}")
 
 
-def _answer(status: int, record: ScheduleRecord, *headers: bytes) -> Response:
-    return Response(status, encode(answers.schedule(record)), headers=(*headers, answers.etag(record.definition.version)))
+def _answer(node: Node, request: Request, status: int, record: ScheduleRecord, *headers: bytes) -> Response:
+    return Response(status, encode(privacy.schedule(node, request, record)), headers=(*headers, answers.etag(record.definition.version)))
 
 
 async def get(node: Node, request: Request) -> Response:
@@ -370,7 +370,7 @@ async def get(node: Node, request: Request) -> Response:
     record = await node.schedules.read(request.tenant, name)
     if record is None:
         raise missing(name)
-    return _answer(200, record)
+    return _answer(node, request, 200, record)
 
 
 async def list_schedules(node: Node, request: Request) -> Response:
@@ -386,7 +386,7 @@ async def list_schedules(node: Node, request: Request) -> Response:
     next_cursor = seal.cursor(after.encode() if after is not None else None)
     shown = []
     for record in records:
-        shown.append(answers.schedule(record))
+        shown.append(privacy.schedule(node, request, record))
         if recent:
             shown[-1].recent_runs = [answers.recent_run(run) for run in record.recent_runs if not run.job_id or request.may_name(run.queue)]
         if len(shown) % _SHOWN_AT_ONCE == 0:
@@ -416,7 +416,7 @@ async def resume(node: Node, request: Request) -> Response:
 
 async def _pause(node: Node, request: Request, paused: bool, note: str = "") -> Response:
     name = name_of(request)
-    return _answer(200, await node.schedules.pause(request.tenant, name, paused, note=note, author=request.author))
+    return _answer(node, request, 200, await node.schedules.pause(request.tenant, name, paused, note=note, author=request.author))
 
 
 async def preview(node: Node, request: Request) -> Response:
@@ -508,7 +508,7 @@ async def list_runs(node: Node, request: Request) -> Response:
         raise missing(name)
     return ok(
         shapes.RunPage(
-            jobs=[answers.job(record) for record in page.jobs if request.may_name(record.state.queue)],
+            jobs=[privacy.job(node, request, record) for record in page.jobs if request.may_name(record.state.queue)],
             skipped=[answers.skipped(row) for row in page.skipped],
             next_cursor=seal.cursor(page.cursor),
         )

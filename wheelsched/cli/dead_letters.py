@@ -48,6 +48,26 @@ def list_(session: Session, queue: str, limit: int) -> None:
         session.output.say(f"the first {limit}; --limit shows more")
 
 
+@dead_letters.command()
+@click.argument("queue", required=False)
+@remote_options
+def errors(session: Session, queue: str | None) -> None:
+    """Group DEAD jobs by their error, the most first.
+
+    \b
+    Example:
+      wheelsched dead-letters errors
+      wheelsched jobs redrive --error-group 5f1c09ab77d2e310 --rate 5
+    """
+    answer = session.remote.asked(session.client.dead_letters.errors, queue)
+    if session.output.as_json:
+        session.output.document(answer)
+    rows = ([group[name] for name in ("error_group", "queue", "jobs", "last_at", "error")] for group in answer["groups"])
+    session.output.table(("GROUP", "QUEUE", ">JOBS", "LAST", "~ERROR"), rows)
+    if not answer["is_exact"]:
+        session.output.say(f"of the newest {answer['jobs']:,}; there are more")
+
+
 def _choice_options(command: Any) -> Any:
     for option in reversed(
         (

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import json
 import uuid
-from collections.abc import Callable
 from typing import IO, Any, Final
 
 import click
 
 from wheelsched.cli import flows
+from wheelsched.cli.bulk import change_many, choice_options, filter_options
 from wheelsched.cli.errors import FAILURE, OK
 from wheelsched.cli.many import each, lines_of, once, send, tell_lines
-from wheelsched.cli.options import DURATION, KEY, Session, callback_option, labels_of, remote_options, said, work_options
+from wheelsched.cli.options import DURATION, KEY, Session, callback_option, remote_options, said, work_options
 from wheelsched.cli.output import short
-
-STATUSES: Final = ("SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "CANCEL_REQUESTED", "SUCCEEDED", "DEAD", "CANCELLED", "SKIPPED")
+from wheelsched.contract.names import BulkVerb
 
 COLUMNS: Final = ("JOB", "QUEUE", "STATUS", "FIRE AT", ">ATTEMPT", "PRIORITY", "~LAST ERROR")
 
@@ -113,25 +112,32 @@ def get(session: Session, job_id: str) -> None:
         session.output.table(flows.COLUMNS, flows.task_rows(tasks))
 
 
+@jobs.command()
+@click.argument("job_id")
+@remote_options
+def why(session: Session, job_id: str) -> None:
+    """Tell why a job does not run.
+
+    \b
+    Example:
+      wheelsched jobs why job_01j9x2m4r8t6v0c3e5g7k9n1p4
+    """
+    answer = session.remote.asked(session.client.jobs.waiting, job_id)
+    if session.output.as_json:
+        session.output.document(answer)
+    ahead = answer["ahead"] and f", behind {answer['ahead']:,}{' or more' * (answer['ahead'] >= 1_000)}"
+    session.output.say(f"{answer['status']} since {answer['since']}{ahead or ''}")
+    if answer["reasons"]:
+        session.output.table(("REASON", "DETAIL"), [(reason["code"], reason["detail"]) for reason in answer["reasons"]])
+
+
 @jobs.command("list")
-@click.option("--queue", help="Only this queue.")
-@click.option("--status", type=click.Choice(STATUSES, case_sensitive=False), help="Only this status.")
-@click.option("--label", "labels", multiple=True, metavar="KEY=VALUE", callback=labels_of, help="Only with this label; may be repeated.")
-@click.option("--from", "from_", metavar="INSTANT", help="fire_at at or after.")
-@click.option("--to", metavar="INSTANT", help="fire_at before.")
+@filter_options
+@click.option("--newest-first", is_flag=True, help="The other way round.")
 @click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="At most so many.")
 @click.option("--all", "everything", is_flag=True, help="No limit.")
 @remote_options
-def list_(
-    session: Session,
-    queue: str | None,
-    status: str | None,
-    labels: dict[str, str],
-    from_: str | None,
-    to: str | None,
-    limit: int,
-    everything: bool,
-) -> None:
+def list_(session: Session, newest_first: bool, limit: int, everything: bool, **chosen: Any) -> None:
     """List jobs, newest fire_at last.
 
     \b
@@ -139,18 +145,8 @@ def list_(
       wheelsched jobs list --queue mail --status DEAD
       wheelsched jobs list --label order=4711 --all --json
     """
-    found = list(
-        session.remote.pages(
-            session.client.jobs.list,
-            key="jobs",
-            limit=None if everything else limit,
-            queue=queue,
-            status=status and status.upper(),
-            labels=labels,
-            from_at=from_,
-            to_at=to,
-        )
-    )
+    order = "desc" if newest_first else None
+    found = list(session.remote.pages(session.client.jobs.list, key="jobs", limit=None if everything else limit, order=order, **chosen))
     if session.output.as_json:
         session.output.document({"jobs": found})
         return
@@ -159,60 +155,69 @@ def list_(
         session.output.say(f"the first {limit}; --all shows the rest")
 
 
-def _each(session: Session, job_ids: tuple[str, ...], act: Callable[[str], object]) -> int:
+def _change(session: Session, verb: BulkVerb, job_ids: tuple[str, ...], options: dict[str, Any]) -> int:
+    """Jobs that are merely named go one by one, so that each has its line."""
+    if not job_ids or any(value for name, value in options.items() if name != "yes"):
+        return change_many(session, verb, job_ids, **options)
+    act = getattr(session.client.jobs, verb)
     return each(session, job_ids, act, told=lambda job: str((job or {}).get("status", "gone")), key="jobs", member="job_id")
 
 
 @jobs.command()
-@click.argument("job_ids", nargs=-1, required=True, metavar="JOB_ID...")
+@choice_options
 @remote_options
-def cancel(session: Session, job_ids: tuple[str, ...]) -> int:
+def cancel(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
     """Cancel jobs; a running one is told to stop.
 
     \b
     Example:
       wheelsched jobs cancel job_01j9x2m4r8t6v0c3e5g7k9n1p4
+      wheelsched jobs cancel --queue mail --label campaign=autumn --dry-run
     """
-    return _each(session, job_ids, session.client.jobs.cancel)
+    return _change(session, "cancel", job_ids, options)
 
 
 @jobs.command()
-@click.argument("job_ids", nargs=-1, required=True, metavar="JOB_ID...")
+@choice_options
 @remote_options
-def run(session: Session, job_ids: tuple[str, ...]) -> int:
+def run(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
     """Fire SCHEDULED or RETRYING jobs now.
 
     \b
     Example:
       wheelsched jobs run job_01j9x2m4r8t6v0c3e5g7k9n1p4
+      wheelsched jobs run --queue mail --status RETRYING
     """
-    return _each(session, job_ids, session.client.jobs.run)
+    return _change(session, "run", job_ids, options)
 
 
 @jobs.command()
-@click.argument("job_ids", nargs=-1, required=True, metavar="JOB_ID...")
+@choice_options
+@click.option("--rate", "rate_per_s", type=click.FloatRange(min=0.001), help="So many a second; Ctrl-C leaves the rest DEAD.")
 @remote_options
-def redrive(session: Session, job_ids: tuple[str, ...]) -> int:
+def redrive(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
     """Let DEAD jobs run again, with the same idempotency key.
 
     \b
     Example:
       wheelsched jobs redrive job_01j9x2m4r8t6v0c3e5g7k9n1p4
+      wheelsched jobs redrive --queue mail --rate 5
     """
-    return _each(session, job_ids, session.client.jobs.redrive)
+    return _change(session, "redrive", job_ids, options)
 
 
 @jobs.command()
-@click.argument("job_ids", nargs=-1, required=True, metavar="JOB_ID...")
+@choice_options
 @remote_options
-def discard(session: Session, job_ids: tuple[str, ...]) -> int:
+def discard(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
     """Remove DEAD jobs.
 
     \b
     Example:
       wheelsched jobs discard job_01j9x2m4r8t6v0c3e5g7k9n1p4
+      wheelsched jobs discard --error-group 5f1c09ab77d2e310 --yes
     """
-    return _each(session, job_ids, session.client.jobs.discard)
+    return _change(session, "discard", job_ids, options)
 
 
 @jobs.command("set")

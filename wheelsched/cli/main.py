@@ -25,6 +25,7 @@ COMMANDS: Final = {
     "dev": ("serve", "dev", "Run one node for development, here and now."),
     "serve": ("serve", "serve", "Run a node from a settings file."),
     "demo": ("demo", "demo", "See it work: jobs, workers, a kill -9, and nothing lost."),
+    "top": ("top", "top", "What is late, since when and why."),
     "jobs": ("jobs", "jobs", "Create, look at and change jobs."),
     "blobs": ("blobs", "blobs", "Large payloads: upload, download."),
     "schedules": ("schedules", "schedules", "Recurring jobs: create, look at, pause, run, backfill."),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import click
@@ -38,7 +39,7 @@ def list_(session: Session, prefix: str | None, limit: int) -> None:
     found = list(session.remote.pages(session.client.queues.list, key="queues", limit=limit, prefix=prefix))
     if session.output.as_json:
         session.output.document({"queues": found})
-    columns = ("QUEUE", *(f">{status}" for status in _SHOWN), ">OLDEST READY", ">LATE P50", ">LATE P99", "PAUSED")
+    columns = ("QUEUE", *(f">{status}" for status in _SHOWN), ">OLDEST READY", ">LATE P50", ">LATE P99", "PAUSED", "TROUBLE")
     session.output.table(columns, map(_cells, found))
     if len(found) == limit:
         session.output.say(f"the first {limit}; --limit shows more")
@@ -54,6 +55,7 @@ def _cells(queue: dict[str, Any]) -> tuple[object, ...]:
         seconds(lateness.get("p50_s")),
         seconds(lateness.get("p99_s")),
         "paused" if queue.get("paused") else None,
+        ", ".join(queue.get("trouble", ())) or None,
     )
 
 
@@ -114,6 +116,8 @@ def _weights(_ctx: click.Context, _param: click.Parameter, value: str | None) ->
 @click.option("--lease", "lease_s", type=DURATION, help="Lease of a claim that names none.")
 @click.option("--retention", "retention_s", type=DURATION, help="How long finished jobs are kept.")
 @click.option("--weights", callback=_weights, metavar="C,D,B", help="Shares of critical,default,bulk.")
+@click.option("--late-after", "late_after_s", type=DURATION, help="How long a due job may wait before that is trouble.")
+@click.option("--private/--no-private", default=None, help="Show payloads, results and errors to scope operate alone.")
 @click.option("--reset", is_flag=True, help="What is not given returns to its default instead of staying.")
 @remote_options
 def set_(session: Session, queue: str, reset: bool, **given: Any) -> int:
@@ -143,15 +147,16 @@ def _told(value: Any) -> str:
 
 @queues.command()
 @click.argument("queue")
+@click.option("--note", help="Why, for whoever finds it paused.")
 @remote_options
-def pause(session: Session, queue: str) -> None:
+def pause(session: Session, queue: str, note: str | None) -> None:
     """Stop claims of a queue; its jobs still become due.
 
     \b
     Example:
-      wheelsched queues pause mail
+      wheelsched queues pause mail --note "the relay is moving"
     """
-    _switch(session, queue, session.client.queues.pause, "paused")
+    _switch(session, queue, partial(session.client.queues.pause, note=note), "paused")
 
 
 @queues.command()

@@ -26,6 +26,7 @@ a client gets in by; `sync.py` is the facade.
 from wheelsched.client.aio import AsyncClient, Completion, Heartbeat
 from wheelsched.client.calls import BatchFailed
 from wheelsched.client.events import FeedEvent, Sink
+from wheelsched.client.insight import BulkResult, DeadLetterGroup, DeadLetterSummary, Overview, Trouble, Waiting
 from wheelsched.client.jobs import JobOptions, NewJob, RetryPolicy
 from wheelsched.client.schedules import NewSchedule
 from wheelsched.client.sync import Client
@@ -68,11 +69,14 @@ __all__ = [
     "Backfilled",
     "Backoff",
     "BatchFailed",
+    "BulkResult",
     "ClaimedJob",
     "Client",
     "Completed",
     "Completion",
     "DataInterval",
+    "DeadLetterGroup",
+    "DeadLetterSummary",
     "Event",
     "FeedEvent",
     "FlowTask",
@@ -87,6 +91,7 @@ __all__ = [
     "MinuteForecast",
     "NewJob",
     "NewSchedule",
+    "Overview",
     "Page",
     "Pause",
     "Preview",
@@ -103,6 +108,8 @@ __all__ = [
     "Target",
     "Tenant",
     "Token",
+    "Trouble",
     "Unreachable",
+    "Waiting",
     "ZonesReloaded",
 ]

@@ -16,6 +16,7 @@ from wheelsched.client.callbacks import SigningSecrets, Targets
 from wheelsched.client.calls import Calls, Valued, batch_values, chunks, decoded, given, item_error
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
 from wheelsched.client.events import FOLLOW_WAIT_S, Events, FeedEvent, Sinks
+from wheelsched.client.insight import Overview
 from wheelsched.client.jobs import Jobs
 from wheelsched.client.queues import DeadLetters, Queues
 from wheelsched.client.schedules import Schedules
@@ -331,6 +332,10 @@ class AsyncClient:
             if page.items:
                 yield page.items[-1]
             wait_s = FOLLOW_WAIT_S  # not before there is a cursor: a repeated "now" would be a later one
+
+    async def overview(self) -> Overview:
+        """What needs a look, sums of all queues, and the last hour; up to 2 s old."""
+        return await self._calls.ask("GET", "/v1/overview", Overview)
 
     async def forecast(
         self, *, from_at: datetime | str | None = None, to_at: datetime | str | None = None, top: int | None = None

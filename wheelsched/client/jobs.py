@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import Any, Final, TypedDict, Unpack
+from typing import Any, Final, Literal, TypedDict, Unpack
 
 import msgspec
 
@@ -12,11 +13,12 @@ from wheelsched import tracing
 from wheelsched.client.blobs import as_sent, by_reference, download, holding
 from wheelsched.client.calls import BatchFailed, Calls, at_version, given, item_error, paging
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
+from wheelsched.client.insight import BulkResult, Waiting
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Attempt, Event, Job, Page
-from wheelsched.contract.names import PriorityName
+from wheelsched.contract.names import BulkVerb, PriorityName
 from wheelsched.core.errors import NotFound, WheelschedError
-from wheelsched.core.limits import PAGE_MAX
+from wheelsched.core.limits import BATCH_ITEMS_MAX, PAGE_MAX
 
 
 class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,7 +67,7 @@ class JobChanges(TypedDict, total=False):
     labels: Mapping[str, str] | None
 
 
-class Listed(TypedDict, total=False):
+class _Filter(TypedDict, total=False):
     """Which jobs: `from_at` (inclusive) and `to_at` (exclusive) bound `fire_at`."""
 
     queue: str | None
@@ -74,6 +76,19 @@ class Listed(TypedDict, total=False):
     schedule: str | None
     from_at: datetime | str | None
     to_at: datetime | str | None
+
+
+class Listed(_Filter, total=False):
+    """`desc`: the newest first. `basic`: `error_summary` in place of payload, result, progress and error."""
+
+    order: Literal["asc", "desc"] | None
+    view: Literal["full", "basic"] | None
+
+
+class Chosen(_Filter, total=False):
+    """`error_group`: as `dead_letters.errors` gives it."""
+
+    error_group: str | None
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,6 +124,8 @@ class NewJob(_TimedWork, frozen=True):
 
 
 WORK: Final = Work.__struct_fields__
+# At a rate, so many seconds' worth are sent at a time: whoever stops leaves the rest as it is.
+_RATE_STEP_S: Final = 10
 _DEFAULTS: Final = {"window_s": 0, "priority": "default", "labels": {}}
 
 
@@ -267,6 +284,49 @@ class Jobs:
         """Remove a DEAD job for good. Raises `JobFinished` for a job in another state."""
         await self._calls.transport.call("POST", _path(job_id) + ":discard", echo=NotFound)
 
+    async def change_many(
+        self,
+        verb: BulkVerb,
+        job_ids: Sequence[str] | None = None,
+        *,
+        dry_run: bool = False,
+        rate_per_s: float | None = None,
+        on_progress: Callable[[BulkResult], object] | None = None,
+        **chosen: Unpack[Chosen],
+    ) -> BulkResult:
+        """Cancel, run, redrive or discard these jobs, or all that match a filter now; `dry_run` only counts.
+
+        `rate_per_s`: of a redrive, so many a second; it returns when the last have been sent. `on_progress` is told the sums so far.
+        """
+        total, next_s = BulkResult(), 0.0
+        options = {"dry_run": True} if dry_run else _paced(verb, rate_per_s)
+        for choice in _choices(job_ids, chosen):
+            while True:
+                if (wait_s := next_s - time.monotonic()) > 0:
+                    await self._calls.transport.pause(wait_s)
+                began_s, body = time.monotonic(), encode_object(choice | options | given(cursor=total.next_cursor))
+                # Without a cursor a repetition would begin anew, and take what has died again meanwhile.
+                repeat = Repeat.ALWAYS if dry_run or total.next_cursor else Repeat.REFUSED
+                step = await self._calls.ask("POST", f"/v1/jobs:{verb}", BulkResult, body=body, repeat=repeat, timeout_s=self._calls.long_s)
+                total, next_s = total + step, began_s + (options.get("spread_s", 0) if step.changed else 0)
+                if on_progress is not None:
+                    on_progress(total)
+                if total.next_cursor is None:
+                    break
+        return total
+
+    async def waiting(self, job_id: str) -> Waiting:
+        """Why the job does not run."""
+        return await self._calls.ask("GET", _path(job_id) + "/waiting", Waiting)
+
+    async def payload(self, job_id: str) -> bytes:
+        """The job's payload, byte for byte."""
+        return (await self._calls.transport.call("GET", _path(job_id) + "/payload", timeout_s=self._calls.long_s)).body
+
+    async def result(self, job_id: str) -> bytes:
+        """The same of its result. Raises `NotFound` where there is none."""
+        return (await self._calls.transport.call("GET", _path(job_id) + "/result")).body
+
     async def attempts(self, job_id: str) -> tuple[Attempt, ...]:
         """The job's attempts, oldest first."""
         return (await self._calls.ask("GET", _path(job_id) + "/attempts", _Attempts)).attempts
@@ -290,10 +350,31 @@ class Jobs:
                 return
 
 
+def _paced(verb: BulkVerb, rate_per_s: float | None) -> dict[str, Any]:
+    if rate_per_s is None:
+        return {}
+    if verb != "redrive" or rate_per_s <= 0:
+        raise ValueError("rate_per_s is for a redrive, and above 0")
+    limit = min(max(int(rate_per_s * _RATE_STEP_S), 1), BATCH_ITEMS_MAX)
+    return {"limit": limit, "spread_s": limit / rate_per_s}
+
+
+def _choices(job_ids: Sequence[str] | None, chosen: Chosen) -> list[dict[str, Any]]:
+    members = given(**chosen)
+    if (job_ids is None) != bool(members) or isinstance(job_ids, str):
+        raise ValueError("give either a list of job_ids or a filter, such as queue=")
+    if job_ids is not None:
+        return [{"job_ids": job_ids[start : start + BATCH_ITEMS_MAX]} for start in range(0, len(job_ids), BATCH_ITEMS_MAX)]
+    if isinstance(members.get("status"), str):
+        members["status"] = [members["status"]]
+    bounds = {name: format_instant(members.pop(f"{name}_at")) for name in ("from", "to") if f"{name}_at" in members}
+    return [{"filter": members | bounds}]
+
+
 def _query(**listed: Unpack[Listed]) -> list[tuple[str, str]]:
     status, labels = listed.get("status") or (), listed.get("labels") or {}
     query = [("status", name) for name in ([status] if isinstance(status, str) else status)]
     query += [("label", f"{key}:{value}") for key, value in labels.items()]
-    query += [(name, value) for name in ("queue", "schedule") if (value := listed.get(name)) is not None]  # type: ignore[misc]
+    query += [(name, value) for name in ("queue", "schedule", "order", "view") if (value := listed.get(name)) is not None]  # type: ignore[misc]
     bounds = (("from", listed.get("from_at")), ("to", listed.get("to_at")))
     return query + [(name, format_instant(at)) for name, at in bounds if at is not None]

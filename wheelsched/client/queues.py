@@ -9,6 +9,7 @@ import msgspec
 
 from wheelsched.client.calls import Calls, given, paging
 from wheelsched.client.encoding import encode_object, path_segment
+from wheelsched.client.insight import DeadLetterSummary
 from wheelsched.client.jobs import job_page
 from wheelsched.client.types import Job, Page, Queue
 from wheelsched.core.errors import NotFound
@@ -23,6 +24,8 @@ class QueueOptions(TypedDict, total=False):
     lease_s: float | None
     retention_s: float | None
     weights: Mapping[str, int] | None
+    late_after_s: float | None
+    private: bool | None
 
 
 class Choice(TypedDict, total=False):
@@ -52,9 +55,16 @@ class Queues:
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
 
-    async def list(self, *, prefix: str | None = None, limit: int | None = None, cursor: str | None = None) -> Page[Queue]:
-        """One page of queues by name, of those whose names begin with `prefix` where one is given."""
-        query = [("prefix", prefix)] if prefix else []
+    async def list(
+        self,
+        *,
+        prefix: str | None = None,
+        order: Literal["name", "trouble"] | None = None,
+        limit: int | None = None,
+        cursor: str | None = None,
+    ) -> Page[Queue]:
+        """One page of queues, by name or the worst first, of those whose names begin with `prefix` where one is given."""
+        query = [*given(prefix=prefix or None, order=order).items()]
         page = await self._calls.ask("GET", "/v1/queues", _QueuePage, query=query + paging(limit, cursor))
         return Page(items=page.queues, next_cursor=page.next_cursor)
 
@@ -77,9 +87,9 @@ class Queues:
             current = {}
         return await self.put(queue, **{**current, **changes})
 
-    async def pause(self, queue: str) -> Queue:
-        """Stop claims; jobs still become due."""
-        return await self._calls.ask("POST", _path(queue) + ":pause", Queue)
+    async def pause(self, queue: str, *, note: str | None = None) -> Queue:
+        """Stop claims; jobs still become due. `note` says why, to whoever finds it paused."""
+        return await self._calls.ask("POST", _path(queue) + ":pause", Queue, body=encode_object({"note": note}) if note else None)
 
     async def resume(self, queue: str) -> Queue:
         """Let claims go on."""
@@ -99,6 +109,10 @@ class DeadLetters:
     async def list(self, queue: str, *, limit: int | None = None, cursor: str | None = None) -> Page[Job]:
         """One page of them with their last error."""
         return await job_page(self._calls, _path(queue) + "/dead-letters", paging(limit, cursor))
+
+    async def errors(self, queue: str | None = None) -> DeadLetterSummary:
+        """The newest 20,000, of one queue or all, grouped by error; up to 10 s old. `jobs.change_many` takes a group."""
+        return await self._calls.ask("GET", "/v1/dead-letters", DeadLetterSummary, query=[*given(queue=queue).items()])
 
     async def redrive(
         self, queue: str, job_ids: Sequence[str] | Literal["all"], *, spread_s: float | None = None, **choice: Unpack[Choice]

@@ -66,6 +66,10 @@ class BlockingJobs(_Blocking[Jobs]):
     clear = _blocking(Jobs.clear)
     task_result = _blocking(Jobs.task_result)
     discard = _blocking(Jobs.discard)
+    change_many = _blocking(Jobs.change_many)
+    waiting = _blocking(Jobs.waiting)
+    payload = _blocking(Jobs.payload)
+    result = _blocking(Jobs.result)
     attempts = _blocking(Jobs.attempts)
     events = _blocking(Jobs.events)
     list = _blocking(Jobs.list)
@@ -83,6 +87,7 @@ class BlockingQueues(_Blocking[Queues]):
 
 class BlockingDeadLetters(_Blocking[DeadLetters]):
     list = _blocking(DeadLetters.list)
+    errors = _blocking(DeadLetters.errors)
     redrive = _blocking(DeadLetters.redrive)
     discard = _blocking(DeadLetters.discard)
 
@@ -201,6 +206,7 @@ class Client(_Blocking[AsyncClient]):
     complete_many = _blocking(AsyncClient.complete_many)
     release = _blocking(AsyncClient.release)
     follow = _blocking_iterator(AsyncClient.follow)
+    overview = _blocking(AsyncClient.overview)
     forecast = _blocking(AsyncClient.forecast)
     reload_zones = _blocking(AsyncClient.reload_zones)
     clock = _blocking(AsyncClient.clock)

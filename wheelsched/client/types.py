@@ -75,6 +75,7 @@ class Job(_Record, frozen=True, kw_only=True):
     finished_at: datetime | None = None
     next_attempt_at: datetime | None = None
     last_error_raw: msgspec.Raw = field(name="last_error", default=_NULL)
+    error_summary: str | None = None
     result_raw: msgspec.Raw = field(name="result", default=_NULL)
     progress_raw: msgspec.Raw = field(name="progress", default=_NULL)
     schedule: str | None = None

@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Annotated, Literal
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
-from wheelsched.contract.names import TroubleCode
-from wheelsched.contract.shapes import Answer, Instant, LatenessInfo
+from wheelsched.contract.names import StatusName, TroubleCode, WaitCode
+from wheelsched.contract.shapes import Answer, Instant, Labels, LatenessInfo, Model, Name
+from wheelsched.core.limits import BATCH_ITEMS_MAX, WINDOW_S_MAX
 
 
 class TroubleInfo(Answer, kw_only=True):
@@ -55,3 +56,74 @@ class Overview(Answer, kw_only=True):
     jobs: JobSums
     trouble: Annotated[list[TroubleInfo], Meta(description="Errors first, then the oldest; at most 50.")]
     history: HistoryInfo
+
+
+class WaitReason(Answer):
+    code: WaitCode
+    detail: str
+
+
+class Waiting(Answer, kw_only=True):
+    status: StatusName
+    since: Annotated[Instant, Meta(description="When it came to this status.")]
+    until: Annotated[Instant, Meta(description="The instant that it waits for.")] | None
+    reasons: list[WaitReason]
+    ahead: Annotated[int, Meta(description="QUEUED jobs that come first, counted to 1,000.")]
+
+
+class DeadLetterGroup(Answer, kw_only=True):
+    """`error`: with # for numbers and ids, null where the caller may not see it. `job_id`: of the one that died last."""
+
+    error_group: str
+    queue: str
+    error: str | None
+    jobs: int
+    first_at: Instant
+    last_at: Instant
+    job_id: str
+
+
+class DeadLetterSummary(Answer, kw_only=True):
+    """`jobs`: of all these groups. `is_exact` false: there are more."""
+
+    groups: list[DeadLetterGroup]
+    jobs: int
+    is_exact: bool
+
+
+class BulkFilter(Model, kw_only=True):
+    """At least one member. `status` left out: those that the verb applies to. `from` (inclusive) and `to` bound `fire_at`."""
+
+    queue: Name | UnsetType = UNSET
+    status: Annotated[list[StatusName], Meta(min_length=1)] | UnsetType = UNSET
+    labels: Labels | UnsetType = UNSET
+    schedule: Name | UnsetType = UNSET
+    from_: Instant | UnsetType = msgspec.field(name="from", default=UNSET)
+    to: Instant | UnsetType = UNSET
+    error_group: Annotated[str, Meta(min_length=1, max_length=64, description="As `GET /v1/dead-letters` gives it.")] | UnsetType = UNSET
+
+
+class BulkRequest(Model, kw_only=True):
+    """Either `job_ids` or `filter`."""
+
+    job_ids: Annotated[list[str], Meta(min_length=1, max_length=BATCH_ITEMS_MAX)] | UnsetType = UNSET
+    filter: BulkFilter | UnsetType = UNSET
+    dry_run: Annotated[bool, Meta(description="Count all that match, to 100,000, and change nothing.")] | UnsetType = UNSET
+    limit: Annotated[int, Meta(ge=1, le=BATCH_ITEMS_MAX, extra_json_schema={"default": BATCH_ITEMS_MAX})] | UnsetType = UNSET
+    cursor: Annotated[str, Meta(description="`next_cursor` of the call before.")] | UnsetType | None = UNSET
+
+
+class BulkRedrive(BulkRequest, kw_only=True):
+    spread_s: (
+        Annotated[float, Meta(ge=0, le=WINDOW_S_MAX, description="The jobs of this call come due in even steps over so long.")] | UnsetType
+    ) = UNSET
+
+
+class BulkResult(Answer, kw_only=True):
+    """Of this call alone. `refused`: how many by the code of their problem."""
+
+    matched: int
+    is_exact: bool
+    changed: int
+    refused: dict[str, int]
+    next_cursor: str | None

@@ -38,3 +38,9 @@ EventTypeName = Literal[
     "created", "changed", "redriven", "running", "retrying", "released", "cancel_requested", "succeeded", "dead", "cancelled", "skipped",
     "removed", "trouble",
 ]  # fmt: skip
+# Why a job does not run.
+WaitCode = Literal[
+    "not-due", "window", "backoff", "no-worker", "queue-paused", "queue-cap", "queue-rate", "schedule-cap", "overlap", "behind-others",
+    "held", "no-leader", "breaker-open", "quota", "running",
+]  # fmt: skip
+BulkVerb = Literal["cancel", "run", "redrive", "discard"]

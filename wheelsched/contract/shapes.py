@@ -299,7 +299,9 @@ class QueuePut(Model, kw_only=True):
     retention_s: Annotated[float, Meta(ge=0, le=RETENTION_S_MAX)] | UnsetType = UNSET
     weights: Weights | UnsetType = UNSET
     late_after_s: Annotated[float, Meta(ge=1, le=86_400, description="When `late` and `no-worker` begin.")] | UnsetType = UNSET
-    private: Annotated[bool, Meta(description="Payloads, results, progress and errors are shown to scope `operate` alone.")] = False
+    private: Annotated[bool, Meta(description="Payloads, results, progress and errors are shown to scope `operate` alone.")] | UnsetType = (
+        UNSET
+    )
 
 
 StartingDeadlineS = Annotated[
@@ -531,6 +533,7 @@ class Job(Answer, kw_only=True):
     finished_at: Instant | UnsetType = UNSET
     next_attempt_at: Instant | UnsetType = UNSET
     last_error: Json | UnsetType = UNSET
+    error_summary: Annotated[str, Meta(description="With `view=basic`: the first line of `last_error`.")] | UnsetType = UNSET
     result: Json | UnsetType = UNSET
     progress: Json | UnsetType = UNSET
     schedule: str | UnsetType = UNSET

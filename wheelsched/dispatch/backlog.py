@@ -1,7 +1,8 @@
-"""Since when the QUEUED jobs of a queue have been waiting: read off the heads of its ready queues."""
+"""Since when the QUEUED jobs of a queue have been waiting, and who is before whom: read off its ready queues."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -9,11 +10,11 @@ from wheelsched.core.ids import group_of_serial
 from wheelsched.dispatch.queues import QueueMemory
 from wheelsched.dispatch.targets import Targets
 from wheelsched.model import keys
-from wheelsched.model.rows import CALLBACK_SHELF, decode_state
+from wheelsched.model.rows import CALLBACK_SHELF, TIMER, JobState, decode_state, shelf_of
 from wheelsched.model.states import Status, due_at_ms, status_of
 from wheelsched.store import Store
 
-_STALE_HEADS_MAX: Final = 100
+_READS_AT_ONCE: Final = 100
 _RETRIES: Final = slice(3 * Status.RETRYING, 3 * Status.RETRYING + 3)
 
 
@@ -39,10 +40,10 @@ class Backlog:
         if queue.has_callbacks and (parked := self._targets.oldest_parked(queue, self._due_at_ms)) is not None:
             yield (*parked, True)
         # A record says it all unless some may be stale, or of retries: those stand at their `fire_at`, and have not waited since then.
-        is_plain = not queue.has_callbacks and queue.ready_count == sum(queue.queued) and queue.cells[_RETRIES] == queue.retrying
+        is_plain = _has_no_stale(queue) and queue.cells[_RETRIES] == queue.retrying
         has_dropped = False
         for lane, shelf, ready in queue.ready_queues():
-            for _ in range(_STALE_HEADS_MAX):
+            for _ in range(_READS_AT_ONCE):
                 if (head := ready.head()) is None:
                     break
                 if (due_ms := head[0] if is_plain else self._due_at_ms(lane, head)) is not None:
@@ -53,6 +54,25 @@ class Backlog:
         if has_dropped:
             self._on_stale()
 
+    async def count_ahead(self, queue: QueueMemory, job: JobState, most: int) -> int:
+        """Jobs of its kind that come before a QUEUED one by lane, priority and time; about `most` at most."""
+        own = (job.lane, shelf_of(job), job.fire_at_ms, job.serial)
+        ahead: list[tuple[int, tuple[int, int]]] = []
+        for lane, shelf, ready in queue.ready_queues():
+            if (shelf >= CALLBACK_SHELF) == job.callback and len(ahead) < 2 * most:
+                records = ready.take(2 * most)  # some may be stale
+                ready.put_back(records)
+                ahead += [(lane, record[:2]) for record in TIMER.iter_unpack(records) if (lane, shelf, *record[:2]) < own]
+        if _has_no_stale(queue):
+            return len(ahead)
+        count = 0
+        for start in range(0, len(ahead), _READS_AT_ONCE):
+            await asyncio.sleep(0)
+            count += sum(self._due_at_ms(*each) is not None for each in ahead[start : start + _READS_AT_ONCE])
+            if count >= most:
+                break
+        return count
+
     def _due_at_ms(self, lane: int, place: tuple[int, int]) -> int | None:
         """Of the job at (fire_at, serial); None where that is not QUEUED."""
         group = group_of_serial(place[1], self._group_count)
@@ -62,3 +82,8 @@ class Backlog:
             if row is not None and status_of(state := decode_state(row), self._watermark_ms(group)) is Status.QUEUED:
                 return due_at_ms(state)
         return None
+
+
+def _has_no_stale(queue: QueueMemory) -> bool:
+    """Whether there is one record for each QUEUED job."""
+    return not queue.has_callbacks and queue.ready_count == sum(queue.queued)

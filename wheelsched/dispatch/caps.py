@@ -31,7 +31,7 @@ class Caps:
     are leased or put aside, not the schedules there are."""
 
     def __init__(self, read_limit: Callable[[str, str], int], count_runs: Callable[[str, str], int | None]) -> None:
-        self._read_limit = read_limit
+        self.read_limit = read_limit
         self._count_runs = count_runs
         self._caps: dict[Name, _Cap] = {}
 
@@ -55,7 +55,7 @@ class Caps:
         cap = self._caps.get((tenant, schedule))
         if cap is None:
             return []
-        cap.limit = self._read_limit(tenant, schedule)
+        cap.limit = self.read_limit(tenant, schedule)
         return self._unpark((tenant, schedule))
 
     def reserve(self, tenant: str, schedule: str) -> bool:
@@ -63,7 +63,7 @@ class Caps:
         name = (tenant, schedule)
         cap = self._caps.get(name)
         if cap is None:
-            cap = self._caps[name] = _Cap(self._read_limit(tenant, schedule))
+            cap = self._caps[name] = _Cap(self.read_limit(tenant, schedule))
         if self._room(name, cap) <= 0:
             return False
         cap.reserved += 1

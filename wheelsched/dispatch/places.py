@@ -6,8 +6,7 @@ So a listing of the few that retry does not walk past all that wait for a worker
 from __future__ import annotations
 
 import asyncio
-import heapq
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 
 from wheelsched.core.ids import group_of
 from wheelsched.dispatch.leases import Leases
@@ -41,40 +40,33 @@ class Places:
         group = group_of(job_id, self._group_count)
         return self._leases.get(job_id) is not None or self._timers.special(group, serial) is not None
 
-    async def find(
-        self, groups: Collection[int], tenant: str, queue: str, statuses: Collection[Status], *, from_ms: int, to_ms: int
-    ) -> Iterator[bytes]:
-        """Where such jobs stand in `index` under the watermarks, as `keys.place`, ascending: those in `statuses`, and maybe some that
+    async def find(self, groups: Collection[int], tenant: str, queue: str, statuses: Collection[Status]) -> AsyncIterator[list[bytes]]:
+        """Where such jobs stand in `index` under the watermarks, as `keys.place`, in no order: those in `statuses`, and maybe some that
         have moved on. SCHEDULED: those that are held. Empty `queue`: of all queues. O(leased + retrying + held)."""
         # Taken in one turn: who moves from one to the other meanwhile is in one of them.
         leased = [] if LEASED.isdisjoint(statuses) else [*self._leases.states(), *self._timers.flows.states(groups)]
         wanted_of = (Status.SCHEDULED in statuses, Status.RETRYING in statuses)  # by `retry`
         specials = {group: self._timers.specials(group) for group in groups} if any(wanted_of) else {}
-        parts: list[list[bytes]] = []
+        is_any = Status.RUNNING in statuses
         for start in range(0, len(leased), _AT_ONCE):
-            parts.append(
-                sorted(
-                    place_of(state)
-                    for state in leased[start : start + _AT_ONCE]
-                    if from_ms <= state.fire_at_ms < to_ms
-                    and state.tenant == tenant
-                    and (not queue or state.queue == queue)
-                    and group_of(state.job_id, self._group_count) in groups
-                )
-            )
+            yield [
+                place_of(state)
+                for state in leased[start : start + _AT_ONCE]
+                if state.tenant == tenant
+                and queue in ("", state.queue)
+                and group_of(state.job_id, self._group_count) in groups
+                and (is_any or (lease := self._leases.get(state.job_id)) is None or lease.cancel_requested)
+            ]
             await asyncio.sleep(0)
         for group, of_group in specials.items():
-            end_ms = min(to_ms, self._watermark_ms(group) + 1)
+            watermark_ms = self._watermark_ms(group)
             for start in range(0, len(of_group), _AT_ONCE):
-                parts.append(
-                    sorted(
-                        keys.place(special.fire_at_ms, special.serial, special.job_id)
-                        for special in of_group[start : start + _AT_ONCE]
-                        if from_ms <= special.fire_at_ms < end_ms
-                        and wanted_of[special.retry]
-                        and special.queue.tenant == tenant
-                        and (not queue or special.queue.name == queue)
-                    )
-                )
+                yield [
+                    keys.place(special.fire_at_ms, special.serial, special.job_id)
+                    for special in of_group[start : start + _AT_ONCE]
+                    if special.fire_at_ms <= watermark_ms
+                    and wanted_of[special.retry]
+                    and special.queue.tenant == tenant
+                    and queue in ("", special.queue.name)
+                ]
                 await asyncio.sleep(0)
-        return heapq.merge(*parts)

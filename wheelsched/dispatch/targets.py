@@ -100,6 +100,9 @@ class Targets:
     def __iter__(self) -> Iterator[Target]:
         return iter(self._by_name.values())
 
+    def get(self, tenant: str, name: str) -> Target | None:
+        return self._by_name.get((tenant, name))
+
     @property
     def free(self) -> int:
         """Places that nobody holds."""

@@ -279,6 +279,7 @@ class Context:
         self._record(before, after, row)
 
     def _record(self, before: JobState, after: JobState, row: AttemptRow) -> None:
+        row = replace(row, event_count=self.group_state.event_count)
         self.txn.put(keys.ATTEMPTS, keys.attempt_key(self.group, before.job_id, after.version), encode_row(row))
         self.records[before.job_id, before.version, row.cause] = row
 

@@ -125,6 +125,7 @@ class AttemptRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     actor: str = ""
     detail: str = ""
     next_attempt_at_ms: int = 0  # of a retry
+    event_count: int = 0  # the group's, before the entry: where in the log it happened
 
     @property
     def actor_shown(self) -> str:
@@ -257,6 +258,7 @@ def decode_skip(row: bytes) -> SkipRow:
 # format, version, priority, flags, lengths of tenant and queue, length of spec
 _JOB_HEADER = struct.Struct(">BIBBBBI")
 _JOB_HEADER_SIZE = _JOB_HEADER.size
+_NAME_SIZES_AT = 7
 _HELD, _START_DEADLINE, _CALLBACK = 1, 2, 4
 _INDEX = struct.Struct(">BBBI")  # format, lane, priority, version
 
@@ -292,6 +294,17 @@ def decode_header(row: bytes) -> JobHeader:
     tenant = row[_JOB_HEADER_SIZE:tenant_end].decode()
     queue = row[tenant_end : tenant_end + queue_size].decode()
     return JobHeader(version, priority, bool(flags & _HELD), bool(flags & _START_DEADLINE), bool(flags & _CALLBACK), tenant, queue)
+
+
+def is_job_of(row: bytes, tenant: bytes, queue: bytes) -> bool:
+    """Whether a job row is of this tenant, and of this queue unless that is empty."""
+    sizes_agree = row[_NAME_SIZES_AT] == len(tenant) and len(queue) in (0, row[_NAME_SIZES_AT + 1])
+    return sizes_agree and row.startswith(tenant + queue, _JOB_HEADER_SIZE)
+
+
+def label_bytes(name: str, value: str) -> bytes:
+    """What the job row and the done row of each job with this label hold."""
+    return _encode(name) + _encode(value)
 
 
 def split_job(row: bytes) -> tuple[bytes, bytes]:

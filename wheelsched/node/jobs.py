@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -27,13 +29,18 @@ from wheelsched.model.rows import (
 )
 from wheelsched.model.states import FINAL, LEASED, Status, status_of
 from wheelsched.node.calls import Call
+from wheelsched.node.failures import error_group, error_pattern
 from wheelsched.node.leaders import Leaders
-from wheelsched.node.listing import Listing
-from wheelsched.node.pages import merged
+from wheelsched.node.listing import Listing, Span
+from wheelsched.node.pages import Room, merged
 from wheelsched.node.views import JobFilter, JobPage, JobRecord
 from wheelsched.replica import RaftReplicas
 from wheelsched.store import Store
 from wheelsched.store.heads import RangeHeads
+
+# Jobs looked at for one page at most: what has no index (labels) is filtered on the way, and a page may then be short.
+LOOKED_AT_MAX: Final = 5_000
+_JOBS_AT_ONCE: Final = 50
 
 LIST_JOBS: Call[JobPage] = Call("list_jobs", tuple[JobFilter, list[int], bytes | None, int], JobPage, is_safe=True)
 
@@ -56,10 +63,8 @@ class Jobs:
         self._leaders = leaders
         self._clock = clock
         self._group_count = group_count
-        self._listing = Listing(
-            store, heads, dispatcher.places, replicas.watermark_ms, self.record_of, self._finished_record, group_count=group_count
-        )
-        leaders.serve(LIST_JOBS, self._page_here)
+        self.listing = Listing(store, heads, dispatcher, replicas.watermark_ms)
+        leaders.serve(LIST_JOBS, self.page_here)
 
     # At the leader.
 
@@ -70,10 +75,18 @@ class Jobs:
 
     def read_here(self, tenant: str, job_id: bytes) -> JobRecord | None:
         """The same of a group that is known to be led here."""
+        state = self.state_here(tenant, job_id)
+        record = None if state is None else self.record_of(state)
+        return replace(record, tasks=self._tasks(record)) if record is not None and record.spec.graph else record
+
+    def state_here(self, tenant: str, job_id: bytes) -> JobState | None:
+        """As this node's rows have it, leading or not."""
         row = self._store.get(keys.STATE, keys.state_key(group_of(job_id, self._group_count), job_id))
         state = None if row is None else decode_state(row)
-        record = None if state is None or state.tenant != tenant else self.record_of(state)
-        return replace(record, tasks=self._tasks(record)) if record is not None and record.spec.graph else record
+        return None if state is None or state.tenant != tenant or state.status == Status.DISCARDED else state
+
+    def status_here(self, state: JobState) -> Status:
+        return status_of(state, self._replicas.watermark_ms(group_of(state.job_id, self._group_count)))
 
     def _tasks(self, flow: JobRecord) -> tuple[TaskState, ...]:
         group = group_of(flow.state.job_id, self._group_count)
@@ -149,8 +162,59 @@ class Jobs:
 
     async def page(self, wanted: JobFilter, *, cursor: bytes | None, limit: int) -> JobPage:
         pages = await self._leaders.ask_all(LIST_JOBS, lambda groups: (wanted, groups, cursor, limit))
-        return JobPage(*merged([(page.jobs, page.cursor) for page in pages], lambda record: place_of(record.state), limit))
+        parts = [(page.jobs, page.cursor) for page in pages]
+        return JobPage(*merged(parts, lambda record: place_of(record.state), limit, descending=wanted.descending))
 
-    async def _page_here(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, limit: int) -> JobPage:
+    # Of groups that are led here. They raise `NotLeader`, also on the way: the rows of a group that was lost may be being replaced.
+
+    async def page_here(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, limit: int) -> JobPage:
+        """The next `limit` matching jobs after `cursor`, or as many as one answer holds."""
         self._leaders.require(*groups)
-        return await self._listing.page(wanted, groups, cursor=cursor, limit=limit)
+        jobs: list[JobRecord] = []
+        room = Room()
+        # One more, to know whether it is the last page; and far more where that was not enough.
+        for count in (limit + limit // 8 + 1, LOOKED_AT_MAX):
+            places = await self.listing.first(wanted, groups, cursor, count)
+            for number, place in enumerate(places):
+                if number % _JOBS_AT_ONCE == 0:
+                    await self._pause(groups)
+                if len(jobs) == limit:
+                    return JobPage(jobs, cursor)
+                if (record := self._matching(wanted, place, None)) is not None:
+                    if not room.takes(record):
+                        return JobPage(jobs, cursor)
+                    jobs.append(record)
+                cursor = place
+            if len(places) < count:
+                self._leaders.require(*groups)
+                return JobPage(jobs, None)
+        return JobPage(jobs, cursor)
+
+    async def each(self, wanted: JobFilter, groups: Sequence[int], span: Span) -> AsyncIterator[JobRecord | None]:
+        """All that match, in no order; and None for each that was looked at in vain."""
+        number = 0
+        async for rows in self.listing.walk(wanted, groups, span):
+            for place, row in rows:
+                if (number := number + 1) % _JOBS_AT_ONCE == 0:
+                    await self._pause(groups)
+                yield self._matching(wanted, place, row)
+        self._leaders.require(*groups)
+
+    async def _pause(self, groups: Sequence[int]) -> None:
+        await asyncio.sleep(0)
+        self._leaders.require(*groups)
+
+    def _matching(self, wanted: JobFilter, place: bytes, done_row: bytes | None) -> JobRecord | None:
+        """The job at a place. It may have ended since that was read: then it is shown so."""
+        done = None if done_row is None else decode_done(done_row)
+        state = self.state_here(wanted.tenant, keys.parse_place(place)[2]) if done is None else done.state
+        if state is None or place_of(state) != place or (wanted.statuses and self.status_here(state) not in wanted.statuses):
+            return None
+        if wanted.schedule and (state.run is None or state.run.schedule != wanted.schedule):
+            return None
+        record = self.record_of(state) if done is None else self._finished_record(done)
+        if record is None or any(record.spec.labels.get(name) != value for name, value in wanted.labels):
+            return None
+        if wanted.error_group and wanted.error_group != error_group(state.queue, error_pattern(record.error)):
+            return None
+        return replace(record, payload=b"", result=b"", progress=b"") if wanted.is_basic else record

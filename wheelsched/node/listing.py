@@ -1,224 +1,197 @@
-"""Pages of jobs: the rows of all groups merged in the order of (fire_at, creation).
+"""Where the jobs of a filter lie, in the groups that a node leads: all of them in no order, or the first by (fire_at, creation).
 
-Each group holds its unfinished jobs in `index` and its finished ones in `done`, both in that order, so a page is a merge of short
-stretches read by range. Nothing is read from the start of a range that lost rows there: `RangeHeads` says where to begin. Each status
-has its place to be read from: what has fired and waits for a worker lies in `index` up to the watermark, what has not lies above it;
-what is leased, retries later or is held, memory knows.
+Each status is read from its own place. Finished jobs lie in `done`, a range for each group, queue and status. What has fired and waits for
+a worker lies in `index` up to the watermark, what has not lies above it; what is leased, retries later or is held, memory knows.
+
+The ranges are not merged: a thousand queues have 32,000. They are read one after the other, and the best places so far narrow the span in
+which the next ones are looked for, so that most ranges cost one seek. Unfinished jobs come first: one that ends meanwhile is met in `done`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import heapq
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Final
 
-from wheelsched.core.ids import group_of
-from wheelsched.dispatch.places import Places
+from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.queues import QueueMemory
 from wheelsched.model import keys
-from wheelsched.model.rows import DoneRow, JobState, QueueCounts, decode_counts, decode_done, decode_state
-from wheelsched.model.states import FINAL, Status
-from wheelsched.node.pages import Room
-from wheelsched.node.views import JobFilter, JobPage, JobRecord
-from wheelsched.store import Store
+from wheelsched.model.rows import decode_counts, is_job_of, label_bytes
+from wheelsched.model.states import FINAL, Lane, Status
+from wheelsched.node.pages import in_slices
+from wheelsched.node.views import JobFilter
+from wheelsched.store import Rows, Store
 from wheelsched.store.heads import RangeHeads
 
-# Rows looked at for one page at most: what has no index (labels) is filtered on the way, and a page may then be short.
-LOOKED_AT_MAX: Final = 5_000
-# So many that memory knows to be in another status cost as much as one that is read.
-_PASSED_FOR_ONE: Final = 20
-_STRETCH_MIN, _STRETCH_MAX = 4, 256
-# A stretch of finished jobs is as long as comes to this: their rows hold payloads and results.
-_STRETCH_BYTES: Final = 1024 * 1024
-_QUEUES_AT_ONCE: Final = 64
+_STRETCH_MIN, _STRETCH_MAX = 8, 256
+# A stretch is as long as comes to this: rows hold payloads and results.
+_STRETCH_BYTES: Final = 512 * 1024
+# In the time of one seek, so many rows are read.
+_SEEK_ROWS: Final = 8
+_ROWS_AT_ONCE: Final = 400
+_QUEUES_AT_ONCE: Final = 250
 _UNFINISHED: Final = frozenset(Status) - FINAL - {Status.DISCARDED}
+_UNFINISHED_CELLS: Final = slice(0, 3 * Status.SUCCEEDED)
 
 Row = tuple[bytes, bytes | None]  # its place; the row of a finished job, None of another
+_Range = tuple[str, bytes, bytes, bytes]  # family, prefix, and the places between which it is read
 
 
-class _Stretches:
-    """The jobs of one queue in one group, ascending.
+@dataclass(slots=True)
+class Span:
+    """Places: start <= place < end."""
 
-    A stretch is read from `index` and `done` in one turn: a job that ends meanwhile moves from one to the other, and is in one of them."""
+    start: bytes
+    end: bytes
 
-    __slots__ = ("_finals", "_index", "_position", "_prefix", "_rows", "_rows_max", "_span", "_store")
-
-    def __init__(
-        self, store: Store, prefix: bytes, index: tuple[bytes, bytes] | None, finals: Sequence[int], span: tuple[bytes, bytes]
-    ) -> None:
-        """`index`: keys between which unfinished jobs are wanted; `span`: positions between which any are."""
-        self._store = store
-        self._prefix = prefix
-        self._index = index
-        self._finals = finals
-        self._span = span
-        self._position = span[0]
-        self._rows: Iterator[Row] = iter(())
-        self._rows_max = _STRETCH_MIN
-
-    def first(self, counts: QueueCounts) -> Row | None:
-        """The first row. `counts`, of this very turn, spare ranges with nothing in them."""
-        index, finals, cells = self._index, self._finals, counts.cells
-        self._index = index if any(cells[: 3 * Status.SUCCEEDED]) else None
-        self._finals = [status for status in finals if any(cells[3 * status : 3 * status + 3])]
-        row = self.next()
-        # Later on there may be jobs in them that have ended since.
-        self._index, self._finals = index, finals
-        return row
-
-    def next(self) -> Row | None:
-        while (row := next(self._rows, None)) is None and self._position < self._span[1]:
-            self._rows = iter(self._read())
-        return row
-
-    def _read(self) -> list[Row]:
-        until, wanted, size = self._span[1], self._rows_max, 0
-        found: list[Row] = []
-        if self._index is not None:
-            start, end = max(self._prefix + self._position, self._index[0]), self._index[1]
-            rows = self._store.scan(keys.INDEX, start, end, wanted) if start < end else []
-            if len(rows) == wanted:
-                until = rows[-1][0][-keys.PLACE_BYTES :] + b"\0"
-            found += [(key[-keys.PLACE_BYTES :], None) for key, _ in rows]
-        for status in self._finals:
-            prefix = self._prefix + bytes((status,))
-            rows = self._store.scan(keys.DONE, prefix + self._position, prefix + until, wanted)
-            if len(rows) == wanted:
-                until = rows[-1][0][-keys.PLACE_BYTES :] + b"\0"
-            found += [(key[-keys.PLACE_BYTES :], row) for key, row in rows]
-            size += sum(len(row) for _, row in rows)
-        # Few rows from each of many ranges at first; more where a range turns out to matter.
-        of_one = size // len(found) + 1 if found else 1
-        self._rows_max = max(_STRETCH_MIN, min(wanted * 4, _STRETCH_MAX, _STRETCH_BYTES // of_one))
-        self._position = until
-        return sorted((row for row in found if row[0] < until), key=_position_of)
-
-
-class _Known:
-    """Jobs whose places are known."""
-
-    def __init__(self, positions: Iterator[bytes]) -> None:
-        self._positions = positions
-
-    def next(self) -> Row | None:
-        position = next(self._positions, None)
-        return None if position is None else (position, None)
+    @classmethod
+    def of(cls, wanted: JobFilter, cursor: bytes | None = None) -> Span:
+        """What is left of a listing after a place."""
+        start, end = keys.time_prefix(wanted.from_ms), keys.time_prefix(wanted.to_ms)
+        if cursor is None:
+            return cls(start, end)
+        return cls(start, min(end, cursor)) if wanted.descending else cls(max(start, cursor + b"\0"), end)
 
 
 class Listing:
-    """Reads pages for one node, which completes the records of unfinished and finished jobs."""
+    """What it finds are candidates: whoever reads their rows sees whether they match. Yields to the loop while it reads."""
 
-    def __init__(
-        self,
-        store: Store,
-        heads: RangeHeads,
-        places: Places,
-        watermark_ms: Callable[[int], int],
-        complete: Callable[[JobState], JobRecord | None],
-        finished: Callable[[DoneRow], JobRecord],
-        *,
-        group_count: int,
-    ) -> None:
+    def __init__(self, store: Store, heads: RangeHeads, dispatcher: Dispatcher, watermark_ms: Callable[[int], int]) -> None:
         self._store = store
         self._heads = heads
-        self._places = places
+        self._dispatcher = dispatcher
+        self._places = dispatcher.places
         self._watermark_ms = watermark_ms
-        self._complete = complete
-        self._finished = finished
-        self._group_count = group_count
 
-    async def page(self, wanted: JobFilter, groups: Sequence[int], *, cursor: bytes | None, limit: int) -> JobPage:
-        """The next `limit` matching jobs after `cursor`, or as many as one answer holds. Yields to the loop while it reads."""
-        span = (max(keys.time_prefix(wanted.from_ms), cursor + b"\0" if cursor else b""), keys.time_prefix(wanted.to_ms))
-        heap: list[tuple[bytes, int, bytes | None, _Stretches | _Known]] = []
-        if span[0] < span[1]:
-            async for first, source in self._sources(wanted, groups, span):
-                heap.append((first[0], len(heap), first[1], source))
-        heapq.heapify(heap)
-        jobs: list[JobRecord] = []
-        room = Room()
-        position: bytes | None = None
-        looked_at = passed = 0
-        only_queued = wanted.statuses & _UNFINISHED == {Status.QUEUED}
-        while heap and len(jobs) < limit and looked_at + passed // _PASSED_FOR_ONE < LOOKED_AT_MAX:
-            at, number, row, source = heap[0]
-            if at == position:
-                pass  # a job that ended after its place was looked up, and came from `done` already
-            elif only_queued and row is None and self._places.waits_for_no_worker(at):
-                passed += 1
-            else:
-                looked_at += 1
-                record = self._record(at, row)
-                if record is not None and self._matches(record, wanted):
-                    if not room.takes(record):
-                        break
-                    jobs.append(record)
-            position = at
-            following = source.next()
-            if following is None:
-                heapq.heappop(heap)
-            else:
-                heapq.heapreplace(heap, (following[0], number, following[1], source))
-            if (looked_at + passed) % 100 == 0:
-                await asyncio.sleep(0)
-        return JobPage(jobs, position if heap else None)
+    async def first(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, count: int) -> list[bytes]:
+        """The first `count` places after `cursor`, in the order wanted."""
+        span = Span.of(wanted, cursor)
+        best: list[bytes] = []
+        known: set[bytes] = set()
+        sorted_count = 0
+        async for rows in self.walk(wanted, groups, span):
+            best += [place for place, _ in rows if place not in known]
+            known.update(place for place, _ in rows)
+            # Often, so that no sort has much to do.
+            if len(best) - sorted_count > count // 8:
+                best.sort(reverse=wanted.descending)
+                known.difference_update(best[count:])
+                del best[count:]
+                if (sorted_count := len(best)) == count:
+                    span.start, span.end = (best[-1], span.end) if wanted.descending else (span.start, best[-1])
+        return sorted(best, reverse=wanted.descending)[:count]
 
-    async def _sources(
-        self, wanted: JobFilter, groups: Sequence[int], span: tuple[bytes, bytes]
-    ) -> AsyncIterator[tuple[Row, _Stretches | _Known]]:
-        """Where the wanted jobs are to be read from, each with its first row."""
+    async def walk(self, wanted: JobFilter, groups: Sequence[int], span: Span) -> AsyncIterator[list[Row]]:
+        """All within `span`, which the caller may narrow on the way."""
         statuses = wanted.statuses or frozenset(Status)
-        finals, unfinished = sorted(statuses & FINAL), statuses & _UNFINISHED
-        has_fired = bool(unfinished)  # whether jobs under the watermark are to be read from `index`
+        unfinished = statuses & _UNFINISHED
+        reads_fired = bool(unfinished)
         if unfinished and Status.QUEUED not in unfinished and self._places.knows(groups):
-            from_ms = int.from_bytes(span[0][:8], "big")
-            known = await self._places.find(frozenset(groups), wanted.tenant, wanted.queue, unfinished, from_ms=from_ms, to_ms=wanted.to_ms)
-            source = _Known(position for position in known if position >= span[0])
-            if (row := source.next()) is not None:
-                yield row, source
-            has_fired = False
+            reads_fired = False
+            async for places in self._places.find(frozenset(groups), wanted.tenant, wanted.queue, unfinished):
+                yield [(place, None) for place in places if span.start <= place < span.end]
+        sources = [self._finished(wanted, groups, span, sorted(statuses & FINAL))]
+        if reads_fired or Status.SCHEDULED in unfinished:
+            sources.insert(0, self._unfinished(wanted, groups, span, fired=reads_fired, unfired=Status.SCHEDULED in unfinished))
+        cost = 0
+        for source in sources:
+            async for where in source:
+                for rows in self._stretches(where, span, wanted.descending):
+                    if rows:
+                        yield self._candidates(wanted, where[0], rows)
+                    cost += _SEEK_ROWS + len(rows) + sum([len(row) for _, row in rows]) // 2_048
+                    if cost >= _ROWS_AT_ONCE:
+                        cost = 0
+                        await asyncio.sleep(0)
+
+    def _candidates(self, wanted: JobFilter, family: str, rows: Rows) -> list[Row]:
+        if family == keys.JOBS:
+            tenant, queue = wanted.tenant.encode(), wanted.queue.encode()
+            rows = [row for row in rows if is_job_of(row[1], tenant, queue)]
+        if wanted.labels and family != keys.INDEX:
+            # Rows without the label's bytes are passed over, but for one in sixteen, by a byte of its id: whoever bounds the candidates
+            # that are looked at thereby bounds the rows that are read.
+            label = label_bytes(*wanted.labels[0])
+            rows = [row for row in rows if row[0][-3] < 16 or label in row[1]]
+        if family == keys.DONE:
+            return [(key[-keys.PLACE_BYTES :], row) for key, row in rows]
+        places = [key[-keys.PLACE_BYTES :] for key, _ in rows]
+        only_queued = wanted.statuses & _UNFINISHED == {Status.QUEUED}
+        return [(place, None) for place in places if not (only_queued and self._places.waits_for_no_worker(place))]
+
+    def _stretches(self, where: _Range, span: Span, descending: bool) -> Iterator[Rows]:
+        """Few rows at first; more where a range turns out to matter."""
+        family, prefix, start, end = where
+        size = _STRETCH_MIN
+        while (low := prefix + max(start, span.start)) < (high := prefix + min(end, span.end)):
+            if family != keys.DONE:
+                low = max(low, self._heads.lower_bound(family, prefix))
+            rows = self._store.scan(family, low, high, size) if low < high else []
+            if len(rows) < size:
+                yield rows
+                return
+            if descending:
+                # Only now: a scan back that finds too few rows runs on over all that was deleted before the range.
+                rows = self._store.scan_back(family, low, high, size)
+                end = rows[-1][0][len(prefix) :]
+            else:
+                start = rows[-1][0][len(prefix) :] + b"\0"
+            yield rows
+            size = max(_STRETCH_MIN, min(size * 4, _STRETCH_MAX, _STRETCH_BYTES // max(len(row) for _, row in rows)))
+
+    async def _unfinished(
+        self, wanted: JobFilter, groups: Sequence[int], span: Span, *, fired: bool, unfired: bool
+    ) -> AsyncIterator[_Range]:
+        queues = await self._holding(wanted, [_UNFINISHED_CELLS])
+        by_time = await self._is_cheaper_by_time(wanted, queues)
         for group in groups:
             above = keys.time_prefix(self._watermark_ms(group) + 1)
-            start = span[0] if has_fired else max(span[0], above)
-            end = span[1] if Status.SCHEDULED in unfinished else min(span[1], above)
-            async for prefix, counts in self._queues(group, wanted.tenant, wanted.queue):
-                index = (max(prefix + start, self._heads.lower_bound(keys.INDEX, prefix)), prefix + end) if start < end else None
-                stretches = _Stretches(self._store, prefix, index, finals, span)
-                if (row := stretches.first(counts)) is not None:
-                    yield row, stretches
+            start, end = span.start if fired else above, span.end if unfired else above
+            if by_time:
+                for lane in Lane:
+                    yield keys.JOBS, keys.job_range(group, lane, 0)[:3], start, end
+            else:
+                async for prefix, cells in self._counts(group, queues):
+                    if any(cells[_UNFINISHED_CELLS]):
+                        yield keys.INDEX, prefix, start, end
+            await asyncio.sleep(0)  # each range may begin with thousands of deleted rows
 
-    async def _queues(self, group: int, tenant: str, queue: str) -> AsyncIterator[tuple[bytes, QueueCounts]]:
-        """Prefixes of the queues that hold jobs in a group, each with its counts as of the turn in which it is given."""
-        if queue:
-            prefix = keys.counts_key(group, tenant, queue)
-            if (row := self._store.get(keys.COUNTS, prefix)) is not None:
-                yield prefix, decode_counts(row)
-            return
-        start = keys.counts_prefix(group, tenant)
-        end = keys.prefix_end(start)
-        while rows := self._store.scan(keys.COUNTS, start, end, _QUEUES_AT_ONCE):
-            for prefix, row in rows:
-                yield prefix, decode_counts(row)
-            start = rows[-1][0] + b"\0"
+    async def _is_cheaper_by_time(self, wanted: JobFilter, queues: Sequence[QueueMemory]) -> bool:
+        """`jobs` has two ranges a group, and the labels, but the jobs of all queues and tenants: whether passing over all of those would
+        cost less than the seeks that it saves."""
+        if len(queues) <= len(Lane) and not wanted.labels:
+            return False
+        own = await _count_unfinished(queues)
+        seeks = len(queues) * len(self._dispatcher.led) + (own if wanted.labels else 0)
+        return await _count_unfinished(list(self._dispatcher.queues)) - own < seeks * _SEEK_ROWS
+
+    async def _finished(self, wanted: JobFilter, groups: Sequence[int], span: Span, finals: list[Status]) -> AsyncIterator[_Range]:
+        if all(span.start >= keys.time_prefix(self._watermark_ms(group) + 1) for group in groups):
+            finals = [status for status in finals if status in (Status.CANCELLED, Status.SKIPPED)]  # the others had fired
+        ranges = [(bytes((status,)), slice(3 * status, 3 * status + 3)) for status in finals]
+        queues = await self._holding(wanted, [of_status for _, of_status in ranges])
+        for group in groups:
+            async for prefix, cells in self._counts(group, queues):
+                for letter, of_status in ranges:
+                    if any(cells[of_status]):
+                        yield keys.DONE, prefix + letter, span.start, span.end
+
+    async def _holding(self, wanted: JobFilter, cells: Sequence[slice]) -> list[QueueMemory]:
+        """The wanted queues that have such jobs at this node."""
+        known = self._dispatcher.queues
+        queues = list(filter(None, [known.get(wanted.tenant, wanted.queue)]) if wanted.queue else known.of_tenant(wanted.tenant))
+        return [queue async for some in in_slices(queues, 1_000) for queue in some if any(any(queue.cells[part]) for part in cells)]
+
+    async def _counts(self, group: int, queues: Sequence[QueueMemory]) -> AsyncIterator[tuple[bytes, list[int]]]:
+        """Prefixes of those that hold jobs in a group, each with its counts: they spare the seeks in ranges with nothing in them."""
+        for start in range(0, len(queues), _QUEUES_AT_ONCE):
+            prefixes = [queue.index_prefix(group) for queue in queues[start : start + _QUEUES_AT_ONCE]]
+            for prefix, row in zip(prefixes, self._store.multiget(keys.COUNTS, prefixes), strict=True):
+                if row is not None:
+                    yield prefix, decode_counts(row).cells
             await asyncio.sleep(0)
 
-    def _record(self, position: bytes, row: bytes | None) -> JobRecord | None:
-        if row is not None:
-            return self._finished(decode_done(row))
-        _, _, job_id = keys.parse_place(position)
-        state_row = self._store.get(keys.STATE, keys.state_key(group_of(job_id, self._group_count), job_id))
-        # It may have ended since its place was read: then it is shown so.
-        return None if state_row is None else self._complete(decode_state(state_row))
 
-    def _matches(self, record: JobRecord, wanted: JobFilter) -> bool:
-        if wanted.statuses and record.status not in wanted.statuses:
-            return False
-        run = record.state.run
-        if wanted.schedule and (run is None or run.schedule != wanted.schedule):
-            return False
-        labels = record.spec.labels
-        return all(labels.get(key) == value for key, value in wanted.labels)
-
-
-def _position_of(row: Row) -> bytes:
-    return row[0]
+async def _count_unfinished(queues: Sequence[QueueMemory]) -> int:
+    return sum([sum(queue.cells[_UNFINISHED_CELLS]) async for some in in_slices(queues, 2_000) for queue in some])

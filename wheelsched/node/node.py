@@ -36,8 +36,10 @@ from wheelsched.node.archive import Archive
 from wheelsched.node.audit import AuditLog
 from wheelsched.node.backup import Backups
 from wheelsched.node.blobs import Blobs
+from wheelsched.node.bulk import Selections
 from wheelsched.node.calls import Call
 from wheelsched.node.clock_guard import ClockGuard
+from wheelsched.node.dead_letters import DeadLetterGroups
 from wheelsched.node.feed.alerts import Alerts
 from wheelsched.node.feed.reading import Feed
 from wheelsched.node.feed.sinks import Sinks
@@ -55,6 +57,7 @@ from wheelsched.node.signing import Signing
 from wheelsched.node.targets import TargetAdmin
 from wheelsched.node.tenants import Tenants
 from wheelsched.node.views import Beat, ClaimedJob, HeartbeatReply, Readiness, ZonesReloaded
+from wheelsched.node.waiting import Waits
 from wheelsched.node.zones import Zones
 from wheelsched.peers.transport import PeerStatistics
 from wheelsched.replica import RaftReplicas, propose_each
@@ -146,6 +149,9 @@ class Node:
         self.leaders = Leaders(self.replicas, self._group_count, lambda: self.dispatcher.led, request, peers)
         self.jobs = Jobs(store, self._heads, self.replicas, self.dispatcher, self.leaders, clock, group_count=self._group_count)
         self.queues = QueueAdmin(store, self.dispatcher, self.jobs, self.leaders, clock, group_count=self._group_count)
+        self.selections = Selections(store, self.replicas, self.jobs, self.leaders, group_count=self._group_count)
+        self.waits = Waits(self.dispatcher, self.jobs, self.queues, self.leaders, clock, group_count=self._group_count)
+        self.dead_letters = DeadLetterGroups(self.dispatcher, self.jobs, self.queues, self.leaders)
         guard = None if network is None else network.clock_guard
         self.overviews = Overviews(
             store, self.dispatcher, self.queues, self.leaders, clock, group_count=self._group_count, name_of=self._name_of,

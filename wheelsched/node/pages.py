@@ -41,14 +41,19 @@ class Room:
 
 
 def merged(
-    pages: Sequence[tuple[Sequence[Record], Position | None]], position: Callable[[Record], Position], limit: int
+    pages: Sequence[tuple[Sequence[Record], Position | None]],
+    position: Callable[[Record], Position],
+    limit: int,
+    *,
+    descending: bool = False,
 ) -> tuple[list[Record], Position | None]:
     """One page of several, each of other groups and with the position to go on after: in order, up to where every part has been read."""
     if len(pages) == 1:
         return list(pages[0][0]), pages[0][1]
-    read_to = min((end for _, end in pages if end is not None), default=None)
-    rows = sorted(((position(record), record) for records, _ in pages for record in records), key=lambda row: row[0])
-    complete = [row for row in rows if read_to is None or row[0] <= read_to]
+    first = max if descending else min
+    read_to = first((end for _, end in pages if end is not None), default=None)
+    rows = sorted(((position(record), record) for records, _ in pages for record in records), key=lambda row: row[0], reverse=descending)
+    complete = [row for row in rows if read_to is None or first(row[0], read_to) == row[0]]
     if len(complete) > limit:
         complete = complete[:limit]
         read_to = complete[-1][0]

@@ -17,8 +17,8 @@ from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, Create, CreateFlow, PauseQueue, PutQueue
 from wheelsched.model.effects import Effect, QueueChanged
-from wheelsched.model.flows import task_queues
-from wheelsched.model.rows import QueueSettings, decode_queue, encode_row
+from wheelsched.model.flows import decode_graph, task_queues
+from wheelsched.model.rows import JobSpec, QueueSettings, decode_queue, encode_row
 from wheelsched.model.states import Status
 from wheelsched.node.calls import Call
 from wheelsched.node.failures import error_pattern
@@ -113,6 +113,11 @@ class QueueAdmin:
         queue = self._dispatcher.queues.get(tenant, name)
         return QueueSettings() if queue is None else queue.settings
 
+    def is_private(self, tenant: str, name: str, spec: JobSpec | None = None) -> bool:
+        """A flow is private where one of its tasks is: it gives them its payload, and quotes their errors."""
+        tasks = decode_graph(spec.graph).tasks if spec is not None and spec.graph else ()
+        return self.settings(tenant, name).private or any(self.settings(tenant, task.queue).private for task in tasks)
+
     # Trouble.
 
     async def trouble(self, tenant: str) -> list[Trouble]:
@@ -160,7 +165,8 @@ class QueueAdmin:
         job_id, activity.last_dead_id = activity.last_dead_id, b""
         if job_id and group_of(job_id, self._group_count) in self._dispatcher.led:
             record = self._jobs.read_here(queue.tenant, job_id)
-            activity.last_error = "" if record is None else error_pattern(record.error)
+            is_private = record is not None and self.is_private(queue.tenant, queue.name, record.spec)
+            activity.last_error = "" if record is None or is_private else error_pattern(record.error)
         return activity.last_error
 
     async def _ask_all(self, call: Call[Result], *arguments: Any) -> list[Result]:

@@ -45,6 +45,9 @@ class JobFilter:
     from_ms: int = 0
     to_ms: int = 2**62
     schedule: str = ""
+    error_group: str = ""
+    descending: bool = False
+    is_basic: bool = False  # records come without payload, result and progress
 
 
 @dataclass(frozen=True, slots=True)

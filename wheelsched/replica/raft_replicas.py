@@ -27,6 +27,7 @@ from wheelsched.engine import Book
 from wheelsched.model.commands import AnyCommand, Complete, Create, decode_entry
 from wheelsched.model.effects import Effect
 from wheelsched.model.keys import META_GROUP, RAFT_LOG, RAFT_META
+from wheelsched.model.rows import GroupState
 from wheelsched.raft import (
     AnyMessage,
     Append,
@@ -173,6 +174,10 @@ class RaftReplicas:
         """The position in the feed behind all that was applied here."""
         state = self._members[group].state
         return state.time_ms, state.event_count
+
+    def group_state(self, group: int) -> GroupState:
+        """As applied here; not to be changed."""
+        return self._members[group].state
 
     def applied_index(self, group: int) -> int:
         """Of the last entry whose rows are here."""

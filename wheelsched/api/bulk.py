@@ -1,0 +1,184 @@
+"""Many jobs at once: cancel, run, redrive, discard; by their ids or by a filter, a thousand a call."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final, NamedTuple, TypeVar
+
+import msgspec
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
+
+from wheelsched.api import cursors
+from wheelsched.api.request import Request, Response, ok
+from wheelsched.contract import bodies, shapes
+from wheelsched.contract.insight import BulkFilter, BulkRedrive, BulkRequest, BulkResult
+from wheelsched.contract.problem import invalid
+from wheelsched.contract.shapes import given, ms_of
+from wheelsched.core import ids, instants
+from wheelsched.core.errors import Forbidden, InvalidRequest, JobFinished, NotFound, Unavailable, WheelschedError
+from wheelsched.core.limits import BATCH_ITEMS_MAX
+from wheelsched.engine.schedules import OUTDATED
+from wheelsched.model.audit import Author
+from wheelsched.model.commands import Cancel, Discard, Redrive, Reply, RunNow
+from wheelsched.model.states import Status
+from wheelsched.node import Node
+from wheelsched.node.bulk import Mark
+from wheelsched.node.pages import in_slices
+from wheelsched.node.views import JobFilter
+
+T = TypeVar("T")
+
+# They are applied in one turn of the loop, on every replica.
+_COMMANDS_AT_ONCE: Final = 50
+
+_Command = Cancel | RunNow | Redrive | Discard
+
+
+class _Verb(NamedTuple):
+    """`changes`: statuses that it applies to; `leaves`: those in which a job is as the caller wants it already."""
+
+    name: str
+    changes: frozenset[Status]
+    leaves: tuple[Status, ...] = ()
+
+
+_TIMED: Final = frozenset({Status.SCHEDULED, Status.RETRYING})
+_CANCEL: Final = _Verb("cancel", _TIMED | {Status.QUEUED, Status.RUNNING}, (Status.CANCEL_REQUESTED, Status.CANCELLED))
+_RUN: Final = _Verb("run", _TIMED, (Status.QUEUED, Status.RUNNING))
+_REDRIVE: Final = _Verb("redrive", frozenset({Status.DEAD}))
+_DISCARD: Final = _Verb("discard", frozenset({Status.DEAD}))
+
+
+async def cancel_many(node: Node, request: Request) -> Response:
+    return await _do(node, request, _CANCEL, bodies.decode(BulkRequest, request.body))
+
+
+async def run_many(node: Node, request: Request) -> Response:
+    return await _do(node, request, _RUN, bodies.decode(BulkRequest, request.body))
+
+
+async def redrive_many(node: Node, request: Request) -> Response:
+    model = bodies.decode(BulkRedrive, request.body)
+    return await _do(node, request, _REDRIVE, model, ms_of(model.spread_s, 0))
+
+
+async def discard_many(node: Node, request: Request) -> Response:
+    return await _do(node, request, _DISCARD, bodies.decode(BulkRequest, request.body))
+
+
+async def _do(node: Node, request: Request, verb: _Verb, model: BulkRequest, spread_ms: int = 0) -> Response:
+    if (model.job_ids is UNSET) == (model.filter is UNSET):
+        raise invalid("/filter", "give either job_ids or filter")
+    job_ids, result = await (_named if model.filter is UNSET else _filtered)(node, request, verb, model)
+    if job_ids and model.dry_run is not True:
+        await node.audit.note(request.author, request.tenant, f"{len(job_ids)} jobs")
+        # In even steps, so that `limit` over `spread_s` is a rate.
+        commands = [_command(request, verb, job_id, spread_ms * place // len(job_ids)) for place, job_id in enumerate(job_ids)]
+        replies = await _apply(node, request, commands)
+        result.changed = sum(not reply.refusal and not reply.replayed for reply in replies)
+        result.refused = dict(Counter(result.refused) + Counter(reply.refusal for reply in replies if reply.refusal))
+    return ok(result)
+
+
+def _command(request: Request, verb: _Verb, job_id: bytes, delay_ms: int) -> _Command:
+    tenant, actor, number = request.tenant, request.actor, request.author.number >> 1
+    if verb is _CANCEL:
+        return Cancel(job_id, tenant, actor)
+    if verb is _RUN:
+        return RunNow(job_id, tenant, actor, number=number)
+    return Redrive(job_id, tenant, delay_ms, Author(actor), number=number) if verb is _REDRIVE else Discard(job_id, tenant, Author(actor))
+
+
+async def _apply(node: Node, request: Request, commands: list[_Command]) -> list[Reply]:
+    """Group by group, for an entry costs as much as several commands."""
+    replies: list[Reply] = []
+    async for some in in_slices(sorted(commands, key=lambda command: ids.partition_of(command.job_id)), _COMMANDS_AT_ONCE):
+        try:
+            answered = await node.propose_many(some)
+        except Unavailable as error:
+            if not replies:
+                raise
+            answered = [Reply(error.code)] * len(some)  # a 503 would say that nothing was done
+        for command, reply in zip(some, answered, strict=True):
+            replies.append(await _by_itself(request, command) if reply.refusal == OUTDATED else reply)
+    return replies
+
+
+async def _by_itself(request: Request, command: _Command) -> Reply:
+    """A schedule's waiting occurrence: only its leader can name the successor."""
+    method, suffix = ("DELETE", "") if isinstance(command, Cancel) else ("POST", ":run")
+    try:
+        await request.front.ask(request, method, f"/v1/jobs/{ids.format_job_id(command.job_id)}{suffix}")
+    except WheelschedError as error:
+        return Reply(error.code)
+    return Reply()
+
+
+async def _named(node: Node, request: Request, verb: _Verb, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
+    names = list(dict.fromkeys(given(model.job_ids, ())))
+    seal = cursors.Seal(node.settings.cluster.name, verb.name, repr((request.tenant, names)))
+    start = _position(seal, model, int) or 0
+    end = len(names) if model.dry_run is True else start + given(model.limit, BATCH_ITEMS_MAX)
+    known = await node.selections.look_up(request.tenant, list(filter(None, map(ids.parse_job_id, names[start:end]))))
+    statuses = {job_id: status for job_id, (queue, status) in known.items() if request.may_name(queue)}
+    job_ids = [job_id for job_id, status in statuses.items() if status in verb.changes]
+    refused = Counter(JobFinished.code for status in statuses.values() if status not in verb.changes and status not in verb.leaves)
+    refused[NotFound.code] = len(names[start:end]) - len(statuses)
+    next_cursor = seal.cursor(msgspec.msgpack.encode(end) if end < len(names) else None)
+    return job_ids, BulkResult(matched=len(job_ids), is_exact=True, changed=0, refused=dict(+refused), next_cursor=next_cursor)
+
+
+async def _filtered(node: Node, request: Request, verb: _Verb, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
+    wanted = _filter(request, verb, given(model.filter, BulkFilter()))
+    seal = cursors.Seal(node.settings.cluster.name, verb.name, wanted)
+    marks, after = _position(seal, model, tuple[list[Mark], bytes]) or (await node.selections.marks(), None)
+    if len(marks) != node.settings.cluster.group_count:
+        raise _foreign()
+    if model.dry_run is True:
+        count, is_exact = await node.selections.count(wanted, marks, after)
+        return [], BulkResult(matched=count, is_exact=is_exact, changed=0, refused={}, next_cursor=None)
+    job_ids, after = await node.selections.choose(wanted, marks, after, given(model.limit, BATCH_ITEMS_MAX))
+    next_cursor = seal.cursor(None if after is None else msgspec.msgpack.encode((marks, after)))
+    return job_ids, BulkResult(matched=len(job_ids), is_exact=True, changed=0, refused={}, next_cursor=next_cursor)
+
+
+def _position(seal: cursors.Seal, model: BulkRequest, kind: type[T]) -> T | None:
+    try:
+        return msgspec.msgpack.decode(seal.open(model.cursor), type=kind) if isinstance(model.cursor, str) else None
+    except (InvalidRequest, msgspec.DecodeError):
+        raise _foreign() from None
+
+
+def _foreign() -> InvalidRequest:
+    return invalid("/cursor", "the cursor was not given by this call with these jobs or this filter; start again without one")
+
+
+def _filter(request: Request, verb: _Verb, model: BulkFilter) -> JobFilter:
+    if replace(model, labels=model.labels or UNSET) == BulkFilter():
+        raise invalid("/filter", "filter is empty, and would take every job; give queue, status, labels, schedule, from, to or error_group")
+    for member, name in (("queue", model.queue), ("schedule", model.schedule)):
+        if isinstance(name, str):
+            shapes.check_name(name, f"/filter/{member}", member)
+    if isinstance(model.queue, str):
+        request.check_queue(model.queue)
+    elif request.caller.queues is not None:
+        raise Forbidden(f"the token is good for some queues alone ({', '.join(request.caller.queues)}); name one with filter.queue")
+    return JobFilter(
+        request.tenant,
+        given(model.queue, ""),
+        frozenset(Status[name] for name in given(model.status, ())) or verb.changes,
+        tuple(model.labels.items()) if isinstance(model.labels, dict) else (),
+        _bound(model.from_, "from", 0),
+        _bound(model.to, "to", 2**62),
+        given(model.schedule, ""),
+        given(model.error_group, ""),
+        is_basic=True,
+    )
+
+
+def _bound(text: str | UnsetType, name: str, default: int) -> int:
+    try:
+        return default if isinstance(text, UnsetType) else instants.parse_instant(text)
+    except ValueError as error:
+        raise invalid(f"/filter/{name}", f"{name} {bodies.shown(str(text))} {error}") from None

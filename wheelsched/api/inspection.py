@@ -1,0 +1,81 @@
+"""A closer look: what a job holds, byte for byte; why it waits; what jobs died of."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from wheelsched.api import answers, jobs, privacy
+from wheelsched.api.request import Request, Response, ok
+from wheelsched.contract import insight
+from wheelsched.contract.bodies import encode
+from wheelsched.core.errors import Forbidden, NotFound
+from wheelsched.core.ids import format_job_id
+from wheelsched.core.instants import format_instant
+from wheelsched.node import Node
+from wheelsched.node.dead_letters import ErrorGroup
+from wheelsched.node.failures import error_group
+from wheelsched.node.pages import in_slices
+from wheelsched.node.views import JobRecord
+
+_DEAD_KEEP_S: Final = 10.0
+
+
+async def payload(node: Node, request: Request) -> Response:
+    record = await _open(node, request)
+    return _attachment(request, "payload", record.payload)
+
+
+async def result(node: Node, request: Request) -> Response:
+    return _attachment(request, "result", (await _open(node, request)).result)
+
+
+async def _open(node: Node, request: Request) -> JobRecord:
+    record = await jobs.record_of(node, request, jobs.job_id_of(request))
+    if privacy.hides(node, request, record.state.queue, record.spec):
+        raise Forbidden(f"{request.name} is of a private queue; what it holds needs a token with the scope operate")
+    return record
+
+
+def _attachment(request: Request, what: str, content: bytes) -> Response:
+    if not content:
+        raise NotFound(f"{request.name} has no {what}")
+    disposition = f'Content-Disposition: attachment; filename="{request.name}-{what}.json"\r\n'
+    return Response(200, content, headers=(disposition.encode(), b"X-Content-Type-Options: nosniff\r\n"))
+
+
+async def waiting(node: Node, request: Request) -> Response:
+    wait = await node.waits.read(request.tenant, jobs.job_id_of(request))
+    if wait is None or not request.may_name(wait.queue):
+        raise NotFound(f"no job {request.name}")
+    return ok(
+        insight.Waiting(
+            status=answers.STATUS_NAMES[wait.status],
+            since=format_instant(wait.since_ms),
+            until=None if wait.until_ms is None else format_instant(wait.until_ms),
+            reasons=[insight.WaitReason(*reason) for reason in wait.reasons],
+            ahead=wait.ahead,
+        )
+    )
+
+
+async def dead_letter_groups(node: Node, request: Request) -> Response:
+    queue, sees_all = jobs.name_in(request, "queue"), privacy.sees_all(request)
+
+    async def make() -> bytes:
+        groups, is_exact = await node.dead_letters.read(request.tenant, queue)
+        shown = [_group(group, sees_all) async for some in in_slices(groups, 200) for group in some]
+        return encode(insight.DeadLetterSummary(groups=shown, jobs=sum(group.jobs for group in groups), is_exact=is_exact))
+
+    return Response(200, await request.front.cache.get(("dead letters", request.tenant, queue, sees_all), _DEAD_KEEP_S, make))
+
+
+def _group(group: ErrorGroup, sees_all: bool) -> insight.DeadLetterGroup:
+    return insight.DeadLetterGroup(
+        error_group=error_group(group.queue, group.pattern),
+        queue=group.queue,
+        error=group.pattern if sees_all or not group.is_private else None,
+        jobs=group.jobs,
+        first_at=format_instant(group.first_at_ms),
+        last_at=format_instant(group.last_at_ms),
+        job_id=format_job_id(group.job_id),
+    )

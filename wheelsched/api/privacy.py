@@ -1,0 +1,47 @@
+"""A private queue shows payload, result, progress and errors to scope `operate` alone.
+
+A worker still gets the payload of what it claims, and whoever creates a job is answered with what was sent.
+"""
+
+from __future__ import annotations
+
+from msgspec import UNSET
+
+from wheelsched.api import answers
+from wheelsched.api.request import Request
+from wheelsched.contract import shapes
+from wheelsched.model.access import Scope
+from wheelsched.model.rows import JobSpec, decode_spec
+from wheelsched.node import Node
+from wheelsched.node.failures import error_summary
+from wheelsched.node.views import JobRecord, ScheduleRecord
+
+_OPERATE = int(Scope.OPERATE)
+
+
+def sees_all(request: Request) -> bool:
+    return bool(request.caller.scopes & _OPERATE)
+
+
+def hides(node: Node, request: Request, queue: str, spec: JobSpec | None = None) -> bool:
+    """Whether what a job of this queue holds is left out for the caller."""
+    return not sees_all(request) and node.queues.is_private(request.tenant, queue, spec)
+
+
+def job(node: Node, request: Request, record: JobRecord, *, is_basic: bool = False) -> shapes.Job:
+    """A job as the caller may see it."""
+    shown = answers.job(record)
+    is_hidden = hides(node, request, record.state.queue, record.spec)
+    if is_hidden or is_basic:
+        shown.payload = shown.result = shown.progress = shown.last_error = UNSET
+        if is_hidden:
+            shown.payload_ref = UNSET
+        elif record.error:
+            shown.error_summary = error_summary(record.error)
+    return shown
+
+
+def schedule(node: Node, request: Request, record: ScheduleRecord) -> shapes.Schedule:
+    """A template's payload is that of its runs."""
+    definition = record.definition
+    return answers.schedule(record, has_content=not hides(node, request, definition.queue, decode_spec(definition.spec)))

@@ -1,0 +1,73 @@
+"""Jobs by a filter: its options, and a change of all that match, counted first."""
+
+from __future__ import annotations
+
+from typing import Any, get_args
+
+import click
+import msgspec
+
+from wheelsched.cli.errors import FAILURE, OK
+from wheelsched.cli.options import Session, be_sure, labels_of
+from wheelsched.client.insight import BulkResult
+from wheelsched.contract.names import BulkVerb, StatusName
+
+
+def filter_options(command: Any) -> Any:
+    """Named as the SDK takes them."""
+    statuses = click.Choice(get_args(StatusName), case_sensitive=False)
+    for option in (
+        click.option("--to", "to_at", metavar="INSTANT", help="fire_at before."),
+        click.option("--from", "from_at", metavar="INSTANT", help="fire_at at or after."),
+        click.option("--schedule", help="Only runs of this schedule."),
+        click.option(
+            "--label", "labels", multiple=True, metavar="KEY=VALUE", callback=labels_of, help="Only with this label; may be repeated."
+        ),
+        click.option("--status", multiple=True, type=statuses, help="Only this status; may be repeated."),
+        click.option("--queue", help="Only this queue."),
+    ):
+        command = option(command)
+    return command
+
+
+def choice_options(command: Any) -> Any:
+    """Ids, or a filter."""
+    for option in (
+        click.option("--yes", is_flag=True, help="Do not ask."),
+        click.option("--dry-run", is_flag=True, help="Count, and change nothing."),
+        click.option("--error-group", metavar="GROUP", help="Only with this error, as `dead-letters errors` names it."),
+        filter_options,
+        click.argument("job_ids", nargs=-1, metavar="[JOB_ID]..."),
+    ):
+        command = option(command)
+    return command
+
+
+def change_many(session: Session, verb: BulkVerb, job_ids: tuple[str, ...], *, dry_run: bool, yes: bool, **options: Any) -> int:
+    rate_per_s = options.pop("rate_per_s", None)
+    # An empty text is given all the same: an unset variable in a script must not widen the filter.
+    chosen = {name: value for name, value in options.items() if value not in (None, (), {})}
+    if bool(job_ids) == bool(chosen):
+        raise click.UsageError("either name jobs, or choose them by a filter such as --queue or --label")
+    change = session.client.jobs.change_many
+    result = counted = session.remote.told(change, verb, job_ids or None, dry_run=True, **chosen)
+    count = f"{'' if counted.is_exact else 'at least '}{counted.matched:,} job{'s' * (counted.matched != 1)}"
+    if dry_run:
+        session.output.say(f"would {verb} {count}")
+    elif counted.matched or not counted.is_exact:
+        be_sure(yes or bool(job_ids), f"{verb} {count}")
+        with session.output.progress() as bar:
+            task = None if bar is None else bar.add_task(verb, total=counted.matched if counted.is_exact else None)
+
+            def on_progress(done: BulkResult) -> None:
+                if bar is not None and task is not None:
+                    bar.update(task, completed=done.matched)
+
+            result = session.remote.told(change, verb, job_ids or None, rate_per_s=rate_per_s, on_progress=on_progress, **chosen)
+    if session.output.as_json:
+        session.output.document(msgspec.to_builtins(result))
+    if not dry_run:
+        session.output.say(f"{result.matched:,} matched, {result.changed:,} changed")
+    for code, refused in result.refused.items():
+        session.output.say(f"{refused:,} refused: {code}")
+    return FAILURE if result.refused else OK

@@ -1,0 +1,78 @@
+"""`wheelsched top`: what needs a look, sums, and the queues that are worst off."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import time
+from typing import Any, Final
+
+import click
+
+from wheelsched.cli.options import Session, remote_options
+from wheelsched.cli.queues import seconds
+
+# A node makes its overview no more often.
+_REFRESH_S: Final = 2.0
+_TROUBLE_LINES: Final = 8
+_COLUMNS: Final = ("QUEUE", ">DUE", ">OLDEST", ">RUNNING", ">STARTS/S", ">EMPTY IN", ">LATER", ">DEAD", ">IDLE WORKERS", "~TROUBLE")
+
+
+@click.command()
+@click.option("--once", is_flag=True, help="Print once and end, as where the output is no terminal.")
+@click.option("--prefix", help="Only queues whose names begin with this.")
+@remote_options
+def top(session: Session, once: bool, prefix: str | None) -> None:
+    """What is late, since when and why; refreshed until Ctrl-C.
+
+    \b
+    Example:
+      wheelsched top
+      wheelsched top --once --prefix billing
+    """
+    is_live = sys.stdout.isatty() and not once and not session.output.as_json
+    while True:
+        overview = session.remote.asked(session.client.overview)
+        room = shutil.get_terminal_size().lines - min(len(overview["trouble"]), _TROUBLE_LINES) - 10 if is_live else 20
+        queues = []
+        if all(trouble["code"] != "no-leader" for trouble in overview["trouble"]):  # else they are refused, and the rest matters most
+            queues = session.remote.asked(session.client.queues.list, prefix=prefix, order="trouble", limit=max(room, 3))["queues"]
+        if is_live:
+            click.clear()
+        _show(session, overview, queues)
+        if not is_live:
+            return
+        time.sleep(_REFRESH_S)
+
+
+def _show(session: Session, overview: dict[str, Any], queues: list[dict[str, Any]]) -> None:
+    output, trouble = session.output, overview["trouble"]
+    if output.as_json:
+        output.document(overview | {"queues": queues})
+    output.say(f"{overview['now']}  " + (f"{len(trouble)} to look at" if trouble else "all on time"))
+    if trouble:
+        rows = [(each["severity"], each["code"], each["queue"], each["since"], each["detail"]) for each in trouble[:_TROUBLE_LINES]]
+        output.table(("SEVERITY", "TROUBLE", "QUEUE", "SINCE", "~DETAIL"), rows)
+    if len(trouble) > _TROUBLE_LINES:
+        output.say(f"and {len(trouble) - _TROUBLE_LINES} more")
+    output.say("\n" + ", ".join(f"{count:,} {name}" for name, count in overview["jobs"].items()))
+    oldest, p99 = seconds(overview["oldest_ready_age_s"]), seconds(overview["lateness"]["precise"]["p99_s"])
+    output.say(f"oldest due job: {oldest or 'none'}; lateness of precise jobs, p99: {p99 or 'none started'}\n")
+    output.table(_COLUMNS, map(_cells, queues))
+
+
+def _cells(queue: dict[str, Any]) -> tuple[object, ...]:
+    depth = {status: sum(counts.values()) for status, counts in queue["depth"].items()}
+    cap = queue["settings"]["max_concurrency"]
+    return (
+        queue["name"],
+        depth["QUEUED"],
+        seconds(queue["oldest_ready_age_s"]),
+        queue["running"] if cap is None else f"{queue['running']} of {cap}",
+        f"{queue['starts_per_s']:.1f}",
+        seconds(queue["empty_in_s"] or None),
+        depth["SCHEDULED"] + depth["RETRYING"],
+        depth["DEAD"],
+        queue["waiting_workers"],
+        ", ".join(queue["trouble"]) or None,
+    )
