@@ -8,7 +8,7 @@ from typing import Annotated, Final, get_args
 
 import msgspec
 
-from wheelsched.api import cursors, jobs
+from wheelsched.api import cursors, jobs, privacy
 from wheelsched.api.request import Request, Response
 from wheelsched.contract.bodies import encode, shown
 from wheelsched.contract.names import EventTypeName
@@ -57,7 +57,8 @@ async def _page(node: Node, request: Request, positions: dict[int, Position], wa
         found = await node.feed.read(request.tenant, positions, wanted, limit - len(events))
         node.access.check_valid(request.caller)
         positions.update(found.reached)
-        events += [render(event, node.settings.cluster.name) for event in found.events]
+        shows_error = privacy.errors_shown(node, request)
+        events += [render(event, node.settings.cluster.name, with_error=shows_error(event.state)) for event in found.events]
         if len(events) == limit or not found.has_more:
             return events, False
     return events, True
