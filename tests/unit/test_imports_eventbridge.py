@@ -229,8 +229,8 @@ def test_a_rate_counts_from_where_aws_does_as_far_as_is_known() -> None:
 
 def test_a_clock_change_that_eventbridge_treats_otherwise_is_told() -> None:
     berlin = {"ScheduleExpressionTimezone": "Europe/Berlin"}
-    assert any("EventBridge skips" in text for text in planned("cron(30 2 * * ? *)", **berlin).warnings)
-    assert not any("EventBridge skips" in text for text in planned("cron(30 5 * * ? *)", **berlin).warnings)
+    assert any("only wheelsched" in text for text in planned("cron(30 2 * * ? *)", **berlin).warnings)
+    assert not any("only wheelsched" in text for text in planned("cron(30 5 * * ? *)", **berlin).warnings)
 
 
 # The instants

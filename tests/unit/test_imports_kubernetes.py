@@ -205,8 +205,8 @@ def test_the_mark_of_the_source_is_kept_among_many_labels() -> None:
 
 
 def test_a_clock_change_that_kubernetes_treats_otherwise_is_told() -> None:
-    assert any("Kubernetes skips" in text for text in planned("30 2 * * *", timeZone="Europe/Berlin").warnings)
-    assert not any("Kubernetes skips" in text for text in planned("30 5 * * *", timeZone="Europe/Berlin").warnings)
+    assert any("only Kubernetes" in text for text in planned("30 2 * * *", timeZone="Europe/Berlin").warnings)
+    assert not any("only Kubernetes" in text for text in planned("30 5 * * *", timeZone="Europe/Berlin").warnings)
 
 
 @pytest.mark.parametrize(

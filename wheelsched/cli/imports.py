@@ -36,9 +36,10 @@ _MINUTE_MS: Final = 60_000
 
 @click.group("import")
 def imports() -> None:
-    """Take schedules over from cron, Kubernetes, Celery beat or EventBridge.
+    """Take schedules over from cron, Kubernetes, Celery beat, Airflow or EventBridge.
 
-    A command prints the plan and what cannot be taken over; nothing is created without --apply.
+    A command prints the plan, what cannot be taken over, and where the old scheduler would run otherwise in the coming year;
+    nothing is created without --apply.
 
     \b
     Example:
@@ -195,6 +196,21 @@ def eventbridge(session: Session, file: Path, wanted: _Wanted) -> int:
     from wheelsched.imports import read_eventbridge
 
     return _import(session, wanted, lambda settings: read_eventbridge(_read(file), settings))
+
+
+@imports.command()
+@_plan_options
+def airflow(session: Session, file: Path, wanted: _Wanted) -> int:
+    """Import the timetables of Airflow DAGs: JSON of its REST API or command line, one or many documents.
+
+    \b
+    Example:
+      airflow dags details nightly -o json | wheelsched import airflow - --zone Europe/Berlin
+      wheelsched import airflow dags.json --apply --shadow
+    """
+    from wheelsched.imports import read_airflow
+
+    return _import(session, wanted, lambda settings: read_airflow(_read(file), settings))
 
 
 def _read(file: Path) -> str:

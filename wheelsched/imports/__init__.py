@@ -1,6 +1,6 @@
 """Schedules of other schedulers as schedules of ours: text in, a `Plan` out.
 
-Four readers (`read_crontab`, `read_kubernetes`, `read_celery_beat`, `read_eventbridge`) turn what another scheduler exports into
+Five readers (of crontabs, Kubernetes, Celery beat, Airflow and EventBridge) turn what another scheduler exports into
 `PlannedSchedule`s and, for each thing that cannot be taken over, an `ImportProblem` that names its place and the way out. `compare` then
 holds what a plan would have fired against a log of what the old scheduler ran. Pure functions: the texts, the zone data and the
 instant of "now" come in as arguments; nothing is executed, opened or asked over a network. Python is read with `ast`, YAML with the
@@ -16,9 +16,10 @@ own defaults do; each reader's docstring says what it sets and why, and `docs/im
 
 Read `plan.py` first (what a reader hands over, and how everything is checked), then `crontab.py`, the plainest reader. `fields.py` has
 what the cron dialects share; `celery_python.py` reads configuration files without running them; `logs.py` and `shadow.py` are the
-comparison.
+comparison with the past, `dialects.py` that with the coming year.
 """
 
+from wheelsched.imports.airflow import read_airflow
 from wheelsched.imports.celery_beat import read_celery_beat
 from wheelsched.imports.crontab import first_of, read_crontab
 from wheelsched.imports.eventbridge import read_eventbridge
@@ -42,6 +43,7 @@ __all__ = [
     "compare",
     "first_of",
     "planned_runs",
+    "read_airflow",
     "read_celery_beat",
     "read_crontab",
     "read_eventbridge",

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final
 
 from wheelsched.core.errors import InvalidSchedule
@@ -19,16 +19,7 @@ from wheelsched.core.limits import TIMEOUT_S_MAX, WINDOW_S_MAX
 from wheelsched.cron import Zone
 from wheelsched.imports.documents import Members, json_documents, shown
 from wheelsched.imports.fields import DAY, FIELDS, REWRITE, WEEKDAY, WEEKDAYS, FieldKind, Item, items_of, spread, written
-from wheelsched.imports.plan import (
-    Collector,
-    ImportSettings,
-    Plan,
-    PlannedSchedule,
-    Rejected,
-    capped_attempts,
-    meets_clock_change,
-    valid_name,
-)
+from wheelsched.imports.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, capped_attempts, valid_name
 from wheelsched.imports.times import parse_instant, year_start_ms
 
 DEFAULT_QUEUE: Final = "eventbridge"
@@ -118,7 +109,7 @@ def _planned(
     state = item.text("State") or "ENABLED"
     if not state.startswith(("ENABLED", "DISABLED")):
         raise Rejected(f"State is {state!r}", "it is ENABLED or DISABLED")
-    planned = PlannedSchedule(
+    return PlannedSchedule(
         name=collector.full_name(full),
         place=place,
         source=expression,
@@ -133,10 +124,6 @@ def _planned(
         end_at_ms=end_ms,
         warnings=tuple(warnings),
     )
-    if meets_clock_change(planned, collector.settings.zones, collector.settings.now_ms):
-        told = "EventBridge skips a time that a clock change leaves out and runs one that comes twice once; compare with what happens here"
-        return replace(planned, warnings=(*planned.warnings, told))
-    return planned
 
 
 def _zone(collector: Collector, item: Members) -> Zone:

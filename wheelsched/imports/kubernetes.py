@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import Any, Final
 
 import yaml
@@ -19,16 +18,7 @@ from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.imports.crontab import check_plain
 from wheelsched.imports.documents import Members, shown
 from wheelsched.imports.fields import DAY, FIELDS, WEEKDAY, FieldKind, Item, items_of
-from wheelsched.imports.plan import (
-    Collector,
-    ImportSettings,
-    Plan,
-    PlannedSchedule,
-    Rejected,
-    capped_attempts,
-    capped_timeout,
-    meets_clock_change,
-)
+from wheelsched.imports.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, capped_attempts, capped_timeout
 
 DEFAULT_QUEUE: Final = "kubernetes"
 # `Forbid` holds a run back, it does not drop it: the controller starts the latest one as soon as the run before has ended, if
@@ -135,7 +125,9 @@ def _planned(collector: Collector, place: str, spec: Members, metadata: Members,
     labels = {str(key): str(value) for key, value in metadata.members("labels").value.items() if key not in own}
     template["labels"] = own | labels
     deadline_s = spec.count("startingDeadlineSeconds")
-    planned = PlannedSchedule(
+    if every_s is not None:
+        warnings.append("@every counts from when the CronJob was made, every_s from the import")
+    return PlannedSchedule(
         name=collector.full_name(f"{namespace}.{name}" if namespace else name),
         place=place,
         source=source,
@@ -149,13 +141,6 @@ def _planned(collector: Collector, place: str, spec: Members, metadata: Members,
         paused=spec.flag("suspend"),
         warnings=tuple(warnings),
     )
-    if every_s is not None:
-        told = "@every counts from when the CronJob was made, every_s from the import"
-    elif meets_clock_change(planned, collector.settings.zones, collector.settings.now_ms, fixed_only=True):
-        told = "Kubernetes skips a time that a clock change leaves out and runs one that comes twice both times; not so here"
-    else:
-        return planned
-    return replace(planned, warnings=(*planned.warnings, told))
 
 
 def _zone_of(collector: Collector, spec: Members, source: str, warnings: list[str]) -> tuple[str, str]:

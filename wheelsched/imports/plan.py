@@ -26,7 +26,8 @@ from wheelsched.core.limits import (
     TIMEOUT_S_MIN,
     WINDOW_S_MAX,
 )
-from wheelsched.cron import RunKind, Timing, ZoneData, parse, warnings
+from wheelsched.cron import Timing, ZoneData, parse, warnings
+from wheelsched.imports.dialects import DIALECTS, Divergence, divergence
 from wheelsched.imports.times import parse_instant
 
 NEXT_RUNS: Final = 5
@@ -96,6 +97,7 @@ class PlannedSchedule:
     jitter_s: float | None = None
     next_runs_ms: tuple[int, ...] = ()
     warnings: tuple[str, ...] = ()
+    divergence: Divergence | None = None
 
     @property
     def when(self) -> str:
@@ -129,6 +131,7 @@ class PlannedSchedule:
             "spec": self.spec(shadow=shadow),
             "next_runs": [format_instant(at_ms) for at_ms in self.next_runs_ms],
             "warnings": list(self.warnings),
+            "differences": None if self.divergence is None else self.divergence.document(),
         }
 
 
@@ -240,18 +243,19 @@ class Collector:
         now_ms = self.settings.now_ms
         # The server counts an interval without an anchor from its start, or from when it was put.
         anchor_ms = max(now_ms, schedule.start_at_ms or 0)
-        runs = tuple(timing_of(schedule, self.settings.zones, anchor_ms=anchor_ms).upcoming(now_ms, NEXT_RUNS))
+        timing = timing_of(schedule, self.settings.zones, anchor_ms=anchor_ms)
+        runs = tuple(timing.upcoming(now_ms, NEXT_RUNS))
         if not runs:
             raise Rejected(
                 f"{schedule.source} has no run after {format_instant(self.settings.now_ms)}: it ended at "
                 f"{format_instant(schedule.end_at_ms or self.settings.now_ms)}",
                 "nothing is left to take over; leave it out",
             )
-        told = schedule.warnings
-        if schedule.cron is not None:
-            expression, zone = parse(schedule.cron, name=schedule.name), self.settings.zones.zone(schedule.time_zone)
-            told += warnings(expression, zone, self.settings.now_ms)
-        return replace(schedule, next_runs_ms=runs, warnings=told)
+        told, found = schedule.warnings, None
+        if timing.expression is not None and timing.zone is not None:
+            found = divergence(DIALECTS[self.source], schedule.source, timing, self.settings.zones, now_ms)
+            told += (*warnings(timing.expression, timing.zone, now_ms), *([found.sentence(timing.zone)] if found else ()))
+        return replace(schedule, next_runs_ms=runs, warnings=told, divergence=found)
 
 
 def timing_of(schedule: PlannedSchedule, zones: ZoneData, *, anchor_ms: int | None = None) -> Timing:
@@ -268,22 +272,6 @@ def timing_of(schedule: PlannedSchedule, zones: ZoneData, *, anchor_ms: int | No
         return Timing.of_cron(parse(schedule.cron, name=schedule.name), zones.zone(schedule.time_zone), start_ms, end_ms)
     except InvalidSchedule as error:
         raise _refused(schedule, error) from error
-
-
-def meets_clock_change(schedule: PlannedSchedule, zones: ZoneData, now_ms: int, *, fixed_only: bool = False) -> bool:
-    """Whether a change of the zone's clock in the coming year meets the schedule: then sources differ in what they do.
-
-    `fixed_only`: only if it is a fixed-time one, which our rules move or leave out once.
-    """
-    if schedule.cron is None:
-        return False
-    try:
-        expression, zone = parse(schedule.cron, name=schedule.name), zones.zone(schedule.time_zone)
-    except InvalidSchedule:
-        return False  # `add` says so
-    if fixed_only and expression.kind is not RunKind.FIXED_TIME:
-        return False
-    return any("the clock of" in text for text in warnings(expression, zone, now_ms))
 
 
 def interval_ms(every_s: float) -> int:

@@ -1,0 +1,171 @@
+"""Where the old scheduler would run at other instants than we do, in the coming year.
+
+An expression matches *readings* of a wall clock; a scheduler's rules say what becomes of one that the clock jumps over or shows twice.
+Readers translate the first exactly, so only the hours around clock changes have to be compared. Where the old scheduler is built on
+croniter, croniter itself says which readings match, and if those are not ours the whole year is compared.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import lru_cache
+from itertools import takewhile
+from typing import Any, Final, Literal
+
+from croniter import CroniterBadDateError, CroniterError, croniter
+
+from wheelsched.core.instants import format_instant
+from wheelsched.cron import Timing, Zone, ZoneData, parse
+from wheelsched.imports.times import instants_of_reading
+
+_HOUR_MS, _DAY_MS = 3_600_000, 86_400_000
+YEAR_MS: Final = 366 * _DAY_MS
+_AROUND_MS: Final = 4 * _HOUR_MS  # no zone plans a change of more than two hours
+_TOLD_MAX, _LISTED_MAX = 3, 100  # instants in a sentence, and in the JSON
+
+
+@dataclass(frozen=True, slots=True)
+class ClockRules:
+    """`jumped`: such a reading does not run, runs as much later as the jump is long, or at its end. `repeated`: which times it runs."""
+
+    jumped: Literal["never", "later", "at_the_end"]
+    repeated: Literal["first", "second", "both"]
+
+
+@dataclass(frozen=True, slots=True)
+class Dialect:
+    name: str
+    rules: ClockRules
+    hourly_rules: ClockRules | None = None  # of an expression that has every hour, where they are others
+    by_croniter: bool = False
+
+
+_REAL_TIME: Final = ClockRules("never", "both")
+# By `Plan.source`. Celery 5.7: `crontab.remaining_delta`; Airflow 3.4: `CronMixin._get_next`; Kubernetes: robfig/cron 3;
+# EventBridge: its manual. The rules of Vixie cron are our own, so for a crontab croniter gives a second opinion.
+DIALECTS: Final = {
+    "crontab": Dialect("croniter", ClockRules("at_the_end", "both"), _REAL_TIME, by_croniter=True),
+    "airflow": Dialect("Airflow", ClockRules("later", "second"), _REAL_TIME, by_croniter=True),
+    "celery-beat": Dialect("Celery beat", ClockRules("later", "first")),
+    "k8s-cronjob": Dialect("Kubernetes", _REAL_TIME),
+    "eventbridge": Dialect("EventBridge", ClockRules("never", "first")),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Divergence:
+    """Instants at which only one of the two would run, ascending."""
+
+    scheduler: str
+    only_there_ms: tuple[int, ...]
+    only_here_ms: tuple[int, ...]
+
+    def sentence(self, zone: Zone) -> str:
+        parts = []
+        for who, runs in ((self.scheduler, self.only_there_ms), ("wheelsched", self.only_here_ms)):
+            if runs:
+                more = f" and {len(runs) - _TOLD_MAX:,} more" if len(runs) > _TOLD_MAX else ""
+                parts.append(f"only {who} would run at {', '.join(map(zone.local_text, runs[:_TOLD_MAX]))}{more}")
+        aside = " (a second opinion: Vixie cron runs as wheelsched does)" if self.scheduler == "croniter" else ""
+        return f"in the coming year {'; '.join(parts)}{aside}"
+
+    def document(self) -> dict[str, Any]:
+        def listed(runs: tuple[int, ...]) -> dict[str, Any]:
+            return {"count": len(runs), "runs": [format_instant(at_ms) for at_ms in runs[:_LISTED_MAX]]}
+
+        return {"scheduler": self.scheduler, "only_there": listed(self.only_there_ms), "only_here": listed(self.only_here_ms)}
+
+
+@lru_cache(maxsize=256)
+def divergence(dialect: Dialect, source: str, ours: Timing, zones: ZoneData, now_ms: int) -> Divergence | None:
+    """Between the expression `source` there and its translation; None where they agree, or croniter cannot read it."""
+    expression, zone = ours.expression, ours.zone
+    assert expression is not None and zone is not None
+    from_ms, to_ms = max(now_ms + 1, ours.start_at_ms), min(now_ms + YEAR_MS, ours.end_at_ms)
+    stretches = [(change.at_ms - _AROUND_MS, change.at_ms + _AROUND_MS) for change in zone.transitions(from_ms - _AROUND_MS, to_ms)]
+    if not stretches and not dialect.by_croniter:
+        return None
+    fields = expression.resolved.split()
+    readings = own = (_our_days(" ".join(fields[2:]), zones, now_ms), _bits(expression.hours), _bits(expression.minutes))
+    if dialect.by_croniter:
+        try:
+            readings = _by_croniter(fields if source.startswith("@") else source.split(), now_ms)
+        except CroniterError:
+            return None
+    rules = dialect.hourly_rules if dialect.hourly_rules and len(readings[1]) == 24 else dialect.rules
+    there: set[int] = set()
+    here: set[int] = set()
+    for start_ms, end_ms in stretches if readings == own else [(from_ms, to_ms)]:
+        within = range(max(start_ms, from_ms), min(end_ms, to_ms))
+        there.update(at_ms for at_ms in _instants(_between(readings, zone, within), rules, zone) if at_ms in within)
+        here.update(_runs(ours, within))
+    return None if there == here else Divergence(dialect.name, tuple(sorted(there - here)), tuple(sorted(here - there)))
+
+
+# The midnights of matching days (as if the clock were UTC's), hours and minutes.
+_Readings = tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...]]
+
+
+def _bits(mask: int) -> tuple[int, ...]:
+    return tuple(bit for bit in range(mask.bit_length()) if mask >> bit & 1)
+
+
+def _runs(timing: Timing, within: range) -> Iterator[int]:
+    at_ms = within.start - 1
+    while (at_ms := timing.next_after(at_ms)) in within:
+        yield at_ms
+
+
+def _year(now_ms: int) -> range:
+    """Wide enough for the midnights of any zone."""
+    return range((now_ms // _DAY_MS - 2) * _DAY_MS - _HOUR_MS, now_ms + YEAR_MS + _DAY_MS)
+
+
+@lru_cache(maxsize=256)
+def _our_days(fields: str, zones: ZoneData, now_ms: int) -> tuple[int, ...]:
+    return tuple(_runs(Timing.of_cron(parse(f"0 0 {fields}"), zones.zone("UTC")), _year(now_ms)))
+
+
+@lru_cache(maxsize=256)
+def _croniter_days(fields: str, now_ms: int) -> tuple[int, ...]:
+    year = _year(now_ms)
+    midnights = croniter(f"0 0 {fields}", datetime.fromtimestamp(year.start / 1000, UTC)).all_next(float)
+    try:
+        return tuple(takewhile(year.__contains__, (round(at_s * 1000) for at_s in midnights)))
+    except CroniterBadDateError:
+        return ()
+
+
+def _by_croniter(fields: list[str], now_ms: int) -> _Readings:
+    """Days apart from times: to ask it for each run of a year would take up to a minute."""
+    minutes, hours = croniter(f"{fields[0]} {fields[1]} * * *").expanded[:2]
+    days = _croniter_days(" ".join(fields[2:]), now_ms)
+    return days, tuple(range(24) if "*" in hours else map(int, hours)), tuple(range(60) if "*" in minutes else map(int, minutes))
+
+
+def _between(readings: _Readings, zone: Zone, within: range) -> Iterator[int]:
+    """In seconds, ascending: those that may fall into a stretch of instants."""
+    days, hours, minutes = readings
+    offset_ms = zone.offset_s(within.start // 1000) * 1000
+    near = range(within.start + offset_ms - _AROUND_MS, within.stop + offset_ms + _AROUND_MS)
+    for day_ms in (day_ms for day_ms in days if near.start - _DAY_MS < day_ms < near.stop):
+        for hour_ms in (day_ms + hour * _HOUR_MS for hour in hours):
+            if hour_ms in near:
+                yield from (hour_ms // 1000 + minute * 60 for minute in minutes)
+
+
+def _instants(readings_s: Iterable[int], rules: ClockRules, zone: Zone) -> Iterator[int]:
+    shown_s = 0  # at the last run that was put off: the next one is looked for from there
+    for reading_s in readings_s:
+        if reading_s <= shown_s:
+            continue
+        found = instants_of_reading(zone, reading_s)
+        if found[0] + zone.offset_s(found[0]) == reading_s:
+            yield from (at_s * 1000 for at_s in {"first": found[:1], "second": found[-1:], "both": found}[rules.repeated])
+        elif rules.jumped == "later":
+            shown_s = found[0] + zone.offset_s(found[0])
+            yield found[0] * 1000
+        elif rules.jumped == "at_the_end":
+            yield next(zone.transitions(found[0] * 1000 - _DAY_MS, found[0] * 1000 + 1)).at_ms
