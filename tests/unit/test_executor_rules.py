@@ -126,7 +126,7 @@ def test_no_answer_means(trouble: str, outcome: str, endpoint: str | None) -> No
     end = end_of("att", NoAnswer(trouble, "why"), retry_on=(), now_s=NOW_S, jitter=0)  # type: ignore[arg-type]
     assert (end.outcome, end.endpoint, end.error) == (outcome, endpoint, {"type": trouble, "message": "why"})
     said = end.body()
-    assert "http_status" not in said and said["endpoint"] == endpoint
+    assert "http_status" not in said and said.get("endpoint") == endpoint
     assert said["outcome"] == ("timed_out" if trouble == "timeout" else outcome)
 
 

@@ -81,7 +81,7 @@ class Caller:
         connections_max: int = 4_000,
         wall_s: Callable[[], float] = time.time,
     ) -> None:
-        self._allowed = allowed
+        self._may_be_called = lru_cache(4_096)(partial(may_be_called, allowed=allowed))
         self._hosts = hosts
         self._names = names
         self._blobs = blobs
@@ -130,7 +130,7 @@ class Caller:
         progress = _PROGRESS.get()
         progress.is_connection_new = True
         family, kind, protocol, _, at = address
-        if self._proxy is None and not may_be_called(at[0], self._allowed):
+        if self._proxy is None and not self._may_be_called(at[0]):
             progress.refused = at[0]
             raise AddressRefused(f"{at[0]} is refused")
         progress.is_dialled = True
@@ -154,7 +154,7 @@ class Caller:
 
     async def _call(self, job: OutgoingCall, progress: _Progress) -> HttpAnswer | NoAnswer:
         place = _place_of(job.target.url)
-        if place.address and not may_be_called(place.address, self._allowed):
+        if place.address and not self._may_be_called(place.address):
             return _refused(place.address)  # with a proxy, nobody else looks
         host = self._hosts.get(job.tenant, place.host) if place.url.scheme == "https" else None
         if host is not None and host.fault:

@@ -10,6 +10,7 @@ from email.utils import parsedate_to_datetime
 from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
+from msgspec.structs import asdict
 
 from wheelsched.client import Completion
 from wheelsched.core.limits import BACKOFF_S_MAX, ERROR_BYTES_MAX
@@ -54,10 +55,9 @@ class CallReport(Completion, frozen=True):
     has_timed_out: bool = False
 
     def body(self) -> dict[str, Any]:
-        said = super().body() | {"endpoint": self.endpoint}
-        if self.http_status is not None:
-            said["http_status"] = self.http_status
-        if self.has_timed_out:
+        """Plain values: a worker's are encoded one by one, which was a tenth of what a call costs."""
+        said = {name: value for name, value in asdict(self).items() if value is not None}
+        if said.pop("has_timed_out"):
             said["outcome"] = "timed_out"  # no worker says so of itself
         return said
 

@@ -15,7 +15,7 @@ from wheelsched import tracing
 from wheelsched.client import AsyncClient, Backoff, Completion, Heartbeat
 from wheelsched.core.errors import NotFound, StaleLease, WheelschedError
 from wheelsched.core.instants import parse_instant
-from wheelsched.core.limits import CLAIM_JOBS_MAX, LEASE_MS_DEFAULT, LEASE_S_MIN
+from wheelsched.core.limits import LEASE_MS_DEFAULT, LEASE_S_MIN
 from wheelsched.executor.batches import send_batches
 from wheelsched.executor.caller import Caller
 from wheelsched.executor.outcomes import end_of
@@ -28,6 +28,9 @@ log = structlog.get_logger("wheelsched.executor")
 _LOOK_S: Final = LEASE_S_MIN / 4
 # An answer without jobs that comes sooner than this was no wait.
 _EMPTY_ANSWER_S_MIN: Final = 0.1
+# One claim at a time, so that no more is begun than this loop gets done. Each waits for an fsync and for turns of two loops, and with a
+# worker's 100 that wait bounded the rate.
+_CLAIMED_MAX: Final = 300
 _REPORTED_S: Final = 5.0
 
 
@@ -84,7 +87,7 @@ class Executor:
                 continue
             asked_at_s = time.monotonic()
             try:
-                jobs = await claim_callbacks(self._client, worker=self._worker, jobs_max=min(room, CLAIM_JOBS_MAX))
+                jobs = await claim_callbacks(self._client, worker=self._worker, jobs_max=min(room, _CLAIMED_MAX))
             except WheelschedError as error:
                 log.warning("claim_failed", error=str(error), code=error.code)
                 jobs = ()
