@@ -42,7 +42,7 @@ class Body:
     def __init__(self, data: bytes) -> None:
         self._data = data
 
-    async def read(self, bytes_max: int) -> bytes:
+    async def read(self, bytes_max: int, tenant: str = "") -> bytes:
         if len(self._data) > bytes_max:
             raise PayloadTooLarge(f"the body has {len(self._data)} bytes")
         return self._data

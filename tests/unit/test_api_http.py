@@ -298,8 +298,9 @@ async def test_a_slow_body_is_refused() -> None:
 
 
 async def test_large_bodies_have_a_bound_together_until_they_are_answered(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Sixty importers at once would else fill the memory. Who announces too much is told before it is sent; small calls go on."""
-    monkeypatch.setattr(connection, "BODIES_BYTES_MAX", 1_000_000)
+    """Sixty importers at once would else fill the memory. Who announces too much is told before it is sent; small calls go on, and
+    so do other tenants."""
+    monkeypatch.setattr(connection, "BODIES_BYTES_MAX", 2_000_000)
     batch = json.dumps({"jobs": [{"queue": "mail", "payload": "x" * 60_000}] * 10}).encode()
     lines = b"POST /v1/jobs:batch HTTP/1.1\r\nHost: a\r\n%b\r\nExpect: 100-continue\r\n\r\n"
     head = lines % (b"Content-Length: %d" % len(batch))
@@ -311,19 +312,21 @@ async def test_large_bodies_have_a_bound_together_until_they_are_answered(monkey
 
     node.before_propose = hold
     async with serving(node) as api:
-        first, second, chunked = await api.wire(), await api.wire(), await api.wire()
-        first.send(head)
-        assert (await first.answer()).status == 100
-        second.send(head)
-        answer = await second.answer()
-        assert (answer.status, answer.json["code"], answer.headers["retry-after"]) == (503, "unavailable", "1")
-        chunked.send(lines % b"Transfer-Encoding: chunked" + b"%x\r\n%b\r\n0\r\n\r\n" % (len(batch), batch))
-        assert [(await chunked.answer()).status for _ in range(2)] == [100, 503]
+        first, second, chunked, other = [await api.wire() for _ in range(4)]
+        for wire in (first, second):  # to announce a body takes no room
+            wire.send(head)
+            assert (await wire.answer()).status == 100
+        await api.call("PUT", "/v1/tenants/other", {})
         first.send(batch)
         await proposed.wait()  # whole, and not on disk yet
+        chunked.send(lines % b"Transfer-Encoding: chunked" + b"%x\r\n%b\r\n0\r\n\r\n" % (len(batch), batch))
+        assert [(await chunked.answer()).status for _ in range(2)] == [100, 503]
         third = await api.wire()
         third.send(head)
-        assert (await third.answer()).status == 503
+        answer = await third.answer()
+        assert (answer.status, answer.json["code"], answer.headers["retry-after"]) == (503, "unavailable", "1")
+        other.send(head.replace(b"Host:", b"Wheelsched-Tenant: other\r\nHost:"))
+        assert (await other.answer()).status == 100
         assert (await api.call("POST", "/v1/queues/mail:claim", {})).status == 200
         go_on.set()
         assert (await first.answer()).status == 200
@@ -332,7 +335,7 @@ async def test_large_bodies_have_a_bound_together_until_they_are_answered(monkey
         assert (await gone.answer()).status == 100
         gone.writer.write_eof()
         assert (await gone.answer()).status == 400
-        assert api.server.body_bytes == 0
+        assert not api.server.body_bytes
 
 
 async def test_connections_beyond_the_bound_are_answered_503() -> None:

@@ -171,6 +171,28 @@ async def test_whoever_hangs_up_leaves_the_others_an_answer() -> None:
         assert sum(outcome is None for outcome in outcomes) >= 47
 
 
+async def test_a_refusal_names_its_limit_at_a_node_that_passed_the_call_on() -> None:
+    async with cluster_of(*NAMES) as cluster:
+        await limit(cluster, max_pending=0)
+        for node in cluster.nodes.values():
+            with pytest.raises(QuotaExceeded) as refused:
+                await post(node, "schedules/tick/runs", {})
+            assert refused.value.quota == "max_pending"
+
+
+async def test_claims_of_ready_jobs_are_under_way_until_they_are_answered() -> None:
+    """Else a tenant with many workers has all their claims in one turn of the loop, and everybody waits for that."""
+    async with cluster_of("n1") as cluster:
+        node = cluster.nodes["n1"]
+        await limit(cluster)
+        await asyncio.gather(create(node, 1_000), create(node, 1_000))
+        queue = node.dispatcher.queues.ensure("acme", "mail")
+        claims = asyncio.gather(*(post(node, "queues/mail:claim", {"max": 100, "wait_s": 1}) for _ in range(20)))
+        await asyncio.sleep(0)
+        assert queue.reserved == 1_000
+        await claims
+
+
 async def test_a_limit_holds_where_every_count_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     async with cluster_of("n1") as cluster:
         await limit(cluster, max_pending=1)

@@ -59,7 +59,7 @@ async def test_every_call_by_everybody(tmp_path: Path, capsys: pytest.CaptureFix
     cells = refused = 0
     wrong = []
     async with open_callers(tmp_path) as callers:
-        refusals = callers.node.node.metrics.auth_refusals
+        refusals = callers.api.front.refusals.by_code
         for kind, (token, is_cluster, scopes) in (await everybody(callers)).items():
             for route in ROUTES:
                 body = None if route.body is None else b"[]"  # no call takes that, and none looks at it before the token

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import chain
+
 import msgspec
 from msgspec import UnsetType
 
@@ -34,7 +36,7 @@ async def status(node: Node, request: Request) -> Response:
 
 
 async def metrics(node: Node, request: Request) -> Response:
-    return Response(200, await node.metrics.render(request.front.counters.samples()), CONTENT_TYPE)
+    return Response(200, await node.metrics.render(chain(request.front.counters.samples(), request.front.refusals.samples())), CONTENT_TYPE)
 
 
 async def openapi(node: Node, request: Request) -> Response:

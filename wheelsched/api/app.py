@@ -44,7 +44,7 @@ _ID: Final = re.compile(r"[!-~]{1,128}\Z")
 class Body(Protocol):
     """A request's body, wherever it comes from."""
 
-    async def read(self, bytes_max: int) -> bytes:
+    async def read(self, bytes_max: int, tenant: str = "") -> bytes:
         """All of it; raises `PayloadTooLarge` above `bytes_max`, `InvalidRequest` where it does not arrive whole."""
         ...
 
@@ -94,7 +94,7 @@ class Api:
             if route.body is bytes:
                 request.pieces = self._pieces(request, body.pieces(route.body_bytes_max))
             elif route.body is not None:
-                request.body = await body.read(route.body_bytes_max)
+                request.body = await body.read(route.body_bytes_max, tenant)
                 if time.perf_counter() - began_s > _ARRIVED_SOON_S:
                     self.node.access.check_valid(caller)
                 if request.body:
@@ -112,6 +112,8 @@ class Api:
         except MethodNotAllowed as error:
             response = self._sites.preflight(headers, error.allowed) or self.refusal(error, request_id)
         except WheelschedError as error:
+            if route_index >= 0:
+                self.front.refusals.note(error, request_id, route.operation_id)
             response = self.refusal(error, request_id)
         except Exception:
             log.exception("request_failed", request_id=request_id, method=method, path=target.partition("?")[0])

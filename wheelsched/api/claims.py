@@ -48,7 +48,7 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: sha
     claim = partial(node.claim, request.tenant, queues, jobs_max=jobs_max, lease_ms=ms_of(model.lease_s, None), worker=worker)
     jobs: list[ClaimedJob] = []
     results = b""
-    # It comes in its turn, and does not keep others from theirs while it waits for work.
+    # It takes what is ready in its turn, and does not keep others from theirs while it waits for work.
     turns, size = request.front.turns, max(jobs_max, len(ends))
     if not turns.enter(request.tenant, size):
         await turns.wait(request.tenant, size)
@@ -58,6 +58,9 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: sha
             jobs, results = await _claim_beside(node, claim, _complete(node, request, ends))
         elif model.completions is not UNSET:
             results = await _complete(node, request, ends)
+        if not jobs and any(queue.ready_count and queue.may_take() for queue in node.queues.claimed_from(request.tenant, queues)):
+            with suppress(Unavailable):  # asked again below
+                jobs = await claim(wait_ms=0)
     finally:
         turns.leave(size)
     try:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import deque
+from collections import Counter, deque
 from collections.abc import AsyncIterator
 from email.utils import formatdate
 from http import HTTPStatus
@@ -44,8 +44,9 @@ FAREWELL_S: Final = 0.25
 # A connection beyond the bound is kept until its first request is answered 503.
 REFUSED_S: Final = 2.0
 
-# Of all bodies together that do not fit into a connection's buffer, from their announcement to their answer. Sixty importers at once
-# would else need 2 GB, and the node that is killed for it takes everybody's jobs with it.
+# Of all bodies together that do not fit into a connection's buffer, from their arrival to their answer. Sixty importers at once
+# would else need 2 GB, and the node that is killed for it takes everybody's jobs with it. What is only announced holds no room, and a
+# tenant leaves as much free as it holds: so clients that stall keep no other tenant out.
 BODIES_BYTES_MAX: Final = 512 * 1024 * 1024
 
 _READ_BUFFER_BYTES: Final = 256 * 1024
@@ -74,7 +75,7 @@ class Connection(BaseProtocol):
 
     __slots__ = (
         "_api", "_closing", "_discarding", "_ended", "_error_queued", "_gone", "_handed", "_is_poll", "_is_tls", "_message", "_messages",
-        "_payload", "_room", "_server", "_waiter", "deadline_s", "refusal", "task",
+        "_payload", "_room", "_server", "_tenant", "_waiter", "deadline_s", "refusal", "task",
     )  # fmt: skip
 
     def __init__(self, server: Server, loop: asyncio.AbstractEventLoop, refusal: WheelschedError | None = None) -> None:
@@ -105,6 +106,7 @@ class Connection(BaseProtocol):
         self._is_poll = False
         self._is_tls = False
         self._room = 0  # taken of BODIES_BYTES_MAX by the request being answered
+        self._tenant = ""  # whose that is
         self.refusal = refusal
         self.deadline_s = 0.0
         self.task: asyncio.Task[None] | None = None
@@ -276,8 +278,9 @@ class Connection(BaseProtocol):
         try:
             return await self._api.handle(message.method, message.path, message.headers, self)
         finally:
-            self._server.body_bytes -= self._room
-            self._room = 0
+            if self._room:
+                self._server.body_bytes -= Counter({self._tenant: self._room})
+                self._room = 0
 
     def _on_unreadable(self, error: HttpProcessingError) -> None:
         """Lines that are no request, or a body that is none: 400 and close, after what came before."""
@@ -301,7 +304,8 @@ class Connection(BaseProtocol):
     def on_route(self, route: Route) -> None:
         self._is_poll = route.is_poll
 
-    async def read(self, bytes_max: int) -> bytes:
+    async def read(self, bytes_max: int, tenant: str = "") -> bytes:
+        self._tenant = tenant
         payload = self._payload
         if payload is EMPTY_PAYLOAD:
             return b""
@@ -309,7 +313,7 @@ class Connection(BaseProtocol):
             body: bytes = payload.read_nowait(-1)
             self._take_room(len(body))
         else:
-            self._take_room(self._announced(bytes_max))
+            self._check_room(self._announced(bytes_max))
             self._ask_for_body()
             body = await self._read_rest(bytes_max)
         if len(body) > bytes_max:
@@ -338,14 +342,17 @@ class Connection(BaseProtocol):
         if self._message.headers.get("Expect", "").lower() == "100-continue" and self.transport is not None:
             self.transport.write(_CONTINUE)
 
-    def _take_room(self, size: int) -> None:
-        """Raises `Unavailable` where there is none. Small bodies pass: a heartbeat does not wait for somebody's import."""
-        if size <= _READ_BUFFER_BYTES:
-            return
-        if self._server.body_bytes + size > BODIES_BYTES_MAX:
+    def _check_room(self, size: int) -> None:
+        """Raise `Unavailable` unless the body may grow to this size. Small ones pass: a heartbeat does not wait for somebody's import."""
+        held, more = self._server.body_bytes, size - self._room
+        if size > _READ_BUFFER_BYTES and held[self._tenant] + more > BODIES_BYTES_MAX - held.total() - more:
             raise Unavailable("too many large requests are on their way already; nothing was accepted, try again soon", retry_after_s=1)
-        self._server.body_bytes += size
-        self._room = size
+
+    def _take_room(self, size: int) -> None:
+        if size > _READ_BUFFER_BYTES:
+            self._check_room(size)
+            self._server.body_bytes[self._tenant] += size - self._room
+            self._room = size
 
     async def _read_rest(self, bytes_max: int) -> bytes:
         chunks: list[bytes] = []
@@ -355,8 +362,7 @@ class Connection(BaseProtocol):
             size += len(chunk)
             if size > bytes_max:
                 raise _body_too_large(f"more than {bytes_max}", bytes_max)
-            if size > _READ_BUFFER_BYTES and not self._room:
-                self._take_room(bytes_max)  # in chunks: how large it will be was not announced
+            self._take_room(size)
         return b"".join(chunks)
 
     async def _next_piece(self, began_s: float, within_s: float) -> bytes:

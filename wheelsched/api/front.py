@@ -7,6 +7,7 @@ from typing import Any
 
 from wheelsched.api.cache import AnswerCache
 from wheelsched.api.counters import Counters
+from wheelsched.api.refusals import Refusals
 from wheelsched.api.turns import Turns
 from wheelsched.core.clock import Clock
 from wheelsched.core.ids import Orders
@@ -17,7 +18,7 @@ class Front:
     """`turns`: whose call is next. `orders`: places in the order of creation. `document()`: the bytes of `/openapi.json`.
     `ask(request, method, path, body)`: the response to another request on behalf of one, wherever it is answered (`passing.py`)."""
 
-    __slots__ = ("_access", "ask", "cache", "counters", "document", "draining", "orders", "store_turns", "turns")
+    __slots__ = ("_access", "ask", "cache", "counters", "document", "draining", "orders", "refusals", "store_turns", "turns")
 
     ask: Callable[..., Awaitable[Any]]
 
@@ -30,6 +31,7 @@ class Front:
         self.store_turns = Turns(access.weight_of)
         self.cache = AnswerCache()
         self.counters = counters
+        self.refusals = Refusals()
         self.document = document
         self.draining = False
         self._access = access

@@ -245,6 +245,7 @@ async def _result(node: Node, request: Request, draft: Draft | WheelschedError, 
     try:
         response = await _created(node, request, draft, reply)
     except WheelschedError as error:
+        request.front.refusals.note(error, request.request_id, "jobs_create_batch")
         return refused(shapes.JobResult, error, request.request_id)
     if draft.spec.spec.graph:
         members = decode_with_halves(_decode_members, response.body)

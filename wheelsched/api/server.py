@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import socket
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
@@ -62,7 +63,7 @@ class Server:
         # sends a byte a second holds a connection no longer. 32 MiB in 30 s are 9 Mbit/s.
         self.arrive_s = node.settings.http.arrive_s
         self.draining = False
-        self.body_bytes = 0  # of large bodies, kept by the connections they come in on
+        self.body_bytes: Counter[str] = Counter()  # of large bodies by tenant, kept by the connections they come in on
         self.host, self.port = "", 0
         self._loop = asyncio.get_running_loop()
         self._listener: asyncio.Server | None = None

@@ -169,7 +169,7 @@ class Callbacks:
             room = queue.callback_room()
             if room > 0:
                 by_tenant.setdefault(queue.tenant, []).append(_Choice(queue, [room], TakenCallbacks.under(queue.epoch)))
-            elif not queue.may_take():
+            elif not queue.own_room():  # under a tenant's cap it stays: the next place is for the oldest job of all its queues
                 self._forget(queue)  # whatever gives it room tells `on_room`
                 self._claims.arm_rate(queue)
         return by_tenant

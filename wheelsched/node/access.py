@@ -107,7 +107,6 @@ class Access:
         clock: Clock,
         settings: Settings,
         files: Files,
-        refusals: dict[str, int],
         *,
         catch_up: Callable[[], Awaitable[None]],
         tell: Callable[[AnyCommand], None],
@@ -116,7 +115,6 @@ class Access:
         it, sooner or later, or raises `Unavailable`. Raises OSError or ValueError for a file of tokens that cannot be used."""
         self._store = store
         self._clock = clock
-        self._refusals = refusals  # by code
         self._catch_up = catch_up
         self._catching_up = asyncio.Lock()
         self._begun = self._ended_round = 0  # rounds of catching up
@@ -142,30 +140,22 @@ class Access:
 
         Raises `Unauthenticated`, `Forbidden`, `NotFound`, or `Unavailable` where nobody can say whether a token is one.
         """
-        try:
-            caller = ANYBODY
-            if not self.is_open and route.scope is not None and not (route.level is Level.NODE and self._tells_anybody):
-                caller = await self._caller(self._token(headers))
-            named = headers.get(_TENANT)
-            # The same call by the same caller, as nearly all are: what was found right then is.
-            admitted = caller.admitted.get(id(route)) if named is None else None
-            if admitted is None:
-                _check(route, caller)
-                admitted = caller, await self._tenant(route, caller, named)
-                if named is None:
-                    caller.admitted[id(route)] = admitted
-        except (Unauthenticated, Forbidden) as error:
-            self._refusals[error.code] += 1
-            raise
+        caller = ANYBODY
+        if not self.is_open and route.scope is not None and not (route.level is Level.NODE and self._tells_anybody):
+            caller = await self._caller(self._token(headers))
+        named = headers.get(_TENANT)
+        # The same call by the same caller, as nearly all are: what was found right then is.
+        admitted = caller.admitted.get(id(route)) if named is None else None
+        if admitted is None:
+            _check(route, caller)
+            admitted = caller, await self._tenant(route, caller, named)
+            if named is None:
+                caller.admitted[id(route)] = admitted
         return admitted
 
     async def log_in(self, token: str) -> Principal:
         """Whose token it is. Raises as `admit` does."""
-        try:
-            return await self._caller(token)
-        except Unauthenticated as error:
-            self._refusals[error.code] += 1
-            raise
+        return await self._caller(token)
 
     def _token(self, headers: Mapping[str, str]) -> str:
         text = headers.get(_AUTHORIZATION, "")

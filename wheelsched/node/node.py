@@ -195,7 +195,7 @@ class Node:
         self.archive = Archive(settings, self.dispatcher, store, self.replicas, clock, rng) if settings.archive.url else None
         self.dispatcher.purging = self.archive or self.dispatcher.purging
         self.files = Files()
-        self.access = Access(store, clock, settings, self.files, metrics.auth_refusals, catch_up=self._catch_up, tell=self._tell_meta)
+        self.access = Access(store, clock, settings, self.files, catch_up=self._catch_up, tell=self._tell_meta)
         self.tenants = Tenants(store, self.access, self.leaders, self.blobs, clock, group_count=self._group_count)
         self.audit = AuditLog(store, self.leaders, self.propose_meta)
         self.quotas = Quotas(self.leaders, self.access, self.dispatcher, group_count=self._group_count)

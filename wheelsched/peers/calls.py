@@ -9,7 +9,7 @@ from typing import Any, Final
 import structlog
 
 from wheelsched.contract.problem import from_problem
-from wheelsched.core.errors import PayloadTooLarge, WheelschedError
+from wheelsched.core.errors import PayloadTooLarge, QuotaExceeded, WheelschedError
 from wheelsched.core.invariants import InvariantBroken
 from wheelsched.peers.errors import Busy
 from wheelsched.peers.frames import (
@@ -96,7 +96,8 @@ class PeerCalls:
             check_answer(request.method, body)
         except WheelschedError as error:
             errors = tuple(dict(fault) for fault in error.errors)
-            return ResponseStatus.ERROR, encode_body(ErrorBody(error.code, error.detail, error.retry_after_s, errors))
+            quota = error.quota if isinstance(error, QuotaExceeded) else ""
+            return ResponseStatus.ERROR, encode_body(ErrorBody(error.code, error.detail, error.retry_after_s, errors, quota))
         except InvariantBroken:
             raise
         except Exception:
@@ -128,5 +129,5 @@ def problem_of(response: ResponseFrame, name: str) -> WheelschedError:
     problem = decode_problem(response.body)
     if response.status is ResponseStatus.REFUSED:
         return Busy(f"{name}: {problem.detail}", retry_after_s=problem.retry_after_s)
-    fields = {"code": problem.code, "detail": problem.detail, "errors": problem.errors}
+    fields = {"code": problem.code, "quota": problem.quota, "detail": problem.detail, "errors": problem.errors}
     return from_problem(fields, retry_after_s=problem.retry_after_s)

@@ -136,6 +136,7 @@ class ErrorBody(FrameBody, frozen=True, array_like=True, gc=False):
     detail: str
     retry_after_s: float | None = None
     errors: tuple[dict[str, str], ...] = ()
+    quota: str = ""
 
 
 class CancelFrame(FrameBody, frozen=True, array_like=True, gc=False):

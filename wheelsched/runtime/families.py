@@ -73,6 +73,7 @@ SECTIONS: Final = {
         Family("histogram", "http_request_seconds", "From the last header to the answer, waits of claims included.", "method", "path"),
         Family("histogram", "call_turn_seconds", "How long calls waited for their turn, of those that had to."),
         Family("counter", "auth_refusals_total", "Calls refused for their token, or for want of one.", "code"),
+        Family("counter", "quota_refusals_total", "Calls, and items of batches, refused for a limit of their tenant.", "quota"),
         Family("gauge", "http_connections", "Open client connections."),
         Family("counter", "http_connections_refused_total", "Connections beyond http.connections_max."),
         Family("counter", "http_claims_given_back_total", "Jobs given back because the answer did not reach its worker."),

@@ -166,7 +166,6 @@ class Metrics:
     audit_repairs: int = 0
     catch_up_runs: int = 0
     elections: int = 0
-    auth_refusals: dict[str, int] = field(default_factory=lambda: {"unauthenticated": 0, "forbidden": 0})
     callback_addresses_refused: int = 0
     callbacks: list[int] = field(default_factory=lambda: [0] * len(Outcome))  # calls that ended
     occurrences_skipped: list[int] = field(default_factory=lambda: [0] * len(Reason))
@@ -220,7 +219,6 @@ class Metrics:
         yield "commit_latency_seconds", (), self.commit_latency
         yield from by_label("lateness_seconds", zip(self.lateness.labels, self.lateness.classes, strict=True))
         yield from by_label("occurrences_skipped_total", zip(REASONS, self.occurrences_skipped, strict=True))
-        yield from by_label("auth_refusals_total", self.auth_refusals.items())
         yield from by_label("attempts_total", ((outcome.name.lower(), self.attempts[outcome]) for outcome in _OF_ATTEMPTS))
         yield from by_label("callback_requests_total", ((outcome.name.lower(), self.callbacks[outcome]) for outcome in _OF_CALLBACKS))
         for labels, counts in self.jobs_finished.rows():
