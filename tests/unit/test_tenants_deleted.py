@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.harness.callers import Callers, open_callers
 from tests.harness.checks import check_audit
 from wheelsched.model import keys
-from wheelsched.node.tenants import UNDER_WAY_MS, WIPED_AT_ONCE
+from wheelsched.node.tenants import PASSES_ALONE, WIPED_AT_ONCE
 
 JOBS = 6 * WIPED_AT_ONCE  # more than goes at once, in each of the four groups
 
@@ -56,8 +56,8 @@ async def test_nothing_of_a_deleted_tenant_is_left(tmp_path: Path) -> None:
         going = await callers.ok("GET", "/v1/tenants/acme")
         assert going["deleting"], "a call that was let in before may bring one more job"
         assert going["usage"].items() >= {"running": 0, "pending": 0, "stored_bytes": 0}.items()
-        await callers.node.advance(s=UNDER_WAY_MS / 1_000)
-        await callers.node.node.tenants.wipe()
+        for _ in range(PASSES_ALONE):  # the clock stands still
+            await callers.node.node.tenants.wipe()
         assert (await callers.call("GET", "/v1/tenants/acme")).status == 404
         assert (await callers.call("DELETE", "/v1/tenants/acme")).status == 404
         rows = [(family, key, row) for family in keys.STATE_FAMILIES for key, row in callers.node.store.scan(family, b"", b"", 100_000)]

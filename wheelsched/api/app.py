@@ -96,7 +96,7 @@ class Api:
             elif route.body is not None:
                 request.body = await body.read(route.body_bytes_max, tenant)
                 if time.perf_counter() - began_s > _ARRIVED_SOON_S:
-                    self.node.access.check_valid(caller)
+                    self.node.access.check_valid(caller, tenant)
                 if request.body:
                     _check_media_type(headers)
                 elif route.body_optional:
@@ -130,7 +130,7 @@ class Api:
 
     async def _pieces(self, request: Request, pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         async for piece in pieces:
-            self.node.access.check_valid(request.caller)
+            self.node.access.check_valid(request.caller, request.tenant)
             yield piece
 
     async def _in_turn(self, route: Route, request: Request) -> Response:
@@ -143,7 +143,7 @@ class Api:
             await turns.wait(tenant, size)
         try:
             if not is_its_turn:
-                self.node.access.check_valid(request.caller)  # it may have been long
+                self.node.access.check_valid(request.caller, request.tenant)  # it may have been long
             return await self._passing.answer(route, request)
         finally:
             turns.leave(size)

@@ -93,4 +93,5 @@ async def rotate(node: Node, request: Request) -> Response:
     model = bodies.decode(shapes.SigningRotation, request.body)
     overlap_ms = ms_of(model.overlap_s, limits.OVERLAP_S_DEFAULT * 1_000)
     created_at_ms = await node.signing.rotate(request.tenant, overlap_ms=overlap_ms, author=request.author)
+    await node.tenants.wait_known()
     return ok(shapes.SigningRotated(created_at=format_instant(created_at_ms), expires_at=None))

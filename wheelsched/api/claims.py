@@ -53,7 +53,7 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: sha
     if not turns.enter(request.tenant, size):
         await turns.wait(request.tenant, size)
     try:
-        node.access.check_valid(request.caller)  # its turn may have been long in coming
+        node.access.check_valid(request.caller, request.tenant)  # its turn may have been long in coming
         if ends and _are_independent(node, request.tenant, queues, jobs_max, ends):
             jobs, results = await _claim_beside(node, claim, _complete(node, request, ends))
         elif model.completions is not UNSET:

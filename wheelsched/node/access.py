@@ -231,10 +231,12 @@ class Access:
         row = self._tenants.get(tenant)
         return tenant in (DEFAULT, SYSTEM) if row is None else not row.deleted_at_ms
 
-    def check_valid(self, caller: Principal) -> None:
-        """Raise `Unauthenticated` where whoever was let in would not be so now."""
+    def check_valid(self, caller: Principal, tenant: str = "") -> None:
+        """Raise `Unauthenticated` where whoever was let in would not be so now, `NotFound` where the tenant was deleted since."""
         if not self._is_valid(caller):
             raise Unauthenticated(_NO_TOKEN)
+        if tenant and not self._has(tenant):
+            raise no_tenant(tenant)
 
     def _is_valid(self, caller: Principal) -> bool:
         return caller is ANYBODY or self._find(caller.digest, self._clock.wall_ms()) is not None

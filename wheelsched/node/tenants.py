@@ -25,6 +25,7 @@ from wheelsched.store import Store
 LOOK_S: Final = 1.0
 WIPED_AT_ONCE: Final = 100  # in one group: some milliseconds of its log
 UNDER_WAY_MS: Final = 15_000  # longer than a call of one node to another may take
+PASSES_ALONE: Final = 6
 
 CATCH_UP: Final[Call[None]] = Call("catch_up", tuple[()], None, is_safe=True)
 
@@ -41,6 +42,7 @@ class Tenants:
         self._blobs = blobs
         self._clock = clock
         self._group_count = group_count
+        self._passes: dict[tuple[str, int], int] = {}  # by deleted tenant, and when that was
         leaders.serve(CATCH_UP, known.catch_up)
 
     # Tokens.
@@ -103,14 +105,18 @@ class Tenants:
     # Tenants.
 
     async def put(self, tenant: str, settings: TenantRow, *, author: Author = NOBODY) -> bool:
-        """Whether it was made now. Its limits count on every node that can be reached when this returns."""
+        """Whether it was made now."""
         reply = await self._do(PutTenant(tenant, author, settings))
-        await self._leaders.ask_everyone(CATCH_UP)
+        await self.wait_known()
         return reply.count == 1
 
     async def delete(self, tenant: str, *, author: Author = NOBODY) -> None:
         """From now on nobody knows it; `run` takes away what it has."""
         await self._do(DropTenant(tenant, author))
+        await self.wait_known()
+
+    async def wait_known(self) -> None:
+        """Return when every node that answers has what was changed so far: the next call may come to any."""
         await self._leaders.ask_everyone(CATCH_UP)
 
     async def get(self, tenant: str) -> TenantRow | None:
@@ -136,14 +142,16 @@ class Tenants:
 
     async def wipe(self) -> None:
         """One pass over all groups for each deleted tenant."""
-        for tenant, row in self._known.tenants().items():
-            if row.deleted_at_ms:
-                # A call that was let in before may bring it one more job.
-                is_last = self._clock.wall_ms() >= row.deleted_at_ms + UNDER_WAY_MS
-                if not await self._wipe(tenant, range(self._group_count)) and is_last:
-                    # With the store out of reach they are left to the daily sweep.
-                    await self._blobs.sweep(tenant, row.deleted_at_ms + UNDER_WAY_MS)
-                    await self._wipe(tenant, (keys.META_GROUP,))
+        deleted = [(tenant, row.deleted_at_ms) for tenant, row in self._known.tenants().items() if row.deleted_at_ms]
+        self._passes = {each: self._passes.get(each, 0) + 1 for each in deleted}
+        for (tenant, at_ms), passes in list(self._passes.items()):
+            # A call that was let in before may bring it one more job. A node that is alone passes none on, and its clock may stand still.
+            is_last = self._clock.wall_ms() >= at_ms + UNDER_WAY_MS or (passes >= PASSES_ALONE and not self._leaders.peers())
+            if not await self._wipe(tenant, range(self._group_count)) and is_last:
+                # With the store out of reach they are left to the daily sweep.
+                await self._blobs.sweep(tenant, at_ms + UNDER_WAY_MS)
+                await self._wipe(tenant, (keys.META_GROUP,))
+                self._passes.pop((tenant, at_ms), None)
 
     async def _wipe(self, tenant: str, groups: Sequence[int]) -> int:
         """How much there was."""
