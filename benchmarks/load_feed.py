@@ -1,0 +1,78 @@
+"""What the event feed costs those who do not read it: `python -m benchmarks.load_feed [--jobs 5000] [--seconds 20] [--check]`.
+
+First the CPU time of a job's whole life with the feed and without, in turns. No setting switches the feed off, so that node runs in this
+process, on RocksDB, and the client's time is in both figures. Then the lateness of precise jobs on a node of its own: alone, and beside
+sinks whose receiver refuses every connection.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import sys
+import time
+from contextlib import nullcontext
+from statistics import median
+from unittest.mock import patch
+
+from benchmarks import load_lateness
+from benchmarks.client import connections, drain, pump, repeated, run_loop, same_batch
+from benchmarks.common import Figure, report, running_node, temporary_directory
+from wheelsched.api import serve
+from wheelsched.client import Client
+from wheelsched.core.settings import NodeSettings, Settings
+from wheelsched.node import open_node
+from wheelsched.runtime.logs import setup_logs
+
+BATCH, ROUNDS = 100, 15
+
+
+async def cpu_us(port: int, jobs: int, *, has_feed: bool) -> float:
+    """Of one job: created, claimed and completed."""
+    with nullcontext() if has_feed else patch("wheelsched.engine.feed.write_events", lambda _context: None):
+        async with connections(port, 8) as lines:
+            began_s = time.process_time()
+            await pump(lines, repeated([same_batch("q", size=BATCH, delay_s=0)], jobs // BATCH), seconds_max=120)
+            await drain(lines, "q", jobs, seconds_max=120)
+            return (time.process_time() - began_s) / jobs * 1e6
+
+
+async def cost(jobs: int) -> list[Figure]:
+    with temporary_directory() as folder:
+        node = await open_node(Settings(node=NodeSettings(data_dir=str(folder / "n1"))))
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(node.run())
+            server = await serve(node, host="127.0.0.1", port=0)
+            pairs = [[await cpu_us(server.port, jobs, has_feed=has_feed) for has_feed in (True, False)] for _ in range(ROUNDS)]
+            await server.close()
+            node.stop()
+    return [
+        Figure("CPU of a job without the feed", median(without for _, without in pairs), "us"),
+        Figure("more with it", median(100 * (with_it / without - 1) for with_it, without in pairs), "%", 5.0),
+    ]
+
+
+def lateness_p99_ms(sinks: int, seconds: float) -> float:
+    with running_node() as node, Client(node.url) as client:
+        for number in range(sinks):
+            client.sinks.put(f"dead-{number}", "http://127.0.0.1:1/")
+        figures = run_loop(load_lateness.measure(node, rate=200, seconds=seconds, workers=32))
+    return next(figure.value for figure in figures if figure.name.endswith("worker, p99"))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description="What the event feed and dead sinks cost.")
+    parser.add_argument("--jobs", type=int, default=5_000, help="in each turn, by the hundred (5000)")
+    parser.add_argument("--sinks", type=int, default=100, help="dead ones (100)")
+    parser.add_argument("--seconds", type=float, default=20.0, help="of precise jobs, twice (20)")
+    parser.add_argument("--check", action="store_true", help="exit 1 where a bound is broken")
+    arguments = parser.parse_args()
+    setup_logs(level="warning", format="text")
+    figures = run_loop(cost(arguments.jobs))
+    alone, beside = (lateness_p99_ms(sinks, arguments.seconds) for sinks in (0, arguments.sinks))
+    figures += [Figure("lateness, p99", alone, "ms"), Figure(f"beside {arguments.sinks} dead sinks", beside, "ms", 1.5 * alone)]
+    return report("the event feed", figures, check=arguments.check)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
