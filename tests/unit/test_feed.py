@@ -211,7 +211,7 @@ async def test_sinks_are_put_listed_and_deleted(callers: Callers) -> None:
 
 
 async def test_a_flow_and_its_tasks_have_events_of_their_own(callers: Callers) -> None:
-    (flow,) = await create(callers, tasks={"a": {}, "b": {"after": ["a"]}})
+    (flow,) = await create(callers, tasks={"a": {"queue": "mail"}, "b": {"queue": "mail", "after": ["a"]}})
     await fail(callers)
     await callers.ok("POST", f"/v1/jobs/{flow}:clear", {})
     for _ in "ab":
@@ -223,4 +223,4 @@ async def test_a_flow_and_its_tasks_have_events_of_their_own(callers: Callers) -
         assert list(map(as_history, own)) == history_of(await callers.ok("GET", f"/v1/jobs/{job_id}/events"))
         told[own[-1]["data"].get("flow_run"), own[-1]["data"].get("flow_task")] = types(own)
     again = "created running dead redriven running succeeded"
-    assert told == {(None, None): again, (flow, "a"): again, (flow, "b"): "created running succeeded"}
+    assert told == {(None, None): "created running dead redriven succeeded", (flow, "a"): again, (flow, "b"): "created running succeeded"}
