@@ -158,6 +158,9 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
     stop, reload = _Stop(), Reload(settings, load)
     stop.listen()
     reload.listen()
+    # Before peers are greeted: it holds the loop for longer than they should wait.
+    from wheelsched.api import Executors
+
     opening = asyncio.ensure_future(_open(settings, output, without))
     if await stop.wait_or(opening):
         # The first start of a cluster waits for all of its nodes; nothing was served yet, so nothing has to be finished.
@@ -167,8 +170,6 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
             return OK
     node = await opening
     calm_gc()
-    from wheelsched.api import Executors
-
     executors, systemd = Executors(node), Systemd()
     async with asyncio.TaskGroup() as tasks:
         # `run` closes the store, however it ends: also where the port is taken.

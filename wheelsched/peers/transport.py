@@ -506,14 +506,11 @@ class Transport:
         wire = self._make_wire()
         link = self._links[wire] = _Link(wire, is_caller=True, peer=peer, bulk=bulk)
         try:
-            async with asyncio.timeout(self._options.connect_ms / 1_000):
-                await asyncio.get_running_loop().create_connection(
-                    lambda: wire, host, port, ssl=self.tls.caller if self.tls else None, server_hostname="" if self.tls else None
-                )
+            await self._connect(wire, host, port)
             await self._greet_as_caller(link)
         except (OSError, ssl.SSLError, ConnectionEnded, FrameError, TimeoutError) as error:
             why = str(error) or f"no connection within {self._options.connect_ms:,} ms"
-            self._end_dial(wire, why)
+            wire.abort(why)
             peer.not_there()
             peer.last_refusal = why
             if why != peer.refusals.get((host, port)):
@@ -522,14 +519,20 @@ class Transport:
             self._handlers.on_not_connected(peer.node, why)
             return None
         except asyncio.CancelledError:
-            self._end_dial(wire, "this node stops")
+            wire.abort("this node stops")
             raise
         return wire
 
-    def _end_dial(self, wire: Wire, why: str) -> None:
-        wire.abort(why)
-        if not wire.is_made:  # else `_on_end` hears of it
+    async def _connect(self, wire: Wire, host: str, port: int) -> None:
+        try:
+            async with asyncio.timeout(self._options.connect_ms / 1_000):
+                await asyncio.get_running_loop().create_connection(
+                    lambda: wire, host, port, ssl=self.tls.caller if self.tls else None, server_hostname="" if self.tls else None
+                )
+        except BaseException:
+            # `_on_end` may never hear of it: cancelled just after `connection_made`, uvloop closes without `connection_lost`.
             self._links.pop(wire, None)
+            raise
 
     async def _greet_as_caller(self, link: _Link) -> None:
         wire, peer = link.wire, link.peer
