@@ -10,6 +10,8 @@ from collections.abc import Sequence
 import pytest
 
 from tests.harness.calling import FAILS, GONE, HANGS, OK, Answer, on_virtual_loop, open_calling
+from tests.harness.http import call as ask
+from tests.harness.http import open_api
 from wheelsched.contract.targets import Origin
 from wheelsched.core.errors import Unavailable
 from wheelsched.dispatch import breaker, targets
@@ -38,6 +40,20 @@ def test_callbacks_are_called_and_tasks_are_left_to_workers() -> None:
             assert {job.state.job_id for job in claimed} <= set(tasks)
             assert len(claimed) == 100
             assert sorted(call.job_id for call in calling.calls) == sorted(callbacks)
+
+    on_virtual_loop(story())
+
+
+def test_the_tasks_of_a_flow_may_be_callbacks() -> None:
+    async def story() -> None:
+        async with open_calling(lambda host, job, now: OK) as calling:
+            open_api(calling.node)
+            task = {"target": {"type": "http", "url": "http://a.example/"}}
+            made = await ask(calling.node, "POST", "/v1/jobs", {"queue": "q", "tasks": {"a": task, "b": task | {"after": ["a"]}}})
+            await asyncio.sleep(10)
+            flow = await ask(calling.node, "GET", f"/v1/jobs/{made['job_id']}")
+            assert flow["status"] == "SUCCEEDED"
+            assert [f"job_{call.job_id.hex()}" for call in calling.calls] == [task["job_id"] for task in flow["tasks"].values()]
 
     on_virtual_loop(story())
 

@@ -62,7 +62,7 @@ class Model:
 
 class OneFlow(EngineGroup):
     def __init__(self, tasks: list[FlowTask]) -> None:
-        super().__init__(prefetch=False)
+        super().__init__(keeps_book=False)
         self.flow = must(self.do(CreateFlow(*astuple(a_create(graph=encode_graph(tasks))))))
 
     def check(self) -> None:

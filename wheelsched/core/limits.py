@@ -41,7 +41,7 @@ BLOB_BYTES_MAX = 64 * 1024 * 1024
 BATCH_BYTES_MAX, BATCH_ITEMS_MAX = 32 * 1024 * 1024, 1_000
 HEADER_BYTES_MAX = 16 * 1024
 DEPTH_MAX = 128
-# All tasks of a flow may start by one command, which then holds the loop for some 5 ms.
+# All tasks of a flow may start by one command, which then holds the loop for 5 to 10 ms.
 FLOW_TASKS_MAX, FLOW_BYTES_MAX = 200, 256 * 1024
 ERROR_BYTES_MAX = 4 * 1024
 PROGRESS_BYTES_MAX = 4 * 1024

@@ -21,6 +21,8 @@ from wheelsched.replica import RaftReplicas
 _RECORD_START = struct.Struct("<qQI")  # fire_at, serial, version: a record but for its word
 HELD_MAX = 100  # held jobs named by one command
 IDLE_MS = 1_000
+# Between two turns of flows: the claims of what fired with the last one get through the log before the next is in their way.
+FLOWS_PAUSE_S = 0.005
 
 
 class _Pending(NamedTuple):
@@ -198,7 +200,7 @@ class Firing:
         while True:
             more = await self.turn(patience_s=PATIENCE_S)
             if more:
-                await asyncio.sleep(0)
+                await asyncio.sleep(FLOWS_PAUSE_S if self._flows else 0)
                 continue
             now_ms = self._clock.wall_ms()
             deadline_ms = None if self.on_hold else self._timers.next_deadline_ms()
