@@ -70,6 +70,7 @@ class Blobs:
             url = MEMORY_URL if self._folder is None else (self._folder / "blobs").as_uri()
         self.objects = ObjectStore(url, "blobs.url") if url else None
         self._upload_count = 0
+        self._writing = asyncio.Lock()
         self._sweep_at_ms = 0
         self._turn = asyncio.Lock()
         leaders.serve(NAMED, self._named_here)
@@ -92,7 +93,7 @@ class Blobs:
             if self._folder is not None:
                 # It has no name, so a crash leaves nothing behind.
                 file = await asyncio.to_thread(lambda: tempfile.TemporaryFile(dir=self._folder))  # noqa: SIM115
-            size = await _receive(body, file)
+            size = await _receive(body, file, self._writing)
             tail = await asyncio.to_thread(_digest, file) if by_content else self._rng.getrandbits(80).to_bytes(10, "big")
             now_ms = self._clock.wall_ms()
             ref = make_ref(now_ms, tail)
@@ -183,9 +184,10 @@ def _day(at_ms: int) -> str:
     return format_instant(at_ms)[:10]
 
 
-async def _receive(body: AsyncIterator[bytes], file: IO[bytes]) -> int:
+async def _receive(body: AsyncIterator[bytes], file: IO[bytes], writing: asyncio.Lock) -> int:
     async for piece in body:
-        await asyncio.to_thread(file.write, piece)
+        async with writing:  # one piece of all uploads at a time: they take one core at most, and little of each turn of the loop
+            await asyncio.to_thread(file.write, piece)
     if not file.tell():
         raise InvalidRequest("the body is empty; a blob has 1 byte to 64 MiB")
     return file.tell()
