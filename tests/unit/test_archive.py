@@ -92,7 +92,7 @@ async def test_nothing_is_purged_while_the_store_is_down_and_all_a_minute_after(
     with out_of_reach(tmp_path):
         await node.advance(s=31 * DAY_S)
         await node.advance(s=3 * HOUR_S)
-        assert await here(node) == ids and node.node.archive.lag_s >= 3 * HOUR_S
+        assert await here(node) == ids and node.node.archive.lag_s == DAY_S + 3 * HOUR_S
     await node.advance(s=60)
     assert (there(node), await here(node), node.node.archive.lag_s) == (ids, [], 0)
 

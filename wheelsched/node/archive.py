@@ -56,14 +56,15 @@ class Archive(Purging):
         self._files: dict[str, bytearray] = defaultdict(bytearray)  # by day
         self._purges: dict[tuple[int, Purge], list[tuple[bytes, int]]] = defaultdict(list)  # what they hold, by group and slice
         self._collected: set[bytes] = set()
-        self._failing_since_ms: int | None = None
+        self._over_since_ms = 0  # of the job that has waited longest
+        self._is_failing = False
         self._is_dropping = False
         self._is_unfinished = False
 
     @property
     def lag_s(self) -> float:
         """For how long jobs have been waiting for a store that does not take them."""
-        return 0.0 if self._failing_since_ms is None else (self._clock.mono_ms() - self._failing_since_ms) / 1000
+        return max(self._clock.wall_ms() - self._over_since_ms, 0) / 1000 if self._is_failing else 0.0
 
     def _is_time(self, now_ms: int) -> bool:
         # Groups that change hands often would never see the full hour, and a disk that is low cannot wait for it.
@@ -73,11 +74,13 @@ class Archive(Purging):
     async def _sweep(self, now_ms: int) -> int:
         if self._is_unfinished:
             self._forget_looks()
+        if not self._is_failing:
+            self._over_since_ms = now_ms
         self._is_dropping, self._is_unfinished, dropped_before = False, False, self.dropped_count
         try:
             count = await super()._sweep(now_ms)
             await self._write_and_purge()
-            self._failing_since_ms = None
+            self._is_failing = False
         except Unavailable:
             count = 0
         finally:
@@ -96,7 +99,7 @@ class Archive(Purging):
                 await self._collect(group, command, state)
             if number % _LINES_A_TURN == 0:
                 await asyncio.sleep(0)
-        if self._failing_since_ms is not None:
+        if self._is_failing:
             await self._write_and_purge()  # a few lines tell as well as 32 MiB whether the store is back
         return len(over)
 
@@ -109,6 +112,8 @@ class Archive(Purging):
         self._files[format_instant(state.finished_at_ms)[:10]] += line
         self._purges[group, command].append((state.job_id, state.version))
         self._collected.add(state.job_id)
+        retention_ms = self._clock.wall_ms() - command.before_ms
+        self._over_since_ms = min(self._over_since_ms, max(state.finished_at_ms + retention_ms, state.keep_until_ms))
 
     async def _write_and_purge(self) -> None:
         """Raises `Unavailable` where the store is out of reach and the disk has room to wait for it."""
@@ -117,8 +122,7 @@ class Archive(Purging):
                 await self._write()
                 self._is_dropping = False
             except Unavailable:
-                if self._failing_since_ms is None:
-                    self._failing_since_ms = self._clock.mono_ms()
+                self._is_failing = True
                 if self._store.writable:
                     raise
                 self._is_dropping = True
@@ -132,7 +136,7 @@ class Archive(Purging):
         for day, lines in self._files.items():
             name = f"date={day}/{self._node_id}-{new_job_id(self._clock.wall_ms(), self._rng).hex()}.jsonl.gz"
             await self._objects.put(name, io.BytesIO(await asyncio.to_thread(gzip.compress, lines, 6)))
-            self._failing_since_ms = None
+            self._is_failing = False
         if self._files:
             log.info("jobs_archived", jobs=len(self._collected), files=len(self._files))
 
