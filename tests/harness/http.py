@@ -32,6 +32,8 @@ async def call(node: Node, method: str, path: str, body: Any = None, **headers: 
     """The JSON of an answer; raises what a refusal stands for. Names of `headers` have `_` for `-`."""
     sent = CIMultiDict({"Host": "127.0.0.1"} | {name.replace("_", "-"): value for name, value in headers.items()})
     response, _ = await _apis[node].handle(method, path, sent, Body(b"" if body is None else json.dumps(body).encode()))
+    if response.download is not None:
+        response.body = b"".join([piece async for piece in response.download.pieces])
     told: Any = json.loads(response.body) if response.body else None
     if response.status >= 400:
         raise from_problem(told)

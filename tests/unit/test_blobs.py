@@ -130,7 +130,8 @@ async def test_the_sweep_asks_every_leader_and_deletes_nothing_without_one(tmp_p
     async with open_test_cluster(blobs={"url": url}) as cluster:
         refs = [(await cluster.call(1, "POST", "/v1/blobs", 7))["payload_ref"] for _ in range(20)]
         for ref in refs[::2]:
-            await cluster.call(2, "POST", "/v1/jobs", {"queue": "q", "payload_ref": ref}, Idempotency_Key=ref)
+            job = await cluster.call(2, "POST", "/v1/jobs", {"queue": "q", "payload_ref": ref})
+        assert [await cluster.call(each, "GET", f"/v1/jobs/{job['job_id']}/payload") for each in cluster.nodes] == [7] * 3
         later_ms = cluster.face(3).clock.wall_ms() + 1_000
         await cluster.nodes[cluster.leader_of(0) or 1].crash()
         face = next(each.face for each in cluster.nodes.values() if each.face is not None)
@@ -155,7 +156,7 @@ async def test_a_large_payload_goes_as_a_blob_by_itself_and_its_key_still_holds(
         client = node.client
         assert (await client.jobs.create("small", "x" * 65_534)).payload_ref is None
         made = await client.jobs.create("q", LARGE, idempotency_key="k")
-        assert made.payload_ref is not None and made.payload == LARGE
+        assert made.payload_ref is not None and made.payload == (await client.jobs.get(made.job_id)).payload == LARGE
         await node.advance(s=1)
         assert (await client.jobs.create("q", LARGE, idempotency_key="k")).job_id == made.job_id
         with pytest.raises(IdempotencyKeyReused):

@@ -12,10 +12,11 @@ from typing import Final, Protocol
 from urllib.parse import unquote, unquote_plus
 
 import structlog
+from msgspec import Raw
 from multidict import MultiMapping
 
 from wheelsched import tracing, web
-from wheelsched.api import admin, archive, openapi
+from wheelsched.api import admin, archive, blobs, openapi
 from wheelsched.api.audit import author_of
 from wheelsched.api.counters import Counters
 from wheelsched.api.front import Front
@@ -109,6 +110,8 @@ class Api:
                 self.node.check_admission(new_jobs=route.creates)
             # A claim takes its turn by itself, and does not hold it while it waits for work.
             response = await (self._passing.answer if route.is_poll or route.is_long else self._in_turn)(route, request)
+            if response.payload_ref:
+                response = await blobs.with_blob(self.node, tenant, response.payload_ref, response.headers)
         except MethodNotAllowed as error:
             response = self._sites.preflight(headers, error.allowed) or self.refusal(error, request_id)
         except WheelschedError as error:
@@ -166,7 +169,7 @@ class Api:
         request = Request(self.front, method, path, headers, b"", request_id, _decoded(name) if "%" in name else name)
         if route.strict:
             accept = headers.get("Accept")
-            if accept is not None and accept != "*/*" and accept != "application/json" and route.answers.get(200) is not bytes:
+            if accept is not None and accept != "*/*" and accept != "application/json" and route.answers.get(200) not in (bytes, Raw):
                 self._check_accept(accept)
             if query:
                 request.query = _query(query, route)

@@ -22,7 +22,7 @@ _DEAD_KEEP_S: Final = 10.0
 
 async def payload(node: Node, request: Request) -> Response:
     record = await _open(node, request)
-    return _attachment(request, "payload", record.payload)
+    return _attachment(request, "payload", record.payload, record.spec.payload_ref)
 
 
 async def result(node: Node, request: Request) -> Response:
@@ -36,11 +36,11 @@ async def _open(node: Node, request: Request) -> JobRecord:
     return record
 
 
-def _attachment(request: Request, what: str, content: bytes) -> Response:
-    if not content:
+def _attachment(request: Request, what: str, content: bytes, payload_ref: str = "") -> Response:
+    if not content and not payload_ref:
         raise NotFound(f"{request.name} has no {what}")
-    disposition = f'Content-Disposition: attachment; filename="{request.name}-{what}.json"\r\n'
-    return Response(200, content, headers=(disposition.encode(), b"X-Content-Type-Options: nosniff\r\n"))
+    disposition = f'Content-Disposition: attachment; filename="{request.name}-{what}.{"bin" if payload_ref else "json"}"\r\n'
+    return Response(200, content, headers=(disposition.encode(),), payload_ref=payload_ref)
 
 
 async def waiting(node: Node, request: Request) -> Response:

@@ -223,6 +223,8 @@ def _answer(route: Route, status: int, model: type | None) -> dict[str, Any]:
         return answer | {"content": {"text/plain": {"schema": {"type": "string"}}}}
     if model is bytes:
         return answer | {"content": _OCTETS}
+    if route.path.endswith("/payload"):
+        return answer | {"content": {"application/json": {"schema": {}}, **_OCTETS}}
     if route.tag == "console":
         return answer | {"content": {"text/html": {"schema": {"type": "string"}}}}
     if status == 204:

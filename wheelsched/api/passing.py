@@ -40,6 +40,7 @@ class PassedBack(msgspec.Struct, array_like=True, frozen=True):
     body: bytes
     content_type: bytes
     headers: tuple[bytes, ...]
+    payload_ref: str
 
 
 _ROUTES: Final = {(route.method, route.path): route for route in ROUTES}
@@ -65,7 +66,7 @@ class Passing:
         async def there(leader: int) -> Response:
             body = REQUEST.encode((_passed_on(route, request),))
             answered = REQUEST.decode_result(await node.leaders.request(leader, REQUEST.name, body, int(route.patience_s * 1_000)))
-            return Response(answered.status, answered.body, answered.content_type, answered.headers)
+            return Response(answered.status, answered.body, answered.content_type, answered.headers, payload_ref=answered.payload_ref)
 
         group = route.group(node, request)
         return await node.leaders.at_leader(group, lambda: self._do(route, request), there, is_safe=route.is_safe)
@@ -101,7 +102,7 @@ class Passing:
         )  # fmt: skip
         self._node.leaders.require(route.group(self._node, request))
         response = await self._do(route, request)
-        return PassedBack(response.status, response.body, response.content_type, response.headers)
+        return PassedBack(response.status, response.body, response.content_type, response.headers, response.payload_ref)
 
 
 def _passed_on(route: Route, request: Request) -> PassedOn:

@@ -61,7 +61,8 @@ class Response(msgspec.Struct, gc=False):
     content_type: bytes = JSON
     headers: tuple[bytes, ...] = ()
     hand_out: list[ClaimedJob] | None = None
-    download: Download | None = None  # instead of `body`
+    payload_ref: str = ""  # instead of `body`: the node that was called opens this blob, and has it in `download`
+    download: Download | None = None
     may_be_stored: bool = False  # by a browser, which asks before each use
 
 
