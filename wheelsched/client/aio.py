@@ -196,7 +196,7 @@ class AsyncClient:
 
     async def get_blob(self, payload_ref: str) -> bytes:
         """The bytes of a blob. Raises `NotFound`."""
-        return await blobs.download(self._calls, "/v1/blobs/" + path_segment(payload_ref))
+        return await self.request("GET", "/v1/blobs/" + path_segment(payload_ref), timeout_s=self._calls.long_s)
 
     # What a worker calls
 

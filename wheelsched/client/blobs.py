@@ -35,10 +35,6 @@ async def upload(calls: Calls, data: bytes, *, by_content: bool = False) -> str:
     return made.payload_ref
 
 
-async def download(calls: Calls, path: str) -> bytes:
-    return (await calls.transport.call("GET", path, headers={"Accept": "*/*"}, timeout_s=calls.long_s)).body
-
-
 async def by_reference(calls: Calls, body: bytes) -> bytes:
     """The JSON of a job, a schedule or a change of one, its large payloads uploaded and named instead."""
     if len(body) <= PAYLOAD_BYTES_DEFAULT:

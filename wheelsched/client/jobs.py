@@ -10,7 +10,7 @@ from typing import Any, Final, Literal, TypedDict, Unpack
 import msgspec
 
 from wheelsched import tracing
-from wheelsched.client.blobs import as_sent, by_reference, download, holding
+from wheelsched.client.blobs import as_sent, by_reference, holding
 from wheelsched.client.calls import BatchFailed, Calls, at_version, given, item_error, paging
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
 from wheelsched.client.insight import BulkResult, Waiting
@@ -232,7 +232,7 @@ class Jobs:
     async def get(self, job_id: str, *, fetch_blob: bool = True) -> Job:
         """The job, never stale: it shows every write answered before. With its payload, also where that is a blob. Raises `NotFound`."""
         job = await self._calls.ask("GET", _path(job_id), Job)
-        return holding(job, await download(self._calls, _path(job_id) + "/payload")) if job.payload_ref and fetch_blob else job
+        return holding(job, await self.payload(job_id)) if job.payload_ref and fetch_blob else job
 
     async def set(self, job_id: str, *, if_version: int | None = None, **changes: Unpack[JobChanges]) -> Job:
         """Change a job that is SCHEDULED; what is not named stays, also of `retry`, and None returns a field to its default.
