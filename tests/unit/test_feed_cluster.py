@@ -9,12 +9,13 @@ import asyncio
 import json
 import random
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import pytest
 from feeds import as_history, history_of
+from structlog.testing import capture_logs
 
 from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.http import call, open_api
@@ -29,6 +30,13 @@ pytestmark = pytest.mark.virtual_time
 
 FAULTS, JOBS = size("FEED_FAULTS", 8), size("FEED_JOBS", 800)
 SINK = {"url": "https://example.org/"}
+
+
+@pytest.fixture(autouse=True)
+def _no_logs() -> Iterator[None]:
+    """Calls go on at a node that was killed, and fail there; to draw their tracebacks takes longer than all else."""
+    with capture_logs():
+        yield
 
 
 class Receiver:
@@ -184,6 +192,16 @@ async def test_an_event_is_on_every_node_at_once_and_ends_a_wait_within_a_second
             await cluster.call(1, "GET", "/v1/events")
 
 
+async def test_the_cursor_stands_still_for_a_group_without_a_leader_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with alone(Receiver(lambda _: "")) as node:
+        await create(node, 100)
+        with monkeypatch.context() as patch:
+            patch.setattr(node.leaders, "leader_of", lambda group: node.leaders.own_id if group else None)
+            first = await call(node, "GET", "/v1/events")
+        second = await call(node, "GET", f"/v1/events?cursor={first['next_cursor']}")
+    assert 0 < len(second["events"]) == 100 - len(first["events"]) < 100
+
+
 async def test_no_worker_is_told_once_and_its_end_once_whoever_leads() -> None:
     receiver = Receiver(lambda _: "")
     async with three(receiver) as cluster:
@@ -219,6 +237,7 @@ async def test_a_receiver_that_is_down_for_ten_minutes_gets_the_same_batches_and
         await node.advance_clock(node.clock.wall_ms() + 5_000)
         sink = await call(node, "PUT", "/v1/sinks/s", SINK | {"batch_max": 30})
         assert (sink["lag_s"], sink["last_error"], len(set(receiver.keys))) == (5, "connection: refused", GROUP_COUNT)
+        assert list(node.sinks.samples()) == [("sinks_failing", (), 1)]
         assert 10 <= len(receiver.keys) / GROUP_COUNT <= 20
         receiver.answer = lambda sent: "http-status: answered 500" if receiver.keys.count(sent.idempotency_key) == 1 else ""
         await asyncio.sleep(310)

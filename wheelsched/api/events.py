@@ -55,7 +55,7 @@ async def _page(node: Node, request: Request, positions: dict[int, Position], wa
         # In its tenant's turn, which it does not hold while leaders are waited for.
         await request.front.turns.pass_through(request.tenant, min(limit, SLICE_EVENTS))
         found = await node.feed.read(request.tenant, positions, wanted, limit - len(events))
-        node.access.check_valid(request.caller)
+        node.access.check_valid(request.caller, request.tenant)
         positions.update(found.reached)
         shows_error = privacy.errors_shown(node, request)
         events += [render(event, node.settings.cluster.name, with_error=shows_error(event.state)) for event in found.events]

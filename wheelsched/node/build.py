@@ -183,7 +183,7 @@ def _member(
 def _observe(node: Node, store: Store, peers: Callable[[], Sequence[PeerStatistics]] = tuple) -> None:
     canaries = Canaries(node)
     node.services["canaries"] = canaries.run
-    node.metrics.sources += (Gauges(node, store, peers).samples, canaries.samples)
+    node.metrics.sources += (Gauges(node, store, peers).samples, canaries.samples, node.sinks.samples)
 
 
 async def _unless_ended(running: asyncio.Task[None], work: Coroutine[Any, Any, None]) -> None:

@@ -61,6 +61,7 @@ SECTIONS: Final = {
         Family("gauge", "callbacks_in_flight", "HTTP callbacks under way."),
         Family("gauge", "callbacks_waiting", "HTTP callbacks that are due and wait for their targets."),
         Family("gauge", "breaker_open", "Targets of HTTP callbacks that are not called because they fail."),
+        Family("gauge", "sinks_failing", "Sinks for which this node has a batch that failed and is not delivered yet."),
         Family("counter", "callback_addresses_refused_total", "HTTP callbacks to addresses that may not be called."),
         Family("counter", "executor_restarts_total", "Processes that make HTTP callbacks and ended unasked."),
     ),

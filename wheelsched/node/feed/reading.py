@@ -19,7 +19,7 @@ from wheelsched.model.commands import NameFeed
 from wheelsched.model.feed import EVENTS, POSITION, TRIMMED, EventFilter, Position, key_of
 from wheelsched.node.calls import Call
 from wheelsched.node.feed.events import FeedEvent, events_in
-from wheelsched.node.leaders import LOOK_AGAIN_S, PATIENCE_S, Leaders
+from wheelsched.node.leaders import PATIENCE_S, Leaders
 from wheelsched.replica import RaftReplicas
 from wheelsched.store import Store
 
@@ -33,6 +33,8 @@ UNBEGUN: Final = -1
 BEGIN_AGAIN: Final = "begin again with from=now, list the jobs you care for, then go on from that cursor"
 # A leader that has not answered by then is being replaced.
 _ANSWER_MS: Final = 2_000
+# A group without a leader is waited for so long: in a healthy cluster it is only being handed over.
+_HAND_OVER_S: Final = 0.2
 # More than the clocks of two nodes differ by.
 _SKEW_MS: Final = 1_000
 
@@ -82,20 +84,28 @@ class Feed:
 
     async def heads(self) -> list[Position]:
         """By group, the position behind all that has happened."""
-        known = {group: head for heads in await self.ask_leaders(HEADS, lambda groups: (groups,)) for group, head in heads.items()}
+        known: dict[int, Position] = {}
+        for pause_s in (_HAND_OVER_S, 0):
+            for heads in await self.ask_leaders(HEADS, lambda groups: (groups,)):
+                known = heads | known
+            if len(known) == len(self._groups):
+                break
+            await asyncio.sleep(pause_s)
         return [known.get(group, (self._clock.wall_ms() - _SKEW_MS, 0)) for group in self._groups]
 
     async def read(self, tenant: str, positions: Mapping[int, Position], wanted: EventFilter, limit: int) -> FeedSlice:
         """The next events, at most `limit` and `SLICE_EVENTS`. Raises `CursorExpired`; `Unavailable` where no group is led at all."""
         limit, loop = min(limit, SLICE_EVENTS), asyncio.get_running_loop()
-        until_s = loop.time() + PATIENCE_S
+        until_s, has_waited = loop.time() + PATIENCE_S, False
         while True:
             parts = await self.ask_leaders(READ, lambda groups: (tenant, {group: positions[group] for group in groups}, wanted, limit))
-            if any(part.reached for part in parts):
-                return _merged(parts, limit)
+            found = _merged(parts, limit)
+            if found.has_more or len(found.reached) == len(self._groups) or (found.reached and has_waited):
+                return found
             if loop.time() >= until_s:
                 raise Unavailable("no group has a leader that this node can reach; ask another one, or again in a second", retry_after_s=1)
-            await asyncio.sleep(LOOK_AGAIN_S)
+            await asyncio.sleep(_HAND_OVER_S)
+            has_waited = True
 
     async def ask_leaders(self, call: Call[T], arguments: Callable[[list[int]], tuple[Any, ...]]) -> list[T]:
         """As `Leaders.ask_all`, but of those that answer now."""

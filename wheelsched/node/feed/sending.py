@@ -19,7 +19,7 @@ from wheelsched.contract.targets import OutgoingCall, decode_target, origin_of
 from wheelsched.core.clock import Rng
 from wheelsched.core.errors import WheelschedError
 from wheelsched.dispatch.targets import Target, Targets
-from wheelsched.model.feed import Position, SinkProgress, SinkRow
+from wheelsched.model.feed import EventFilter, Position, SinkProgress, SinkRow
 from wheelsched.model.signing import host_secret
 from wheelsched.node.feed.events import render
 from wheelsched.node.feed.outbox import Outbox
@@ -120,6 +120,12 @@ class Sender:
     async def _send_next(self, stream: Stream) -> bool:
         """Whether the batch was as large as it could be."""
         sink = stream.sink
+        if sink.row.wanted != EventFilter() and not stream.error:
+            # Most of what a sink for alerts looks at is not for it, and needs no place.
+            first = await self._read(stream, 1)
+            if not first.events:
+                self._move(stream, first.end, has_sent=False)
+                return False
         async with self._place(sink):
             count = stream.failed_count or sink.row.batch_max
             batch = await self._read(stream, count)

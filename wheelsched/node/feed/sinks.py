@@ -21,6 +21,7 @@ from wheelsched.node.feed.reading import Feed
 from wheelsched.node.feed.sending import GATHER_S, Sender, Sink, Stream
 from wheelsched.node.leaders import Leaders
 from wheelsched.node.signing import Signing
+from wheelsched.runtime.metrics import Samples
 from wheelsched.store import Store
 
 log = structlog.get_logger()
@@ -73,6 +74,10 @@ class Sinks:
         return [
             tenant for tenant, sinks in self._sinks.items() if any(kind in (sink.row.wanted.types or (kind,)) for sink in sinks.values())
         ]
+
+    def samples(self) -> Samples:
+        sinks = [sink for of_tenant in self._sinks.values() for sink in of_tenant.values()]
+        yield "sinks_failing", (), sum(any(stream.error for stream in sink.streams.values()) for sink in sinks)
 
     async def health(self, tenant: str, names: list[str]) -> dict[str, SinkHealth]:
         """Over all groups that have a leader."""
@@ -174,16 +179,15 @@ class Sinks:
                     await self._start_streams(tasks)
 
     async def _start_streams(self, tasks: asyncio.TaskGroup) -> None:
-        news, self._news, started = self._news, {}, 0
+        news, self._news, looked_at = self._news, {}, 0
         for tenant, group in news:
-            for sink in self._sinks.get(tenant, {}).values() if group in self._dispatcher.led else ():
-                stream = self._stream(sink, group)
-                if stream.task is None:
+            for name in list(self._sinks.get(tenant, ())):
+                sink = self._sinks.get(tenant, {}).get(name)
+                if sink is not None and group in self._dispatcher.led and (stream := self._stream(sink, group)).task is None:
                     stream.task = tasks.create_task(self._catch_up(stream), name=f"sink {sink.name} of group {group}")
-                    started += 1
-            if started >= _STARTED_AT_ONCE:
-                started = 0
-                await asyncio.sleep(0)
+                looked_at += 1
+                if not looked_at % _STARTED_AT_ONCE:
+                    await asyncio.sleep(0)
 
     async def _catch_up(self, stream: Stream) -> None:
         try:
