@@ -68,10 +68,9 @@ def blocks_of(page: Path) -> Iterator[Block]:
 
 @contextmanager
 def reading(folder: Path, venv: str | None = None) -> Iterator[Reader]:
-    """A reader in `folder`, which looks like a clone where `make` has nothing left to do."""
+    """A reader in `folder`, which looks like a clone after `make setup`."""
     (folder / ".venv/bin").mkdir(parents=True)
     (folder / ".venv/bin/activate").touch()
-    (folder / "Makefile").write_text("setup:\n")
     (folder / ".curlrc").write_text("fail\nshow-error\n")
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
         reader = Reader(folder, stack)

@@ -27,6 +27,12 @@ def test_modules_that_pages_run_exist(page: Path) -> None:
         assert path.with_suffix(".py").exists() or path.is_dir(), module
 
 
+def test_the_readme_lists_every_page() -> None:
+    """Its table is the navigation of the site."""
+    table = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## Documentation\n")[2]
+    assert not [page.name for page in (ROOT / "docs").glob("*.md") if f"(docs/{page.name})" not in table]
+
+
 def test_pages_named_in_code_exist() -> None:
     """By the path from the root, from `docs/`, or beside the file that names them. Nobody can look up a page that lies elsewhere."""
     folders = ("wheelsched", "native", "tests", "benchmarks", "conf")
