@@ -15,6 +15,8 @@ from tests.harness.callers import Callers, open_callers
 from wheelsched.api import events as api_events
 from wheelsched.core.instants import format_instant
 from wheelsched.model import keys
+from wheelsched.model.commands import Create
+from wheelsched.model.rows import JobSpec, encode_spec
 
 DAY_S = 86_400
 
@@ -224,3 +226,20 @@ async def test_a_flow_and_its_tasks_have_events_of_their_own(callers: Callers) -
         told[own[-1]["data"].get("flow_run"), own[-1]["data"].get("flow_task")] = types(own)
     again = "created running dead redriven running succeeded"
     assert told == {(None, None): "created running dead redriven succeeded", (flow, "a"): again, (flow, "b"): "created running succeeded"}
+
+
+async def test_a_queue_that_is_made_private_hides_the_errors_of_earlier_events(callers: Callers) -> None:
+    await callers.ok("PUT", "/v1/sinks/s", {"url": "https://example.org/"})
+    await create(callers)
+    await fail(callers)
+    await callers.node.advance(s=15)
+    await callers.ok("PUT", "/v1/queues/mail", {"private": True})
+    (dead, dying), _ = await read(callers, "type=dead&type=trouble", token=await callers.token("read", tenant="default"))
+    assert ("error" in dead["data"], dying["data"]["detail"]) == (False, "1 job died")
+
+
+async def test_canaries_are_in_no_feed(callers: Callers) -> None:
+    node = callers.node.node
+    await node.propose(Create(node.new_job_id(), "system", "canary", 1, -1, 0, 0, 0, encode_spec(JobSpec()), b"1"))
+    assert (await callers.ok("GET", "/v1/jobs", tenant="system"))["jobs"]
+    assert (await read(callers, tenant="system"))[0] == []

@@ -58,7 +58,7 @@ async def _page(node: Node, request: Request, positions: dict[int, Position], wa
         node.access.check_valid(request.caller, request.tenant)
         positions.update(found.reached)
         shows_error = privacy.errors_shown(node, request)
-        events += [render(event, node.settings.cluster.name, with_error=shows_error(event.state)) for event in found.events]
+        events += [render(event, node.settings.cluster.name, with_error=shows_error(event)) for event in found.events]
         if len(events) == limit or not found.has_more:
             return events, False
     return events, True

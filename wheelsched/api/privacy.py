@@ -14,9 +14,10 @@ from wheelsched.api.request import Request
 from wheelsched.contract import shapes
 from wheelsched.model.access import Scope
 from wheelsched.model.flows import is_flow
-from wheelsched.model.rows import JobSpec, JobState, decode_spec
+from wheelsched.model.rows import JobSpec, decode_spec
 from wheelsched.node import Node
 from wheelsched.node.failures import error_summary
+from wheelsched.node.feed.events import FeedEvent
 from wheelsched.node.views import JobRecord, ScheduleRecord
 
 _OPERATE = int(Scope.OPERATE)
@@ -31,11 +32,11 @@ def hides(node: Node, request: Request, queue: str, spec: JobSpec | None = None)
     return not sees_all(request) and node.queues.is_private(request.tenant, queue, spec)
 
 
-def errors_shown(node: Node, request: Request) -> Callable[[JobState | None], bool]:
+def errors_shown(node: Node, request: Request) -> Callable[[FeedEvent], bool]:
     """Of events, which do not know a flow's tasks: its error is left out if any queue is private. The task's own event has it, too."""
     queues = () if sees_all(request) else node.dispatcher.queues.of_tenant(request.tenant)
     private = {queue.name for queue in queues if queue.settings.private}
-    return lambda state: not private or state is None or not (state.queue in private or is_flow(state))
+    return lambda event: not private or not (event.queue in private or (event.state is not None and is_flow(event.state)))
 
 
 def job(node: Node, request: Request, record: JobRecord, *, is_basic: bool = False) -> shapes.Job:

@@ -70,7 +70,7 @@ def render(event: FeedEvent, cluster: str, *, with_error: bool = True) -> bytes:
     """The JSON of a `CloudEvent`."""
     data: JobEventData | TroubleEventData
     if event.trouble is not None:
-        data = _trouble_data(event.trouble)
+        data = _trouble_data(event.trouble, with_error=with_error)
         kind, subject = "dev.wheelsched.queue.trouble", event.queue
     else:
         data = _job_data(event, with_error=with_error)
@@ -119,7 +119,7 @@ def _add_ties(data: JobEventData, run: Run) -> None:
         data.scheduled_for = format_instant(run.scheduled_for_ms)
 
 
-def _trouble_data(trouble: TroubleRow) -> TroubleEventData:
+def _trouble_data(trouble: TroubleRow, *, with_error: bool) -> TroubleEventData:
     return TroubleEventData(
         queue=trouble.queue,
         code=trouble.code,
@@ -127,5 +127,6 @@ def _trouble_data(trouble: TroubleRow) -> TroubleEventData:
         count=trouble.count,
         since=format_instant(trouble.since_ms),
         until=format_instant(trouble.until_ms) if trouble.until_ms else None,
-        detail=trouble.detail,
+        # That of `dying` quotes an error, where the queue was made private only later.
+        detail=trouble.detail if with_error or trouble.code != "dying" else trouble.detail.partition(";")[0],
     )
