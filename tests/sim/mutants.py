@@ -104,7 +104,7 @@ def planted(bug: Bug) -> Iterator[None]:
 
 _handle_pre_vote = Raft._on_vote_request
 _apply_conf = Raft.apply_conf
-_write = MemoryStore.write
+_write = MemoryStore._write
 _install = RaftLog.install
 _run = Applier._run
 _wait = Flights.wait
@@ -135,7 +135,7 @@ def writes_index_apart(self: MemoryStore, puts: Any, ranges: Any = ()) -> None:
     meta = puts.get(keys.RAFT_META, {})
     index = {key: row for key, row in meta.items() if key[:1] == b"A"}
     if index and any(puts.get(family) for family in keys.STATE_FAMILIES):
-        _write(self, {keys.RAFT_META: index})
+        _write(self, {keys.RAFT_META: index}, ())
         puts = {**puts, keys.RAFT_META: {key: row for key, row in meta.items() if key not in index}}
     _write(self, puts, ranges)
 
@@ -289,7 +289,7 @@ BUGS: Final = (
     ),
     Bug("pre-vote regardless of the log", ((Raft, "_on_vote_request", pre_vote_regardless_of_log),), (("vectors prevote", 0),)),
     Bug("apply before commit", ((Raft, "_take_committed", applies_before_commit),), (("vectors replication", 0), ("cluster_sim", 10))),
-    Bug("applied index outside the batch", ((MemoryStore, "write", writes_index_apart),), (("cluster_sim", 40), ("simulate", 20))),
+    Bug("applied index outside the batch", ((MemoryStore, "_write", writes_index_apart),), (("cluster_sim", 40), ("simulate", 20))),
     Bug("snapshot without its index", ((RaftLog, "install", installs_without_index),), (("cluster_sim", 60), ("simulate", 20))),
     Bug("committed suffix truncated", _raft("short append cuts a longer log"), (("vectors replication", 0),)),
     Bug("read without a quorum round", ((RaftReplicas, "read_barrier", reads_without_quorum),), (("cluster_sim", 40), ("simulate", 40))),

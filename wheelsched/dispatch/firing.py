@@ -142,9 +142,10 @@ class Firing:
                 if due.occurrences:
                     self._occurrences.add(due.group, due.occurrences)
                 for special in due.held:
-                    (self._flows.setdefault(due.group, deque()) if special.width else self._unnamed.setdefault(due.group, [])).append(
-                        special
-                    )
+                    if special.width:
+                        self._flows.setdefault(due.group, deque()).append(special)
+                    else:
+                        self._unnamed.setdefault(due.group, []).append(special)
             self._name_flows()
             self._propose(now_ms)
             await self._flights.wait(patience_s)
