@@ -780,6 +780,15 @@ cdef bytes spec_key_of(Text* span_at, Text* span_end, int spans):
     return b",".join([PyBytes_FromStringAndSize(<const char*>span_at[place], span_end[place] - span_at[place]) for place in range(spans)])
 
 
+def scan_job(bytes body not None, int64_t payload_max, int64_t run_at_max_ms, dict specs not None):
+    """A body that is one job, as an item of `scan_jobs`; None where the decoder has to look at it."""
+    cdef _Jobs jobs = _Jobs.__new__(_Jobs)
+    cdef Text start = <Text>PyBytes_AS_STRING(body)
+    jobs.specs, jobs.payload_max, jobs.run_at_max_ms, jobs.out = specs, payload_max, run_at_max_ms, Out(64)
+    cdef Text at = read_job(jobs, skip_space(start))
+    return jobs.item if at != NULL and skip_space(at) == start + PyBytes_GET_SIZE(body) else None
+
+
 def scan_jobs(bytes body not None, int64_t payload_max, int64_t run_at_max_ms, dict specs not None):
     """The items of a batch and its spread in ms; None where the decoder has to look at the body. `body` is UTF-8.
 

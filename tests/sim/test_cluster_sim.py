@@ -124,7 +124,7 @@ class AppliesInTwoWrites(RaftReplicas):
             self._store.write({family: rows for family, rows in puts.items() if family == RAFT_META})
             self._store.write({family: rows for family, rows in puts.items() if family != RAFT_META}, ranges)
 
-        def write_behind(self, _group: int, puts: Mapping[str, Any], _fresh: Any) -> None:
+        def write_behind(self, group: int, puts: Mapping[str, Any], fresh: Any = ()) -> None:
             self.write(puts)
 
     def __init__(self, *arguments: Any, **named: Any) -> None:

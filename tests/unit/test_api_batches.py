@@ -162,10 +162,18 @@ async def ends_scanned(node: Any, request: Request) -> Any:
     return (await attempts.read_ends(node, request.body, CompletionBatch))[1]
 
 
-async def ends_decoded(node: Any, request: Request) -> Any:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(attempts, "BATCHES", None)
-        return await ends_scanned(node, request)
+async def lone_scanned(node: Any, request: Request) -> Any:
+    return [await jobs._lone_draft(node, request)]
+
+
+def uncompiled(way: Way) -> Way:
+    async def decoded(node: Any, request: Request) -> Any:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(attempts, "BATCHES", None)
+            patch.setattr(jobs, "BATCHES", None)
+            return await way(node, request)
+
+    return decoded
 
 
 def check(scanned: Way, decoded: Way, path: str, body: bytes, traceparent: str = "") -> bool:
@@ -191,7 +199,7 @@ def test_jobs_read_in_one_pass_are_those_read_item_by_item(body: bytes, tracepar
 @settings(max_examples=300, deadline=None)
 @given(body=bodies("completions", END))
 def test_completions_read_in_one_pass_are_those_read_item_by_item(body: bytes) -> None:
-    check(ends_scanned, ends_decoded, "/v1/attempts:complete", body)
+    check(ends_scanned, uncompiled(ends_scanned), "/v1/attempts:complete", body)
 
 
 @pytest.mark.parametrize("name", sorted(JOB_VALUES))
@@ -201,6 +209,7 @@ def test_a_job_with_one_member_more(name: str) -> None:
     for value in [*JOB_VALUES[name], *VALUES]:
         for extra in ("", f',"{name}":{value}'):
             check(jobs._scanned, jobs._decoded, "/v1/jobs:batch", f'{{"jobs":[{{{queue}"{name}":{value}{extra}}}]}}'.encode())
+            check(lone_scanned, uncompiled(lone_scanned), "/v1/jobs", f'{{{queue}"{name}":{value}{extra}}}'.encode())
 
 
 @pytest.mark.parametrize("name", sorted(END_VALUES))
@@ -209,7 +218,7 @@ def test_a_completion_with_one_member_more(name: str) -> None:
     for value in [*END_VALUES[name], *VALUES]:
         for extra in ("", f',"{name}":{value}'):
             body = f'{{"completions":[{{{needed}"{name}":{value}{extra}}}]}}'.encode()
-            check(ends_scanned, ends_decoded, "/v1/attempts:complete", body)
+            check(ends_scanned, uncompiled(ends_scanned), "/v1/attempts:complete", body)
 
 
 JSON = st.recursive(

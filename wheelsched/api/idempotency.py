@@ -39,4 +39,4 @@ def digest(form: bytes) -> bytes:
     """The fingerprint of a body in canonical form."""
     if b'"payload_ref"' in form:
         form = _UPLOADED_AT.sub(b"", form)
-    return hashlib.blake2b(form, digest_size=16, person=b"ws-body").digest()
+    return hashlib.sha256(form).digest()[:16]  # which processors do by themselves

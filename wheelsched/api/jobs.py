@@ -52,6 +52,7 @@ _DAYS_MS: Final = limits.DELAY_S_MAX * 1000
 _ITEMS_AT_ONCE: Final = 100
 _IF_MATCH: Final = re.compile(r'(W/)?"([^"]*)"')
 
+_ONLY_JOB: Final = slice(len('{"results":[{"status":201,"job":'), -len("}]}"))  # of the answer to a batch of one
 _BATCH_OPAQUE: Final = frozenset({"jobs"})
 _decode_members: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
@@ -69,7 +70,7 @@ class Spec(NamedTuple):
 
 # A longer one is decoded item by item, other connections in between; a scan of this is about a millisecond.
 _SCAN_BYTES_MAX: Final = 1024 * 1024
-# Specs of jobs seen in batches, by the bytes of the members they come from, so that each is decoded and encoded once.
+# Specs of jobs seen lately, by the bytes of the members they come from, so that each is decoded and encoded once.
 _specs: dict[bytes, Spec] = {}
 _SPECS_MAX: Final = 4_096
 
@@ -85,12 +86,28 @@ class Draft(msgspec.Struct, gc=False):
 
 
 async def create(node: Node, request: Request) -> Response:
-    model = bodies.decode(shapes.JobCreate, request.body)
-    key = header_key(request)
-    draft = _draft(node, request, model, request.body, key, spread_ms=0, order=request.front.orders.take())
+    (draft,) = drafts = [await _lone_draft(node, request)]
+    command = draft.command
+    replies = await _propose(node, request, [command])
+    if BATCHES is not None and type(command) is Create and (body := BATCHES.created_json(drafts, replies, None)) is not None:
+        return Response(201, body[_ONLY_JOB], headers=(_location(ids.format_job_id(command.job_id)), answers.etag(1)))
+    return await _created(node, request, draft, replies[0])
+
+
+async def _lone_draft(node: Node, request: Request) -> Draft:
+    """Read in one pass as an item of a batch is, where nothing about it is unusual."""
+    body, order, item = request.body, request.front.orders.take(), None
+    if BATCHES is not None and not request.traceparent:
+        bodies.check_utf8(body)
+        item = BATCHES.scan_job(body, node.settings.limits.payload_bytes, node.clock.wall_ms() + _DAYS_MS, _specs)
+        if item is not None and len(item) == 6:
+            return _new_draft(node, request, item, body, header_key(request), 0, order)
+    model = bodies.decode(shapes.JobCreate, body)
+    draft = _draft(node, request, model, body, header_key(request), spread_ms=0, order=order)
     await blobs.check(node, request.tenant, draft.spec.row)
-    (reply,) = await _propose(node, request, [draft.command])
-    return await _created(node, request, draft, reply)
+    if item is not None and item[1]:
+        _keep_spec(item[1], draft.spec)
+    return draft
 
 
 async def create_batch(node: Node, request: Request) -> Response:
@@ -175,14 +192,18 @@ async def _scanned(node: Node, request: Request) -> list[Draft | WheelschedError
         if b'"tasks"' in body:
             await asyncio.sleep(0)  # as much work as many jobs
         elif key and isinstance(draft, Draft) and not request.traceparent:
-            if len(_specs) >= _SPECS_MAX:
-                _specs.clear()
-                _specs[b""] = _PLAIN
-            _specs[key] = draft.spec
+            _keep_spec(key, draft.spec)
     await _check_blobs(node, request, items, [place for place, _ in odd])
     new_ids = ids.new_job_ids(sum(type(item) is tuple and len(item) == 6 for item in items), now_ms, node.rng)
     BATCHES.draft_many(items, new_ids, request.tenant, spread_ms, order, Create, Draft, ids.keyed_job_id, digest)
     return items
+
+
+def _keep_spec(members: bytes, spec: Spec) -> None:
+    if len(_specs) >= _SPECS_MAX:
+        _specs.clear()
+        _specs[b""] = _PLAIN
+    _specs[members] = spec
 
 
 def _trace(items: list[Any], traceparent: str) -> None:
@@ -260,11 +281,18 @@ def _draft(node: Node, request: Request, model: JobCreate, body: bytes, key: str
     run_at_ms, delay_ms = time_of(node, model.run_at, model.delay_s, faults)
     if faults:
         raise refuse(faults)
-    check_queues(request, model.queue, spec)
+    return _new_draft(node, request, (model.queue, priority, run_at_ms, delay_ms, payload, spec), body, key, spread_ms, order)
+
+
+def _new_draft(
+    node: Node, request: Request, item: tuple[str, int, int, int, bytes, Spec], body: bytes, key: str, spread_ms: int, order: int
+) -> Draft:
+    queue, priority, run_at_ms, delay_ms, payload, spec = item
+    check_queues(request, queue, spec)
     tenant = request.tenant
     job_id = ids.keyed_job_id(tenant, key) if key else node.new_job_id()
     command = Create(
-        job_id, tenant, model.queue, priority, run_at_ms, delay_ms, spec.window_ms, spread_ms, spec.row, payload,
+        job_id, tenant, queue, priority, run_at_ms, delay_ms, spec.window_ms, spread_ms, spec.row, payload,
         fingerprint(body) if key else b"", order,
     )  # fmt: skip
     if spec.spec.graph:

@@ -18,6 +18,7 @@ GROUP_COUNT_DEFAULT = 32
 
 _TOKEN = struct.Struct(">16sIQ")
 _JOB, _ATTEMPT, _SCHEDULE = "job_", "att_", "sch_"
+_KEYED = hashlib.blake2b(digest_size=ID_BYTES, person=b"ws-idem-key")
 _PARTITION_MASK = PARTITION_COUNT - 1
 _ORDER_MS_MAX = (1 << 44) - 1  # the year 2527
 
@@ -37,7 +38,9 @@ def new_job_ids(count: int, now_ms: int, rng: Rng) -> bytes:
 def keyed_job_id(tenant: str, key: str) -> bytes:
     """The id that an idempotency key stands for: the duplicate meets the first in its own partition and row."""
     # NUL cannot occur in a tenant's name, so (tenant, key) -> bytes is injective.
-    return hashlib.blake2b(tenant.encode() + b"\0" + key.encode(), digest_size=ID_BYTES, person=b"ws-idem-key").digest()
+    hashing = _KEYED.copy()  # half the time of a new one
+    hashing.update(f"{tenant}\0{key}".encode())
+    return hashing.digest()
 
 
 def keyed_call_id(tenant: str, path: str, key: str) -> bytes:

@@ -45,7 +45,7 @@ from wheelsched.model.rows import (
     shelf_of,
     shelf_of_word,
 )
-from wheelsched.model.states import Lane, Outcome, Status, due_at_ms, status_of
+from wheelsched.model.states import LANES, Lane, Outcome, Status, due_at_ms, status_of
 from wheelsched.replica import RaftReplicas
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics
@@ -277,7 +277,7 @@ class Dispatcher:
             queue.clear_ready()
         for group in self.led:
             self.loader.start(group)
-        for lane in (Lane.PRECISE, Lane.FLEXIBLE):
+        for lane in LANES:
             await self.loader.rebuild_lane(lane)
         await self.loader.load_ahead()
 
@@ -305,7 +305,7 @@ class Dispatcher:
                 case ScheduleChanged():
                     for queue in self.caps.on_definition(effect.tenant, effect.name):
                         touched[queue] = None
-        for lane in (Lane.PRECISE, Lane.FLEXIBLE):
+        for lane in LANES:
             if ready[lane] or packed[lane]:
                 self._ready(group, lane, pack(ready[lane]) + b"".join(packed[lane]))
         for queue in touched:
@@ -367,7 +367,7 @@ class Dispatcher:
             prefix = queue.index_prefix(group)
             if self._heads.lower_bound(keys.INDEX, prefix) is not prefix:
                 self._heads.note_put(keys.INDEX, prefix, prefix + keys.time_prefix(at_ms))
-        for lane in (Lane.PRECISE, Lane.FLEXIBLE):
+        for lane in LANES:
             if first_ms[lane] < 0:
                 continue
             prefix = self._lane_prefixes[lane][group]

@@ -17,7 +17,7 @@ from wheelsched.dispatch.activity import Activity, LastHour
 from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model import keys
 from wheelsched.model.rows import CALLBACK_SHELF, QueueSettings
-from wheelsched.model.states import Lane, Status
+from wheelsched.model.states import LANES, Status
 from wheelsched.timers import PriorityShares, ReadyQueue, without_partitions
 
 PRIORITY_COUNT = 3
@@ -244,7 +244,7 @@ class QueueMemory:
     @property
     def ready_count(self) -> int:
         """Records of tasks at hand in memory, stale ones included."""
-        return sum(len(queue) for queue in self._ready if queue is not None)
+        return sum(map(len, filter(None, self._ready)))
 
     @property
     def callback_count(self) -> int:
@@ -258,7 +258,7 @@ class QueueMemory:
 
     def head(self) -> tuple[int, int] | None:
         """(lane, fire_at) of the task that is taken next, its priority apart; None where none is at hand."""
-        for lane in (Lane.PRECISE, Lane.FLEXIBLE):
+        for lane in LANES:
             queues = self._ready[lane * PRIORITY_COUNT : (lane + 1) * PRIORITY_COUNT]
             heads = [head[0] for queue in queues if queue is not None and (head := queue.head()) is not None]
             if heads:
@@ -367,7 +367,7 @@ class QueueMemory:
         wanted = min(jobs_max, room)
         taken = Taken()
         taken.epoch = self.epoch
-        for lane in (Lane.PRECISE, Lane.FLEXIBLE):
+        for lane in LANES:
             if wanted <= 0:
                 break
             wanted -= self._take_lane(lane, wanted, taken)
@@ -375,12 +375,10 @@ class QueueMemory:
 
     def _take_lane(self, lane: int, wanted: int, taken: Taken) -> int:
         queues = self._ready[lane * PRIORITY_COUNT : (lane + 1) * PRIORITY_COUNT]
-        critical, default, bulk = (0 if queue is None else len(queue) for queue in queues)
-        available = (critical, default, bulk)
-        total = sum(available)
-        if not total:
+        if not any(queues):
             return 0
-        counts = self._shares.split(min(wanted, total), available)
+        critical, default, bulk = queues
+        counts = self._shares.split(wanted, (len(critical or ()), len(default or ()), len(bulk or ())))
         count = 0
         for queue, share in zip(queues, counts, strict=True):
             if share and queue is not None:

@@ -57,6 +57,7 @@ class Outcome(IntEnum):
     RELEASED = 8
 
 
+LANES = (int(Lane.PRECISE), int(Lane.FLEXIBLE))  # in the order in which they are served
 LEASED: Final = frozenset({Status.RUNNING, Status.CANCEL_REQUESTED})
 FINAL: Final = frozenset({Status.SUCCEEDED, Status.DEAD, Status.CANCELLED, Status.SKIPPED})
 

@@ -261,7 +261,8 @@ class Leaders:
             by_leader: dict[int | None, list[int]] = {}
             for place in left:
                 by_leader.setdefault(leaders[groups[place]], []).append(place)
-            results = await asyncio.gather(*(ask(node, places) for node, places in by_leader.items()))
+            asked = [ask(node, places) for node, places in by_leader.items()]
+            results = await asyncio.gather(*asked) if len(asked) > 1 else [await asked[0]]  # one needs no task
             for places, result in zip(by_leader.values(), results, strict=True):
                 answers.update(zip(places, result, strict=True))
             left = [place for place in left if is_open(answers[place])]
@@ -276,8 +277,8 @@ class Leaders:
         """Replies in order. One command that came to nothing raises; among many it is a refusal, and the others stand."""
         replicas = self._replicas
         if replicas.groups_share_fate:
-            # A caller that hangs up does not undo its command: shield the batch, others may wait on it.
-            return await asyncio.shield(replicas.propose_many(pairs, urgent=_is_urgent(pairs)).future)
+            # A caller that hangs up cancels its future alone: the commands are in the inbox.
+            return await replicas.propose_many(pairs, urgent=_is_urgent(pairs)).future
         answers = await asyncio.shield(self._propose_all(pairs))
         if len(answers) == 1 and answers[0].reply is None:
             answer = _told(answers[0])

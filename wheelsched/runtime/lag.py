@@ -15,6 +15,7 @@ class LoopLag:
 
     def __init__(self) -> None:
         self._recent: deque[float] = deque([0.0] * _SAMPLES, maxlen=_SAMPLES)
+        self._largest_s = 0.0
         self._due_s: float | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -26,6 +27,7 @@ class LoopLag:
                 self._due_s = loop.time() + INTERVAL_S
                 await asyncio.sleep(INTERVAL_S)
                 self._recent.append(max(0.0, loop.time() - self._due_s))
+                self._largest_s = max(self._recent)
         finally:
             self._due_s = None
 
@@ -36,4 +38,4 @@ class LoopLag:
         overdue_s = 0.0
         if self._due_s is not None and self._loop is not None:
             overdue_s = self._loop.time() - self._due_s
-        return max(overdue_s, *self._recent) * 1_000
+        return max(overdue_s, self._largest_s) * 1_000
