@@ -7,10 +7,17 @@ import msgspec
 import pytest
 from msgspec.inspect import StructType, type_info
 
+from wheelsched.client import insight as insight_types
 from wheelsched.client import types
-from wheelsched.contract import access, shapes
+from wheelsched.contract import access, insight, shapes
 
 PAIRS = [
+    (insight_types.Overview, insight.Overview),
+    (insight_types.Trouble, insight.TroubleInfo),
+    (insight_types.History, insight.HistoryInfo),
+    (insight_types.Waiting, insight.Waiting),
+    (insight_types.DeadLetterGroup, insight.DeadLetterGroup),
+    (insight_types.BulkResult, insight.BulkResult),
     (types.Job, shapes.Job),
     (types.DataInterval, shapes.IntervalInfo),
     (types.FlowTask, shapes.FlowTaskInfo),

@@ -76,8 +76,7 @@ class Backlog:
     def _due_at_ms(self, lane: int, place: tuple[int, int]) -> int | None:
         """Of the job at (fire_at, serial); None where that is not QUEUED."""
         group = group_of_serial(place[1], self._group_count)
-        seek = keys.job_seek(group, lane, *place)
-        for key, _ in self._store.scan(keys.JOBS, seek, keys.prefix_end(seek), 1):
+        for key, _ in self._store.find(keys.JOBS, [keys.job_seek(group, lane, *place)]):
             row = self._store.get(keys.STATE, keys.state_key(group, keys.parse_job_key(key)[4]))
             if row is not None and status_of(state := decode_state(row), self._watermark_ms(group)) is Status.QUEUED:
                 return due_at_ms(state)

@@ -175,9 +175,10 @@ class Jobs:
         # One more, to know whether it is the last page; and far more where that was not enough.
         for count in (limit + limit // 8 + 1, LOOKED_AT_MAX):
             places = await self.listing.first(wanted, groups, cursor, count)
+            self._leaders.require(*groups)
             for number, place in enumerate(places):
                 if number % _JOBS_AT_ONCE == 0:
-                    await self._pause(groups)
+                    await asyncio.sleep(0)
                 if len(jobs) == limit:
                     return JobPage(jobs, cursor)
                 if (record := self._matching(wanted, place, None)) is not None:
@@ -186,7 +187,6 @@ class Jobs:
                     jobs.append(record)
                 cursor = place
             if len(places) < count:
-                self._leaders.require(*groups)
                 return JobPage(jobs, None)
         return JobPage(jobs, cursor)
 
@@ -196,18 +196,16 @@ class Jobs:
         async for rows in self.listing.walk(wanted, groups, span):
             for place, row in rows:
                 if (number := number + 1) % _JOBS_AT_ONCE == 0:
-                    await self._pause(groups)
+                    await asyncio.sleep(0)
                 yield self._matching(wanted, place, row)
-        self._leaders.require(*groups)
-
-    async def _pause(self, groups: Sequence[int]) -> None:
-        await asyncio.sleep(0)
         self._leaders.require(*groups)
 
     def _matching(self, wanted: JobFilter, place: bytes, done_row: bytes | None) -> JobRecord | None:
         """The job at a place. It may have ended since that was read: then it is shown so."""
+        job_id = keys.parse_place(place)[2]
+        self._leaders.require(group_of(job_id, self._group_count))
         done = None if done_row is None else decode_done(done_row)
-        state = self.state_here(wanted.tenant, keys.parse_place(place)[2]) if done is None else done.state
+        state = self.state_here(wanted.tenant, job_id) if done is None else done.state
         if state is None or place_of(state) != place or (wanted.statuses and self.status_here(state) not in wanted.statuses):
             return None
         if wanted.schedule and (state.run is None or state.run.schedule != wanted.schedule):

@@ -1,0 +1,123 @@
+"""What the console's calls cost a full node: `python -m benchmarks.load_console [--jobs 1000000] [--queues 1000] [--check]`.
+
+A tenth of the waiting jobs is due, so that every queue is in trouble, and a fiftieth as many are dead. While each call is made, another
+connection asks `/livez` again and again: its longest wait bounds the longest turn of the loop.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import sys
+import time
+from collections.abc import Coroutine
+from typing import Any
+
+from benchmarks.client import Connection, connections, get, post, run_loop
+from benchmarks.common import BenchmarkFailed, Figure, Node, percentile, report, running_node
+from benchmarks.load_no_workers import MORE_MS_MAX, Live
+
+TABS = 50
+POLLED = ("/v1/overview", "/v1/queues?order=trouble")
+LISTED = ("", "&status=RUNNING", "&status=RETRYING", "&status=QUEUED", "&status=DEAD", "&queue=q7", "&label=batch:wrong")
+PAGES = (*POLLED, "/v1/queues?limit=1000", "/v1/dead-letters", *(f"/v1/jobs?order=desc&view=basic&limit=50{more}" for more in LISTED))
+WRONG = {"filter": {"labels": {"batch": "wrong"}}}
+
+
+async def ask(line: Connection, path: str, body: Any = None) -> Any:
+    return json.loads(await line.ask(get(path) if body is None else post(path, json.dumps(body).encode())))
+
+
+async def create(line: Connection, count: int, queues: int, **fields: Any) -> None:
+    for number in range(queues):
+        await line.ask(post("/v1/jobs:batch", json.dumps({"jobs": [{"queue": f"q{number}"} | fields] * (count // queues)}).encode()))
+
+
+async def fill(line: Connection, jobs: int, queues: int) -> None:
+    await create(line, jobs // 50 + 2 * queues, queues)
+    for number in range(queues):
+        _, retrying, *dead = (await ask(line, f"/v1/queues/q{number}:claim", {"max": 100, "lease_s": 3_000}))["jobs"]
+        ends = [{"token": job["lease_token"], "outcome": "fatal_failure", "error": f"no answer for {job['job_id']}"} for job in dead]
+        ends.append({"token": retrying["lease_token"], "outcome": "retryable_failure", "retry_after_s": 3_000})
+        await ask(line, "/v1/attempts:complete", {"completions": ends})
+    await create(line, jobs // 10, queues)
+    await create(line, jobs // 25, queues, delay_s=7_200, labels={"batch": "wrong"})
+    await create(line, jobs * 86 // 100, queues, delay_s=7_200)
+
+
+async def timed(name: str, call: Coroutine[Any, Any, Any], probe: Connection, bound_ms: float | None) -> list[Figure]:
+    began, longest = time.perf_counter(), 0.0
+    task = asyncio.ensure_future(call)
+    while not task.done():
+        sent = time.perf_counter()
+        await probe.ask(get("/livez"))
+        longest = max(longest, time.perf_counter() - sent)
+    await task
+    return [Figure(name, (time.perf_counter() - began) * 1000, "ms", bound_ms), Figure("  longest wait beside it", longest * 1000, "ms")]
+
+
+async def cancel(line: Connection, expected: int, *, dry_run: bool) -> None:
+    count, cursor = 0, None
+    while True:
+        answer = await ask(line, "/v1/jobs:cancel", WRONG | {"dry_run": dry_run, "cursor": cursor})
+        count, cursor = count + answer["matched" if dry_run else "changed"], answer["next_cursor"]
+        if cursor is None:
+            break
+        await create(line, 1, 1, delay_s=7_200, labels={"batch": "wrong"})  # made meanwhile, and not to be taken
+    if count != expected:
+        raise BenchmarkFailed(f"{count} jobs, not {expected}")
+
+
+async def tab(line: Connection, number: int) -> None:
+    await asyncio.sleep(2 * number / TABS)
+    while True:
+        await asyncio.gather(line.ask(get(POLLED[number % 2])), asyncio.sleep(2))
+
+
+async def with_tabs(node: Node, count: int, seconds: float) -> tuple[float, float]:
+    """(per cent of a core of a node that has nothing else to do; then p99 of precise jobs' lateness in ms)."""
+    async with connections(node.port, count) as lines:
+        tabs = [asyncio.ensure_future(tab(line, number)) for number, line in enumerate(lines)]
+        before_s = node.cpu_s()
+        await asyncio.sleep(seconds)
+        used_s = node.cpu_s() - before_s
+        late_ms, _ = await Live(node, 100).phase(seconds / 2)
+        for each in tabs:
+            each.cancel()
+    return 100 * used_s / seconds, percentile(late_ms, 0.99)
+
+
+async def measure(node: Node, jobs: int, queues: int, seconds: float) -> list[Figure]:
+    async with connections(node.port, 1) as (line,):
+        await fill(line, jobs, queues)
+    figures = []
+    async with connections(node.port, 2) as (line, probe):
+        for path in (*PAGES, "/v1/forecast?top=8"):
+            figures += await timed(path, line.ask(get(path)), probe, 1_000)
+        wrong = jobs // 25 // queues * queues
+        figures += await timed(f"count {wrong:,} by label", cancel(line, wrong, dry_run=True), probe, None)
+        figures += await timed("cancel them", cancel(line, wrong, dry_run=False), probe, None)
+    (idle, idle_p99), (busy, busy_p99) = await with_tabs(node, 0, seconds), await with_tabs(node, TABS, seconds)
+    return [
+        *figures,
+        Figure(f"CPU for {TABS} tabs", busy - idle, "% of a core", 2),
+        Figure("lateness without them, p99", idle_p99, "ms"),
+        Figure("lateness with them, p99", busy_p99, "ms", idle_p99 + MORE_MS_MAX),
+    ]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description="What the console's calls cost a full node.")
+    parser.add_argument("--jobs", type=int, default=1_000_000, help="that wait; 50 to 1,000 a queue (1,000,000)")
+    parser.add_argument("--queues", type=int, default=1_000, help="(1,000)")
+    parser.add_argument("--seconds", type=float, default=10.0, help="over which CPU is measured, without tabs and with them (10)")
+    parser.add_argument("--check", action="store_true", help="exit 1 where a bound is broken")
+    arguments = parser.parse_args()
+    with running_node() as node:
+        figures = run_loop(measure(node, arguments.jobs, arguments.queues, arguments.seconds))
+    return report(f"{arguments.jobs:,} waiting jobs in {arguments.queues:,} queues", figures, check=arguments.check)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
