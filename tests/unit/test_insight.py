@@ -13,7 +13,9 @@ import pytest
 
 from tests.harness.callers import Callers, open_callers
 from tests.harness.cluster import open_test_cluster
+from tests.harness.node import open_test_node
 from wheelsched.api.routes import ROUTES
+from wheelsched.client import AsyncClient
 from wheelsched.core.instants import parse_instant
 from wheelsched.dispatch.breaker import Endpoint
 from wheelsched.model import keys
@@ -198,6 +200,23 @@ async def test_a_redrive_keeps_to_its_rate_and_leaves_the_rest_dead(api: Callers
     await api.ok("POST", "/v1/jobs:redrive", {"filter": {"queue": "default"}, "limit": 20, "spread_s": 4})
     (again,) = await pages(api, "status=SCHEDULED&status=QUEUED")
     assert [parse_instant(job["fire_at"]) - api.node.now_ms for job in again] == list(range(0, 4_000, 200))
+
+
+async def test_the_sdk_goes_on_to_the_end_and_waits_between_the_steps_of_a_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    pauses: list[float] = []
+
+    async def pause(wait_s: float) -> None:
+        pauses.append(wait_s)
+
+    async with open_test_node(serve=True) as node, AsyncClient(node.url) as client:
+        await node.create_many([{}] * 3)
+        for job in await node.claim(jobs_max=3):
+            await node.complete(job, "fatal_failure")
+        monkeypatch.setattr(client.jobs._calls.transport, "pause", pause)
+        (group,) = (await client.dead_letters.errors()).groups
+        done = await client.jobs.change_many("redrive", error_group=group.error_group, rate_per_s=0.001)
+        assert done.changed == 3 and pauses == pytest.approx([1_000, 1_000], rel=0.1)
+        assert (await client.jobs.change_many("cancel", [group.job_id, "none"])).refused == {"not-found": 1}
 
 
 async def test_named_jobs_are_each_accounted_for(api: Callers) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -99,6 +100,23 @@ async def test_a_look_at_a_queue_does_not_leave_runs_parked_behind_one_that_has_
     await node.cancel(runs[1])
     await codes(api)
     assert len(await node.claim()) == 1
+
+
+async def test_the_oldest_job_is_found_behind_hundreds_that_were_cancelled(api: Callers) -> None:
+    await api.node.create_many([{}] * 301)
+    await api.node.advance(s=60)
+    await api.ok("POST", "/v1/jobs:cancel", {"filter": {"queue": "default"}, "limit": 300})
+    assert await codes(api) == ["no-worker"]
+
+
+async def test_a_tenants_cap_is_not_blamed_on_workers(api: Callers) -> None:
+    await api.ok("PUT", "/v1/tenants/default", {"max_concurrency": 1})
+    await api.node.create_many([{}] * 3)
+    await api.node.advance(s=60)
+    (job,) = await api.node.claim(jobs_max=3)
+    assert await codes(api) == ["at-cap"]
+    await api.node.complete(job)
+    assert await codes(api) == ["late"]
 
 
 async def test_deaths_are_trouble_for_a_quarter_of_an_hour_and_history_for_a_whole_one(api: Callers) -> None:
@@ -210,3 +228,24 @@ async def test_what_ails_one_node_is_told_by_another_under_its_name(monkeypatch:
         found = (await call(cluster.nodes["n1"], "GET", "/v1/overview"))["trouble"]
         assert [trouble["code"] for trouble in found] == ["disk-low", "dispatch-late", "clock-off"]
         assert all("node n2 " in trouble["detail"] for trouble in found)
+
+
+@pytest.mark.virtual_time
+async def test_a_cluster_that_keeps_up_has_no_trouble() -> None:
+    """With a cap, a rate and retries. HEALTHY_S=600 for ten minutes."""
+
+    async def work(node: int) -> None:
+        while True:
+            for job in (await cluster.call(node, "POST", "/v1/queues/mail:claim", {"wait_s": 20}))["jobs"]:
+                await asyncio.sleep(0.1)
+                end = {"outcome": "retryable_failure", "retry_after_s": 12} if job["attempt"] == 1 else {"outcome": "succeeded"}
+                await cluster.call(node, "POST", f"/v1/attempts/{job['lease_token']}:complete", end)
+
+    async with open_test_cluster() as cluster:
+        await cluster.call(1, "PUT", "/v1/queues/mail", {"max_concurrency": 2, "rate_per_s": 30, "late_after_s": 5})
+        workers = [asyncio.ensure_future(work(node)) for node in cluster.nodes]
+        for turn in range(int(os.environ.get("HEALTHY_S", "24")) // 2):
+            await cluster.call(1, "POST", "/v1/jobs:batch", {"jobs": [{"queue": "mail"}] * 10, "spread_s": 2})
+            assert await trouble_at(cluster, 1 + turn % 3) == {}
+        assert all(worker.cancel() for worker in workers)
+        await asyncio.wait(workers)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec import UnsetType
@@ -32,7 +32,7 @@ _DEAD: Final = frozenset({Status.DEAD})
 # Dead letters are read and proposed in slices: one is one wait for the disk, and a client that hangs up stops after it.
 _SLICE: Final = 500
 # Written before others get their turn: about a millisecond.
-_VIEWS_AT_ONCE: Final = 100
+_VIEWS_AT_ONCE: Final = 50
 
 
 def _queue(request: Request) -> str:
@@ -53,7 +53,8 @@ async def list_queues(node: Node, request: Request) -> Response:
             places = [place for place in await _by_trouble(node, request, prefix) if place > after]
             views = await node.queues.views(tenant, [place.rpartition(" ")[2] for place in places[:limit]])
             last = places[limit - 1] if len(places) > limit else None
-        shown = [answers.queue(view) async for some in in_slices(views, _VIEWS_AT_ONCE) for view in some if request.may_name(view.name)]
+        views = [view for view in views if request.may_name(view.name)]
+        shown: list[Any] = [msgspec.Raw(encode(answers.queue(view))) async for some in in_slices(views, _VIEWS_AT_ONCE) for view in some]
         return encode(shapes.QueuePage(queues=shown, next_cursor=seal.cursor(None if last is None else last.encode())))
 
     key = ("queues", tenant, request.caller.queues, prefix, after, limit)

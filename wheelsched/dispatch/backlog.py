@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Final
 
 from wheelsched.core.ids import group_of_serial
@@ -17,6 +17,8 @@ from wheelsched.store import Store
 _READS_AT_ONCE: Final = 100
 _RETRIES: Final = slice(3 * Status.RETRYING, 3 * Status.RETRYING + 3)
 
+Head = tuple[int, int, bool]  # when it became due, its lane, whether it is a callback
+
 
 class Backlog:
     def __init__(
@@ -29,30 +31,38 @@ class Backlog:
         self._group_count = group_count
 
     def oldest_ms(self, queue: QueueMemory) -> int | None:
-        """When the job became due that has waited longest."""
-        return min((due_ms for due_ms, _, _ in self.heads(queue)), default=None)
+        """When the job became due that has waited longest, as far as one look tells."""
+        return min((due_ms for due_ms, _, _ in self._look(queue)[0]), default=None)
 
-    def heads(self, queue: QueueMemory) -> Iterator[tuple[int, int, bool]]:
-        """(when it became due, lane, whether it is a callback) of the first job of each ready queue. Records that jobs left behind, in
-        front of it, are dropped on the way."""
+    async def heads(self, queue: QueueMemory) -> list[Head]:
+        """The first job of each ready queue. After a cancel of many, thousands of stale records may lie in front of it."""
+        while True:
+            heads, dropped = self._look(queue)
+            if dropped:
+                await asyncio.sleep(0)
+            if dropped < _READS_AT_ONCE:
+                return heads
+
+    def _look(self, queue: QueueMemory) -> tuple[list[Head], int]:
+        """The heads that were found, and how many records were dropped on the way, whose jobs have moved on."""
+        heads: list[Head] = []
+        dropped = 0
         if not any(queue.queued):
-            return
+            return heads, dropped
         if queue.has_callbacks and (parked := self._targets.oldest_parked(queue, self._due_at_ms)) is not None:
-            yield (*parked, True)
+            heads.append((*parked, True))
         # A record says it all unless some may be stale, or of retries: those stand at their `fire_at`, and have not waited since then.
         is_plain = _has_no_stale(queue) and queue.cells[_RETRIES] == queue.retrying
-        has_dropped = False
         for lane, shelf, ready in queue.ready_queues():
-            for _ in range(_READS_AT_ONCE):
-                if (head := ready.head()) is None:
-                    break
+            while dropped < _READS_AT_ONCE and (head := ready.head()) is not None:
                 if (due_ms := head[0] if is_plain else self._due_at_ms(lane, head)) is not None:
-                    yield due_ms, lane, shelf >= CALLBACK_SHELF
+                    heads.append((due_ms, lane, shelf >= CALLBACK_SHELF))
                     break
                 ready.take(1)
-                has_dropped = True
-        if has_dropped:
+                dropped += 1
+        if dropped:
             self._on_stale()
+        return heads, dropped
 
     async def count_ahead(self, queue: QueueMemory, job: JobState, most: int) -> int:
         """Jobs of its kind that come before a QUEUED one by lane, priority and time; about `most` at most."""

@@ -201,18 +201,24 @@ class Jobs:
         self._leaders.require(*groups)
 
     def _matching(self, wanted: JobFilter, place: bytes, done_row: bytes | None) -> JobRecord | None:
-        """The job at a place. It may have ended since that was read: then it is shown so."""
-        job_id = keys.parse_place(place)[2]
-        self._leaders.require(group_of(job_id, self._group_count))
-        done = None if done_row is None else decode_done(done_row)
-        state = self.state_here(wanted.tenant, job_id) if done is None else done.state
-        if state is None or place_of(state) != place or (wanted.statuses and self.status_here(state) not in wanted.statuses):
+        record = self._at(wanted, place) if done_row is None else self._finished_record(decode_done(done_row))
+        if record is None or not _is_of_schedule(wanted, record.state):
             return None
-        if wanted.schedule and (state.run is None or state.run.schedule != wanted.schedule):
+        if wanted.labels and any(record.spec.labels.get(name) != value for name, value in wanted.labels):
             return None
-        record = self.record_of(state) if done is None else self._finished_record(done)
-        if record is None or any(record.spec.labels.get(name) != value for name, value in wanted.labels):
-            return None
-        if wanted.error_group and wanted.error_group != error_group(state.queue, error_pattern(record.error)):
+        if wanted.error_group and wanted.error_group != error_group(record.state.queue, error_pattern(record.error)):
             return None
         return replace(record, payload=b"", result=b"", progress=b"") if wanted.is_basic else record
+
+    def _at(self, wanted: JobFilter, place: bytes) -> JobRecord | None:
+        """The job at a place, unless its state rules it out. It may have ended since the place was read: then it is shown so."""
+        job_id = keys.parse_place(place)[2]
+        self._leaders.require(group_of(job_id, self._group_count))
+        state = self.state_here(wanted.tenant, job_id)
+        if state is None or place_of(state) != place or (wanted.statuses and self.status_here(state) not in wanted.statuses):
+            return None
+        return self.record_of(state) if _is_of_schedule(wanted, state) else None
+
+
+def _is_of_schedule(wanted: JobFilter, state: JobState) -> bool:
+    return not wanted.schedule or (state.run is not None and state.run.schedule == wanted.schedule)

@@ -106,14 +106,14 @@ class Listing:
                         await asyncio.sleep(0)
 
     def _candidates(self, wanted: JobFilter, family: str, rows: Rows) -> list[Row]:
+        if wanted.labels and family != keys.INDEX:
+            # Rows without the label's bytes are passed over, but for one in eight, by a byte of its id: whoever bounds the candidates
+            # that are looked at thereby bounds the rows that are read.
+            label = label_bytes(*wanted.labels[0])
+            rows = [row for row in rows if row[0][-3] < 32 or label in row[1]]
         if family == keys.JOBS:
             tenant, queue = wanted.tenant.encode(), wanted.queue.encode()
             rows = [row for row in rows if is_job_of(row[1], tenant, queue)]
-        if wanted.labels and family != keys.INDEX:
-            # Rows without the label's bytes are passed over, but for one in sixteen, by a byte of its id: whoever bounds the candidates
-            # that are looked at thereby bounds the rows that are read.
-            label = label_bytes(*wanted.labels[0])
-            rows = [row for row in rows if row[0][-3] < 16 or label in row[1]]
         if family == keys.DONE:
             return [(key[-keys.PLACE_BYTES :], row) for key, row in rows]
         places = [key[-keys.PLACE_BYTES :] for key, _ in rows]

@@ -139,10 +139,10 @@ class QueueAdmin:
     async def loads_here(self, tenant: str) -> list[Load]:
         loads, now_ms = [], self._clock.wall_ms()
         async for queues in in_slices(list(self._dispatcher.queues.of_tenant(tenant)), _LOADS_AT_ONCE):
-            loads += [self._load(queue, now_ms) for queue in queues]
+            loads += [await self._load(queue, now_ms) for queue in queues]
         return loads
 
-    def _load(self, queue: QueueMemory, now_ms: int) -> Load:
+    async def _load(self, queue: QueueMemory, now_ms: int) -> Load:
         activity = queue.activity
         load = Load(
             queue.name, max(sum(queue.queued), 0), queue.running, len(queue.waiters), activity.last_claim_at_ms, activity.starts.last_at_ms
@@ -151,7 +151,8 @@ class QueueAdmin:
             load.starts_peak = activity.starts.peak(now_ms - LATELY_MS)
         if load.ready:
             load.no_room_at_ms = activity.no_room_at_ms
-            for due_at_ms, lane, is_callback in self._dispatcher.backlog.heads(queue):
+            load.is_at_tenant_cap = queue.tenant_cap is not None and queue in queue.tenant_cap.held_back
+            for due_at_ms, lane, is_callback in await self._dispatcher.backlog.heads(queue):
                 load.note_due(due_at_ms, is_task=not is_callback, is_precise=not lane)
         deaths, first_at_ms = activity.deaths.read(now_ms)
         if deaths:
@@ -207,13 +208,13 @@ class QueueAdmin:
 
     async def _views_here(self, tenant: str, names: Sequence[str]) -> list[QueueView]:
         queues = [queue for name in names if (queue := self._dispatcher.queues.get(tenant, name)) is not None]
-        return [self._view(queue) async for some in in_slices(queues, _VIEWS_AT_ONCE) for queue in some]
+        return [await self._view(queue) async for some in in_slices(queues, _VIEWS_AT_ONCE) for queue in some]
 
-    def _view(self, queue: QueueMemory) -> QueueView:
+    async def _view(self, queue: QueueMemory) -> QueueView:
         now_ms = self._clock.wall_ms()
         starts, first_at_ms = queue.activity.starts.read(now_ms)
         return QueueView(
-            queue.name, now_ms, queue.settings, self._dispatcher.depth(queue), self._load(queue, now_ms),
+            queue.name, now_ms, queue.settings, self._dispatcher.depth(queue), await self._load(queue, now_ms),
             queue.activity.lateness.quantiles(now_ms), starts * 1000 / max(now_ms - first_at_ms, _RATE_SPAN_MS_MIN),
         )  # fmt: skip
 

@@ -48,6 +48,7 @@ class Load(msgspec.Struct, array_like=True, gc=False):
     last_claim_at_ms: int
     last_start_at_ms: int
     no_room_at_ms: int = 0
+    is_at_tenant_cap: bool = False
     starts_peak: int = 0  # in one second, lately; of a queue with a rate
     due_at_ms: int = NEVER  # of the job that has waited longest,
     task_due_at_ms: int = NEVER  # of those that wait for a worker,
@@ -71,6 +72,7 @@ class Load(msgspec.Struct, array_like=True, gc=False):
         self.last_claim_at_ms = max(self.last_claim_at_ms, part.last_claim_at_ms)
         self.last_start_at_ms = max(self.last_start_at_ms, part.last_start_at_ms)
         self.no_room_at_ms = max(self.no_room_at_ms, part.no_room_at_ms)
+        self.is_at_tenant_cap |= part.is_at_tenant_cap
         self.starts_peak += part.starts_peak
         self.due_at_ms = min(self.due_at_ms, part.due_at_ms)
         self.task_due_at_ms = min(self.task_due_at_ms, part.task_due_at_ms)
@@ -115,6 +117,8 @@ def _cause(load: Load, settings: QueueSettings, now_ms: int) -> tuple[TroubleCod
             return "at-cap", load.due_at_ms, cap_words(load, settings)
         if load.is_at_rate(settings, now_ms):
             return "at-cap", load.due_at_ms, rate_words(settings)
+        if load.is_at_tenant_cap:
+            return "at-cap", load.due_at_ms, "the tenant runs as many as it may (its max_concurrency)"
     if now_ms - load.task_due_at_ms >= settings.late_after_ms and load.is_deserted(settings, now_ms):
         return "no-worker", max(load.task_due_at_ms, load.last_claim_at_ms), "no worker asks"
     if now_ms - load.precise_due_at_ms >= settings.late_after_ms:

@@ -85,7 +85,8 @@ class Waits:
             reasons.append(("queue-paused", pause_words(settings)))
         if status is not Status.QUEUED:
             return _wait(state, status, reasons)
-        view, counts = await asyncio.gather(self._queues.glance(tenant, state.queue), self._leaders.ask_everyone(AHEAD, state))
+        view = await self._queues.glance(tenant, state.queue)  # first, for it clears stale records away
+        counts = await self._leaders.ask_everyone(AHEAD, state)
         if view is None:
             return None  # it went with its tenant
         ahead = min(sum(ahead for ahead, _ in counts.values()), AHEAD_MAX)
