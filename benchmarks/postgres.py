@@ -70,7 +70,8 @@ class Postgres:
 
     def __init__(self, tools: Path, directory: Path, environment: Mapping[str, Any]) -> None:
         self._tools = tools
-        self._directory = directory
+        self.directory = directory
+        self.pid = 0
         self._as_user = environment  # keywords of subprocess: the server refuses to run as root
         self.name = "PostgreSQL " + self._run("postgres", "--version").split()[-1].split(".")[0]
         if not self.name[-1].isdigit():
@@ -85,7 +86,7 @@ class Postgres:
             text=True,
             timeout=seconds_max,
             check=False,
-            cwd=self._directory,
+            cwd=self.directory,
             **self._as_user,
         )
         if done.returncode:
@@ -93,10 +94,10 @@ class Postgres:
         return str(done.stdout)
 
     def sql(self, text: str) -> str:
-        return self._run("psql", "-h", str(self._directory), "-U", "bench", "-d", "postgres", "-XqAt", "-v", "ON_ERROR_STOP=1", "-c", text)
+        return self._run("psql", "-h", str(self.directory), "-U", "bench", "-d", "postgres", "-XqAt", "-v", "ON_ERROR_STOP=1", "-c", text)
 
     def initdb(self) -> None:
-        data = self._directory / "data"
+        data = self.directory / "data"
         self._run("initdb", "-D", str(data), "-U", "bench", "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync")
 
     def server_command(self) -> list[str]:
@@ -108,10 +109,10 @@ class Postgres:
             "shared_buffers": "512MB",
             "max_wal_size": "4GB",
             "max_connections": "128",
-            "unix_socket_directories": str(self._directory),
+            "unix_socket_directories": str(self.directory),
         }
         options = [part for name, value in settings.items() for part in ("-c", f"{name}={value}")]
-        return [str(self._tools / "postgres"), "-D", str(self._directory / "data"), *options]
+        return [str(self._tools / "postgres"), "-D", str(self.directory / "data"), *options]
 
     def wait_ready(self) -> None:
         give_up = time.monotonic() + START_S_MAX
@@ -131,12 +132,12 @@ class Postgres:
         self, scripts: Sequence[str], *, clients: int, transactions: int = 0, seconds: int = 0, seconds_max: float, **variables: str
     ) -> tuple[int, float]:
         """Run scripts, evenly mixed, for so many transactions in all or so long: (transactions, seconds)."""
-        arguments = ["-h", str(self._directory), "-U", "bench", "-n", "-M", "prepared", "-c", str(clients), "-j", "2"]
+        arguments = ["-h", str(self.directory), "-U", "bench", "-n", "-M", "prepared", "-c", str(clients), "-j", "2"]
         arguments += ["-T", str(seconds)] if seconds else ["-t", str(-(-transactions // clients))]
         for name, value in {**self._variables, **variables}.items():
             arguments += ["-D", f"{name}={value}"]
         for place, script in enumerate(scripts):
-            path = self._directory / f"script-{place}.sql"
+            path = self.directory / f"script-{place}.sql"
             path.write_text(script)
             arguments += ["-f", f"{path}@1"]
         out = self._run("pgbench", *arguments, "postgres", seconds_max=seconds_max)
@@ -200,6 +201,7 @@ def postgres() -> Iterator[Postgres | None]:
         server.initdb()
         with (directory / "server.log").open("wb") as log:
             process = subprocess.Popen(server.server_command(), stdout=log, stderr=log, cwd=directory, start_new_session=True, **as_user)
+        server.pid = process.pid
         server.wait_ready()
         server.reset()
         yield server

@@ -1,0 +1,117 @@
+"""Machine instructions a job, which do not depend on what else the machine does: `python -m benchmarks.instructions [jobs] [groups]`.
+
+Needs valgrind, and about a minute. A node on RocksDB is called through its whole API without sockets, on a virtual clock: on the real one
+the timers of the slowed run would count in. Counts underrate what waits for memory, RocksDB above all.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from multidict import CIMultiDict
+
+from benchmarks.client import a_job
+from benchmarks.common import ROOT, BenchmarkFailed, print_table, temporary_directory
+from tests.harness.http import Body
+from wheelsched.api import Api
+from wheelsched.core.settings import Settings
+from wheelsched.model import keys
+from wheelsched.node.build import open_alone
+from wheelsched.runtime.clock import VirtualClock
+from wheelsched.runtime.logs import setup_logs
+from wheelsched.store.rocks import RocksStore
+
+LONE_SHARE: Final = 10  # one by one, a tenth of the jobs will do
+_TOKEN: Final = re.compile(rb'"lease_token":("[^"]+")')
+
+
+def main(jobs: int = 4_000, groups: int = 8) -> None:
+    if shutil.which("valgrind") is None:
+        sys.exit("this needs valgrind; on Debian: apt-get install valgrind")
+    with temporary_directory() as folder:
+        valgrind = [
+            "valgrind",
+            "-q",
+            "--tool=callgrind",
+            "--instr-atstart=no",
+            "--dump-before=getppid",
+            f"--callgrind-out-file={folder}/count",
+        ]
+        code = f"from benchmarks.instructions import *; run_loop(run_phases({str(folder)!r}, {jobs}, {groups}))"
+        told = subprocess.check_output(
+            [*valgrind, sys.executable, "-c", code], cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "1"}, text=True
+        )
+        cells = []
+        for number, line in enumerate(told.splitlines(), 1):
+            count, _, name = line.partition(" ")
+            (total,) = re.findall(r"^totals: (\d+)", (folder / f"count.{2 * number}").read_text(), re.MULTILINE)
+            cells.append((name, f"{int(total) / int(count) / 1_000:.1f}"))
+    print_table(f"{jobs:,} jobs with keys, {groups} groups", ("", "thousand instructions a job"), cells, right=(1,))
+
+
+async def run_phases(folder: str, jobs: int, groups: int) -> None:
+    """Under valgrind, which writes a count at each `getppid`: before a phase and after it. Prints jobs and name of each."""
+    setup_logs(level="error", format="text")
+    settings = msgspec.convert(
+        {"node": {"data_dir": folder}, "scheduler": {"loop_lag_max_ms": 100_000}, "cluster": {"group_count": groups}}, Settings
+    )
+    store = RocksStore(Path(folder, "data"), settings.store)
+    node = await open_alone(settings, store=store, clock=VirtualClock(1_800_000_000_000))
+    running, api = asyncio.create_task(node.run()), Api(node)
+
+    async def call(path: str, body: bytes, key: str = "") -> bytes:
+        response, _ = await api.handle("POST", path, CIMultiDict({"Idempotency-Key": key} if key else {}), Body(body))
+        if response.status >= 300:
+            raise BenchmarkFailed(response.body.decode())
+        return response.body
+
+    async def create(calls: Iterator[tuple[str, bytes, str]], _size: int) -> None:
+        for each in calls:
+            await call(*each)
+
+    async def work(_calls: object, size: int) -> None:
+        while tokens := _TOKEN.findall(await call("/v1/queues/q:claim", b'{"max":%d}' % size)):
+            await call(
+                "/v1/attempts:complete",
+                b'{"completions":[%b]}' % b",".join([b'{"token":%b,"outcome":"succeeded"}' % each for each in tokens]),
+            )
+
+    for way, count, size, callers in (
+        ("", 200, 100, 1),
+        ("", 20, 1, 1),
+        ("batches of 100", jobs, 100, 8),
+        ("one by one", jobs // LONE_SHARE, 1, 32),
+    ):
+        calls = iter([_creating(f"{count}-{size}-{number}", size) for number in range(count // size)])
+        for name, phase in (("create", create), ("claim and complete", work)):
+            if way:  # else it only warms up
+                await asyncio.to_thread(subprocess.run, ["vgdb", f"--pid={os.getpid()}", "instrumentation", "on"], capture_output=True)
+                os.getppid()
+            await asyncio.gather(*(phase(calls, size) for _ in range(callers)))
+            store.scan(keys.STATE, b"", b"", 1)  # so that rows which wait are written, and counted
+            if way:
+                os.getppid()
+                print(count, f"{name}, {way}")
+    node.stop()
+    await running
+
+
+def _creating(key: str, size: int) -> tuple[str, bytes, str]:
+    job = a_job("q", 0)
+    if size == 1:
+        return "/v1/jobs", job, key
+    jobs = [b'%b,"idempotency_key":"%b-%d"}' % (job[:-1], key.encode(), place) for place in range(size)]
+    return "/v1/jobs:batch", b'{"jobs":[%b]}' % b",".join(jobs), ""
+
+
+if __name__ == "__main__":
+    main(*map(int, sys.argv[1:]))
