@@ -17,6 +17,7 @@ from wheelsched.dispatch.timers import Special, Timers
 from wheelsched.dispatch.waking import Waking
 from wheelsched.model.commands import Fire
 from wheelsched.replica import RaftReplicas
+from wheelsched.runtime.alarm import alarm
 
 _RECORD_START = struct.Struct("<qQI")  # fire_at, serial, version: a record but for its word
 HELD_MAX = 100  # held jobs named by one command
@@ -198,13 +199,14 @@ class Firing:
         ]
 
     async def run(self) -> None:
-        while True:
-            more = await self.turn(patience_s=PATIENCE_S)
-            if more:
-                await asyncio.sleep(FLOWS_PAUSE_S if self._flows else 0)
-                continue
-            now_ms = self._clock.wall_ms()
-            deadline_ms = None if self.on_hold else self._timers.next_deadline_ms()
-            self._next_ms = now_ms + IDLE_MS if deadline_ms is None else min(deadline_ms, now_ms + IDLE_MS)
-            await self.waking.wait_until(self._clock.mono_ms() + self._next_ms - now_ms)
-            self._next_ms = 0
+        with alarm(self.waking.wake) as set_alarm:
+            while True:
+                if await self.turn(patience_s=PATIENCE_S):
+                    await asyncio.sleep(FLOWS_PAUSE_S if self._flows else 0)
+                    continue
+                deadline_ms = None if self.on_hold else self._timers.next_deadline_ms()
+                now_ms = self._clock.wall_ms()
+                self._next_ms = now_ms + IDLE_MS if deadline_ms is None else min(deadline_ms, now_ms + IDLE_MS)
+                set_alarm(self._next_ms - now_ms)
+                await self.waking.wait_until(self._clock.mono_ms() + self._next_ms - now_ms)
+                self._next_ms = 0
