@@ -98,14 +98,16 @@ async def test_queues_beyond_a_thousand_are_added_up_and_more_may_come_during_a_
     async with open_test_node() as node:
         await node.create_many([{"queue": f"q{number}"} for number in range(1_003)])
         await node.pause("q0")
+        await node.cancel(*await node.claim("q2"))
         await node.advance(s=7)
         scraping = asyncio.ensure_future(scrape(node.node))
         while not scraping.done():
             node.node.dispatcher.queues.ensure("default", f"q{len(node.node.dispatcher.queues)}")
-            await asyncio.sleep(0)
+            await asyncio.wait({scraping}, timeout=0.005)
         seen = scraping.result()
         assert (seen["queue_depth other other QUEUED"], seen["queue_oldest_age_seconds other other"]) == (3, 7)
         assert (seen["queue_paused default q0"], seen["queue_paused default q1"]) == (1, 0)
+        assert (seen["queue_depth default q2 RUNNING"], seen["queue_depth default q2 CANCEL_REQUESTED"]) == (0, 1)
         assert seen["jobs_finished_total default q1 DEAD"] == 0
         assert seen["queue_claim_age_seconds default q1"] == 7
 
@@ -176,7 +178,8 @@ async def test_a_cluster_exports_all_that_alerts_name_and_tells_who_is_gone(monk
 async def test_canaries_run_in_every_group_that_has_a_quorum_and_count_nowhere_else(monkeypatch: pytest.MonkeyPatch) -> None:
     in_memory(monkeypatch)
     async with cluster_of("n1", "n2", "n3", canary_interval_s=2) as cluster:
-        first = cluster.nodes["n1"]
+        names = sorted(cluster.nodes, key=lambda name: -len(cluster.nodes[name].dispatcher.led))
+        first = cluster.nodes[names[0]]
 
         async def ages_s() -> list[float]:
             """As the alert has them, some intervals later."""
@@ -192,7 +195,7 @@ async def test_canaries_run_in_every_group_that_has_a_quorum_and_count_nowhere_e
         assert seen["canary_lateness_seconds_count"] >= 2
         of_jobs = ("jobs_", "attempts_", "lateness_", "run_duration_", "claim_wait_", "in_flight")
         assert not [key for key, value in seen.items() if "system" in key or (value and key.startswith(of_jobs))]
-        await cluster.kill("n3")
+        await cluster.kill(names[1])
         assert [age_s < 5 for age_s in await ages_s()] == [True] * GROUPS
-        await cluster.kill("n2")
+        await cluster.kill(names[2])
         assert min(await ages_s()) > 5

@@ -41,7 +41,7 @@ async def test_nothing_but_reading_in_the_clusters_own_tenant(tmp_path: Path) ->
         assert await status(callers, "PUT", "/v1/tenants/system") == 400
         assert await status(callers, "DELETE", "/v1/tenants/system") == 400
         assert await status(callers, "DELETE", "/v1/tenants/default") == 400
-        assert await status(callers, "POST", "/v1/jobs", JOB, tenant="system") == 404
+        assert await status(callers, "POST", "/v1/jobs", JOB, tenant="system") == 400
 
 
 async def test_without_tokens_several_tenants_can_be_tried(tmp_path: Path) -> None:
@@ -178,7 +178,7 @@ async def test_a_token_is_shown_once_and_listed_by_what_it_may(tmp_path: Path) -
         ({"expires_at": "2020-01-01T00:00:00Z"}, 400),
         ({"name": "two words"}, 400),
         ({"tenant": "nobody"}, 404),
-        ({"tenant": "system"}, 404),
+        ({"tenant": "system"}, 400),
         ({"tenant": None}, 201),
     ],
 )

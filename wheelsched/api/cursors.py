@@ -65,9 +65,13 @@ def position_of(query: Query, seal: Seal) -> bytes | None:
 
 
 def limit_of(query: Query) -> int:
-    if "limit" not in query:
-        return PAGE_DEFAULT
-    text = query["limit"][0]
-    if not (text.isascii() and text.isdigit() and len(text) <= 9 and 1 <= int(text) <= PAGE_MAX):
-        raise invalid("?limit", f"limit {shown(text)} is out of its bounds: a whole number of 1 to {PAGE_MAX}; use next_cursor for more")
+    return count_of(query, "limit", PAGE_MAX, advice="use next_cursor for more") or PAGE_DEFAULT
+
+
+def count_of(query: Query, name: str, most: int, *, advice: str) -> int | None:
+    if name not in query:
+        return None
+    text = query[name][0]
+    if not (text.isascii() and text.isdigit() and len(text) <= 9 and 1 <= int(text) <= most):
+        raise invalid(f"?{name}", f"{name} {shown(text)} is out of its bounds: a whole number of 1 to {most}; {advice}")
     return int(text)

@@ -6,10 +6,10 @@ from typing import Any, Final
 
 from msgspec import UNSET, Raw
 
-from wheelsched.api import jobs
+from wheelsched.api import cursors, jobs
 from wheelsched.api.request import Request, Response
 from wheelsched.contract import shapes
-from wheelsched.contract.bodies import encode, shown
+from wheelsched.contract.bodies import encode
 from wheelsched.contract.problem import invalid
 from wheelsched.core import limits
 from wheelsched.core.instants import format_instant
@@ -34,7 +34,7 @@ async def forecast(node: Node, request: Request) -> Response:
         raise invalid("?to", "to is not after from")
     if to_ms - from_ms > limits.FORECAST_S_MAX * 1000:
         raise invalid("?to", f"to is more than {limits.FORECAST_S_MAX // 86_400} days after from; ask for a shorter stretch")
-    top = _top(request)
+    top = cursors.count_of(request.query, "top", TOP_MAX, advice="leave it out for all queues")
     # A virtual clock may be a year further within that minute.
     key = ("forecast", request.tenant, repr(sorted(request.query.items())), now_ms if node.clock_is_virtual else 0)
     return Response(200, await request.front.cache.get(key, _KEEP_S, lambda: _make(node, request.tenant, from_ms, to_ms, top)))
@@ -44,15 +44,6 @@ async def _make(node: Node, tenant: str, from_ms: int, to_ms: int, top: int | No
     found = await node.forecasts.minutes(tenant, from_ms=from_ms, to_ms=to_ms, top=top)
     minutes: list[Any] = [Raw(encode(_minute(minute, top))) async for minute in by_turns(found, lambda minute: minute.queues)]
     return encode(shapes.Forecast(from_=format_instant(from_ms), to=format_instant(to_ms), minutes=minutes))
-
-
-def _top(request: Request) -> int | None:
-    if "top" not in request.query:
-        return None
-    text = request.query["top"][0]
-    if not (text.isascii() and text.isdigit() and len(text) <= 9 and 1 <= int(text) <= TOP_MAX):
-        raise invalid("?top", f"top {shown(text)} is out of its bounds: a whole number of 1 to {TOP_MAX}; leave it out for all queues")
-    return int(text)
 
 
 def _minute(minute: MinuteForecast, top: int | None) -> shapes.MinuteDue:

@@ -18,7 +18,7 @@ from wheelsched.runtime.metrics import OTHER, Labels, Samples
 from wheelsched.runtime.tls import certificate_end_s
 from wheelsched.store import Store
 
-_UNFINISHED: Final = tuple((status, status.name) for status in Status if status < Status.SUCCEEDED)
+_UNFINISHED: Final = ("SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "CANCEL_REQUESTED")
 # A definition holds its payload: few at a time.
 SCHEDULES_A_SLICE: Final = 50
 # Some 20 ms. Where there are more, the next scrape goes on, and a group's last count stands until it has a new one.
@@ -128,10 +128,11 @@ class Gauges:
         yield from ((name, all_labels, value) for (name, all_labels), value in others.items())
 
     def _of_jobs(self, queue: QueueMemory, labels: Labels) -> Iterator[tuple[str, tuple[str, ...], float]]:
-        depth = self._dispatcher.depth(queue)
-        for status, name in _UNFINISHED:
-            yield "queue_depth", (*labels, name), sum(depth[status])
-        yield "dead_letters", labels, sum(depth[Status.DEAD])
+        scheduled, queued, running, retrying, dead = queue.sums()
+        cancelling = sum(self._dispatcher.depth(queue)[Status.CANCEL_REQUESTED]) if running else 0
+        for status, count in zip(_UNFINISHED, (scheduled, queued, running - cancelling, retrying, cancelling), strict=True):
+            yield "queue_depth", (*labels, status), count
+        yield "dead_letters", labels, dead
         yield "queue_waiting_workers", labels, len(queue.waiters)
         if (oldest_ms := self._dispatcher.backlog.oldest_ms(queue)) is not None:
             yield "queue_oldest_age_seconds", labels, self._age_s(oldest_ms)

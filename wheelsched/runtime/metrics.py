@@ -28,8 +28,10 @@ from wheelsched.timers import NATIVE
 CONTENT_TYPE: Final = b"text/plain; version=0.0.4; charset=utf-8"
 QUEUE_LABELS_MAX: Final = 1_000
 OTHER: Final = ("other", "other")
-# A scrape lets others have their turn after this.
-TURN_S: Final = 0.002
+# A job takes a dozen turns of the loop to start, so a scrape must not be in each: it pauses between slices, and then works a third as long
+# as it paused, within these bounds. So it is hardly felt on a quiet node, and comes to its end on a busy one.
+PAUSE_S: Final = 0.001
+SLICE_S_MIN, SLICE_S_MAX = 0.0003, 0.003
 
 # From the target of a millisecond upwards: twice to three times a step, so that p99 is read within a factor of 1.5.
 LATENESS_BOUNDS_S: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 30, 60, 300, 900, 3_600)
@@ -190,13 +192,14 @@ class Metrics:
     async def render(self, *more: Samples) -> bytes:
         """Prometheus' text format, of all sources and `more`."""
         texts = {name: bytearray(head) for name, head in _HEADS.items()}
-        began_s = time.perf_counter()
+        until_s = time.perf_counter() + SLICE_S_MIN
         for sample in chain(*(source() for source in self.sources), self._samples(), *more):
             if sample is not None:
                 texts[sample[0]] += _lines(*sample).encode()
-            if time.perf_counter() - began_s > TURN_S:
-                await asyncio.sleep(0)
-                began_s = time.perf_counter()
+            if time.perf_counter() > until_s:
+                await asyncio.sleep(PAUSE_S)
+                now_s = time.perf_counter()
+                until_s = now_s + min(max((now_s - until_s) / 3, SLICE_S_MIN), SLICE_S_MAX)
         # That lists the open files, of which there may be tens of thousands.
         process = await asyncio.to_thread(generate_latest, _PROCESS)
         return b"".join((*texts.values(), process))

@@ -1,0 +1,106 @@
+"""What being watched costs: `python -m benchmarks.load_observed [--seconds 5] [--rounds 5] [--check]`.
+
+Scrapes: lateness of precise jobs beside 1,000 queues, with a scrape every second and with none. Traces: whole lives of jobs (a single
+create, claim, completion) on nodes without the extra, with it switched off, and exporting 1 %; every create has a `traceparent`, one in
+a hundred sampled. All in turns; medians are told.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import random
+import sys
+from contextlib import ExitStack
+from statistics import median
+from unittest.mock import patch
+
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from benchmarks import load_lateness
+from benchmarks.client import Connection, Worked, a_job, batch_request, connections, post, run_loop, stop_when, work
+from benchmarks.common import BenchmarkFailed, Figure, Node, report, running_node, temporary_directory
+
+
+async def late_ms(node: Node, seconds: float, *, is_scraped: bool) -> float:
+    measuring = asyncio.ensure_future(load_lateness.measure(node, rate=200, seconds=seconds, workers=32))
+    while is_scraped and not measuring.done():
+        await asyncio.gather(asyncio.to_thread(node.get, "/metrics"), asyncio.wait({measuring}, timeout=1))
+    return next(figure.value for figure in await measuring if figure.name.endswith("worker, p99"))
+
+
+async def scrapes(seconds: float, rounds: int) -> list[Figure]:
+    with running_node() as node:
+        async with connections(node.port, 1) as (line,):
+            await line.ask(batch_request(a_job(f"q{number}", number) for number in range(1_000)))
+        found = [[await late_ms(node, seconds, is_scraped=is_scraped) for is_scraped in (False, True)] for _ in range(rounds)]
+        began_s = node.cpu_s()
+        for _ in range(10):
+            node.get("/metrics")
+        cpu_ms = (node.cpu_s() - began_s) * 100
+    quiet, scraped = zip(*found, strict=True)
+    return [
+        Figure("p99 of lateness, no scrape", median(quiet), "ms", note=f"{min(quiet):.1f} to {max(quiet):.1f}"),
+        Figure("p99 of lateness, a scrape a second", median(scraped), "ms", max(quiet) + 5, "a slice more than the worst without"),
+        Figure("CPU of a scrape", cpu_ms, "ms"),
+    ]
+
+
+async def cpu_us(node: Node, count: int) -> float:
+    """Of the node, for each of so many jobs."""
+    numbers, worked = iter(range(count)), Worked()
+
+    async def create(line: Connection) -> None:
+        for number in numbers:
+            header = b"\r\ntraceparent: 00-%032x-%016x-%02x\r\n" % (random.getrandbits(128), number + 1, number % 100 == 0)
+            await line.ask(post("/v1/jobs", a_job("traced", number)).replace(b"\r\n", header, 1))
+
+    began_s = node.cpu_s()
+    async with connections(node.port, 36) as lines, asyncio.TaskGroup() as tasks:
+        working = [tasks.create_task(work(line, "traced", worked, jobs_max=100, wait_s=20)) for line in lines[:4]]
+        await asyncio.gather(*map(create, lines[4:]))
+        await stop_when(working, lambda: worked.jobs >= count)
+    return (node.cpu_s() - began_s) / count * 1e6
+
+
+async def traces(count: int, rounds: int) -> list[Figure]:
+    exports = []
+
+    async def collect(request: web.BaseRequest) -> web.Response:
+        exports.append(await request.read())
+        return web.Response()
+
+    async with RawTestServer(collect) as collector:
+        with temporary_directory() as hiding, ExitStack() as stack:
+            (hiding / "opentelemetry.py").write_text("raise ImportError")
+            exporting = {"OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{collector.port}", "OTEL_BSP_SCHEDULE_DELAY": "1000"}
+            nodes = []
+            for variables in ({"PYTHONPATH": str(hiding)}, {}, exporting):
+                with patch.dict(os.environ, variables):
+                    nodes.append(stack.enter_context(running_node()))
+            found = [[await cpu_us(node, count) for node in nodes] for _ in range(rounds)]
+    if not exports:
+        raise BenchmarkFailed("no span was exported")
+    missing, off, on = zip(*found, strict=True)
+    return [
+        Figure("CPU a job, extra missing", median(missing), "us", note=f"{min(missing):.0f} to {max(missing):.0f}"),
+        Figure("CPU a job, traces off", median(off), "us", median(missing) * 1.03),
+        Figure("CPU a job, 1 % sampled", median(on), "us", median(missing) * 1.03),
+    ]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description="What scrapes and traces cost.")
+    parser.add_argument("--seconds", type=float, default=5.0, help="of each round with and without scrapes (5)")
+    parser.add_argument("--jobs", type=int, default=8_000, help="of each round with and without traces (8,000)")
+    parser.add_argument("--rounds", type=int, default=5, help="(5)")
+    parser.add_argument("--check", action="store_true", help="exit 1 where a bound is broken")
+    given = parser.parse_args()
+    figures = run_loop(scrapes(given.seconds, given.rounds)) + run_loop(traces(given.jobs, given.rounds))
+    return report("scrapes of 1,000 queues, and traces", figures, check=given.check)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
