@@ -239,7 +239,7 @@ async def test_flows_are_listed_and_changed_as_they_are_seen(api: Callers) -> No
     body = {"filter": {"queue": "default"}}
     assert (await api.ok("POST", "/v1/jobs:run", body))["matched"] == 0
     await kill(api, queue="a")
-    assert (await api.ok("POST", "/v1/jobs:redrive", body))["changed"] == 1
+    assert (await api.ok("POST", "/v1/jobs:redrive", {"filter": {"status": ["DEAD"]}}))["changed"] == 2
     assert [job["job_id"] for job in (await pages(api, "status=RUNNING"))[0]] == [flow]
     assert (await api.ok("POST", "/v1/jobs:cancel", body))["changed"] == 1
 

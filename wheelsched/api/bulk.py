@@ -21,6 +21,8 @@ from wheelsched.core.limits import BATCH_ITEMS_MAX
 from wheelsched.engine.schedules import OUTDATED
 from wheelsched.model.audit import Author
 from wheelsched.model.commands import Cancel, Discard, Redrive, Reply, RunNow
+from wheelsched.model.flows import is_running_flow
+from wheelsched.model.rows import is_final
 from wheelsched.model.states import Status
 from wheelsched.node import Node
 from wheelsched.node.bulk import Mark
@@ -76,9 +78,19 @@ async def _do(node: Node, request: Request, verb: _Verb, model: BulkRequest, spr
         # In even steps, so that `limit` over `spread_s` is a rate.
         commands = [_command(request, verb, job_id, spread_ms * place // len(job_ids)) for place, job_id in enumerate(job_ids)]
         replies = await _apply(node, request, commands)
+        if verb is _REDRIVE:
+            replies = [Reply() if _runs_with_its_flow(reply) else reply for reply in replies]
         result.changed = sum(not reply.refusal and not reply.replayed for reply in replies)
         result.refused = dict(Counter(result.refused) + Counter(reply.refusal for reply in replies if reply.refusal))
     return ok(result)
+
+
+def _runs_with_its_flow(reply: Reply) -> bool:
+    """A flow and its task are both dead letters, and the redrive of one is that of the other."""
+    state = reply.state
+    if state is None or state.run is None or not (state.run.flow or state.run.flow_run):
+        return False
+    return not is_final(state) and (is_running_flow(state) or state.attempt == state.attempt_base > 0)
 
 
 def _command(request: Request, verb: _Verb, job_id: bytes, delay_ms: int) -> _Command:

@@ -70,7 +70,7 @@ class Listing:
         best: list[bytes] = []
         known: set[bytes] = set()
         sorted_count = 0
-        async for rows in self.walk(wanted, groups, span):
+        async for rows in self.walk(wanted, groups, span, one_in=8):
             best += [place for place, _ in rows if place not in known]
             known.update(place for place, _ in rows)
             # Often, so that no sort has much to do.
@@ -82,7 +82,7 @@ class Listing:
                     span.start, span.end = (best[-1], span.end) if wanted.descending else (span.start, best[-1])
         return sorted(best, reverse=wanted.descending)[:count]
 
-    async def walk(self, wanted: JobFilter, groups: Sequence[int], span: Span) -> AsyncIterator[list[Row]]:
+    async def walk(self, wanted: JobFilter, groups: Sequence[int], span: Span, *, one_in: int = 32) -> AsyncIterator[list[Row]]:
         """All within `span`, which the caller may narrow on the way."""
         statuses = wanted.statuses or frozenset(Status)
         unfinished = statuses & _UNFINISHED
@@ -99,18 +99,18 @@ class Listing:
             async for where in source:
                 for rows in self._stretches(where, span, wanted.descending):
                     if rows:
-                        yield self._candidates(wanted, where[0], rows)
+                        yield self._candidates(wanted, where[0], rows, one_in)
                     cost += _SEEK_ROWS + len(rows) + sum([len(row) for _, row in rows]) // 2_048
                     if cost >= _ROWS_AT_ONCE:
                         cost = 0
                         await asyncio.sleep(0)
 
-    def _candidates(self, wanted: JobFilter, family: str, rows: Rows) -> list[Row]:
+    def _candidates(self, wanted: JobFilter, family: str, rows: Rows, one_in: int) -> list[Row]:
         if wanted.labels and family != keys.INDEX:
-            # Rows without the label's bytes are passed over, but for one in eight, by a byte of its id: whoever bounds the candidates
+            # Rows without the label's bytes are passed over, but for one in so many, by a byte of its id: whoever bounds the candidates
             # that are looked at thereby bounds the rows that are read.
             label = label_bytes(*wanted.labels[0])
-            rows = [row for row in rows if row[0][-3] < 32 or label in row[1]]
+            rows = [row for row in rows if row[0][-3] % one_in == 0 or label in row[1]]
         if family == keys.JOBS:
             tenant, queue = wanted.tenant.encode(), wanted.queue.encode()
             rows = [row for row in rows if is_job_of(row[1], tenant, queue)]
