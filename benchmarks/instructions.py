@@ -40,13 +40,13 @@ def main(jobs: int = 4_000, groups: int = 8) -> None:
     with temporary_directory() as folder:
         valgrind = [
             "valgrind",
-            "-q",
+            f"--log-file={folder}/log",
             "--tool=callgrind",
             "--instr-atstart=no",
             "--dump-before=getppid",
             f"--callgrind-out-file={folder}/count",
         ]
-        code = f"from benchmarks.instructions import *; run_loop(run_phases({str(folder)!r}, {jobs}, {groups}))"
+        code = f"import uvloop, benchmarks.instructions as it; uvloop.run(it.run_phases({str(folder)!r}, {jobs}, {groups}))"
         told = subprocess.check_output(
             [*valgrind, sys.executable, "-c", code], cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "1"}, text=True
         )
