@@ -86,7 +86,7 @@ class User:
         if self._by_keyboard:
             await expect(target).to_be_enabled()
             await self.tab_to(target)
-            await self.page.keyboard.press("Enter")
+            await target.press("Enter")
         else:
             await target.click()
 
@@ -114,7 +114,7 @@ async def things_go_wrong(node: TestNode) -> None:
     client = node.client
     await client.schedules.put("digest", "reports", cron="30 7 * * MON-FRI", time_zone="America/New_York")
     await client.queues.put("mail", max_concurrency=4)
-    await client.queues.pause("exports")
+    await client.queues.pause("exports", note="the bucket is moving")
     for queue, count in (("thumbnails", 56), ("mail", 12), ("exports", 3), ("invoices", 18)):
         await client.jobs.create_many({"queue": queue, "payload": {"order": n}, "labels": {queue: str(n)}} for n in range(count))
     await client.jobs.create_many([{"queue": "campaigns", "run_at": "2027-03-24T09:00:00Z", "labels": {"campaign": "spring"}}] * 30)

@@ -14,7 +14,7 @@ export const state = {
   now: null, // the node's clock at its last answer, in ms: ages are never measured by the browser's
   isSilent: false, // the last call got no answer
   dialog: null,
-  announcement: "",
+  announcement: null, // { text }: a new object each time, so that the same text is shown again
   revision: 0, // counts what this tab has changed; each time, every poll asks at once
   theme: stored("theme") ?? "system",
   zone: stored("zone") ?? "local",
@@ -27,7 +27,7 @@ export function update(changes) {
 }
 
 export const refresh = () => update({ revision: state.revision + 1 });
-export const announce = (announcement) => update({ announcement });
+export const announce = (text) => update({ announcement: { text } });
 export const openDialog = (dialog) => update({ dialog });
 
 export function prefer(name, value) {

@@ -2,7 +2,7 @@
 
 import { render } from "./vendor/preact.js";
 import { useEffect, useErrorBoundary, useState } from "./vendor/hooks.js";
-import { address, announce, href, openDialog, prefer, state, update, usePoll } from "./api.js";
+import { address, href, openDialog, prefer, state, update, usePoll } from "./api.js";
 import { LOCAL_ZONE, clock, viewerZone } from "./format.js";
 import { Empty, Loaded, Page, Problem, html, submitting } from "./parts.js";
 
@@ -17,9 +17,9 @@ const SECTIONS = [
   { path: "cluster", title: "Cluster", letter: "c", list: "cluster" },
 ];
 const ROUTES = [...SECTIONS, { path: "overview", list: "overview" }, { path: "search", list: "search" }];
-const ANNOUNCEMENT_MS = 6000;
 
 function App() {
+  const { session, dialog, announcement } = state;
   return html`
     <button class="skip" onClick=${() => document.querySelector("h1")?.focus()}>Skip to the page</button>
     <header>
@@ -27,11 +27,11 @@ function App() {
         <svg viewBox="0 0 24 24" aria-hidden="true"><circle cx="12" cy="12" r="10" /><path d="M12 7v5l3 2" /></svg>
         wheelsched
       </a>
-      ${state.session && html`<${Navigation} /><${Tools} />`}
+      ${session && html`<${Navigation} /><${Tools} />`}
     </header>
     <main class="stack"><${Router} /></main>
-    ${state.dialog}
-    <${Announcement} />
+    ${dialog}
+    <div class="announcement" role="status">${announcement && html`<p key=${announcement}>${announcement.text}</p>`}</div>
   `;
 }
 
@@ -71,14 +71,6 @@ async function openSettings() {
   openDialog(html`<${Settings} sections=${SECTIONS} />`);
 }
 
-function Announcement() {
-  useEffect(() => {
-    const timer = state.announcement && setTimeout(announce, ANNOUNCEMENT_MS, "");
-    return () => clearTimeout(timer);
-  }, [state.announcement]);
-  return html`<div class="announcement" role="status">${state.announcement && html`<p>${state.announcement}</p>`}</div>`;
-}
-
 // --- the router
 
 function Router() {
@@ -99,7 +91,10 @@ function LazyPage({ module, ...props }) {
   const [crash] = useErrorBoundary(reportError.bind(window));
   useEffect(() => {
     import(`./pages/${module}.js`).then(setLoaded, async (error) => {
-      const isReachable = await fetch(".").then((response) => response.ok, () => false);
+      const isReachable = await fetch(".").then(
+        (response) => response.ok,
+        () => false,
+      );
       setLoaded(isReachable ? { error } : { isCutOff: true });
     });
   }, []);

@@ -101,11 +101,10 @@ class Work {
   }
 
   #pace(rate) {
-    const seconds = (jobs) => Math.max(1, jobs / rate);
     // Each slice over the whole time, so that together they make the rate.
-    if (this.#isHandedOver) return { spread_s: (this.#spreadOfRest ??= seconds(this.left)) };
+    if (this.#isHandedOver) return { spread_s: (this.#spreadOfRest ??= this.left / rate) };
     const limit = Math.min(SLICE_MAX, Math.ceil(rate * SLICE_S));
-    return { limit, spread_s: seconds(Math.min(limit, this.left || limit)) };
+    return { limit, spread_s: Math.min(limit, this.left || limit) / rate };
   }
 }
 
@@ -134,10 +133,16 @@ function BulkDialog({ verb, selection, what }) {
     }
   }
 
+  function stop(event) {
+    event.preventDefault(); // else the same click would submit the form, once this button has become "Go on"
+    work.stop();
+  }
+
+  const onTyped = ({ target }) => setTyped(target.value);
   const isConfirmed = !mustType || typed.replaceAll(/\D/g, "") === String(matched);
   const buttons = {
     asking: matched > 0 && html`<button class=${isFinal ? "danger" : "primary"} disabled=${!isConfirmed}>${label}</button>`,
-    working: html`<button type="button" onClick=${(event) => (event.preventDefault(), work.stop())}>Stop</button>`,
+    working: html`<button type="button" onClick=${stop}>Stop</button>`,
     stopped: html`<button class="primary">Go on</button>`,
   };
   const title = `${name} jobs`;
@@ -147,9 +152,9 @@ function BulkDialog({ verb, selection, what }) {
       <p><strong>${label}</strong>: ${what}.</p>
       ${matched === 0 && html`<p class="muted">None of them is ${statuses.join(" or ")}.</p>`}
       ${phase === "asking" && matched > 0 && isFinal && html`<p class="muted">This cannot be undone.</p>`}
-      ${phase === "asking" && statuses.includes("DEAD") && html`<${Export} queue=${selection.filter?.queue} />`}
       ${isPaced && html`<${Pace} work=${work} rate=${rate} setRate=${setRate} />`}
-      ${mustType && html`<${Field} label="Type ${matched} to confirm" inputmode="numeric" onInput=${({ target }) => setTyped(target.value)} />`}
+      ${mustType && html`<${Field} label="Type ${matched} to confirm" inputmode="numeric" onInput=${onTyped} />`}
+      ${phase === "asking" && statuses.includes("DEAD") && html`<${Export} queue=${selection.filter?.queue} />`}
       ${phase !== "asking" && html`<${Account} work=${work} done=${done} />`}
     <//>
   `;

@@ -5,14 +5,18 @@ import { announce, openDialog, post, refresh } from "./api.js";
 import { relative } from "./format.js";
 import { Button, Field, Problem, html, submitting } from "./parts.js";
 
-// Through the element, which gives the focus back to where it came from.
-export const closeDialog = () => document.querySelector("dialog")?.close();
+export function closeDialog() {
+  document.querySelector("dialog")?.close(); // which gives the focus back to where it came from
+  openDialog(null);
+}
 
 export function Dialog({ title, onSubmit = closeDialog, error, buttons, children }) {
   const element = useRef();
   useLayoutEffect(() => element.current.showModal(), []);
+  // For Escape. After `closeDialog` the event comes too, when the next dialog may be open already.
+  const onClose = ({ target }) => target.isConnected && openDialog(null);
   return html`
-    <dialog ref=${element} aria-labelledby="dialog-title" onClose=${() => openDialog(null)}>
+    <dialog ref=${element} aria-labelledby="dialog-title" onClose=${onClose}>
       <form class="stack" onSubmit=${submitting(onSubmit)}>
         <h2 id="dialog-title">${title}</h2>
         ${children}

@@ -8,7 +8,10 @@ import { Badge, Button, Loaded, Page, Table, Time, html } from "../parts.js";
 
 export default function Cluster() {
   // Whoever drains a node waits for it.
-  const poll = usePoll((get) => get("cluster"), ({ nodes, groups }) => (nodes.some((node) => isHandingOver(node, groups)) ? 2 : 10));
+  const poll = usePoll(
+    (get) => get("cluster"),
+    ({ nodes, groups }) => (nodes.some((node) => isHandingOver(node, groups)) ? 2 : 10),
+  );
   const note = poll.data && `${poll.data.name}, replication factor ${poll.data.replication_factor}`;
   return html`<${Page} title="Cluster" note=${note}><${Loaded} poll=${poll}>${(cluster) => html`<${Body} ...${cluster} />`}<//><//>`;
 }
@@ -27,7 +30,10 @@ function Body({ nodes: all, groups }) {
     { title: "Dispatch lag", look: "number", cell: ({ dispatch_lag_s }) => duration(dispatch_lag_s) },
     { title: "Disk free", look: "number", cell: ({ disk_free_bytes: bytes }) => (bytes == null ? NONE : `${number(bytes / 1e9)} GB`) },
     { title: "Up for", look: "number", cell: ({ uptime_s }) => duration(uptime_s) },
-    { title: "Release", cell: (node) => html`${node.release ?? NONE}${node.time_zone_data && html`<small>zones ${node.time_zone_data}</small>`}` },
+    {
+      title: "Release",
+      cell: (node) => html`${node.release ?? NONE}${node.time_zone_data && html`<small>zones ${node.time_zone_data}</small>`}`,
+    },
     { title: "Actions", look: "actions", cell: (node) => html`<${Drain} node=${node} isAlone=${nodes.length === 1} />` },
   ];
   return html`
@@ -84,7 +90,11 @@ const GROUP_COLUMNS = [
   { title: "Leader", cell: ({ leader }) => leader ?? html`<${Badge} tone="bad">none<//>` },
   { title: "Term", look: "number", cell: ({ term }) => number(term) },
   { title: "Committed", look: "number", cell: ({ commit }) => number(commit) },
-  { title: "Replicas", look: "rest", cell: ({ replicas, change }) => html`${replicas.map(replicaText).join(", ")}<small>${change?.fault}</small>` },
+  {
+    title: "Replicas",
+    look: "rest",
+    cell: ({ replicas, change }) => html`${replicas.map(replicaText).join(", ")}<small>${change?.fault}</small>`,
+  },
 ];
 
 function replicaText({ node, role, up, lag }) {

@@ -26,7 +26,7 @@ function actions({ queue, error_group, error }) {
 export default function DeadLetters({ query }) {
   const poll = usePoll((get) => get("dead-letters", pick(query, "queue")), 5);
   const { jobs, is_exact } = poll.data ?? {};
-  const note = jobs > 0 && `${is_exact ? "" : "The newest "}${count(jobs, "job")} that failed for good, by error. # stands for any number.`;
+  const note = jobs > 0 && `${is_exact ? "" : "The newest "}${count(jobs, "job")} that failed for good, by error.`;
   return html`<${Page} title="Dead letters" note=${note} actions=${html`<${QueueFilter} />`}><${Loaded} poll=${poll}>${list}<//><//>`;
 }
 
@@ -34,8 +34,10 @@ function list({ groups }) {
   if (!groups.length) {
     return html`<${Empty} title="No dead letters">A job that uses up its attempts, or fails fatally, waits here to be run again.<//>`;
   }
+  const more = groups.length - GROUPS_SHOWN;
   return html`
     <${Table} label="Dead letters" columns=${COLUMNS} rows=${groups.slice(0, GROUPS_SHOWN)} rowKey="error_group" />
-    ${groups.length > GROUPS_SHOWN && html`<p class="muted">And ${count(groups.length - GROUPS_SHOWN, "smaller group")}: choose a queue.</p>`}
+    <small># stands for any number. Groups are counted anew every 10 seconds.</small>
+    ${more > 0 && html`<p class="muted">And ${count(more, "smaller group")}: choose a queue.</p>`}
   `;
 }

@@ -29,7 +29,10 @@ function digest(answer) {
   const [from, to] = [Date.parse(answer.from), Date.parse(answer.to)];
   const minutes = new Map(answer.minutes.map((one) => [Date.parse(one.at), one]));
   const jobsIn = (at, length) => sum(range(at, at + length * MINUTE_MS, MINUTE_MS).map((each) => minutes.get(each)?.jobs));
-  const stretches = range(from + MINUTE_MS, to - QUIET_MINUTES * MINUTE_MS, MINUTE_MS).map((at) => ({ at, jobs: jobsIn(at, QUIET_MINUTES) }));
+  const stretches = range(from + MINUTE_MS, to - QUIET_MINUTES * MINUTE_MS, MINUTE_MS).map((at) => ({
+    at,
+    jobs: jobsIn(at, QUIET_MINUTES),
+  }));
   const quietest = stretches.reduce((best, one) => (one.jobs < best.jobs ? one : best));
   const busiest = answer.minutes.toSorted((one, other) => other.jobs - one.jobs).slice(0, 10);
   return { from, to, minutes, jobsIn, quietest, busiest };

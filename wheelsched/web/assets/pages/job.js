@@ -14,7 +14,10 @@ const outcomeText = (outcome) => OUTCOMES[outcome] ?? spaced(outcome);
 const took = (from, to) => (from && to ? duration(secondsBetween(from, to)) : NONE);
 
 export default function Job({ name: id }) {
-  const poll = usePoll((get) => load(get, id), ({ job }) => (job.finished_at ? 30 : 2));
+  const poll = usePoll(
+    (get) => load(get, id),
+    ({ job }) => (job.finished_at ? 30 : 2),
+  );
   const { job, waiting } = poll.data ?? {};
   const heading = job && html`${job.queue} <${Status} of=${job.status} /> <small>${age(job, waiting)}</small>`;
   const note = html`<code>${id}</code> <${Copy} text=${id} what="id" />`;
@@ -44,7 +47,9 @@ function age(job, { since }) {
 
 function Actions({ job: { job_id, queue, status } }) {
   const verbs = Object.keys(VERBS).filter((verb) => VERBS[verb].statuses.includes(status));
-  return verbs.map((verb) => html`<${BulkButton} verb=${verb} selection=${{ job_ids: [job_id] }} what="…${job_id.slice(-8)} of ${queue}" />`);
+  return verbs.map(
+    (verb) => html`<${BulkButton} verb=${verb} selection=${{ job_ids: [job_id] }} what="…${job_id.slice(-8)} of ${queue}" />`,
+  );
 }
 
 function Body({ job, waiting, events, attempts }) {
@@ -69,11 +74,11 @@ function Body({ job, waiting, events, attempts }) {
 
 function Why({ job, reasons, until, ahead }) {
   if (!reasons.length) return null;
-  const lead = reasons[0].code === "running" ? "Running:" : "Waits because";
+  const lead = reasons[0].code === "running" ? "Under way:" : "Waits because";
   return html`
     <div class="notice ${STATUS_TONES[job.status]}">
       <strong>${lead} ${reasons.map(({ detail }) => inViewerZone(detail)).join("; ")}.</strong>
-      ${until && html`<p>Until <${Time} at=${until} />, ${relative(until)}.</p>`}
+      ${until && html`<p>Due ${relative(until)}.</p>`}
       ${ahead > 0 && html`<p>${ahead >= AHEAD_MAX && "At least "}${count(ahead, "job is", "jobs are")} before it.</p>`}
     </div>
   `;
@@ -109,6 +114,8 @@ function eventText({ at, from, to, attempt, actor, detail }, following, job) {
     redrive: `redriven${by}`,
     cancel: `${to === "CANCELLED" ? "cancelled" : "asked to stop"}${by}`,
     succeeded: "succeeded",
+    started: "started",
+    ended: `ended ${to}`,
   };
   return known[detail] ?? [spaced(to.toLowerCase()), detail && outcomeText(detail)].filter(Boolean).join(": ");
 }
@@ -118,7 +125,11 @@ const ATTEMPTS = [
   { title: "Worker", look: "tight", cell: ({ worker }) => worker ?? NONE },
   { title: "Started", cell: ({ started_at }) => html`<${Time} at=${started_at} />` },
   { title: "Took", look: "number", cell: ({ started_at, ended_at }) => took(started_at, ended_at) },
-  { title: "Outcome", look: "tight", cell: ({ outcome, http_status }) => outcomeText(outcome) + (http_status ? `, HTTP ${http_status}` : "") },
+  {
+    title: "Outcome",
+    look: "tight",
+    cell: ({ outcome, http_status }) => outcomeText(outcome) + (http_status ? `, HTTP ${http_status}` : ""),
+  },
   { title: "Error", look: "rest", cell: ({ error }) => errorText(error) },
 ];
 
@@ -188,12 +199,16 @@ function Tasks({ flow }) {
     const open = () => openDialog(html`<${Clear} flow=${flow} task=${task} />`);
     const label = `Clear ${task ?? "what failed"}`;
     const refusal = flow.status === "SCHEDULED" && "The flow has not begun.";
-    return html`<${Button} needs="operate" class="small" aria-label=${label} refusal=${refusal} onClick=${open}>${task ? "Clear" : label}…<//>`;
+    const text = task ? "Clear" : label;
+    return html`<${Button} needs="operate" class="small" aria-label=${label} refusal=${refusal} onClick=${open}>${text}…<//>`;
   }
   const columns = [
     { title: "Task", cell: ({ name }) => html`<strong>${name}</strong>` },
     { title: "Status", cell: ({ status }) => html`<${Status} of=${status} />` },
-    { title: "After", cell: ({ after, when }) => (after.length ? after.join(", ") + (when === "ended" ? " (however it ends)" : "") : NONE) },
+    {
+      title: "After",
+      cell: ({ after, when }) => (after.length ? after.join(", ") + (when === "ended" ? " (however it ends)" : "") : NONE),
+    },
     { title: "Job", cell: ({ job_id }) => html`<${JobLink} id=${job_id} />` },
     { title: "Started", cell: ({ started_at }) => html`<${Time} at=${started_at} />` },
     { title: "Took", look: "number", cell: ({ started_at, finished_at }) => took(started_at, finished_at) },
@@ -211,10 +226,13 @@ function Clear({ flow, task }) {
   return html`
     <${Confirm} title="Clear ${task ?? "what failed"}" verb="Clear and run again" action=${clear}>
       <p>A task that had not succeeded goes on as the same job, with the same idempotency key.</p>
-      ${task && html`
+      ${
+        task &&
+        html`
         <p>One that had succeeded does its work again, with a new key.</p>
         <${Field} label="Run again" name="only" options=${{ "": `${task} and all that comes after it`, only: `${task} alone` }} />
-      `}
+      `
+      }
     <//>
   `;
 }

@@ -16,9 +16,17 @@ const COLUMNS = [
   { title: "Job", cell: (job) => html`<${JobLink} id=${job.job_id} />` },
   { title: "Queue", cell: (job) => html`<${QueueLink} name=${job.queue} />` },
   { title: "Status", cell: (job) => html`<${Status} of=${job.status} />` },
-  { title: "Attempt", look: "tight", cell: (job) => (job.attempt ? `${job.attempt} of ${Math.max(job.attempt, job.retry.max_attempts)}` : NONE) },
+  {
+    title: "Attempt",
+    look: "tight",
+    cell: (job) => (job.attempt ? `${job.attempt} of ${Math.max(job.attempt, job.retry.max_attempts)}` : NONE),
+  },
   { title: "When", look: "tight long", cell: when },
-  { title: "Error, labels", look: "rest", cell: (job) => html`${job.error_summary} <${Labels} of=${job.labels} />` },
+  {
+    title: "Error, labels",
+    look: "rest",
+    cell: (job) => html`${job.error_summary && `${job.error_summary} `}<${Labels} of=${job.labels} />`,
+  },
 ];
 
 function when({ status, fire_at, next_attempt_at, started_at, finished_at }) {
@@ -30,7 +38,11 @@ function when({ status, fire_at, next_attempt_at, started_at, finished_at }) {
 export default function Jobs({ query }) {
   const [selected, select] = useSelection();
   // A search that took many calls is repeated that much less often.
-  const poll = usePoll((get) => load(get, query), ({ calls }) => 5 * calls, { hold: selected.length > 0 });
+  const poll = usePoll(
+    (get) => load(get, query),
+    ({ calls }) => 5 * calls,
+    { hold: selected.length > 0 },
+  );
   const filters = [...query].filter(([name, value]) => FILTERS.includes(name) && value);
 
   function list({ jobs, next }) {
@@ -101,6 +113,7 @@ function BulkBar({ filters, selected, fresh, clear }) {
   const selection = isByHand ? { job_ids: selected.map((job) => job.job_id) } : { filter: filterOf(filters) };
   const statuses = isByHand ? selected.map((job) => job.status) : selection.filter.status;
   const nothing = !isByHand && !inWords && "Select jobs, or set a filter, to act on many at once.";
+  const scope = nothing || `All that match ${inWords}`;
 
   function button([verb, { statuses: fitting }]) {
     const misfit = statuses?.every((status) => !fitting.includes(status)) && `Only for jobs that are ${fitting.join(" or ")}.`;
@@ -111,7 +124,7 @@ function BulkBar({ filters, selected, fresh, clear }) {
   return html`
     <div class="bulk-bar">
       <div class="row">
-        ${isByHand ? html`<strong>${selected.length} selected</strong>` : html`<p class="muted">${nothing || `All that match ${inWords}`}</p>`}
+        ${isByHand ? html`<strong>${selected.length} selected</strong>` : html`<p class="muted">${scope}</p>`}
         ${isByHand && html`<button class="small" onClick=${clear}>${inWords ? "or all that match" : "Select none"}</button>`}
         ${fresh > 0 && html`<button class="small" onClick=${clear}>${fresh} new</button>`}
       </div>

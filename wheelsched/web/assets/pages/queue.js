@@ -41,10 +41,17 @@ function Settings({ name, settings }) {
   const [save, error] = useAction(async ({ privacy, ...texts }) => {
     const numbers = Object.fromEntries(Object.entries(texts).map(([key, text]) => [key, text === "" ? null : Number(text)]));
     const { critical, default: normal, bulk, ...rest } = numbers;
-    await send("PUT", `queues/${name}`, { ...settings, ...rest, weights: { critical, default: normal, bulk }, private: privacy === "true" });
+    await send("PUT", `queues/${name}`, {
+      ...settings,
+      ...rest,
+      weights: { critical, default: normal, bulk },
+      private: privacy === "true",
+    });
     return `Saved the settings of ${name}.`;
   });
-  const field = (label, key, rest) => html`<${Field} label=${label} name=${key} value=${settings[key]} type="number" step="any" ...${rest} />`;
+  const kept = duration(settings.retention_s);
+  const field = (label, key, rest) =>
+    html`<${Field} label=${label} name=${key} value=${settings[key]} type="number" step="any" ...${rest} />`;
   return html`
     <form class="stack" onSubmit=${submitting(save)}>
       <div class="fields three">
@@ -52,7 +59,7 @@ function Settings({ name, settings }) {
         ${field("Starts a second", "rate_per_s", { hint: "rate_per_s", placeholder: "No limit" })}
         ${field("Lease, seconds", "lease_s", { hint: "lease_s, unless the worker names one", required: true })}
         ${field("Late after, seconds", "late_after_s", { hint: "late_after_s, when waiting becomes trouble", required: true })}
-        ${field("Keep finished jobs, seconds", "retention_s", { hint: `retention_s, now ${duration(settings.retention_s)}`, required: true })}
+        ${field("Keep finished jobs, seconds", "retention_s", { hint: `retention_s, now ${kept}`, required: true })}
         <${Field} label="Payloads, results and errors" name="privacy" hint="private" value=${String(settings.private)}
           options=${{ false: "Shown to the scope read", true: "Shown to the scope operate alone" }} />
         ${Object.entries(settings.weights).map(([priority, value]) => field(`Weight of ${priority}`, priority, { value, required: true }))}

@@ -34,7 +34,8 @@ export function badges({ trouble, paused }) {
   return [...new Set(paused ? ["paused", ...trouble] : trouble)].map((code) => html` <${Badge} tone=${tone(code)}>${spaced(code)}<//>`);
 }
 
-const title = (queue) => html`<${QueueLink} name=${queue.name} />${badges(queue)}${queue.pause && html`<small>${pauseText(queue.pause)}</small>`}`;
+const title = (queue) =>
+  html`<${QueueLink} name=${queue.name} />${badges(queue)}${queue.pause && html`<small>${pauseText(queue.pause)}</small>`}`;
 
 const COLUMNS = [
   { title: "Queue", look: "long", cell: title },
@@ -44,7 +45,10 @@ const COLUMNS = [
 ];
 
 export default function Queues({ query }) {
-  const poll = usePoll((get) => get("queues", { ...pick(query, "prefix", "cursor"), order: query.get("order") ?? "trouble", limit: 50 }), 2);
+  const poll = usePoll(
+    (get) => get("queues", { ...pick(query, "prefix", "cursor"), order: query.get("order") ?? "trouble", limit: 50 }),
+    2,
+  );
   const filters = html`
     <${Filter} label="Name begins with" name="prefix" />
     <${Filter} label="Order" name="order" options=${{ "": "Trouble first", name: "By name" }} />
@@ -54,7 +58,8 @@ export default function Queues({ query }) {
 
 function list({ queues, next_cursor }) {
   if (!queues.length) {
-    return html`<${Empty} title="No queue here" command="wheelsched jobs create mail">A queue exists from its first job, claim or setting.<//>`;
+    const command = "wheelsched jobs create mail";
+    return html`<${Empty} title="No queue here" command=${command}>A queue exists from its first job, claim or setting.<//>`;
   }
   return html`<${Table} label="Queues" columns=${COLUMNS} rows=${queues} rowKey="name" /><${Pager} next=${next_cursor} />`;
 }
@@ -62,7 +67,11 @@ function list({ queues, next_cursor }) {
 /** The filter by queue of other pages. It suggests names where it can get them, and works without. */
 export function QueueFilter() {
   const [queues, setQueues] = useState([]);
-  const suggest = ({ target }) => get("queues", { prefix: target.value, limit: 20 }).then((page) => setQueues(page.queues), () => {});
+  const suggest = ({ target }) =>
+    get("queues", { prefix: target.value, limit: 20 }).then(
+      (page) => setQueues(page.queues),
+      () => {},
+    );
   return html`
     <${Filter} label="Queue" name="queue" placeholder="Any" list="queue-names" onFocus=${suggest} onInput=${suggest} />
     <datalist id="queue-names">${queues.map(({ name }) => html`<option value=${name} />`)}</datalist>

@@ -4,7 +4,23 @@ import { useEffect, useState } from "../vendor/hooks.js";
 import { openDialog, pick, post, state, usePoll } from "../api.js";
 import { Confirm, PauseButton, pauseText } from "../dialogs.js";
 import { count, duration, errorText, fromInput, number, spaced, toInput, viewerZone } from "../format.js";
-import { Badge, Button, Card, Facts, Field, JobLink, Loaded, Page, Pager, Problem, QueueLink, Status, Table, Time, html } from "../parts.js";
+import {
+  Badge,
+  Button,
+  Card,
+  Facts,
+  Field,
+  JobLink,
+  Loaded,
+  Page,
+  Pager,
+  Problem,
+  QueueLink,
+  Status,
+  Table,
+  Time,
+  html,
+} from "../parts.js";
 import { reading, skipText } from "./schedules.js";
 
 const RUNS_SHOWN = 20;
@@ -29,7 +45,17 @@ async function load(get, name, query) {
   if (!next_runs.length) return { schedule, runs, upcoming: schedule };
   // From the occurrence that waits: one before it may have been run or cancelled ahead of its time.
   const after = new Date(Date.parse(next_runs[0]) - 1);
-  const upcoming = await post("schedules:preview", { name, cron, time_zone, every_s, anchor_at, start_at, end_at, after, count: RUNS_SHOWN });
+  const upcoming = await post("schedules:preview", {
+    name,
+    cron,
+    time_zone,
+    every_s,
+    anchor_at,
+    start_at,
+    end_at,
+    after,
+    count: RUNS_SHOWN,
+  });
   return { schedule, runs, upcoming };
 }
 
@@ -70,10 +96,10 @@ function Runs({ jobs, skipped, next_cursor }) {
     at: job.scheduled_for ?? job.fire_at,
     why: errorText(job.last_error)?.split("\n")[0] ?? (job.trigger !== "on_time" && spaced(job.trigger ?? "")),
   });
-  const ofSkip = (skip) => ({
-    at: skip.to,
+  const ofSkip = ({ from, to, count, reason }) => ({
+    at: to,
     status: "SKIPPED",
-    why: html`${skipText(skip.reason)}${skip.count > 1 && html`<small>${number(skip.count)} runs since <${Time} at=${skip.from} /></small>`}`,
+    why: html`${skipText(reason)}${count > 1 && html`<small>${number(count)} runs since <${Time} at=${from} /></small>`}`,
   });
   const rows = [...jobs.map(ofJob), ...skipped.map(ofSkip)].sort((one, other) => Date.parse(other.at) - Date.parse(one.at));
   if (!rows.length) return html`<p class="muted">None yet.</p>`;

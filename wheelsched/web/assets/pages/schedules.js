@@ -29,7 +29,11 @@ export function reading(local) {
 }
 
 const COLUMNS = [
-  { title: "Schedule", look: "long", cell: ({ name, shadow }) => html`<${ScheduleLink} name=${name} /> ${shadow && html`<${Badge}>shadow<//>`}` },
+  {
+    title: "Schedule",
+    look: "long",
+    cell: ({ name, shadow }) => html`<${ScheduleLink} name=${name} /> ${shadow && html`<${Badge}>shadow<//>`}`,
+  },
   { title: "When", look: "long", cell: (schedule) => html`${schedule.words}<${ClockChange} ...${schedule} />` },
   { title: "Next run", look: "long", cell: nextRun },
   { title: "Last runs", look: "long", cell: ({ name, recent_runs }) => html`<${Strip} name=${name} runs=${recent_runs} />` },

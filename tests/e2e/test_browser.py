@@ -1,0 +1,400 @@
+"""The web console in a real browser, against a node on a still clock. `E2E_BATCH_JOBS=40000` cancels a batch of that size."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import aiohttp
+import pytest
+import pytest_asyncio
+from aiohttp import test_utils, web
+from axe_playwright_python.base import AXE_SCRIPT
+from playwright.async_api import Browser, Page, Route, expect
+
+from tests.harness.browser import CHROMIUM, NINE_O_ONE, SATURDAY, User, nights_before, open_browser, open_page, things_go_wrong, work
+from tests.harness.callers import ADMIN
+from tests.harness.process import size
+from tests.harness.socket_cluster import cluster_of, in_memory, member
+from wheelsched.api import serve
+from wheelsched.api.routes import ROUTES
+from wheelsched.client import AsyncClient
+from wheelsched.testing import TestNode, open_test_node
+
+pytestmark = [
+    pytest.mark.skipif(not CHROMIUM, reason="no chromium on PATH or in WHEELSCHED_CHROMIUM"),
+    pytest.mark.asyncio(loop_scope="module"),
+]
+fixture = pytest_asyncio.fixture(loop_scope="module")
+
+HOSTILE = """<script>hit=1</script><img src=x onerror="hit=1">'"<a href=javascript:hit=1>"""
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def browser() -> AsyncIterator[Browser]:
+    async with open_browser() as browser:
+        yield browser
+
+
+@fixture
+async def page(browser: Browser) -> AsyncIterator[Page]:
+    async with open_page(browser) as page:
+        yield page
+
+
+@fixture
+async def node() -> AsyncIterator[TestNode]:
+    """At 09:01, three minutes after things went wrong."""
+    async with open_test_node(start=SATURDAY, serve=True) as node:
+        await nights_before(node)
+        await node.advance(to="2027-03-24T07:58:02Z")
+        await things_go_wrong(node)
+        await node.advance(to=NINE_O_ONE)
+        yield node
+
+
+@pytest_asyncio.fixture(loop_scope="module", params=["mouse", "keyboard"])
+async def user(request: pytest.FixtureRequest, node: TestNode, page: Page) -> AsyncIterator[User]:
+    """Starts at /ui/, and has four clicks."""
+    await page.goto(f"{node.url}/ui/")
+    user = User(page, by_keyboard=request.param == "keyboard")
+    await user.sees("need a look")
+    yield user
+    assert user.clicks <= 4
+
+
+async def visit(page: Page, node: TestNode, address: str, *texts: str) -> User:
+    await page.goto(f"{node.url}/ui/#/{address}")
+    await User(page).sees(*texts)
+    return User(page)
+
+
+async def count(node: TestNode, queue: str, status: str) -> int:
+    return sum((await node.client.queues.get(queue)).depth.get(status, {}).values())
+
+
+async def ask_now(page: Page) -> None:
+    """Spares the wait for the next poll."""
+    await page.evaluate("dispatchEvent(new Event('online'))")
+
+
+# --- what people come for ---------------------------------------------------------------------------------------------------------
+
+
+async def test_see_what_is_late_and_since_when(user: User) -> None:
+    await user.sees("4 things need a look", "thumbnails no worker 56 jobs wait", "since 08:58:02 (3 min ago)", "Late now 3 min")
+    fetched = await user.page.evaluate("performance.getEntriesByType('resource').map(entry => entry.name)")
+    assert 1 + len(set(fetched)) <= 12
+
+
+async def test_tell_no_workers_a_full_cap_and_a_pause_apart(user: User) -> None:
+    for queue, words in (("thumbnails", "no worker asks"), ("mail", "4 of 4 jobs of the queue run"), ("exports", "the queue is paused")):
+        await expect(user.page.get_by_role("listitem").filter(has_text=queue)).to_contain_text(words)
+    await user.follow("Open queue →")
+    await user.sees("no worker asks for them")
+
+
+async def test_pause_a_queue_and_raise_a_cap(user: User, node: TestNode) -> None:
+    await user.follow("Queues")
+    await user.press("Pause thumbnails")
+    await user.write("Note", "until the deploy", enter=True)
+    await user.sees("Paused thumbnails.")
+    await user.follow("mail")
+    await user.write("Running at once", "20")
+    await user.press("Save settings")
+    await user.sees("4 of 20")
+    assert (await node.client.queues.get("thumbnails")).paused
+
+
+async def test_run_the_dead_again_no_faster_than_the_target_stands(user: User, node: TestNode) -> None:
+    await user.follow("See, redrive →")
+    await user.press("Redrive…")
+    await user.write("Jobs a second", "0.5")
+    await user.sees("Done at 09:01:31")
+    await user.press("Redrive 13 jobs")
+    await user.sees("13 of 13. Done.")
+    assert await count(node, "invoices", "DEAD") == 5
+    jobs = (await node.client.jobs.list(queue="invoices")).items
+    assert [(job.fire_at - node.now).seconds for job in jobs if job.status != "DEAD"] == list(range(0, 26, 2))
+
+
+async def test_find_a_job_and_read_what_happened(user: User, node: TestNode) -> None:
+    (job,) = (await node.client.jobs.list(queue="invoices", limit=1)).items
+    await user.write("Search", "nightly", enter=True)
+    await user.follow("Its jobs →")
+    await user.sees("All that match schedule nightly-rollup", "disk full")
+    await user.write("Search", f"invoices:{job.labels['invoices']}", enter=True)
+    await user.follow(f"…{job.job_id[-8:]}")
+    await user.sees("claimed by host-9, attempt 1", "dead: failed for good", "KeyError: 'vat_id'")
+
+
+async def test_learn_why_a_job_still_waits(user: User, node: TestNode) -> None:
+    job = (await node.client.jobs.list(queue="mail")).items[-1]
+    await user.write("Search", job.job_id, enter=True)
+    await user.sees("QUEUED for 3 min", "Waits because 4 of 4 jobs of the queue run", "7 jobs are before it")
+
+
+async def test_learn_why_a_schedule_did_not_run_and_when_it_does_next(user: User) -> None:
+    await user.follow("Schedules")
+    await user.sees("At 07:30, Monday through Friday", "12:30:00 here", "it runs at 03:00 instead", "● ▲ ● ○")
+    await user.follow("nightly-rollup")
+    await user.sees("the schedule was paused", "25 Mar 02:30:00", "28 Mar 03:00:00 +02:00")
+    await user.press("Backfill")
+    await user.write("From", "2027-03-22T00:00")
+    await user.sees("would make 1 run, 2 exist")
+    await user.press("Make 1 run")
+    await user.sees("Made 1 run", "QUEUED")
+
+
+async def test_drain_a_node_and_see_when_it_may_be_stopped(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
+    in_memory(monkeypatch)
+    async with cluster_of("n1", "n2", "n3") as cluster, AsyncExitStack() as stack:
+        server = await serve(cluster.nodes["n1"], host="127.0.0.1", port=0)
+        stack.push_async_callback(server.close)
+        await page.goto(f"http://127.0.0.1:{server.port}/ui/")
+        user = User(page, by_keyboard=True)
+        await user.follow("Cluster")
+        await user.press("Drain n2")
+        await user.press("Drain node")
+        await user.sees("draining may be stopped now")
+        await user.press("Take back n2")
+        await cluster.wait(lambda view: member(view, "n2").state == "active")
+
+
+async def test_find_a_quiet_minute_and_whose_jobs_make_the_spike(user: User) -> None:
+    await user.follow("Forecast")
+    await user.sees("10:00 · 30 jobs campaigns 30", "H instead of 0", "09:02: 0 jobs")
+    await user.tab_to(user.page.get_by_role("grid"))
+    await user.page.keyboard.press("ArrowDown")
+    await user.page.keyboard.press("ArrowRight")
+    await user.sees("11:01 · 0 jobs")
+
+
+async def test_cancel_a_wrong_batch_and_nothing_else(user: User, node: TestNode) -> None:
+    """Stopped while the first slice is under way, and gone on with after one more job has come to match."""
+    jobs, wrong = size("E2E_BATCH_JOBS", 1_100), {"queue": "campaigns", "delay_s": 7_200, "labels": {"campaign": "autumn"}}
+    await node.client.jobs.create_many([wrong] * jobs)
+    await user.write("Search", "campaign:autumn", enter=True)
+    await user.press("Cancel…")
+    await user.sees(f"Cancel {jobs:,} jobs: label campaign:autumn.")
+    await expect(user.page.get_by_role("button", name=f"Cancel {jobs:,} jobs")).to_be_disabled()
+    await user.write(f"Type {jobs} to confirm", str(jobs))
+    held: asyncio.Queue[Route] = asyncio.Queue()
+    await user.page.route("**/jobs:cancel", lambda route: held.put_nowait(route))
+    await user.press(f"Cancel {jobs:,} jobs")
+    await user.press("Stop")
+    await (await held.get()).continue_()
+    await user.sees(f"1,000 of {jobs:,}. Stopped")
+    await user.page.unroute("**/jobs:cancel")
+    await node.client.jobs.create_many([wrong])
+    await user.press("Go on")
+    await user.sees(f"{jobs:,} of {jobs:,}. Done.")
+    assert await count(node, "campaigns", "SCHEDULED") == 31
+
+
+# --- more of what pages do --------------------------------------------------------------------------------------------------------
+
+
+async def test_a_redrive_sends_a_minute_at_a_time_until_it_is_handed_over(node: TestNode, page: Page) -> None:
+    await page.clock.install()
+    user = await visit(page, node, "jobs?queue=invoices&status=DEAD")
+    await user.press("Redrive…")
+    await user.write("Jobs a second", "0.1", enter=True)
+    await user.sees("6 of 18")
+    await page.clock.fast_forward("01:00")
+    await user.sees("12 of 18")
+    await user.press("Stop")
+    await user.sees("Stopped")
+    assert await count(node, "invoices", "DEAD") == 6
+    await user.press("Go on")
+    await user.press("Go on without this page")
+    await user.sees("18 of 18. Done.")
+
+
+async def test_a_list_stands_still_while_a_row_is_selected(node: TestNode, page: Page) -> None:
+    user = await visit(page, node, "jobs?queue=exports", "exports:2")
+    await page.keyboard.type("jjx")
+    await user.sees("1 selected")
+    await node.client.jobs.create("exports")
+    await ask_now(page)
+    await user.sees("1 new")
+    await expect(page.locator("tbody tr")).to_have_count(3)
+    await user.press("Cancel…")
+    await user.press("Cancel 1 job")
+    await expect(page.locator("tbody tr")).to_contain_text(["QUEUED", "QUEUED", "CANCELLED", "QUEUED"])
+    await page.keyboard.type("gq")
+    await expect(page.get_by_role("heading", name="Queues")).to_be_focused()
+
+
+async def test_a_flow_shows_its_tasks_and_clears_them(node: TestNode, page: Page) -> None:
+    flow = await node.client.jobs.create("orders", tasks={"charge": {}, "ship": {"after": ["charge"]}})
+    await work(node, "charge", "fatal_failure", error="declined")
+    user = await visit(page, node, f"jobs/{flow.job_id}", "charge DEAD", "ship UPSTREAM_FAILED")
+    await user.press("Clear charge")
+    await user.press("Clear and run again")
+    await user.sees("charge QUEUED", "ship BLOCKED")
+
+
+async def test_a_payload_is_copied_and_downloaded_byte_for_byte(node: TestNode, page: Page) -> None:
+    payload = '{"id":  9007199254740993,\n"x": 1.0, "ü": [' + '{"a": [[1e2]]},' * 4_360 + "0]}"
+    made = await page.request.post(
+        f"{node.url}/v1/jobs", data=f'{{"queue": "q", "payload": {payload}}}'.encode(), headers={"Content-Type": "application/json"}
+    )
+    await page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    user = await visit(page, node, f"jobs/{(await made.json())['job_id']}", "9007199254740993")
+    await user.press("Copy payload")
+    await user.sees("Copied the payload.")
+    assert await page.evaluate("navigator.clipboard.readText()") == payload
+    async with page.expect_download() as download:
+        await user.press("Download payload")
+    assert (await (await download.value).path()).read_bytes() == payload.encode()
+
+
+async def test_empty_pages_say_what_would_be_there(page: Page) -> None:
+    async with open_test_node(serve=True) as node:
+        await visit(page, node, "", "No job yet", f"curl -s {node.url}/v1/jobs")
+        await visit(page, node, "jobs", "Jobs of all queues")
+        await visit(page, node, "schedules", "No schedule here")
+        await visit(page, node, "queues", "No queue here")
+        await visit(page, node, "dead-letters", "No dead letters")
+        await visit(page, node, "forecast", "Nothing is due")
+        await visit(page, node, f"jobs/job_{'0' * 32}", "unknown, purged after its retention, or another tenant's", "req_")
+        await node.client.jobs.create("mail", delay_s=60)
+        await visit(page, node, "", "All on time")
+
+
+async def test_every_page_passes_axe_light_and_wide_as_well_as_dark_and_narrow(node: TestNode, page: Page) -> None:
+    job = (await node.client.jobs.list(queue="invoices")).items[0]
+    pages = {
+        "": "need a look", "jobs?queue=exports": "exports:2", f"jobs/{job.job_id}": '"order"', "schedules": "digest", "queues": "p99 late",
+        "schedules/nightly-rollup": "Next runs", "queues/mail": "Weight of", "forecast": "Busiest", "cluster": "all led",
+        "dead-letters": "vat_id",
+    }  # fmt: skip
+
+    async def faults() -> list[str]:
+        found = []
+        for scheme, width in (("dark", 320), ("light", 1280)):
+            await page.emulate_media(color_scheme=scheme)
+            await page.set_viewport_size({"width": width, "height": 800})
+            assert await page.evaluate("document.documentElement.scrollWidth") == width, page.url
+            # The forecast's rows are all alike, and their 1,440 cells take axe longer than all other pages together.
+            run = "axe.run({exclude: '.heat tr:nth-child(n+3)'}, {resultTypes: ['violations'], rules: {'target-size': {enabled: true}}})"
+            violations = await page.evaluate(f"{run}.then(result => result.violations)")
+            found += [f"{page.url} {scheme} {one['id']}: {one['nodes'][0]['html']}" for one in violations]
+        return found
+
+    user = await visit(page, node, "")
+    await page.evaluate(AXE_SCRIPT)
+    found = []
+    for address, text in pages.items():
+        await visit(page, node, address, text)
+        found += await faults()
+    await user.press("Redrive…")
+    await user.sees("Jobs a second")
+    assert found + await faults() == []
+
+
+# --- when things are against it ---------------------------------------------------------------------------------------------------
+
+
+async def test_hostile_text_is_text(node: TestNode, page: Page) -> None:
+    client = node.client
+    dead, done, running = await client.jobs.create_many([{"queue": "evil", "payload": HOSTILE, "labels": {"x": HOSTILE}}] * 3)
+    await work(
+        node, "evil", "fatal_failure", most=1, error={"type": "E", "message": HOSTILE, "props": {"dangerouslySetInnerHTML": HOSTILE}}
+    )
+    await work(node, "evil", most=1, result=HOSTILE)
+    (claimed,) = await client.claim("evil")
+    await client.heartbeat(claimed.lease_token, progress=HOSTILE)
+    await client.schedules.pause("digest", note=HOSTILE)
+    await client.queues.pause("evil", note=HOSTILE)
+    pages = {
+        "": "need a look", f"jobs/{dead.job_id}": "Last error", f"jobs/{done.job_id}": "Result", f"jobs/{running.job_id}": "Progress",
+        f"jobs?label=x:{HOSTILE}": "All that match", "schedules": "Last runs", "schedules/digest": "Next runs", "queues": "Trouble first",
+        "queues/evil": "Weight of", "dead-letters": "Example", f"search?for={HOSTILE}": "Nothing found",
+        f"jobs?queue={HOSTILE}": "Invalid request",
+    }  # fmt: skip
+    for address, text in pages.items():
+        await visit(page, node, address, text, "<script>hit=")
+        assert await page.locator("#app :is(script, img, a:not([href^='#/']))").count() == 0
+    await visit(page, node, f"jobs/{HOSTILE}", "Not found")
+    await visit(page, node, HOSTILE, "No such page")
+    assert await page.evaluate("window.hit") is None
+
+
+async def test_a_login_leaves_the_token_nowhere_and_ends_with_it(page: Page, tmp_path: Path) -> None:
+    (tmp_path / "admin").write_text(ADMIN)
+    settings = {"auth": {"mode": "token", "admin_token_file": str(tmp_path / "admin")}}
+    async with open_test_node(serve=True, settings=settings) as node, AsyncClient(node.url, token=ADMIN) as admin:
+        await admin.jobs.create("mail")
+        await admin.tenants.put("acme")
+        made = await admin.tokens.create("ada", scopes=["read"])
+        user = await visit(page, node, "queues", "Log in")
+        await user.write("Token", "wrong", enter=True)
+        await user.sees("unknown, expired or revoked")
+        await user.write("Token", made.token, enter=True)
+        await page.get_by_role("button", name="Pause mail", disabled=True).press("Enter")
+        await user.sees("needs a token with the scope operate")
+        assert await page.evaluate("fetch('../v1/queues/mail:pause', {method: 'POST'}).then(answer => answer.status)") == 403
+        assert await page.evaluate("[document.cookie, localStorage.length, sessionStorage.length]") == ["", 0, 0]
+        assert made.token not in await page.content()
+        await admin.tokens.revoke(made.token_id)
+        await ask_now(page)
+        await user.write("Token", ADMIN, enter=True)
+        await user.press("admin-file · default")
+        await page.get_by_label("Tenant").select_option("acme")
+        await user.sees("No queue here")
+        await user.press("admin-file · acme")
+        await user.press("Log out")
+        await user.sees("With a token")
+        assert await page.context.cookies() == []
+
+
+async def test_a_page_of_another_origin_changes_nothing(node: TestNode, page: Page) -> None:
+    """POST is the one method that a browser sends without asking first; where it asks, it gets no permission."""
+    await page.goto(f"{node.url.replace('127.0.0.1', 'localhost')}/livez")
+    calls = [(route.method, node.url + re.sub(r"{\w+}", "mail", route.path)) for route in ROUTES if route.method != "GET"]
+    await page.evaluate(
+        """calls => Promise.allSettled(calls.flatMap(([method, url]) => [null, new Blob(['{}'])].map(
+            body => fetch(url, {method, body, mode: method === 'POST' ? 'no-cors' : 'cors'}))))""",
+        calls,
+    )
+    metrics = await (await page.request.get(f"{node.url}/metrics")).text()
+    answered = re.findall(r'requests_total{(.*"(?:POST|PUT|PATCH|DELETE)".*)} ', metrics)
+    assert len(answered) == sum(method == "POST" for method, _ in calls)
+    assert all('"403"' in labels for labels in answered)
+
+
+async def test_behind_a_path_of_a_proxy_it_outlives_its_node(node: TestNode, page: Page) -> None:
+    url = node.url
+
+    async def forward(request: web.Request) -> web.Response:
+        target = url + request.path_qs.removeprefix("/tools/jobs")
+        try:
+            async with aiohttp.request(
+                request.method, target, data=await request.read(), headers=request.headers, allow_redirects=False
+            ) as answer:
+                return web.Response(status=answer.status, body=await answer.read(), headers=answer.headers)
+        except aiohttp.ClientError:
+            return web.Response(status=502)
+
+    app = web.Application()
+    app.router.add_route("*", "/tools/jobs/{rest:.*}", forward)
+    async with test_utils.TestServer(app) as proxy:
+        await page.goto(str(proxy.make_url("/tools/jobs/ui")))
+        user = User(page)
+        await user.sees("need a look", "live")
+        await node.crash()
+        await user.sees("no answer since 09:01:05", "Below is how it was", "thumbnails")
+        await node.open()
+        await user.sees("need a look", "live")
+        # The files of a page that was not open yet cannot be fetched either.
+        await node.crash()
+        await user.follow("Queues")
+        await user.sees("No answer")
+        await node.open()
+        await user.press("Resume exports")
+        await user.sees("Resumed exports.")
