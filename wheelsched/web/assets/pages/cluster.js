@@ -106,8 +106,10 @@ function summary(groups) {
   const unled = groups.filter(({ leader }) => !leader).length;
   const replicas = groups.flatMap(({ group, replicas }) => replicas.map((replica) => ({ group, ...replica })));
   const [last] = replicas.filter(({ lag }) => lag).sort((one, other) => other.lag - one.lag);
-  const behind = last ? `most behind: group ${last.group} on ${last.node}, ${count(last.lag, "entry", "entries")}` : "no replica is behind";
-  return `${count(groups.length - 1, "group")} and the meta group: ${unled ? `${unled} without a leader` : "all led"} · ${behind}`;
+  const behind = last && `most behind: group ${last.group} on ${last.node}, ${count(last.lag, "entry", "entries")}`;
+  const down = replicas.filter(({ up }) => !up).length;
+  const notes = [unled ? `${unled} without a leader` : "all led", down && `${count(down, "replica")} down`, behind];
+  return `${count(groups.length - 1, "group")} and the meta group: ${notes.filter(Boolean).join(" · ")}`;
 }
 
 /** The last change that was seen while this page was open. */

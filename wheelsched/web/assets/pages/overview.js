@@ -79,11 +79,12 @@ function Dashboard({ trouble, jobs, lateness, oldest_ready_age_s, history }) {
 
 function Troubles({ all }) {
   const [isOpen, setOpen] = useState(false);
+  const keyOf = ({ code, queue, detail }) => `${code} ${queue ?? detail}`;
   const toggle = () => setOpen(!isOpen);
   const more = all.length - TROUBLES_SHOWN;
   const shown = isOpen ? all : all.slice(0, TROUBLES_SHOWN);
   return html`
-    <ul class="card troubles">${shown.map((trouble) => html`<${Trouble} key="${trouble.queue} ${trouble.code}" ...${trouble} />`)}</ul>
+    <ul class="card troubles">${shown.map((trouble) => html`<${Trouble} key=${keyOf(trouble)} ...${trouble} />`)}</ul>
     ${more > 0 && html`<div><button class="small" onClick=${toggle}>${isOpen ? "fewer" : `and ${more} more`}</button></div>`}
   `;
 }
