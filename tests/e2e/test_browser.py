@@ -1,4 +1,7 @@
-"""The web console in a real browser, against a node on a still clock. `E2E_BATCH_JOBS=40000` cancels a batch of that size."""
+"""The web console in a real browser, against a node on a still clock. The wrong batch, larger:
+
+E2E_BATCH_JOBS=40000 E2E_OTHER_JOBS=60000 pytest tests/e2e/test_browser.py -k "batch and mouse"
+"""
 
 from __future__ import annotations
 
@@ -39,10 +42,18 @@ async def browser() -> AsyncIterator[Browser]:
         yield browser
 
 
-@fixture
-async def page(browser: Browser) -> AsyncIterator[Page]:
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def tab(browser: Browser) -> AsyncIterator[Page]:
+    """Shared, for a new one costs more than most tests. Each has an origin of its own, by its node's port."""
     async with open_page(browser) as page:
         yield page
+
+
+@fixture
+async def page(tab: Page) -> AsyncIterator[Page]:
+    yield tab
+    await tab.unroute_all()
+    await tab.goto("about:blank")
 
 
 @fixture
@@ -176,7 +187,8 @@ async def test_find_a_quiet_minute_and_whose_jobs_make_the_spike(user: User) -> 
 async def test_cancel_a_wrong_batch_and_nothing_else(user: User, node: TestNode) -> None:
     """Stopped while the first slice is under way, and gone on with after one more job has come to match."""
     jobs, wrong = size("E2E_BATCH_JOBS", 1_100), {"queue": "campaigns", "delay_s": 7_200, "labels": {"campaign": "autumn"}}
-    await node.client.jobs.create_many([wrong] * jobs)
+    others = size("E2E_OTHER_JOBS", 10)
+    await node.client.jobs.create_many([wrong] * jobs + [wrong | {"labels": {}, "queue": "others"}] * others)
     await user.write("Search", "campaign:autumn", enter=True)
     await user.press("Cancel…")
     await user.sees(f"Cancel {jobs:,} jobs: label campaign:autumn.")
@@ -193,25 +205,27 @@ async def test_cancel_a_wrong_batch_and_nothing_else(user: User, node: TestNode)
     await user.press("Go on")
     await user.sees(f"{jobs:,} of {jobs:,}. Done.")
     assert await count(node, "campaigns", "SCHEDULED") == 31
+    assert await count(node, "others", "SCHEDULED") == others
 
 
 # --- more of what pages do --------------------------------------------------------------------------------------------------------
 
 
-async def test_a_redrive_sends_a_minute_at_a_time_until_it_is_handed_over(node: TestNode, page: Page) -> None:
-    await page.clock.install()
-    user = await visit(page, node, "jobs?queue=invoices&status=DEAD")
-    await user.press("Redrive…")
-    await user.write("Jobs a second", "0.1", enter=True)
-    await user.sees("6 of 18")
-    await page.clock.fast_forward("01:00")
-    await user.sees("12 of 18")
-    await user.press("Stop")
-    await user.sees("Stopped")
-    assert await count(node, "invoices", "DEAD") == 6
-    await user.press("Go on")
-    await user.press("Go on without this page")
-    await user.sees("18 of 18. Done.")
+async def test_a_redrive_sends_a_minute_at_a_time_until_it_is_handed_over(node: TestNode, browser: Browser) -> None:
+    async with open_page(browser) as page:
+        await page.clock.install()
+        user = await visit(page, node, "jobs?queue=invoices&status=DEAD")
+        await user.press("Redrive…")
+        await user.write("Jobs a second", "0.1", enter=True)
+        await user.sees("6 of 18")
+        await page.clock.fast_forward("01:00")
+        await user.sees("12 of 18")
+        await user.press("Stop")
+        await user.sees("Stopped")
+        assert await count(node, "invoices", "DEAD") == 6
+        await user.press("Go on")
+        await user.press("Go on without this page")
+        await user.sees("18 of 18. Done.")
 
 
 async def test_a_list_stands_still_while_a_row_is_selected(node: TestNode, page: Page) -> None:

@@ -7,6 +7,7 @@ import { Badge, Card, Empty, Facts, Loaded, Page, Time, html } from "../parts.js
 
 const TROUBLES_SHOWN = 5;
 const BACKLOG_S = 60;
+const CHART_STEPS_MIN = 25;
 
 export default function Overview() {
   const poll = usePoll(load, 2);
@@ -71,7 +72,7 @@ function Dashboard({ trouble, jobs, lateness, oldest_ready_age_s, history }) {
   return html`
     ${trouble.length > 0 && html`<${Troubles} all=${trouble} />`}
     <${Facts} look="figures" of=${figures} />
-    ${history && html`<${Charts} history=${history} />`}
+    ${history && html`<${Charts} history=${knownPart(history)} />`}
   `;
 }
 
@@ -109,6 +110,14 @@ function remedy(code, queue) {
 }
 
 // --- the last hour
+
+/** The first minutes of a node that has just started would be a few pixels of an hour. */
+function knownPart(history) {
+  const firstKnown = history.ready.findIndex((value) => value !== null);
+  const first = Math.max(0, Math.min(firstKnown, history.ready.length - CHART_STEPS_MIN));
+  const series = ["ready", "running", "started", "failed"].map((name) => [name, history[name].slice(first)]);
+  return { ...Object.fromEntries(series), from: new Date(instantOf(history, first)).toJSON(), step_s: history.step_s };
+}
 
 function Charts({ history }) {
   const perSecond = (values) => values.slice(0, -1).map((value) => value && value / history.step_s);
