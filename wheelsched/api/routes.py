@@ -314,7 +314,7 @@ ROUTES: Final = (
           headers=(_KEY,), creates=True, group=_of_schedule, is_safe=False),
     Route(method="GET", path="/v1/schedules", scope=_READ, keeps=keeping.query,
           handler=schedules.list_schedules, tag="schedules", summary="List schedules by name.",
-          answers={200: shapes.SchedulePage}, query=(_QUEUE, _PREFIX, _RECENT, *_PAGING)),
+          answers={200: shapes.SchedulePage}, query=(_QUEUE, _PREFIX, _RECENT, *_PAGING), is_long=True),
     Route(method="POST", path="/v1/schedules:batch", scope=_OPERATE, keeps=keeping.by_handler,
           handler=schedules.put_batch, tag="schedules",
           summary="Create or replace up to 1,000 schedules; each has its own result.", body=shapes.ScheduleBatch,
