@@ -16,8 +16,8 @@ from threading import Event
 from benchmarks.client import run_loop
 from benchmarks.common import Figure, Node, report, running_node, temporary_directory
 from benchmarks.load_lateness import measure
+from wheelsched.blobs.blobs import UPLOADS_MAX
 from wheelsched.core.limits import BLOB_BYTES_MAX
-from wheelsched.node.blobs import UPLOADS_MAX
 
 
 def p99_ms(node: Node, seconds: float) -> float:

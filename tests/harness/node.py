@@ -20,6 +20,8 @@ from wheelsched.core.ids import Orders, keyed_job_id
 from wheelsched.core.instants import format_instant
 from wheelsched.core.settings import Settings
 from wheelsched.cron import ZoneData, jitter_of
+from wheelsched.dispatch.found import ClaimedJob
+from wheelsched.dispatch.leases import HeartbeatReply
 from wheelsched.model.audit import Author
 from wheelsched.model.commands import AnyCommand, Cancel, Create, Discard, Redrive, Release, Reply, RunNow, Update
 from wheelsched.model.rows import AttemptRow, JobSpec, JobState, QueueSettings, encode_spec
@@ -27,8 +29,8 @@ from wheelsched.model.schedules import Definition, Missed, Overlap, SkipRow
 from wheelsched.model.states import Outcome, Priority, Status
 from wheelsched.node import Node
 from wheelsched.node.build import open_alone
-from wheelsched.node.views import BackfillCounts, ClaimedJob, HeartbeatReply, JobFilter, JobRecord, QueueView, ScheduleRecord
 from wheelsched.testing.node import TestNode, settings_of
+from wheelsched.work.views import BackfillCounts, JobFilter, JobRecord, QueueView, ScheduleRecord
 
 START_MS = 1_767_413_106_007  # 2026-01-03T04:05:06.007Z: every field of a date differs
 TENANT = "default"

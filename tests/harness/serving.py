@@ -23,9 +23,10 @@ import uvloop
 from tests.harness.node import DirectNode
 from wheelsched.api import Server, serve
 from wheelsched.core.errors import WheelschedError
+from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.commands import AnyCommand, Reply
 from wheelsched.node import Node
-from wheelsched.node.views import ClaimedJob, Readiness
+from wheelsched.work.views import Readiness
 
 NOW_MS = 1_800_000_000_000
 

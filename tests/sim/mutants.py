@@ -44,18 +44,18 @@ from wheelsched.model import keys
 from wheelsched.model.rows import JobState, decode_state, encode_row
 from wheelsched.model.schedules import Course, Definition
 from wheelsched.model.states import LEASED
-from wheelsched.node.coordinator import _Ledger
 from wheelsched.node.node import Node
-from wheelsched.node.remote_claims import RemoteClaims
-from wheelsched.node.views import ZonesReloaded
-from wheelsched.node.zones import Zones
 from wheelsched.raft import Configuration, Entry, PreVoteRequest, Raft
 from wheelsched.replica.applying import Applier
 from wheelsched.replica.leaderships import Leaderships
 from wheelsched.replica.raft_replicas import RaftReplicas
+from wheelsched.sharing.coordinator import _Ledger
+from wheelsched.sharing.remote_claims import RemoteClaims
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog, _meta_key
 from wheelsched.timers import split_by_queue
+from wheelsched.work.views import ZonesReloaded
+from wheelsched.work.zones import Zones
 
 VECTORS: Final = Path(__file__).parents[2] / "tests" / "vectors" / "raft"
 

@@ -32,9 +32,9 @@ import msgspec
 
 from tests.harness.node import DirectNode
 from wheelsched.cron import Timing, ZoneData, parse
+from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.schedules import REASONS, Cause
 from wheelsched.model.states import Status
-from wheelsched.node.views import ClaimedJob
 
 Scenario = Mapping[str, Any]
 Entry = dict[str, Any]

@@ -62,6 +62,7 @@ from tests.sim.simulate_node import quiet_logs
 from wheelsched.core.errors import InvalidRequest, JobNotScheduled, NotFound, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.ids import format_job_id, group_of, keyed_job_id, parse_job_id
 from wheelsched.core.instants import format_instant, parse_instant
+from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model import keys
 from wheelsched.model.commands import Create, Release
 from wheelsched.model.effects import Effect, JobsChanged
@@ -69,10 +70,10 @@ from wheelsched.model.rows import TIMER, JobSpec, JobState, decode_counts, decod
 from wheelsched.model.schedules import Cause, Definition, Missed, Overlap, Phase
 from wheelsched.model.states import FINAL, LEASED, Lane, Outcome, Priority, Status, due_at_ms, status_of
 from wheelsched.node import Node
-from wheelsched.node.views import ClaimedJob, JobFilter
 from wheelsched.raft import Configuration, RaftConfig
 from wheelsched.replica.raft_replicas import RaftReplicas
 from wheelsched.replica.raft_settings import ReplicaSettings
+from wheelsched.work.views import JobFilter
 
 STEPS_DEFAULT: Final = 100
 NODES: Final = (1, 2, 3)

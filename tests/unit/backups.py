@@ -11,7 +11,7 @@ from typing import Any
 from tests.harness.cluster import TestCluster
 from tests.harness.node import START_MS, DirectNode, make_settings
 from wheelsched.backup import Manifest, fill_group
-from wheelsched.node.restore import check_backup, fill_node
+from wheelsched.backup.directories import check_backup, fill_node
 from wheelsched.store.memory import MemoryStore
 
 

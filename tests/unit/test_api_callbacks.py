@@ -15,8 +15,8 @@ import pytest
 
 from tests.harness.serving import Serving, serving
 from wheelsched.api.server import serve_executor
-from wheelsched.node import callbacks as node_callbacks
-from wheelsched.node.callbacks import CallbackService
+from wheelsched.callbacks import callbacks as node_callbacks
+from wheelsched.callbacks.callbacks import CallbackService
 from wheelsched.webhooks import signed, verify
 
 URL = "https://api.example.com/paid?x=%2F"

@@ -16,13 +16,13 @@ from backups import back_up, restored_node, state_rows
 
 from tests.harness.node import START_MS, DirectNode, make_settings, open_test_node
 from wheelsched.backup import BackupUnusable, Slice, Views, verify
+from wheelsched.backup.backups import Backups
+from wheelsched.backup.directories import check_backup, fill_node
 from wheelsched.backup.files import MANIFEST, file_name, read_manifest
 from wheelsched.core.errors import InvalidRequest, NotLeader, StaleLease, Unavailable
 from wheelsched.model.access import Scope, TenantRow
 from wheelsched.model.keys import META_GROUP, STATE_FAMILIES
 from wheelsched.model.states import Outcome
-from wheelsched.node.backup import Backups
-from wheelsched.node.restore import check_backup, fill_node
 from wheelsched.store.raftlog import FIRST_INDEX, FIRST_TERM, read_group_state
 
 GROUPS = (0, 1, 2, 3, META_GROUP)

@@ -22,8 +22,11 @@ from tests.harness.http import end
 from tests.harness.meeting import NAMES, FakeTable, MeetingNode, founded, network, settings_of
 from tests.harness.node import open_test_node
 from wheelsched.backup import BackupUnusable, verify
+from wheelsched.backup import directories as restoring
+from wheelsched.backup.directories import check_backup, fill_node, restore
 from wheelsched.cli import main
 from wheelsched.core.settings import NodeSettings, Settings
+from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.members.bootstrap import StartRefused
 from wheelsched.members.identity import LocalIdentity
 from wheelsched.members.placement import Founding
@@ -32,12 +35,10 @@ from wheelsched.model.keys import META, META_GROUP
 from wheelsched.model.members import CLUSTER_KEY
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.node import Node, open_node
-from wheelsched.node import restore as restoring
-from wheelsched.node.restore import check_backup, fill_node, restore
-from wheelsched.node.views import ClaimedJob, JobFilter
 from wheelsched.store import StoreError, StoreRefused
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog, read_group_state
+from wheelsched.work.views import JobFilter
 
 pytestmark = pytest.mark.virtual_time
 

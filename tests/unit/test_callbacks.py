@@ -12,18 +12,18 @@ import pytest
 from tests.harness.calling import FAILS, GONE, HANGS, OK, Answer, on_virtual_loop, open_calling
 from tests.harness.http import call as ask
 from tests.harness.http import open_api
+from wheelsched.callbacks.callbacks import CallEnd
 from wheelsched.contract.targets import Origin
 from wheelsched.core.errors import Unavailable
 from wheelsched.dispatch import breaker, targets
 from wheelsched.dispatch.breaker import BreakerState, Endpoint
+from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.dispatch.parked import Parked, Place
 from wheelsched.dispatch.queues import QueueMemory
 from wheelsched.model.access import TenantRow
 from wheelsched.model.commands import Cancel, Reply
 from wheelsched.model.rows import CALLBACK_SHELF, TIMER, QueueSettings
 from wheelsched.model.states import Outcome, Status
-from wheelsched.node.callbacks import CallEnd
-from wheelsched.node.views import ClaimedJob
 from wheelsched.replica import inboxes
 from wheelsched.runtime.clock import VirtualClock
 

@@ -33,17 +33,18 @@ from wheelsched import api
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.settings import Settings
+from wheelsched.dispatch.found import ClaimedJob
+from wheelsched.leaders import leaders as node_leaders
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.effects import Effect
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node, build
-from wheelsched.node import leaders as node_leaders
-from wheelsched.node.views import ClaimedJob, JobFilter
 from wheelsched.peers.peer import PeerAddress
 from wheelsched.raft import Append, EntryKind, make_entry
 from wheelsched.replica.raft_settings import ReplicaSettings
 from wheelsched.store.memory import MemoryStore
+from wheelsched.work.views import JobFilter
 
 pytestmark = pytest.mark.virtual_time
 

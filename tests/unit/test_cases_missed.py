@@ -23,7 +23,7 @@ from wheelsched.core.errors import ConcurrencyLimit, Unavailable
 from wheelsched.cron import ZoneData
 from wheelsched.model.schedules import Reason
 from wheelsched.model.states import Status
-from wheelsched.node.views import JobRecord
+from wheelsched.work.views import JobRecord
 
 MINUTE_MS = 60_000
 HOUR_MS = 3_600_000

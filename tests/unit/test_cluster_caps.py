@@ -14,12 +14,12 @@ from tests.harness.http import call, end
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.dispatch.breaker import Endpoint
+from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model import keys
 from wheelsched.model.commands import Create
 from wheelsched.model.rows import JobSpec, decode_counts, encode_spec
 from wheelsched.model.schedules import Definition
 from wheelsched.model.states import Status
-from wheelsched.node.views import ClaimedJob
 from wheelsched.store import StoreFailed
 
 TENANT = "default"

@@ -14,15 +14,16 @@ from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.http import beat, call, end, read
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
+from wheelsched.dispatch.found import ClaimedJob
+from wheelsched.leaders.leaders import Leaders, nobody
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.rows import JobSpec, QueueSettings, encode_spec
 from wheelsched.model.schedules import Definition, Overlap
 from wheelsched.model.states import Status
 from wheelsched.node import Node
 from wheelsched.node import node as node_module
-from wheelsched.node.leaders import Leaders, nobody
-from wheelsched.node.views import ClaimedJob, JobFilter, JobRecord
 from wheelsched.replica import Proposer, propose_each
+from wheelsched.work.views import JobFilter, JobRecord
 
 pytestmark = pytest.mark.virtual_time
 

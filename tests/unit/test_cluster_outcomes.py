@@ -13,12 +13,12 @@ from tests.harness.socket_cluster import cluster_of, in_memory
 from wheelsched.api.passing import REQUEST
 from wheelsched.core.errors import NotFound, NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import format_job_id, group_of, keyed_job_id
+from wheelsched.leaders import leaders as leaders_module
+from wheelsched.leaders.leaders import PROPOSE
 from wheelsched.model.commands import Create
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
-from wheelsched.node import leaders as leaders_module
-from wheelsched.node.leaders import PROPOSE
 
 pytestmark = pytest.mark.virtual_time
 

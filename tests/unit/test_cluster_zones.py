@@ -15,7 +15,7 @@ from wheelsched.cron import ZoneData
 from wheelsched.model.commands import AnyCommand, Reply, Rezone
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.schedules import Definition
-from wheelsched.node import zones
+from wheelsched.work import zones
 
 pytestmark = pytest.mark.virtual_time
 

@@ -10,9 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 from tests.harness.node import DirectNode, open_test_node
+from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.schedules import Definition, Overlap
-from wheelsched.node.views import ClaimedJob
 
 HOUR_MS = 3_600_000
 

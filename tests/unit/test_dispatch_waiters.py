@@ -11,9 +11,9 @@ import pytest
 from tests.harness.checks import check_audit, check_depth
 from tests.harness.node import DirectNode, open_test_node
 from wheelsched.core.errors import Unavailable
+from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.commands import Cancel
 from wheelsched.model.states import Outcome, Status
-from wheelsched.node.views import ClaimedJob
 
 
 @pytest.fixture

@@ -18,6 +18,7 @@ from receivers import OK, FakeNode, Receiver, a_callback, answer
 
 from tests.harness.node import make_settings
 from wheelsched.api import Executors
+from wheelsched.callbacks.process import ExecutorProcess
 from wheelsched.client import AsyncClient
 from wheelsched.core.instants import format_instant
 from wheelsched.executor.addresses import networks
@@ -27,7 +28,6 @@ from wheelsched.executor.names import Names
 from wheelsched.executor.protocol import ExecutorSettings, NodeTransport
 from wheelsched.executor.runner import Executor
 from wheelsched.node.build import open_alone
-from wheelsched.node.executor import ExecutorProcess
 from wheelsched.store.memory import MemoryStore
 
 

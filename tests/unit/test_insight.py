@@ -18,8 +18,8 @@ from wheelsched.api.routes import ROUTES
 from wheelsched.client import AsyncClient
 from wheelsched.core.instants import parse_instant
 from wheelsched.dispatch.breaker import Endpoint
+from wheelsched.insight import bulk, dead_letters
 from wheelsched.model import keys
-from wheelsched.node import bulk, dead_letters
 
 
 @pytest.fixture

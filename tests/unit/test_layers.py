@@ -15,10 +15,12 @@ import wheelsched
 ROOT = Path(wheelsched.__file__).parent
 
 LINES = {
-    "cli": 9,
-    "api": 8,
-    "node": 7,
-    "members": 6, "backup": 6,
+    "cli": 11,
+    "api": 10,
+    "node": 9,
+    "insight": 8, "feed": 8,
+    "work": 7, "sharing": 7, "tenancy": 7, "callbacks": 7, "blobs": 7, "backup": 7,
+    "leaders": 6, "members": 6,
     "peers": 5, "dispatch": 5,
     "replica": 4,
     "store": 3, "cron": 3, "runtime": 3, "web": 3,
@@ -101,7 +103,7 @@ def test_every_package_has_its_place_in_the_drawing() -> None:
 def test_the_drawing_of_the_architecture_page_is_this_one() -> None:
     page = (ROOT.parent / "docs" / "architecture.md").read_text(encoding="utf-8")
     drawing = page.split("## Layers")[1].split("```")[1]
-    drawn = {name: int(line) for line, names in re.findall(r"^ (\d)  (\w+(?:  \w+)*)", drawing, re.M) for name in names.split("  ")}
+    drawn = {name: int(line) for line, names in re.findall(r"^ ?(\d+)  (\w+(?:  \w+)*)", drawing, re.M) for name in names.split("  ")}
     assert drawn == {package: line for package, line in LINES.items() if package in packages()}
     assert all(name in drawing for name in (*BESIDE, *FREE))
 

@@ -16,7 +16,7 @@ from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded
 from wheelsched.model.access import TenantRow
 from wheelsched.model.keys import META_GROUP
 from wheelsched.node import Node
-from wheelsched.node.quotas import Quotas
+from wheelsched.tenancy.quotas import Quotas
 
 pytestmark = pytest.mark.virtual_time
 

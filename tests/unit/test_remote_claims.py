@@ -19,19 +19,19 @@ from tests.harness.http import end
 from tests.harness.node import START_MS, DirectNode, open_test_node
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
+from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.engine import Book
+from wheelsched.leaders.calls import split_to_fit
+from wheelsched.leaders.pages import ANSWER_BYTES_MAX
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Create
 from wheelsched.model.rows import JobSpec, JobState, encode_spec
 from wheelsched.model.states import Outcome
-from wheelsched.node.calls import split_to_fit
-from wheelsched.node.offers import CLAIM_NOW, DELIVER_TRIES_MS, DEMAND_MS, OFFER_MS, RENEW_MS, STARVED_MS
-from wheelsched.node.pages import ANSWER_BYTES_MAX
-from wheelsched.node.remote_claims import INTEREST_MS, PROMISE_MS, RemoteClaims
-from wheelsched.node.views import ClaimedJob
 from wheelsched.peers.errors import NotConnected
 from wheelsched.replica.proposals import Batch
 from wheelsched.runtime.clock import VirtualClock
+from wheelsched.sharing.offers import CLAIM_NOW, DELIVER_TRIES_MS, DEMAND_MS, OFFER_MS, RENEW_MS, STARVED_MS
+from wheelsched.sharing.remote_claims import INTEREST_MS, PROMISE_MS, RemoteClaims
 
 pytestmark = pytest.mark.virtual_time
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.harness.callers import Callers, open_callers
 from tests.harness.checks import check_audit
 from wheelsched.model import keys
-from wheelsched.node.tenants import PASSES_ALONE, WIPED_AT_ONCE
+from wheelsched.tenancy.tenants import PASSES_ALONE, WIPED_AT_ONCE
 
 JOBS = 6 * WIPED_AT_ONCE  # more than goes at once, in each of the four groups
 

@@ -125,7 +125,7 @@ async def test_a_token_with_queues_is_kept_to_them(tmp_path: Path) -> None:
 
 
 async def test_a_tenant_that_has_too_many_queues_takes_none_from_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.node.queues.QUEUES_OF_TENANT_MAX", 3)
+    monkeypatch.setattr("wheelsched.work.queues.QUEUES_OF_TENANT_MAX", 3)
     async with open_callers(tmp_path) as callers:
         for tenant in ("acme", "bolt"):
             for number in range(3):

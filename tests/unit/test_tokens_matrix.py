@@ -11,7 +11,7 @@ from tests.harness.callers import ADMIN, SCOPES, Callers, open_callers
 from wheelsched.api import keeping
 from wheelsched.api.routes import ROUTES, Route
 from wheelsched.model.access import scope_name
-from wheelsched.node.access import Level
+from wheelsched.tenancy.access import Level
 
 # What each name in a path is filled with: nothing that exists, so that a call that is let in does no harm.
 NAMES = {

@@ -16,7 +16,7 @@ from tests.harness.http import call
 from tests.harness.socket_cluster import cluster_of, in_memory
 from wheelsched.api.cache import AnswerCache
 from wheelsched.core.instants import format_instant
-from wheelsched.node.failures import error_pattern, error_summary
+from wheelsched.work.failures import error_pattern, error_summary
 
 
 @pytest.fixture

@@ -20,13 +20,14 @@ from wheelsched.contract.targets import decode_target
 from wheelsched.core.ids import format_job_id, format_schedule_id, format_token
 from wheelsched.core.instants import format_instant, to_seconds
 from wheelsched.dispatch.activity import Quantiles
+from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.audit import Pause
 from wheelsched.model.flows import FlowTask, Graph, TaskState, decode_graph
 from wheelsched.model.rows import JobSpec, JobState, decode_spec, idempotency_instant_ms
 from wheelsched.model.schedules import REASONS, Cause, Definition, Missed, Overlap, Phase, SkipRow
 from wheelsched.model.states import Outcome, Status
-from wheelsched.node.trouble import trouble_of
-from wheelsched.node.views import ClaimedJob, JobRecord, Preview, QueueView, RecentRun, ScheduleRecord
+from wheelsched.work.trouble import trouble_of
+from wheelsched.work.views import JobRecord, Preview, QueueView, RecentRun, ScheduleRecord
 
 PRIORITY_NAMES: Final = cast(tuple[PriorityName, ...], ("critical", "default", "bulk"))
 STATUS_NAMES: Final = cast(tuple[StatusName, ...], tuple(status.name for status in Status))

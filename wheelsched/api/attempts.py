@@ -20,10 +20,10 @@ from wheelsched.contract.shapes import ms_of
 from wheelsched.core import ids, limits
 from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.core.instants import format_instant
+from wheelsched.dispatch.leases import Beat, HeartbeatReply
 from wheelsched.model.commands import Release, Reply
 from wheelsched.model.states import Outcome, Status
 from wheelsched.node import Node
-from wheelsched.node.views import Beat, HeartbeatReply
 
 Token = tuple[bytes, int, int]
 # (job id, attempt, fencing, outcome, error, result, retry_after ms), or why an item is none.

@@ -14,7 +14,7 @@ from wheelsched.contract.problem import invalid
 from wheelsched.core.instants import format_instant
 from wheelsched.model.audit import AuditRow, Author
 from wheelsched.node import Node
-from wheelsched.node.audit import AuditFilter
+from wheelsched.tenancy.audit import AuditFilter
 
 _DETAIL_BYTES_MAX: Final = 2_048
 # A longer body is told by its length: nobody waits for it to be read twice.

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from wheelsched.api.request import Request, Response, ok
+from wheelsched.backup.backups import BackupRecord
 from wheelsched.contract import bodies, shapes
 from wheelsched.contract.bodies import encode
 from wheelsched.core import instants
 from wheelsched.node import Node
-from wheelsched.node.backup import BackupRecord
 
 
 async def take(node: Node, request: Request) -> Response:

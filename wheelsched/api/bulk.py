@@ -19,15 +19,15 @@ from wheelsched.core import ids, instants
 from wheelsched.core.errors import Forbidden, InvalidRequest, JobFinished, NotFound, Unavailable, WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX
 from wheelsched.engine.schedules import OUTDATED
+from wheelsched.insight.bulk import Mark
+from wheelsched.leaders.pages import in_slices
 from wheelsched.model.audit import Author
 from wheelsched.model.commands import Cancel, Discard, Redrive, Reply, RunNow
 from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import is_final
 from wheelsched.model.states import Status
 from wheelsched.node import Node
-from wheelsched.node.bulk import Mark
-from wheelsched.node.pages import in_slices
-from wheelsched.node.views import JobFilter
+from wheelsched.work.views import JobFilter
 
 T = TypeVar("T")
 

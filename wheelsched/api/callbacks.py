@@ -6,6 +6,7 @@ from typing import Final
 
 from wheelsched.api import cursors
 from wheelsched.api.request import Request, Response, ok
+from wheelsched.callbacks.targets import TargetView
 from wheelsched.contract import bodies, shapes
 from wheelsched.contract.names import TargetStateName
 from wheelsched.contract.problem import invalid
@@ -17,7 +18,6 @@ from wheelsched.core.instants import format_instant
 from wheelsched.dispatch.breaker import BreakerState
 from wheelsched.model.signing import host_secret
 from wheelsched.node import Node
-from wheelsched.node.targets import TargetView
 
 STATE_NAMES: Final[dict[int, TargetStateName]] = {
     int(BreakerState.CLOSED): "closed",

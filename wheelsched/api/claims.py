@@ -16,9 +16,9 @@ from wheelsched.api.request import Request, Response
 from wheelsched.contract import shapes
 from wheelsched.contract.shapes import given, ms_of
 from wheelsched.core.errors import Unauthenticated, Unavailable, WheelschedError
+from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
-from wheelsched.node.views import ClaimedJob
 
 _NO_JOBS: Final = b'{"jobs":[]}'
 _SUCCEEDED: Final = int(Outcome.SUCCEEDED)

@@ -17,7 +17,7 @@ from wheelsched.core.errors import NotFound
 from wheelsched.core.instants import format_instant
 from wheelsched.model.access import DEFAULT, Scope, scope_name
 from wheelsched.node import Node
-from wheelsched.node.access import ANYBODY, SECURE_COOKIE, Principal
+from wheelsched.tenancy.access import ANYBODY, SECURE_COOKIE, Principal
 
 _COOKIE_S: Final = 12 * 3_600
 

@@ -10,7 +10,7 @@ from wheelsched.contract.bodies import shown
 from wheelsched.contract.problem import invalid
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.limits import PAGE_DEFAULT, PAGE_MAX
-from wheelsched.node.views import JobFilter
+from wheelsched.work.views import JobFilter
 
 Query = dict[str, list[str]]
 

@@ -16,10 +16,10 @@ from wheelsched.contract.problem import invalid
 from wheelsched.contract.shapes import check_name
 from wheelsched.core import limits
 from wheelsched.core.errors import CursorExpired
+from wheelsched.feed.events import render
+from wheelsched.feed.reading import BEGIN_AGAIN, SLICE_EVENTS, UNBEGUN
 from wheelsched.model.feed import EventFilter, Position
 from wheelsched.node import Node
-from wheelsched.node.feed.events import render
-from wheelsched.node.feed.reading import BEGIN_AGAIN, SLICE_EVENTS, UNBEGUN
 
 # A reader that waits looks again, less and less often. Nothing has to tell it, so writers pay nothing for it.
 _LOOK_S_FIRST, _LOOK_S_MAX = 0.05, 0.4

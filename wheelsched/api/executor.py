@@ -21,6 +21,7 @@ from wheelsched.api.app import Body
 from wheelsched.api.counters import Counters
 from wheelsched.api.request import PROBLEM, Response, ok
 from wheelsched.api.routes import ROUTES, find
+from wheelsched.callbacks.callbacks import CallbackService, CallEnd
 from wheelsched.contract import problem, shapes
 from wheelsched.contract.bodies import encode
 from wheelsched.contract.problem import problem_of
@@ -29,11 +30,10 @@ from wheelsched.contract.targets import StoredTarget, decode_target, origin_of
 from wheelsched.core import ids
 from wheelsched.core.errors import InvalidRequest, NotFound, WheelschedError
 from wheelsched.dispatch.breaker import Endpoint
+from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.signing import SigningKey, host_secret
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
-from wheelsched.node.callbacks import CallbackService, CallEnd
-from wheelsched.node.views import ClaimedJob
 
 log = structlog.get_logger(__name__)
 

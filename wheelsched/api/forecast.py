@@ -14,8 +14,8 @@ from wheelsched.contract.problem import invalid
 from wheelsched.core import limits
 from wheelsched.core.instants import format_instant
 from wheelsched.node import Node
-from wheelsched.node.forecast import by_turns
-from wheelsched.node.views import MinuteForecast
+from wheelsched.work.forecast import by_turns
+from wheelsched.work.views import MinuteForecast
 
 TOP_MAX: Final = 10_000
 _KEEP_S: Final = 60

@@ -11,7 +11,7 @@ from wheelsched.api.refusals import Refusals
 from wheelsched.api.turns import Turns
 from wheelsched.core.clock import Clock
 from wheelsched.core.ids import Orders
-from wheelsched.node.access import Access
+from wheelsched.tenancy.access import Access
 
 
 class Front:

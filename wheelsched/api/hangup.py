@@ -26,7 +26,7 @@ import socket
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-from wheelsched.node.views import ClaimedJob
+from wheelsched.dispatch.found import ClaimedJob
 
 READ_WITHIN_S: Final = 5.0
 # A reset answers within a round trip; this is one to the other side of the world.

@@ -13,7 +13,7 @@ from wheelsched.contract.shapes import Attempt, Attempts, Event, Events
 from wheelsched.core.instants import format_instant
 from wheelsched.model.rows import SCHEDULER, AttemptRow, idempotency_instant_ms
 from wheelsched.model.states import LEASED, Outcome, Status
-from wheelsched.node.views import JobRecord
+from wheelsched.work.views import JobRecord
 
 _NULL: Final = Raw(b"null")
 

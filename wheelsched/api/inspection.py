@@ -11,11 +11,11 @@ from wheelsched.contract.bodies import encode
 from wheelsched.core.errors import Forbidden, NotFound
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.instants import format_instant
+from wheelsched.insight.dead_letters import ErrorGroup
+from wheelsched.leaders.pages import in_slices
 from wheelsched.node import Node
-from wheelsched.node.dead_letters import ErrorGroup
-from wheelsched.node.failures import error_group
-from wheelsched.node.pages import in_slices
-from wheelsched.node.views import JobRecord
+from wheelsched.work.failures import error_group
+from wheelsched.work.views import JobRecord
 
 _DEAD_KEEP_S: Final = 10.0
 

@@ -37,14 +37,14 @@ from wheelsched.core.errors import (
     WheelschedError,
 )
 from wheelsched.core.surrogates import decode_with_halves
+from wheelsched.leaders.pages import in_slices
 from wheelsched.model.blobs import REF, cannot_be_named, named_by
 from wheelsched.model.commands import Cancel, Clear, Create, CreateFlow, Discard, Redrive, Reply, RunNow, Update
 from wheelsched.model.flows import TaskState, decode_graph, task_queues
 from wheelsched.model.rows import AttemptRow, JobSpec, encode_spec
 from wheelsched.model.states import Status, status_of
 from wheelsched.node import Node
-from wheelsched.node.pages import in_slices
-from wheelsched.node.views import JobFilter, JobPage, JobRecord
+from wheelsched.work.views import JobFilter, JobPage, JobRecord
 
 _PRIORITIES: Final = {"critical": 0, "default": 1, "bulk": 2}
 _DAYS_MS: Final = limits.DELAY_S_MAX * 1000

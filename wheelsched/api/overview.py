@@ -11,7 +11,7 @@ from wheelsched.contract.bodies import encode
 from wheelsched.core.instants import format_instant
 from wheelsched.dispatch.activity import STEP_MS
 from wheelsched.node import Node
-from wheelsched.node.trouble import Trouble, age_s
+from wheelsched.work.trouble import Trouble, age_s
 
 KEEP_S: Final = 2.0
 

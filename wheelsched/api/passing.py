@@ -10,10 +10,10 @@ from wheelsched.api.front import Front
 from wheelsched.api.request import Request, Response
 from wheelsched.api.routes import ROUTES, Route, find
 from wheelsched.core.errors import InvalidRequest
+from wheelsched.leaders.calls import Call
 from wheelsched.model.audit import Author
 from wheelsched.node import Node
-from wheelsched.node.access import Principal
-from wheelsched.node.calls import Call
+from wheelsched.tenancy.access import Principal
 
 
 class PassedOn(msgspec.Struct, array_like=True, frozen=True):

@@ -12,13 +12,13 @@ from msgspec import UNSET
 from wheelsched.api import answers
 from wheelsched.api.request import Request
 from wheelsched.contract import shapes
+from wheelsched.feed.events import FeedEvent
 from wheelsched.model.access import Scope
 from wheelsched.model.flows import is_flow
 from wheelsched.model.rows import JobSpec, decode_spec
 from wheelsched.node import Node
-from wheelsched.node.failures import error_summary
-from wheelsched.node.feed.events import FeedEvent
-from wheelsched.node.views import JobRecord, ScheduleRecord
+from wheelsched.work.failures import error_summary
+from wheelsched.work.views import JobRecord, ScheduleRecord
 
 _OPERATE = int(Scope.OPERATE)
 

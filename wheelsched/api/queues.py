@@ -20,13 +20,13 @@ from wheelsched.contract.problem import invalid, refusal
 from wheelsched.contract.shapes import given, ms_of
 from wheelsched.core import ids
 from wheelsched.core.errors import NotFound
+from wheelsched.leaders.pages import in_slices
 from wheelsched.model.audit import Author
 from wheelsched.model.commands import Discard, KeepAnswer, Redrive
 from wheelsched.model.rows import QueueSettings
 from wheelsched.model.states import Status
 from wheelsched.node import Node
-from wheelsched.node.pages import in_slices
-from wheelsched.node.views import JobFilter, JobRecord
+from wheelsched.work.views import JobFilter, JobRecord
 
 _DEAD: Final = frozenset({Status.DEAD})
 # Dead letters are read and proposed in slices: one is one wait for the disk, and a client that hangs up stops after it.

@@ -8,13 +8,13 @@ from typing import Final
 import msgspec
 
 from wheelsched.api.front import Front
+from wheelsched.blobs.blobs import Download
 from wheelsched.contract.bodies import encode
 from wheelsched.core.errors import Forbidden
+from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.access import DEFAULT, covers
 from wheelsched.model.audit import NOBODY, Author
-from wheelsched.node.access import ANYBODY, Principal
-from wheelsched.node.blobs import Download
-from wheelsched.node.views import ClaimedJob
+from wheelsched.tenancy.access import ANYBODY, Principal
 
 JSON: Final = b"application/json"
 PROBLEM: Final = b"application/problem+json"

@@ -41,7 +41,7 @@ from wheelsched.core.ids import group_of
 from wheelsched.model.access import Scope
 from wheelsched.model.keys import META_GROUP
 from wheelsched.node import Node
-from wheelsched.node.access import Level
+from wheelsched.tenancy.access import Level
 
 Handler = Callable[[Node, Request], Awaitable[Response]]
 

@@ -25,7 +25,7 @@ from wheelsched.cron import jitter_of, parse
 from wheelsched.model.flows import task_queues
 from wheelsched.model.schedules import Definition, Missed, Overlap
 from wheelsched.node import Node
-from wheelsched.node.views import ScheduleRecord
+from wheelsched.work.views import ScheduleRecord
 
 _BATCH_OPAQUE: Final = frozenset({"schedules"})
 

@@ -18,10 +18,10 @@ from wheelsched.api.connection import LINGER_S, REFUSED_S, Connection, http_date
 from wheelsched.api.counters import Statistics
 from wheelsched.api.executor import ExecutorApi
 from wheelsched.api.hangup import GivesBack
+from wheelsched.callbacks.callbacks import CallbackService
 from wheelsched.core.errors import InvalidRequest, Unavailable
+from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.node import Node
-from wheelsched.node.callbacks import CallbackService
-from wheelsched.node.views import ClaimedJob
 from wheelsched.runtime.tls import TlsDoor, client_port_context
 
 log = structlog.get_logger(__name__)

@@ -12,10 +12,10 @@ from wheelsched.contract.targets import StoredTarget, check_target, decode_targe
 from wheelsched.core import limits
 from wheelsched.core.errors import NotFound, QuotaExceeded
 from wheelsched.core.instants import format_instant
+from wheelsched.leaders.pages import Room
 from wheelsched.model.commands import DropSink, PutSink
 from wheelsched.model.feed import EventFilter, SinkRow
 from wheelsched.node import Node
-from wheelsched.node.pages import Room
 
 
 async def put(node: Node, request: Request) -> Response:

@@ -16,7 +16,7 @@ from wheelsched.contract.bodies import encode
 from wheelsched.core.errors import InvalidRequest, WheelschedError
 from wheelsched.model.access import DEFAULT, SYSTEM, TenantRow
 from wheelsched.node import Node
-from wheelsched.node.access import no_tenant
+from wheelsched.tenancy.access import no_tenant
 
 _USAGE_S: Final = 2.0
 

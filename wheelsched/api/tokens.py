@@ -18,7 +18,7 @@ from wheelsched.core import instants, limits
 from wheelsched.core.errors import Forbidden
 from wheelsched.model.access import DEFAULT, SYSTEM, Scope, format_token_id
 from wheelsched.node import Node
-from wheelsched.node.tenants import Token
+from wheelsched.tenancy.tenants import Token
 
 _SCOPES: Final[dict[ScopeName, Scope]] = {name: Scope[name.upper()] for name in get_args(ScopeName)}
 _OVERLAP_MS: Final = limits.OVERLAP_S_DEFAULT * 1_000

@@ -8,7 +8,8 @@ are read one after the other, so what spans two of them may be found in one and 
 of the backup, so that nothing fires twice that had fired by then; its fencing counter is far above it (`token_grows`), above all that
 the cluster which was lost may have minted since.
 
-Read `files.py` for the format, `taking.py` for a backup of a running cluster, `restoring.py` for the way back.
+Read `files.py` for the format, `taking.py` for a backup of a running cluster, `restoring.py` for the way back. `backups.py`
+is what a node is asked for one by, and `directories.py` makes the data directories of new nodes.
 """
 
 from wheelsched.backup.files import BackupUnusable, GroupEntry, Manifest

@@ -191,8 +191,8 @@ def _nodes(settings: Settings, node_id: str | None) -> list[str]:
 
 def _restore(output: Output, path: Path, settings: Settings, nodes: Sequence[str], *, hold: bool) -> int:
     from wheelsched.backup import BackupUnusable
-    from wheelsched.node.restore import check_backup
-    from wheelsched.node.restore import restore as restore_backup
+    from wheelsched.backup.directories import check_backup
+    from wheelsched.backup.directories import restore as restore_backup
     from wheelsched.store.errors import StoreError
 
     if settings.store.kind != "rocksdb":

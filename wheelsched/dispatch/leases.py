@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 
 import msgspec
 
 from wheelsched.core.clock import Clock, Rng
+from wheelsched.core.errors import BY_CODE, OutcomeUnknown, Unavailable
 from wheelsched.dispatch.waking import Waking
 from wheelsched.model.commands import AnyCommand, Expire
 from wheelsched.model.rows import JobState
@@ -271,3 +273,21 @@ class Leases:
             if self._clock.mono_ms() - planned > STALL_MS:
                 await self.waking.breathe()
             self.turn()
+
+
+Beat = tuple[bytes, int, int, int | None, bytes | None]  # (job id, attempt, fencing, lease ms or as it is, progress or as it is)
+
+
+@dataclass(frozen=True, slots=True)
+class HeartbeatReply:
+    """`refusal` "stale-lease": not the current attempt; "unavailable" or "timeout", of one among many: nobody knows at the moment."""
+
+    refusal: str
+    detail: str
+    lease_expires_at_ms: int = 0
+    cancel_requested: bool = False
+
+    def check_known(self) -> None:
+        """Raise `Unavailable` or `OutcomeUnknown` where nobody knows."""
+        if self.refusal in (Unavailable.code, OutcomeUnknown.code):
+            raise BY_CODE[self.refusal](self.detail)

@@ -56,7 +56,7 @@ class _Look:
 
 
 class Purging:
-    """The finished jobs of all groups in `led`. `node/archive.py` writes them down first."""
+    """The finished jobs of all groups in `led`. `blobs/archive.py` writes them down first."""
 
     is_thorough = False  # `SLICES_MAX` does not count
 

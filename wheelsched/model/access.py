@@ -48,7 +48,7 @@ def scope_name(scope: Scope) -> str:
 
 class TenantRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """`deleted_at_ms` not 0: nobody knows it any more, and what it has goes. `weight`: its part of what tenants share while it is short.
-    The others are limits, -1 for none: see `node/quotas.py`."""
+    The others are limits, -1 for none: see `tenancy/quotas.py`."""
 
     deleted_at_ms: int = 0
     weight: int = 1

@@ -13,6 +13,11 @@ from msgspec.structs import replace
 
 from wheelsched import __version__
 from wheelsched.backup import Slice, Views
+from wheelsched.backup.backups import Backups
+from wheelsched.blobs.archive import Archive
+from wheelsched.blobs.blobs import Blobs
+from wheelsched.callbacks.signing import Signing
+from wheelsched.callbacks.targets import TargetAdmin
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import NotFound, OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.ids import format_job_id, group_of, new_job_id
@@ -20,7 +25,18 @@ from wheelsched.core.invariants import invariant
 from wheelsched.core.settings import LimitSettings, Settings
 from wheelsched.cron import ZoneData
 from wheelsched.dispatch import Dispatcher
-from wheelsched.dispatch.leases import Lease
+from wheelsched.dispatch.found import ClaimedJob
+from wheelsched.dispatch.leases import Beat, HeartbeatReply, Lease
+from wheelsched.feed.alerts import Alerts
+from wheelsched.feed.reading import Feed
+from wheelsched.feed.sinks import Sinks
+from wheelsched.feed.upkeep import FeedUpkeep
+from wheelsched.insight.bulk import Selections
+from wheelsched.insight.dead_letters import DeadLetterGroups
+from wheelsched.insight.overview import HELD, Overviews
+from wheelsched.insight.waiting import Waits
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import AGAIN, LOOK_AGAIN_S, NO_LEADER, Leaders, Request, nobody
 from wheelsched.members.admin import ClusterAdmin
 from wheelsched.members.alone import ClusterOfOne
 from wheelsched.members.membership import Removed
@@ -30,44 +46,29 @@ from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, Backfill, Complete, Extend, PutSchedule, Release, ReleaseHold, Reply, StartRun
 from wheelsched.model.effects import Effect
-from wheelsched.node.access import Access
-from wheelsched.node.allowances import Allowances
-from wheelsched.node.archive import Archive
-from wheelsched.node.audit import AuditLog
-from wheelsched.node.backup import Backups
-from wheelsched.node.blobs import Blobs
-from wheelsched.node.bulk import Selections
-from wheelsched.node.calls import Call
 from wheelsched.node.clock_guard import ClockGuard
-from wheelsched.node.dead_letters import DeadLetterGroups
-from wheelsched.node.feed.alerts import Alerts
-from wheelsched.node.feed.reading import Feed
-from wheelsched.node.feed.sinks import Sinks
-from wheelsched.node.feed.upkeep import FeedUpkeep
-from wheelsched.node.forecast import Forecasts
-from wheelsched.node.jobs import Jobs
-from wheelsched.node.leaders import AGAIN, LOOK_AGAIN_S, NO_LEADER, Leaders, Request, nobody
-from wheelsched.node.offers import CLAIM_NOW
-from wheelsched.node.overview import HELD, Overviews
-from wheelsched.node.queues import QueueAdmin
-from wheelsched.node.quotas import Quotas
-from wheelsched.node.remote_claims import RemoteClaims
-from wheelsched.node.schedules import Schedules
-from wheelsched.node.signing import Signing
-from wheelsched.node.targets import TargetAdmin
-from wheelsched.node.tenants import Tenants
-from wheelsched.node.views import Beat, ClaimedJob, HeartbeatReply, Readiness, ZonesReloaded
-from wheelsched.node.waiting import Waits
-from wheelsched.node.zones import Zones
 from wheelsched.peers.transport import PeerStatistics
 from wheelsched.replica import RaftReplicas, propose_each
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.files import Files
 from wheelsched.runtime.lag import LoopLag
 from wheelsched.runtime.metrics import Metrics
+from wheelsched.sharing.allowances import Allowances
+from wheelsched.sharing.offers import CLAIM_NOW
+from wheelsched.sharing.remote_claims import RemoteClaims
 from wheelsched.store import Store
 from wheelsched.store.failure import exit_now
 from wheelsched.store.heads import RangeHeads
+from wheelsched.tenancy.access import Access
+from wheelsched.tenancy.audit import AuditLog
+from wheelsched.tenancy.quotas import Quotas
+from wheelsched.tenancy.tenants import Tenants
+from wheelsched.work.forecast import Forecasts
+from wheelsched.work.jobs import Jobs
+from wheelsched.work.queues import QueueAdmin
+from wheelsched.work.schedules import Schedules
+from wheelsched.work.views import Readiness, ZonesReloaded
+from wheelsched.work.zones import Zones
 
 UPKEEP_INTERVAL_S: Final = 0.25
 # Heads looked up a time, about 2 ms each; a prefix comes due after some 10,000 ends.
@@ -196,7 +197,7 @@ class Node:
         self.dispatcher.purging = self.archive or self.dispatcher.purging
         self.files = Files()
         self.access = Access(store, clock, settings, self.files, catch_up=self._catch_up, tell=self._tell_meta)
-        self.tenants = Tenants(store, self.access, self.leaders, self.blobs, clock, group_count=self._group_count)
+        self.tenants = Tenants(store, self.access, self.leaders, self.blobs.sweep, clock, group_count=self._group_count)
         self.audit = AuditLog(store, self.leaders, self.propose_meta)
         self.quotas = Quotas(self.leaders, self.access, self.dispatcher, group_count=self._group_count)
         self.leaders.serve(HEARTBEAT, self._beat_all)

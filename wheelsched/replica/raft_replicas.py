@@ -205,7 +205,7 @@ class RaftReplicas:
         return self._members[group].leader
 
     def term_of(self, group: int) -> int:
-        """The latest term this node has heard of. Used by node/leaders.py to tell which news of a leader is newer."""
+        """The latest term this node has heard of. Used by leaders/leaders.py to tell which news of a leader is newer."""
         return self._members[group].raft.term
 
     def configuration(self, group: int) -> Configuration:

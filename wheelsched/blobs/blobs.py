@@ -1,0 +1,201 @@
+"""Payloads by reference: into the object store, out of it, and away once nobody names them (`model/blobs.py` says why that is safe)."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import io
+import tempfile
+from bisect import bisect_left
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from typing import IO, Final, NamedTuple
+
+import structlog
+
+from wheelsched.core.clock import Clock, Rng
+from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable, WheelschedError
+from wheelsched.core.instants import INSTANT_MS_MAX, format_instant
+from wheelsched.core.settings import Settings
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import Leaders
+from wheelsched.model import keys
+from wheelsched.model.blobs import KEPT_MS, make_ref, naming_key, uploaded_at_ms
+from wheelsched.replica import RaftReplicas
+from wheelsched.runtime.config import data_dir
+from wheelsched.store import Store
+from wheelsched.store.objects import MEMORY_URL, PIECE_BYTES, ObjectStore
+
+UPLOADS_MAX: Final = 8
+# Less than a node waits for a call that it has passed on.
+LOOK_UP_S: Final = 5.0
+SWEEP_EVERY_MS: Final = 86_400_000
+SWEEP_AGAIN_MS: Final = 600_000
+LOOK_S: Final = 10.0
+
+NAMED: Final[Call[set[str]]] = Call("blobs_named", tuple[list[int], list[str]], set[str], is_safe=True)
+
+log = structlog.get_logger()
+
+
+class Download(NamedTuple):
+    """`pieces` raises `Unavailable` where the store fails on the way."""
+
+    size: int
+    pieces: AsyncIterator[bytes]
+
+
+class Blobs:
+    """Calls raise `NotFound` where there is no store, `Unavailable` where it is out of reach."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        store: Store,
+        replicas: RaftReplicas,
+        leaders: Leaders,
+        clock: Clock,
+        rng: Rng,
+        is_held: Callable[[], bool],
+    ) -> None:
+        self._store = store
+        self._replicas = replicas
+        self._leaders = leaders
+        self._clock = clock
+        self._rng = rng
+        self._is_held = is_held
+        self._folder = data_dir(settings).absolute() if settings.store.kind == "rocksdb" else None
+        url = settings.blobs.url
+        if not url and not settings.cluster.nodes:
+            url = MEMORY_URL if self._folder is None else (self._folder / "blobs").as_uri()
+        self.objects = ObjectStore(url, "blobs.url") if url else None
+        self._upload_count = 0
+        self._writing = asyncio.Lock()
+        self._sweep_at_ms = 0
+        self._turn = asyncio.Lock()
+        leaders.serve(NAMED, self._named_here)
+
+    def _required(self) -> ObjectStore:
+        if self.objects is None:
+            raise NotFound("this cluster keeps no blobs; set blobs.url to a bucket or a folder that all nodes reach")
+        return self.objects
+
+    # In and out.
+
+    async def put(self, tenant: str, body: AsyncIterator[bytes], *, by_content: bool = False) -> tuple[str, int]:
+        """(reference, size) of a new blob. `by_content`: the reference ends in a digest of the bytes instead of chance."""
+        objects = self._required()
+        if self._upload_count >= UPLOADS_MAX:
+            raise Unavailable(f"{UPLOADS_MAX} blobs are being uploaded already; nothing was accepted, try again soon", retry_after_s=1)
+        self._upload_count += 1
+        file: IO[bytes] = io.BytesIO()
+        try:
+            if self._folder is not None:
+                # It has no name, so a crash leaves nothing behind.
+                file = await asyncio.to_thread(lambda: tempfile.TemporaryFile(dir=self._folder))  # noqa: SIM115
+            size = await _receive(body, file, self._writing)
+            tail = await asyncio.to_thread(_digest, file) if by_content else self._rng.getrandbits(80).to_bytes(10, "big")
+            now_ms = self._clock.wall_ms()
+            ref = make_ref(now_ms, tail)
+            await objects.put(f"{_day(now_ms)}/{tenant}/{ref}", file)
+        except OSError as error:
+            raise Unavailable(f"the blob cannot be received: {error.strerror}; nothing was accepted", retry_after_s=1) from error
+        finally:
+            self._upload_count -= 1
+            with suppress(OSError):
+                await asyncio.to_thread(file.close)  # freeing 64 MiB takes the file system a while
+        return ref, size
+
+    async def open(self, tenant: str, ref: str) -> Download | None:
+        """None: the tenant has no such blob. Nothing is read, or has to be closed, unless pieces are asked for."""
+        objects = self._required()
+        at_ms = uploaded_at_ms(ref)
+        if at_ms is None or at_ms > INSTANT_MS_MAX:
+            return None
+        name = f"{_day(at_ms)}/{tenant}/{ref}"
+        try:
+            async with asyncio.timeout(LOOK_UP_S):
+                size = await objects.size(name)
+        except TimeoutError:
+            raise Unavailable(f"the store of blobs.url did not answer within {LOOK_UP_S:g} s", retry_after_s=1) from None
+        return None if size is None else Download(size, objects.pieces(name, size))
+
+    # Away.
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_S)
+            await self.turn()
+
+    async def turn(self) -> None:
+        """Where the meta group is led: sweep, if it is time."""
+        async with self._turn:
+            now_ms = self._clock.mono_ms()
+            if now_ms >= self._sweep_at_ms and self._replicas.leads(keys.META_GROUP) and not self._is_held():
+                is_done = await self.sweep("", self._clock.wall_ms() - KEPT_MS)
+                self._sweep_at_ms = now_ms + (SWEEP_EVERY_MS if is_done else SWEEP_AGAIN_MS)
+
+    async def sweep(self, tenant: str, before_ms: int) -> bool:
+        """Delete a tenant's blobs (empty: everybody's) that were uploaded before an instant and that nobody names. False where the store
+        or a group did not answer."""
+        if self.objects is None:
+            return True
+        count = 0
+        try:
+            for day in await self.objects.folders():
+                if day <= _day(max(before_ms, 0)):
+                    async for names in self.objects.names(f"{day}/{tenant}"):
+                        unnamed = await self._unnamed(names, before_ms)
+                        await self.objects.delete(unnamed)
+                        count += len(unnamed)
+        except WheelschedError as error:
+            log.warning("blob_sweep_postponed", deleted=count, error=error.detail)
+            return False
+        if count:
+            log.info("blobs_swept", deleted=count)
+        return True
+
+    async def _unnamed(self, names: list[str], before_ms: int) -> list[str]:
+        # With what a crash left half written, and without whatever else lies there.
+        refs = {name: name.rpartition("/")[2].partition(".")[0] for name in names if name.count("/") == 2}
+        old = {ref for ref in refs.values() if (at_ms := uploaded_at_ms(ref)) is not None and at_ms < before_ms}
+        free = old and old.difference(*await self._leaders.ask_all(NAMED, lambda groups: (groups, sorted(old))))
+        return [name for name, ref in refs.items() if ref in free]
+
+    async def _named_here(self, groups: list[int], refs: list[str]) -> set[str]:
+        """Those of the sorted references that have a row in one of the groups."""
+        named = set()
+        for group in groups:
+            await self._replicas.read_barrier(group)
+            prefixes = [naming_key(group, ref) for ref in refs]
+            place, end = 0, keys.prefix_end(prefixes[-1])
+            while place < len(refs) and (rows := self._store.scan(keys.META, prefixes[place], end, 1)):
+                found = rows[0][0][: len(prefixes[0])]
+                place = bisect_left(prefixes, found)
+                if prefixes[place] == found:
+                    named.add(refs[place])
+                    place += 1
+                await asyncio.sleep(0)
+            self._leaders.require(group)  # else its rows may have left this node meanwhile
+        return named
+
+
+def _day(at_ms: int) -> str:
+    return format_instant(at_ms)[:10]
+
+
+async def _receive(body: AsyncIterator[bytes], file: IO[bytes], writing: asyncio.Lock) -> int:
+    async for piece in body:
+        async with writing:  # one piece of all uploads at a time: they take one core at most, and little of each turn of the loop
+            await asyncio.to_thread(file.write, piece)
+    if not file.tell():
+        raise InvalidRequest("the body is empty; a blob has 1 byte to 64 MiB")
+    return file.tell()
+
+
+def _digest(file: IO[bytes]) -> bytes:
+    file.seek(0)
+    digest = hashlib.sha256()
+    while piece := file.read(PIECE_BYTES):
+        digest.update(piece)
+    return digest.digest()

@@ -1,0 +1,157 @@
+"""What the executor is given and what becomes of its reports, whatever brings them: the calls of the groups that this node leads."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Final, Protocol
+
+import msgspec
+
+from wheelsched.core.clock import Rng
+from wheelsched.core.errors import NotFound, StaleLease
+from wheelsched.dispatch.breaker import Endpoint
+from wheelsched.dispatch.callbacks import Callbacks
+from wheelsched.dispatch.found import ClaimedJob
+from wheelsched.dispatch.leases import Beat, HeartbeatReply
+from wheelsched.model.commands import AnyCommand, Complete, Expire, Release, Reply
+from wheelsched.model.states import Outcome
+from wheelsched.runtime.metrics import Metrics
+
+# An executor keeps the lease of each call alive every 15 s, or more often.
+SILENT_S_MAX: Final = 60.0
+LOOK_S: Final = 1.0
+ADDRESS_REFUSED: Final = "address-refused"  # of an error
+
+
+class CallEnd(msgspec.Struct, frozen=True, gc=False):
+    """How a call ended. `endpoint`: what that says about its target."""
+
+    job_id: bytes
+    attempt: int
+    fencing: int
+    outcome: int
+    error: bytes  # JSON, as of `Complete`
+    result: bytes
+    retry_after_ms: int
+    endpoint: Endpoint
+    kind: str = ""  # `type` of the error
+    message: str = ""  # of the error: what an operator is shown of the target
+
+
+class Proposing(Protocol):
+    """The node's way to the log, wherever the groups of its commands are led."""
+
+    rng: Rng
+
+    async def propose_many(self, commands: Sequence[AnyCommand]) -> list[Reply]: ...
+
+    async def heartbeat_many(self, beats: Sequence[Beat]) -> list[HeartbeatReply]: ...
+
+    def give_back(self, jobs: Sequence[ClaimedJob]) -> None: ...
+
+
+class CallbackService:
+    """Callbacks for one executor, and its reports."""
+
+    def __init__(self, face: Proposing, callbacks: Callbacks, metrics: Metrics, propose_later: Callable[[Expire], None]) -> None:
+        """`propose_later`: until it is applied."""
+        self._give_back = face.give_back
+        self._face = face
+        self._callbacks = callbacks
+        self._metrics = metrics
+        self._propose_later = propose_later
+        # Handed out and not over, by job and fencing token: (attempt, when the executor was last heard to make this call).
+        self._held: dict[tuple[bytes, int], tuple[int, float]] = {}
+        self._looked_at_s = 0.0
+        self._uncounted: set[tuple[bytes, int]] = set()  # probes that failed, and whose release is not in the log yet
+
+    async def claim(self, *, jobs_max: int, wait_ms: int, worker: str) -> list[ClaimedJob]:
+        """See `Callbacks.claim`."""
+        self._end_forgotten()
+        jobs = await self._callbacks.claim(jobs_max=jobs_max, wait_ms=wait_ms, worker=worker)
+        now_s = time.monotonic()
+        for job in jobs:
+            self._held[job.state.job_id, job.state.fencing] = (job.state.attempt, now_s)
+        return jobs
+
+    async def heartbeat_many(self, tokens: Sequence[tuple[bytes, int, int]]) -> list[HeartbeatReply]:
+        """As of `Node.heartbeat_many`. Where an attempt is over for its group the call is too: the executor breaks it off."""
+        replies = await self._face.heartbeat_many([(*token, None, None) for token in tokens])
+        now_s = time.monotonic()
+        for (job_id, attempt, fencing), reply in zip(tokens, replies, strict=True):
+            if reply.refusal == StaleLease.code:
+                self._over(job_id, fencing)
+            elif (job_id, fencing) in self._held:
+                self._held[job_id, fencing] = (attempt, now_s)
+        return replies
+
+    def _end_forgotten(self) -> None:
+        """A report may have been given up, for nobody could take it: what is not kept alive is no call, and holds no place."""
+        now_s = time.monotonic()
+        if now_s - self._looked_at_s >= LOOK_S:
+            self._looked_at_s = now_s
+            for job_id, fencing in [key for key, (_, heard_s) in self._held.items() if now_s - heard_s > SILENT_S_MAX]:
+                self._over(job_id, fencing)
+
+    async def complete_many(self, ends: Sequence[CallEnd]) -> list[Reply]:
+        """Replies in order, as of `Node.complete_many`. A probe that failed is no attempt: its job goes back."""
+        commands: list[AnyCommand] = []
+        for end in ends:
+            counts = self._end(end)
+            if counts:
+                commands.append(
+                    Complete(
+                        end.job_id, end.attempt, end.fencing, end.outcome, self._face.rng.getrandbits(32), end.error, end.result,
+                        end.retry_after_ms,
+                    )
+                )  # fmt: skip
+            else:
+                commands.append(Release(end.job_id, end.attempt, end.fencing, error=end.error))
+        replies = await self._face.propose_many(commands)
+        for end, reply in zip(ends, replies, strict=True):
+            if reply.refusal in ("", StaleLease.code, NotFound.code):  # else the executor says it again
+                self._uncounted.discard((end.job_id, end.fencing))
+        self._metrics.stale_completions += sum(reply.refusal == StaleLease.code for reply in replies)
+        return replies
+
+    def _end(self, end: CallEnd) -> bool:
+        """Whether the attempt counts."""
+        self._metrics.callback_addresses_refused += end.kind == ADDRESS_REFUSED
+        key = (end.job_id, end.fencing)
+        counts = self._over(*key, end.endpoint, retry_after_ms=end.retry_after_ms, error=end.message) and key not in self._uncounted
+        if not counts:
+            self._uncounted.add(key)
+        self._metrics.callbacks[end.outcome if counts else Outcome.RELEASED] += 1
+        return counts
+
+    def _over(
+        self, job_id: bytes, fencing: int, endpoint: Endpoint = Endpoint.UNKNOWN, *, retry_after_ms: int = -1, error: str = ""
+    ) -> bool:
+        counts, took_ms = self._callbacks.end(job_id, fencing, endpoint, retry_after_ms=retry_after_ms, error=error)
+        if self._held.pop((job_id, fencing), None) is not None:
+            self._metrics.callback_time.observe(took_ms / 1000)
+        return counts
+
+    async def release(self, job_id: bytes, attempt: int, fencing: int) -> Reply:
+        """A call that was broken off, or not made: uncounted."""
+        self._over(job_id, fencing)
+        self._metrics.callbacks[Outcome.RELEASED] += 1
+        (reply,) = await self._face.propose_many((Release(job_id, attempt, fencing),))
+        return reply
+
+    def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
+        """The answer with these jobs did not arrive: release them, uncounted, in the background."""
+        for job in jobs:
+            self._held.pop((job.state.job_id, job.state.fencing), None)
+        self._give_back(jobs)
+
+    def end_all(self) -> int:
+        """The executor is gone, and with it all its calls: their attempts end as though their leases had; how many those were."""
+        held, self._held = self._held, {}
+        self._uncounted.clear()
+        for (job_id, fencing), (attempt, _) in held.items():
+            self._callbacks.end(job_id, fencing)
+            self._metrics.callbacks[Outcome.LEASE_EXPIRED] += 1
+            self._propose_later(Expire(job_id, attempt, fencing, int(Outcome.LEASE_EXPIRED), self._face.rng.getrandbits(32)))
+        return len(held)

@@ -1,0 +1,80 @@
+"""Targets of callbacks as all nodes see them together: each has a breaker of its own for every one that it calls."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from wheelsched.core.clock import Clock
+from wheelsched.dispatch.breaker import BreakerState
+from wheelsched.dispatch.callbacks import Callbacks
+from wheelsched.dispatch.targets import Target
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import Leaders
+
+
+class TargetView(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """`target`: `scheme://host:port`; `failures`: in a row; `next_probe_at_ms`: -1 unless it is open."""
+
+    target: str
+    state: int
+    in_flight: int
+    waiting: int
+    failures: int
+    last_error: str
+    next_probe_at_ms: int
+
+
+TARGET_VIEWS: Final[Call[list[TargetView]]] = Call("target_views", tuple[str], list[TargetView], is_safe=True)
+RESET_TARGET: Final[Call[TargetView | None]] = Call("reset_target", tuple[str, str], TargetView | None, is_safe=True)
+
+
+class TargetAdmin:
+    def __init__(self, callbacks: Callbacks, leaders: Leaders, clock: Clock) -> None:
+        self._callbacks = callbacks
+        self._leaders = leaders
+        self._clock = clock
+        leaders.serve(TARGET_VIEWS, self._views_here)
+        leaders.serve(RESET_TARGET, self._reset_here)
+
+    async def all(self, tenant: str) -> Sequence[TargetView]:
+        """Those that were called lately or are not well, by name."""
+        by_name: dict[str, list[TargetView]] = {}
+        for views in (await self._leaders.ask_everyone(TARGET_VIEWS, tenant)).values():
+            for view in views:
+                by_name.setdefault(view.target, []).append(view)
+        return [_together(by_name[name]) for name in sorted(by_name)]
+
+    async def reset(self, tenant: str, target: str) -> TargetView | None:
+        """Close its breaker on all nodes; None where none knows it."""
+        views = [view for view in (await self._leaders.ask_everyone(RESET_TARGET, tenant, target)).values() if view is not None]
+        return _together(views) if views else None
+
+    async def _views_here(self, tenant: str) -> list[TargetView]:
+        return [self._view(target) for target in self._callbacks.targets if target.tenant == tenant]
+
+    def _view(self, target: Target) -> TargetView:
+        breaker = target.breaker
+        next_at_ms = -1
+        if breaker.state is BreakerState.OPEN:
+            next_at_ms = self._clock.wall_ms() + max(breaker.opens_at_ms - self._callbacks.now_ms(), 0)
+        return TargetView(
+            target.name, int(breaker.state), target.in_flight, target.parked.count, breaker.failures, target.last_error, next_at_ms
+        )
+
+    async def _reset_here(self, tenant: str, target: str) -> TargetView | None:
+        found = self._callbacks.reset(tenant, target)
+        return None if found is None else self._view(found)
+
+
+def _together(views: Sequence[TargetView]) -> TargetView:
+    """One target as several nodes see it: how it is where it is worst."""
+    worst = max(views, key=lambda view: (view.state, view.failures))
+    return msgspec.structs.replace(
+        worst,
+        in_flight=sum(view.in_flight for view in views),
+        waiting=sum(view.waiting for view in views),
+        next_probe_at_ms=min((view.next_probe_at_ms for view in views if view.next_probe_at_ms >= 0), default=-1),
+    )

@@ -1,0 +1,92 @@
+"""Events of trouble, for tenants that have a sink for them. A queue is judged by the leader of the group that its name leads to.
+
+What was told to have begun is a row of that group, so a new leader repeats nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from msgspec.structs import replace
+
+from wheelsched.core.clock import Clock
+from wheelsched.dispatch.dispatcher import Dispatcher
+from wheelsched.feed.sinks import Sinks
+from wheelsched.leaders.leaders import Leaders
+from wheelsched.model import feed, keys
+from wheelsched.model.commands import TellTrouble
+from wheelsched.model.feed import TROUBLE, TroubleRow, key_of
+from wheelsched.store import Store
+from wheelsched.work.trouble import Trouble
+
+# Looks in a row. A queue at the edge would else begin and end all day.
+_OVER_AFTER: Final = 4
+_AT_ONCE: Final = 200
+
+_Name = tuple[str, str, str]  # tenant, queue, code
+
+
+class Alerts:
+    """`trouble(tenant)`: what is wrong with its queues now."""
+
+    def __init__(
+        self,
+        store: Store,
+        dispatcher: Dispatcher,
+        leaders: Leaders,
+        sinks: Sinks,
+        clock: Clock,
+        trouble: Callable[[str], Awaitable[list[Trouble]]],
+    ) -> None:
+        self._store = store
+        self._dispatcher = dispatcher
+        self._leaders = leaders
+        self._sinks = sinks
+        self._clock = clock
+        self._trouble = trouble
+        self._unseen: dict[_Name, tuple[int, int]] = {}  # of what has begun: at how many looks in a row, and since when
+
+    @property
+    def tenants(self) -> list[str]:
+        return self._sinks.tenants_wanting("trouble")
+
+    async def look(self) -> None:
+        """Tell what has begun, and what is over. Raises `WheelschedError` where some group has no leader."""
+        tenants = dict.fromkeys(self.tenants)
+        seen: dict[_Name, Trouble] = {}
+        for tenant in tenants:
+            seen |= {(tenant, trouble.queue, trouble.code): trouble for trouble in await self._trouble(tenant)}
+        begun = await self._begun()
+        now_ms = self._clock.wall_ms()
+        before = {name: self._unseen.get(name, (0, now_ms)) for name in begun if name not in seen}
+        self._unseen = {name: (count + 1, since_ms) for name, (count, since_ms) in before.items()}
+        news = [TellTrouble(name[0], _row(trouble)) for name, trouble in seen.items() if name not in begun]
+        for name, (count, since_ms) in self._unseen.items():
+            if count >= _OVER_AFTER:
+                news.append(TellTrouble(name[0], replace(begun[name], until_ms=since_ms), is_event=name[0] in tenants))
+        for start in range(0, len(news), _AT_ONCE):
+            await self._tell(news[start : start + _AT_ONCE])
+
+    async def _begun(self) -> dict[_Name, TroubleRow]:
+        found = {}
+        for group in list(self._dispatcher.led):
+            start = prefix = key_of(group, TROUBLE)
+            while rows := self._store.scan(keys.META, start, keys.prefix_end(prefix), _AT_ONCE):
+                for key, data in rows:
+                    row = feed.decode_trouble(data)
+                    found[feed.name_in(key, 0), row.queue, row.code] = row
+                start = rows[-1][0] + b"\0"
+                await asyncio.sleep(0)
+        return found
+
+    async def _tell(self, news: list[TellTrouble]) -> None:
+        """Those of the groups that are led here. A queue's name leads to a group as a schedule's does."""
+        pairs = [(self._dispatcher.group_of_schedule(command.tenant, command.trouble.queue), command) for command in news]
+        own = [(group, command) for group, command in pairs if group in self._dispatcher.led]
+        await (self._leaders.propose(own) if own else asyncio.sleep(0))
+
+
+def _row(trouble: Trouble) -> TroubleRow:
+    return TroubleRow(trouble.queue, trouble.code, trouble.severity, trouble.count, trouble.since_ms, trouble.detail)

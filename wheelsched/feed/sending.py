@@ -1,0 +1,198 @@
+"""One sink and one group, at its leader: batch after batch, each until it is answered 2xx.
+
+A batch that failed is read again rather than kept, so a sink that is down costs no memory however much waits for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from hashlib import sha256
+from typing import Final
+
+import msgspec
+import structlog
+
+from wheelsched.callbacks.signing import Signing
+from wheelsched.contract.targets import OutgoingCall, decode_target, origin_of
+from wheelsched.core.clock import Rng
+from wheelsched.core.errors import WheelschedError
+from wheelsched.dispatch.targets import Target, Targets
+from wheelsched.feed.events import render
+from wheelsched.feed.outbox import Outbox
+from wheelsched.feed.reading import SLICE_EVENTS, Feed
+from wheelsched.model.feed import EventFilter, Position, SinkProgress, SinkRow
+from wheelsched.model.signing import host_secret
+
+log = structlog.get_logger()
+
+TIMEOUT_S: Final = 30.0
+# A sink that keeps up gets what happened in this time as one batch for each group.
+GATHER_S: Final = 0.2
+BACKOFF_S_FIRST, BACKOFF_S_MAX = 1.0, 300.0
+# All sinks that fail share 100 calls a second: a hundred dead ones have a batch for each group, and would make 6,000 at first.
+_FAILING_GAP_S: Final = 0.01
+# A batch is not filled further beyond this.
+_BATCH_BYTES: Final = 1024 * 1024
+_MEDIA_TYPE: Final = "application/cloudevents-batch+json"
+
+
+@dataclass(slots=True, eq=False)
+class Sink:
+    """As this node knows it. `places` counts its calls under way; `doubted` those of all its tenant's sinks that are not known to answer.
+    `answers`: whether its last call succeeded, None before the first."""
+
+    tenant: str
+    name: str
+    row: SinkRow
+    places: Target
+    doubted: Target
+    answers: bool | None = None
+    streams: dict[int, Stream] = field(default_factory=dict)
+    changed: asyncio.Event = field(default_factory=asyncio.Event)
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+@dataclass(slots=True, eq=False)
+class Stream:
+    """`error`, `failed_count`: why the last batch failed, and how many events it had, until it is delivered. `task`: while there is
+    something to send."""
+
+    sink: Sink
+    group: int
+    progress: SinkProgress
+    error: str = ""
+    failed_count: int = 0
+    task: asyncio.Task[None] | None = None
+
+
+@dataclass(slots=True)
+class _Batch:
+    end: Position
+    events: list[bytes] = field(default_factory=list)
+
+
+class Sender:
+    """`on_moved(stream, has_sent)`: its progress has changed."""
+
+    def __init__(
+        self, feed: Feed, targets: Targets, signing: Signing, rng: Rng, cluster: str, on_moved: Callable[[Stream, bool], None]
+    ) -> None:
+        self._feed = feed
+        self._targets = targets
+        self._signing = signing
+        self._rng = rng
+        self._cluster = cluster
+        self._on_moved = on_moved
+        self._failing = asyncio.Lock()
+        self._reading = asyncio.Lock()
+        self.outbox = Outbox()
+
+    async def catch_up(self, stream: Stream) -> None:
+        """Return when nothing waits any more."""
+        sink, bound_s = stream.sink, BACKOFF_S_FIRST
+        while stream.error or self.oldest_waiting_ms(stream) is not None:
+            changed = sink.changed
+            is_full = await self._send_next(stream)
+            if not stream.error:
+                bound_s = BACKOFF_S_FIRST
+                await asyncio.sleep(0 if is_full else GATHER_S)
+                continue
+            wait_s, bound_s = self._jitter() * bound_s, min(2 * bound_s, BACKOFF_S_MAX)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    await changed.wait()  # whoever mends the URL is not to wait five minutes
+                bound_s, stream.failed_count = BACKOFF_S_FIRST, 0
+
+    def oldest_waiting_ms(self, stream: Stream) -> int | None:
+        """When the first event happened that the stream has not passed."""
+        self._skip_trimmed(stream)
+        return next((row[0] for row in self._feed.rows(stream.group, stream.sink.tenant, stream.progress.position)), None)
+
+    def _skip_trimmed(self, stream: Stream) -> None:
+        trimmed = self._feed.trimmed(stream.group, stream.sink.tenant)
+        if stream.progress.position < trimmed:
+            stream.progress, stream.failed_count = SinkProgress(trimmed, missed_until_ms=trimmed[0]), 0
+            self._on_moved(stream, True)
+
+    async def _send_next(self, stream: Stream) -> bool:
+        """Whether the batch was as large as it could be."""
+        sink = stream.sink
+        if sink.row.wanted != EventFilter() and not stream.error:
+            # Most of what a sink for alerts looks at is not for it, and needs no place.
+            first = await self._read(stream, 1)
+            if not first.events:
+                self._move(stream, first.end, has_sent=False)
+                return False
+        async with self._place(sink):
+            count = stream.failed_count or sink.row.batch_max
+            batch = await self._read(stream, count)
+            stream.error = await self._post(sink, batch) if batch.events else ""
+        stream.failed_count = len(batch.events) if stream.error else 0
+        if not stream.error:
+            self._move(stream, batch.end, has_sent=bool(batch.events))
+        return len(batch.events) == count
+
+    @asynccontextmanager
+    async def _place(self, sink: Sink) -> AsyncIterator[None]:
+        """One of the places that callbacks have too. Sinks that may hang count as one target, but for a call each that finds out."""
+        async with sink.turn:  # so that sinks take turns, not their groups
+            if sink.answers is False or (sink.answers is None and sink.places.in_flight):
+                async with self._failing:
+                    await asyncio.sleep(_FAILING_GAP_S)
+            while True:
+                target = sink.places if sink.answers or not sink.places.in_flight else sink.doubted
+                if self._targets.take_place(target):
+                    break
+                await asyncio.sleep(self._jitter())
+        try:
+            yield
+        finally:
+            self._targets.leave_place(target)
+
+    async def _read(self, stream: Stream, count: int) -> _Batch:
+        sink, group = stream.sink, stream.group
+        batch = _Batch(stream.progress.position)
+        while True:
+            async with self._reading:  # one slice in a turn of the loop, however many streams there are
+                await asyncio.sleep(0)
+            self._skip_trimmed(stream)
+            after = max(batch.end, stream.progress.position)
+            found = self._feed.read_here(sink.tenant, {group: after}, sink.row.wanted, min(count - len(batch.events), SLICE_EVENTS))
+            if found.events and not batch.events:
+                self._move(stream, found.events[0].position_before, has_sent=False)
+            batch.events += [render(event, self._cluster) for event in found.events]
+            batch.end = found.reached[group]
+            if not found.has_more or len(batch.events) == count or sum(map(len, batch.events)) >= _BATCH_BYTES:
+                return batch
+
+    async def _post(self, sink: Sink, batch: _Batch) -> str:
+        try:
+            keys = await self._signing.live(sink.tenant)
+        except WheelschedError as refusal:
+            return f"{refusal.code}: {refusal.detail}"
+        target, body = decode_target(sink.row.target), b"[%b]" % b",".join(batch.events)
+        call = OutgoingCall(
+            tenant=sink.tenant,
+            target=msgspec.structs.replace(target, headers={"Content-Type": _MEDIA_TYPE} | target.headers),
+            timeout_s=TIMEOUT_S,
+            # Of all events: receivers drop what they had under this key, and the next leader may cut a longer batch.
+            idempotency_key="batch_" + sha256(sink.name.encode() + body).hexdigest()[:32],
+            signing_secrets=tuple(host_secret(key.key, origin_of(target.url).host) for key in keys),
+            payload=msgspec.Raw(body),
+        )
+        error = await self.outbox.send(call)
+        if error and not any(stream.error for stream in sink.streams.values()):
+            log.warning("sink_failing", tenant=sink.tenant, sink=sink.name, error=error)
+        sink.answers = not error
+        return error
+
+    def _move(self, stream: Stream, position: Position, *, has_sent: bool) -> None:
+        if position > stream.progress.position:
+            stream.progress = SinkProgress(position, stream.progress.missed_until_ms)
+            self._on_moved(stream, has_sent)
+
+    def _jitter(self) -> float:
+        return self._rng.getrandbits(32) / 2**32

@@ -1,0 +1,227 @@
+"""The sinks of all tenants. Every node knows them from the meta group, and sends the events of the groups that it leads."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+import structlog
+
+from wheelsched.callbacks.signing import Signing
+from wheelsched.core.clock import Rng
+from wheelsched.dispatch.dispatcher import Dispatcher
+from wheelsched.dispatch.targets import Target
+from wheelsched.feed.reading import Feed
+from wheelsched.feed.sending import GATHER_S, Sender, Sink, Stream
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import Leaders
+from wheelsched.model import feed, keys
+from wheelsched.model.commands import NoteSinkProgress
+from wheelsched.model.effects import Effect, JobsChanged, SinkChanged, TroubleTold
+from wheelsched.model.feed import PROGRESS, SINKS, SinkProgress, SinkRow, key_of
+from wheelsched.runtime.metrics import Samples
+from wheelsched.store import Store
+
+log = structlog.get_logger()
+
+# Progress goes into the log so long after a batch; where events were only passed over, nothing would come twice.
+_NOTE_S, _NOTE_PASSED_S = 1.0, 60.0
+# A millisecond or two each.
+_STARTED_AT_ONCE, _NOTED_AT_ONCE, _SCAN = 50, 250, 1_000
+
+
+class SinkHealth(msgspec.Struct, array_like=True):
+    """Instants are 0 where there is none."""
+
+    oldest_waiting_ms: int = 0
+    missed_until_ms: int = 0
+    error: str = ""
+
+    def add(self, other: SinkHealth) -> None:
+        self.oldest_waiting_ms = min(filter(None, (self.oldest_waiting_ms, other.oldest_waiting_ms)), default=0)
+        self.missed_until_ms = max(self.missed_until_ms, other.missed_until_ms)
+        self.error = self.error or other.error
+
+
+HEALTH: Final[Call[dict[str, SinkHealth]]] = Call("sink_health", tuple[str, list[str]], dict[str, SinkHealth])
+
+
+class Sinks:
+    def __init__(
+        self, store: Store, events: Feed, dispatcher: Dispatcher, leaders: Leaders, signing: Signing, rng: Rng, *, cluster: str
+    ) -> None:
+        self._store = store
+        self._feed = events
+        self._dispatcher = dispatcher
+        self._leaders = leaders
+        self._sender = Sender(events, dispatcher.callbacks.targets, signing, rng, cluster, self._on_moved)
+        self.outbox = self._sender.outbox
+        self._sinks: dict[str, dict[str, Sink]] = {}  # by tenant and name
+        self._news: dict[tuple[str, int], None] = {}  # (tenant, group) that may have events to send
+        self._unnoted: dict[Stream, float] = {}  # when their progress is to go into the log
+        self._are_there = asyncio.Event()
+        leaders.serve(HEALTH, self._health_here)
+
+    # What there is.
+
+    def of(self, tenant: str) -> dict[str, SinkRow]:
+        return {name: sink.row for name, sink in self._sinks.get(tenant, {}).items()}
+
+    def tenants_wanting(self, kind: str) -> list[str]:
+        """Those with a sink for this type of event."""
+        return [
+            tenant for tenant, sinks in self._sinks.items() if any(kind in (sink.row.wanted.types or (kind,)) for sink in sinks.values())
+        ]
+
+    def samples(self) -> Samples:
+        sinks = [sink for of_tenant in self._sinks.values() for sink in of_tenant.values()]
+        yield "sinks_failing", (), sum(any(stream.error for stream in sink.streams.values()) for sink in sinks)
+
+    async def health(self, tenant: str, names: list[str]) -> dict[str, SinkHealth]:
+        """Over all groups that have a leader."""
+        found = {name: SinkHealth() for name in names}
+        for answer in await self._feed.ask_leaders(HEALTH, lambda _groups: (tenant, names)):
+            for name, health in answer.items():
+                found[name].add(health)
+        return found
+
+    async def _health_here(self, tenant: str, names: list[str]) -> dict[str, SinkHealth]:
+        found = {name: SinkHealth() for name in names}
+        for name, health in found.items():
+            if (sink := self._sinks.get(tenant, {}).get(name)) is not None:
+                for group in self._dispatcher.led:
+                    stream = self._stream(sink, group)
+                    health.add(SinkHealth(self._sender.oldest_waiting_ms(stream) or 0, stream.progress.missed_until_ms, stream.error))
+            await asyncio.sleep(0)
+        return found
+
+    def read(self) -> None:
+        """All from the rows, at the start and after a snapshot."""
+        names = [(tenant, name) for tenant, sinks in self._sinks.items() for name in sinks]
+        start = prefix = key_of(keys.META_GROUP, SINKS)
+        while rows := self._store.scan(keys.META, start, keys.prefix_end(prefix), _SCAN):
+            names += [(feed.name_in(key, 0), feed.name_in(key, 1)) for key, _ in rows]
+            start = rows[-1][0] + b"\0"
+        for tenant, name in dict.fromkeys(names):
+            self._read_one(tenant, name)
+
+    def _read_one(self, tenant: str, name: str) -> None:
+        data = self._store.get(keys.META, key_of(keys.META_GROUP, SINKS, tenant, name))
+        row = None if data is None else feed.decode_sink(data)
+        sink = self._sinks.get(tenant, {}).get(name)
+        if sink is not None and row is not None and row.starts == sink.row.starts:
+            sink.changed.set()
+            sink.row, sink.changed = row, asyncio.Event()
+            return
+        if sink is not None:
+            self._remove(sink)
+        if row is not None:
+            self._add(tenant, name, row)
+
+    def _add(self, tenant: str, name: str, row: SinkRow) -> None:
+        sinks = self._sinks.setdefault(tenant, {})
+        doubted = next(iter(sinks.values())).doubted if sinks else Target(tenant, "", 0, answers=True)
+        sinks[name] = Sink(tenant, name, row, Target(tenant, name, 0, answers=True), doubted)
+        for group in self._dispatcher.led:
+            self._on_events(tenant, group)
+        self._are_there.set()
+        self._dispatcher.callbacks.are_there.set()  # starts the executor
+
+    def _remove(self, sink: Sink) -> None:
+        del self._sinks[sink.tenant][sink.name]
+        if not self._sinks[sink.tenant]:
+            del self._sinks[sink.tenant]
+        for stream in list(sink.streams.values()):
+            self._close(stream)
+            self._on_moved(stream, True)  # its row is to go
+
+    # What the replicas tell.
+
+    def on_effects(self, group: int, effects: Sequence[Effect]) -> None:
+        if not self._sinks and group != keys.META_GROUP:
+            return
+        for effect in effects:
+            if type(effect) is JobsChanged:
+                for tenant in {state.tenant for state in effect.afters or effect.befores}:
+                    self._on_events(tenant, group)
+            elif type(effect) is TroubleTold:
+                self._on_events(effect.tenant, group)
+            elif type(effect) is SinkChanged:
+                self._read_one(effect.tenant, effect.name)
+
+    def _on_events(self, tenant: str, group: int) -> None:
+        if tenant in self._sinks:
+            self._news[tenant, group] = None
+
+    def on_lead(self, group: int) -> None:
+        for tenant in self._sinks:
+            self._on_events(tenant, group)
+
+    def on_follow(self, group: int) -> None:
+        for sinks in self._sinks.values():
+            for sink in sinks.values():
+                if (stream := sink.streams.get(group)) is not None:
+                    self._close(stream)
+                    self._unnoted.pop(stream, None)
+
+    # Streams.
+
+    async def run(self) -> None:
+        """Send, until cancelled."""
+        await self._are_there.wait()
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                await asyncio.sleep(GATHER_S)
+                self._note_progress()
+                if not self._dispatcher.on_hold:
+                    await self._start_streams(tasks)
+
+    async def _start_streams(self, tasks: asyncio.TaskGroup) -> None:
+        news, self._news, looked_at = self._news, {}, 0
+        for tenant, group in news:
+            for name in list(self._sinks.get(tenant, ())):
+                sink = self._sinks.get(tenant, {}).get(name)
+                if sink is not None and group in self._dispatcher.led and (stream := self._stream(sink, group)).task is None:
+                    stream.task = tasks.create_task(self._catch_up(stream), name=f"sink {sink.name} of group {group}")
+                looked_at += 1
+                if not looked_at % _STARTED_AT_ONCE:
+                    await asyncio.sleep(0)
+
+    async def _catch_up(self, stream: Stream) -> None:
+        try:
+            await self._sender.catch_up(stream)
+        except Exception:
+            # Ours. It holds up this stream, which keeps its task, and not the node.
+            log.exception("sink_stopped", tenant=stream.sink.tenant, sink=stream.sink.name, group=stream.group)
+            stream.error = "internal: an error of the node, recorded in its log"
+        else:
+            stream.task = None
+
+    def _stream(self, sink: Sink, group: int) -> Stream:
+        if group not in sink.streams:
+            start = SinkProgress(sink.row.starts[group])
+            row = self._store.get(keys.META, key_of(group, PROGRESS, sink.tenant, sink.name))
+            noted = start if row is None else feed.decode_progress(row)
+            # What lies before the start is of an earlier sink of this name.
+            sink.streams[group] = Stream(sink, group, noted if noted.position > start.position else start)
+        return sink.streams[group]
+
+    @staticmethod
+    def _close(stream: Stream) -> None:
+        del stream.sink.streams[stream.group]
+        if stream.task is not None:
+            stream.task.cancel()
+
+    def _on_moved(self, stream: Stream, has_sent: bool) -> None:
+        at_s = asyncio.get_running_loop().time() + (_NOTE_S if has_sent else _NOTE_PASSED_S)
+        self._unnoted[stream] = min(at_s, self._unnoted.get(stream, at_s))
+
+    def _note_progress(self) -> None:
+        now_s = asyncio.get_running_loop().time()
+        for stream in [stream for stream, at_s in self._unnoted.items() if at_s <= now_s][:_NOTED_AT_ONCE]:
+            del self._unnoted[stream]
+            sink = stream.sink
+            progress = stream.progress if stream.group in sink.streams else None
+            self._leaders.propose_later(stream.group, NoteSinkProgress(sink.tenant, sink.name, progress))

@@ -1,0 +1,77 @@
+"""What a leader does for the feed by the clock: it looks for trouble, and removes events that are older than `feed.keep_s`."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from wheelsched.core.clock import Clock
+from wheelsched.core.errors import WheelschedError
+from wheelsched.dispatch.dispatcher import Dispatcher
+from wheelsched.feed.alerts import Alerts
+from wheelsched.leaders.leaders import Leaders
+from wheelsched.model import feed, keys
+from wheelsched.model.commands import TrimFeed
+from wheelsched.model.feed import EVENTS, key_of
+from wheelsched.store import Store
+
+_LOOK_EVERY_MS, _TRIM_EVERY_MS = 15_000, 60_000
+_TURN_S: Final = 0.5
+_TRIMMED_AT_ONCE: Final = 50  # tenants
+# A virtual clock stops for the looks of one hour, and then at its goal: a year is to take seconds.
+_STOPS_MAX: Final = 240
+
+
+class FeedUpkeep:
+    """`run` on a real clock; a virtual one calls `turn` at each of the `stops`."""
+
+    def __init__(self, store: Store, dispatcher: Dispatcher, leaders: Leaders, alerts: Alerts, clock: Clock, *, keep_s: int) -> None:
+        self._store = store
+        self._dispatcher = dispatcher
+        self._leaders = leaders
+        self._alerts = alerts
+        self._clock = clock
+        self._keep_ms = keep_s * 1000
+        self._look_at_ms = self._trim_at_ms = clock.mono_ms() + _LOOK_EVERY_MS
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(_TURN_S)
+            await self.turn()
+
+    def stops(self, to_ms: int) -> list[int]:
+        """On the way to an instant, which is the last."""
+        first_ms = self._clock.wall_ms() + max(self._look_at_ms - self._clock.mono_ms(), 0)
+        return [*(range(first_ms, to_ms, _LOOK_EVERY_MS)[:_STOPS_MAX] if self._alerts.tenants else ()), to_ms]
+
+    async def turn(self) -> None:
+        """Do what it is time for."""
+        now_ms = self._clock.mono_ms()
+        if self._dispatcher.on_hold or not self._dispatcher.led:
+            return
+        if now_ms >= self._look_at_ms:
+            with suppress(WheelschedError):  # again at the next turn
+                await self._alerts.look()
+                self._look_at_ms = now_ms + _LOOK_EVERY_MS
+        if now_ms >= self._trim_at_ms:
+            self._trim_at_ms = now_ms + _TRIM_EVERY_MS
+            for group in list(self._dispatcher.led):
+                with suppress(WheelschedError):  # its next leader will
+                    await self._trim(group, self._clock.wall_ms() - self._keep_ms)
+
+    async def _trim(self, group: int, before_ms: int) -> None:
+        start = key_of(group, EVENTS)
+        end = keys.prefix_end(start)
+        while True:
+            oldest: dict[str, int] = {}  # by tenant, a seek each
+            while len(oldest) < _TRIMMED_AT_ONCE and (rows := self._store.scan(keys.META, start, end, 1)):
+                tenant = feed.name_in(rows[0][0], 0)
+                oldest[tenant] = feed.position_in(rows[0][0])[0]
+                start = keys.prefix_end(key_of(group, EVENTS, tenant))
+            if not oldest:
+                return
+            if tenants := [tenant for tenant, at_ms in oldest.items() if at_ms < before_ms]:
+                self._leaders.require(group)
+                await self._leaders.propose([(group, TrimFeed(tenants, before_ms))])
+            await asyncio.sleep(0)

@@ -1,0 +1,133 @@
+"""The jobs of a filter, for a change of many that takes several calls: those that matched when it began, and still do.
+
+When it began is a `Mark` in each group's log. A clock would not do: clocks differ, a virtual one stands still, and a job that dies again at
+once would be redriven for ever.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from wheelsched.core.ids import group_of, order_of
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import Leaders
+from wheelsched.leaders.pages import in_slices, merged
+from wheelsched.model import keys
+from wheelsched.model.rows import JobState, decode_attempt, place_of
+from wheelsched.model.states import Status
+from wheelsched.replica import RaftReplicas
+from wheelsched.store import Store
+from wheelsched.work.jobs import Jobs
+from wheelsched.work.listing import Span
+from wheelsched.work.views import JobFilter
+
+COUNT_MAX: Final = 100_000
+# A few seconds of reading each: of one group for a count, and for the jobs of one call.
+_LOOKED_AT_MAX: Final = 120_000
+_PAGES_MAX: Final = 10
+_JOBS_AT_ONCE: Final = 50
+_TRANSITIONS_MAX: Final = 16
+
+Mark = tuple[int, int]  # `order` and `event_count` of a `GroupState`
+_Page = tuple[list[bytes], bytes | None]  # places, and the one to go on after
+_Named = dict[bytes, tuple[str, Status]]
+
+MARKS: Final[Call[dict[int, Mark]]] = Call("bulk_marks", tuple[list[int]], dict[int, Mark], is_safe=True)
+CHOOSE: Final[Call[_Page]] = Call("bulk_choose", tuple[JobFilter, list[int], list[Mark], bytes | None, int], _Page, is_safe=True)
+COUNT: Final[Call[tuple[int, bool]]] = Call("bulk_count", tuple[JobFilter, int, Mark, bytes | None, int], tuple[int, bool], is_safe=True)
+LOOK_UP: Final[Call[_Named]] = Call("bulk_look_up", tuple[str, list[int], list[bytes]], _Named, is_safe=True)
+
+
+class Selections:
+    def __init__(self, store: Store, replicas: RaftReplicas, jobs: Jobs, leaders: Leaders, *, group_count: int) -> None:
+        self._store = store
+        self._replicas = replicas
+        self._jobs = jobs
+        self._leaders = leaders
+        self._group_count = group_count
+        leaders.serve(MARKS, self._marks_here)
+        leaders.serve(CHOOSE, self._choose_here)
+        leaders.serve(COUNT, self._count_here)
+        leaders.serve(LOOK_UP, self._look_up_here)
+
+    async def marks(self) -> list[Mark]:
+        """Now, by group."""
+        parts = await self._leaders.ask_all(MARKS, lambda groups: (groups,))
+        return [mark for _, mark in sorted(item for part in parts for item in part.items())]
+
+    async def choose(self, wanted: JobFilter, marks: list[Mark], cursor: bytes | None, limit: int) -> tuple[list[bytes], bytes | None]:
+        """Ids of the next jobs by `fire_at`, fewer where they lie far apart; the place to go on after, None at the end."""
+        places: list[bytes] = []
+
+        def arguments(groups: list[int]) -> tuple[object, ...]:
+            return wanted, groups, marks, cursor, limit - len(places)
+
+        for _ in range(_PAGES_MAX):
+            found, cursor = merged(await self._leaders.ask_all(CHOOSE, arguments), bytes, limit - len(places))
+            places += found
+            if cursor is None or len(places) == limit:
+                break
+        return [keys.parse_place(place)[2] for place in places], cursor
+
+    async def count(self, wanted: JobFilter, marks: list[Mark], cursor: bytes | None) -> tuple[int, bool]:
+        """How many there are, to `COUNT_MAX`; and whether that is all."""
+        total, is_exact = 0, True
+        for group, mark in enumerate(marks):
+            count, is_all = await self._leaders.ask(group, COUNT, wanted, group, mark, cursor, COUNT_MAX - total)
+            total, is_exact = total + count, is_exact and is_all
+            if total > COUNT_MAX:
+                return COUNT_MAX, False
+        return total, is_exact
+
+    async def look_up(self, tenant: str, job_ids: list[bytes]) -> _Named:
+        """Queue and status of those that there are."""
+        parts = await self._leaders.ask_all(LOOK_UP, lambda groups: (tenant, groups, job_ids))
+        return {job_id: found for part in parts for job_id, found in part.items()}
+
+    # At the leaders.
+
+    async def _marks_here(self, groups: Sequence[int]) -> dict[int, Mark]:
+        self._leaders.require(*groups)
+        states = {group: self._replicas.group_state(group) for group in groups}
+        return {group: (state.order, state.event_count) for group, state in states.items()}
+
+    async def _choose_here(self, wanted: JobFilter, groups: Sequence[int], marks: list[Mark], cursor: bytes | None, limit: int) -> _Page:
+        page = await self._jobs.page_here(wanted, groups, cursor, limit)
+        return [
+            place_of(record.state)
+            async for records in in_slices(page.jobs, _JOBS_AT_ONCE)
+            for record in records
+            if self._matched_at(marks[group_of(record.state.job_id, self._group_count)], record.state, wanted)
+        ], page.cursor
+
+    async def _count_here(self, wanted: JobFilter, group: int, mark: Mark, cursor: bytes | None, most: int) -> tuple[int, bool]:
+        count = looked_at = 0
+        async for record in self._jobs.each(wanted, [group], Span.of(wanted, cursor)):
+            count += record is not None and (cursor is None or self._matched_at(mark, record.state, wanted))
+            looked_at += 1
+            if count > most or looked_at > _LOOKED_AT_MAX:
+                return count, False
+        return count, True
+
+    def _matched_at(self, mark: Mark, state: JobState, wanted: JobFilter) -> bool:
+        """Of a job that matches now: whether it was there at the mark, in a wanted status, and nobody has changed it since."""
+        order, event_count = mark
+        if order_of(state.serial) > order:
+            return False
+        if state.version == 1:
+            return True
+        prefix = keys.state_key(group_of(state.job_id, self._group_count), state.job_id)
+        start = prefix + max(state.version - _TRANSITIONS_MAX, 0).to_bytes(4, "big")
+        rows = [decode_attempt(row) for _, row in self._store.scan(keys.ATTEMPTS, start, keys.prefix_end(prefix), _TRANSITIONS_MAX + 1)]
+        later = [row for row in rows if row.event_count >= event_count]
+        return all(row.before in wanted.statuses and row.cause not in ("update", "run", "redrive") for row in later)
+
+    async def _look_up_here(self, tenant: str, groups: Sequence[int], job_ids: list[bytes]) -> _Named:
+        found = {}
+        async for some in in_slices([job_id for job_id in job_ids if group_of(job_id, self._group_count) in groups], _JOBS_AT_ONCE):
+            self._leaders.require(*groups)
+            for job_id in some:
+                if (state := self._jobs.state_here(tenant, job_id)) is not None:
+                    found[job_id] = state.queue, self._jobs.status_here(state)
+        return found

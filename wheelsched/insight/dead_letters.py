@@ -1,0 +1,104 @@
+"""Dead letters grouped by what they died of."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
+from operator import attrgetter
+from typing import Final
+
+import msgspec
+
+from wheelsched.dispatch import Dispatcher
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import Leaders
+from wheelsched.leaders.pages import in_slices
+from wheelsched.model.states import Status
+from wheelsched.work.failures import error_pattern
+from wheelsched.work.jobs import Jobs
+from wheelsched.work.listing import Span
+from wheelsched.work.queues import QueueAdmin
+from wheelsched.work.views import JobFilter
+
+JOBS_MAX: Final = 20_000
+# Errors that hold names are a group each. This many fit a message between nodes, and more than anybody reads.
+GROUPS_MAX: Final = 5_000
+
+
+class ErrorGroup(msgspec.Struct, array_like=True, gc=False):
+    """Instants are those of their deaths; `job_id` is of the last."""
+
+    queue: str
+    pattern: str
+    is_private: bool
+    jobs: int
+    first_at_ms: int
+    last_at_ms: int
+    job_id: bytes
+
+
+_Groups = dict[tuple[str, str], ErrorGroup]
+_Part = tuple[list[ErrorGroup], int]  # and how many jobs were looked at
+
+DEAD_COUNT: Final[Call[int]] = Call("dead_count", tuple[JobFilter], int, is_safe=True)
+DEAD_PLACES: Final[Call[list[bytes]]] = Call("dead_places", tuple[JobFilter, list[int], None, int], list[bytes], is_safe=True)
+DEAD_GROUPS: Final[Call[_Part]] = Call("dead_groups", tuple[JobFilter, list[int], Span], _Part, is_safe=True)
+
+
+class DeadLetterGroups:
+    def __init__(self, dispatcher: Dispatcher, jobs: Jobs, queues: QueueAdmin, leaders: Leaders) -> None:
+        self._dispatcher = dispatcher
+        self._jobs = jobs
+        self._queues = queues
+        self._leaders = leaders
+        leaders.serve(DEAD_COUNT, self._count_here)
+        leaders.serve(DEAD_PLACES, jobs.listing.first)
+        leaders.serve(DEAD_GROUPS, self._groups_here)
+
+    async def read(self, tenant: str, queue: str) -> tuple[list[ErrorGroup], bool]:
+        """Of the newest `JOBS_MAX` by `fire_at`, the largest group first; and whether these are all."""
+        wanted = JobFilter(tenant, queue, frozenset({Status.DEAD}))
+        span = Span.of(wanted)
+        is_all = sum(await self._leaders.ask_all(DEAD_COUNT, lambda _: (wanted,))) <= JOBS_MAX
+        if not is_all:
+            newest: list[bytes] = []
+            for places in await self._leaders.ask_all(
+                DEAD_PLACES, lambda groups: (replace(wanted, descending=True), groups, None, JOBS_MAX)
+            ):
+                await asyncio.sleep(0)
+                newest = sorted(newest + places, reverse=True)[:JOBS_MAX]
+            span.start = newest[-1] if newest else span.start
+        parts = await self._leaders.ask_all(DEAD_GROUPS, lambda groups: (wanted, groups, span))
+        merged: _Groups = {}
+        async for some in in_slices([group for groups, _ in parts for group in groups], 1_000):
+            for group in some:
+                _add(merged, group)
+        largest = _largest(merged)
+        return largest, is_all and sum(group.jobs for group in largest) == sum(count for _, count in parts)
+
+    async def _count_here(self, wanted: JobFilter) -> int:
+        queues = [queue for queue in self._dispatcher.queues.of_tenant(wanted.tenant) if wanted.queue in ("", queue.name)]
+        return sum([queue.sums()[-1] async for some in in_slices(queues, 1_000) for queue in some])
+
+    async def _groups_here(self, wanted: JobFilter, groups: Sequence[int], span: Span) -> _Part:
+        found: _Groups = {}
+        async for record in self._jobs.each(wanted, groups, span):
+            if record is not None:
+                state, at_ms = record.state, record.state.finished_at_ms
+                is_private = self._queues.is_private(state.tenant, state.queue, record.spec)
+                _add(found, ErrorGroup(state.queue, error_pattern(record.error), is_private, 1, at_ms, at_ms, state.job_id))
+        return _largest(found), sum(group.jobs for group in found.values())
+
+
+def _add(groups: _Groups, part: ErrorGroup) -> None:
+    group = groups.setdefault((part.queue, part.pattern), part)
+    if group is not part:
+        group.jobs += part.jobs
+        group.is_private |= part.is_private
+        group.first_at_ms = min(group.first_at_ms, part.first_at_ms)
+        group.last_at_ms, group.job_id = max((group.last_at_ms, group.job_id), (part.last_at_ms, part.job_id))
+
+
+def _largest(groups: _Groups) -> list[ErrorGroup]:
+    return sorted(groups.values(), key=attrgetter("jobs"), reverse=True)[:GROUPS_MAX]

@@ -1,0 +1,180 @@
+"""A tenant's jobs at a glance, and what is wrong with the cluster.
+
+Made of what the nodes say that answer within a second: it is needed most when some do not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+from wheelsched.contract.names import TroubleCode
+from wheelsched.core.clock import Clock
+from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.activity import STEP_COUNT, STEP_MS, LastHour, Quantiles
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import Leaders
+from wheelsched.leaders.pages import in_slices
+from wheelsched.runtime.clock import VirtualClock
+from wheelsched.store import Store
+from wheelsched.work.queues import QueueAdmin, worst_quantiles
+from wheelsched.work.trouble import NEVER, Load, Trouble
+
+TROUBLE_MAX: Final = 50
+DISPATCH_LATE_MS: Final = 1_000
+HELD: Final = "restored and held: nothing is dispatched; look, then `wheelsched cluster release` (POST /v1/hold:release)"
+# Also while nobody asks, or nobody could say since when a node is down.
+_WATCH_S: Final = 10.0
+
+
+class _Part(msgspec.Struct, array_like=True, frozen=True):
+    """What one node knows of a tenant. `history`: as far back as the node runs."""
+
+    jobs: list[int]
+    lateness: list[Quantiles | None]
+    history: list[list[int]]
+    loads: list[Load]
+
+
+class _Condition(msgspec.Struct, array_like=True, frozen=True):
+    led: list[int]
+    is_disk_low: bool
+    is_clock_off: bool
+    lag_ms: int
+
+
+OVERVIEW: Final[Call[_Part]] = Call("overview", tuple[str, int], _Part, is_safe=True)
+CONDITION: Final[Call[_Condition]] = Call("condition", tuple[()], _Condition, is_safe=True)
+
+
+@dataclass(frozen=True, slots=True)
+class OverviewView:
+    """`jobs` as of `QueueMemory.sums`; `lateness` by lane; `history`: each of `activity.SERIES`, None before any node ran."""
+
+    now_ms: int
+    oldest_due_at_ms: int
+    jobs: list[int]
+    lateness: list[Quantiles | None]
+    trouble: list[Trouble]
+    history_from_ms: int
+    history: list[list[int | None]]
+
+
+class Overviews:
+    def __init__(
+        self,
+        store: Store,
+        dispatcher: Dispatcher,
+        queues: QueueAdmin,
+        leaders: Leaders,
+        clock: Clock,
+        *,
+        group_count: int,
+        name_of: Callable[[int], str],
+        is_clock_off: Callable[[], bool],
+    ) -> None:
+        self._store = store
+        self._dispatcher = dispatcher
+        self._queues = queues
+        self._leaders = leaders
+        self._clock = clock
+        self._group_count = group_count
+        self._name_of = name_of
+        self._is_clock_off = is_clock_off
+        self._first_step = clock.wall_ms() // STEP_MS
+        self._since_ms: dict[tuple[str, int], int] = {}  # by code and node
+        leaders.serve(OVERVIEW, self._part)
+        leaders.serve(CONDITION, self._condition)
+
+    async def read(self, tenant: str) -> OverviewView:
+        step = self._clock.wall_ms() // STEP_MS
+        answers, trouble = await asyncio.gather(self._leaders.ask_everyone(OVERVIEW, tenant, step), self._cluster_trouble())
+        parts = list(answers.values())
+        trouble += await self._queues.judge(tenant, [part.loads for part in parts])
+        return OverviewView(
+            self._clock.wall_ms(),
+            min((load.due_at_ms for part in parts for load in part.loads), default=NEVER),
+            [sum(counts) for counts in zip(*(part.jobs for part in parts), strict=True)],
+            [worst_quantiles(of_lane) for of_lane in zip(*(part.lateness for part in parts), strict=True)],
+            sorted(trouble, key=Trouble.rank)[:TROUBLE_MAX],
+            (step - STEP_COUNT + 1) * STEP_MS,
+            [_summed(series) for series in zip(*(part.history for part in parts), strict=True)],
+        )
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._keep_history(), name="history")
+            while True:
+                await asyncio.sleep(_WATCH_S)
+                await self._cluster_trouble()
+
+    # Jobs.
+
+    async def _part(self, tenant: str, step: int) -> _Part:
+        now_ms = self._clock.wall_ms()
+        jobs = await self._take_down(tenant, now_ms // STEP_MS)
+        hour = self._dispatcher.queues.hours.get(tenant) or LastHour()
+        known = max(step - self._first_step + 1, 1)
+        history = [values[-known:] for values in hour.read(now_ms // STEP_MS)]
+        return _Part(jobs, [lane.quantiles(now_ms) for lane in hour.lateness], history, await self._queues.loads_here(tenant))
+
+    async def _keep_history(self) -> None:
+        clock = self._clock
+        while True:
+            step, within_ms = divmod(clock.wall_ms(), STEP_MS)
+            await clock.sleep_until(clock.mono_ms() + STEP_MS - within_ms)
+            for tenant in list(self._dispatcher.queues.hours):
+                await self._take_down(tenant, step)
+                await asyncio.sleep(0)
+
+    async def _take_down(self, tenant: str, from_step: int) -> list[int]:
+        """The tenant's sums; they go into its history from a step on. A virtual clock leaps over many steps, in which nothing happened."""
+        sums = [0] * 5
+        async for queues in in_slices(list(self._dispatcher.queues.of_tenant(tenant)), 500):
+            sums = [sum(counts) for counts in zip(sums, *(queue.sums() for queue in queues), strict=True)]
+        if (hour := self._dispatcher.queues.hours.get(tenant)) is not None:
+            step = self._clock.wall_ms() // STEP_MS
+            hour.fill("ready", from_step, step, max(sums[1], 0))
+            hour.fill("running", from_step, step, max(sums[2], 0))
+        return sums
+
+    # The cluster.
+
+    async def _condition(self) -> _Condition:
+        lag_ms = 0 if isinstance(self._clock, VirtualClock) else self._dispatcher.firing.lag_ms()
+        return _Condition(list(self._dispatcher.led), not self._store.writable, self._is_clock_off(), lag_ms)
+
+    async def _cluster_trouble(self) -> list[Trouble]:
+        """Each since this node first saw it."""
+        now_ms = self._clock.wall_ms()
+        found = list(self._faults(await self._leaders.ask_everyone(CONDITION)))
+        self._since_ms = {(code, node): self._since_ms.get((code, node), now_ms) for code, node, _, _ in found}
+        return [Trouble(code, "", count, self._since_ms[code, node], detail) for code, node, count, detail in found]
+
+    def _faults(self, conditions: dict[int, _Condition]) -> Iterator[tuple[TroubleCode, int, int, str]]:
+        """(code, node or 0, count, detail)."""
+        for node in self._leaders.peers():
+            if node not in conditions:
+                yield "node-down", node, 1, f"node {self._name_of(node)} does not answer"
+        if unled := self._group_count - len({group for condition in conditions.values() for group in condition.led}):
+            yield "no-leader", 0, unled, f"no node leads {unled} of {self._group_count} groups; their jobs do not start and are not counted"
+        if self._dispatcher.on_hold:
+            yield "held", 0, self._group_count, HELD
+        for node, condition in conditions.items():
+            if condition.is_disk_low:
+                yield "disk-low", node, 1, f"the disk of node {self._name_of(node)} is nearly full; new jobs are refused"
+            if condition.is_clock_off:
+                yield "clock-off", node, 1, f"the clock of node {self._name_of(node)} differs from most others; let NTP set it"
+            if condition.lag_ms >= DISPATCH_LATE_MS:
+                yield "dispatch-late", node, 1, f"node {self._name_of(node)} fires its timers {condition.lag_ms / 1000:.1f} s late"
+
+
+def _summed(parts: tuple[list[int], ...]) -> list[int | None]:
+    """Series that end together, and begin each where its node did."""
+    known = max(map(len, parts))
+    padded = [[0] * (known - len(part)) + part for part in parts]
+    return [*[None] * (STEP_COUNT - known), *map(sum, zip(*padded, strict=True))]

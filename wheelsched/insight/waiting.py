@@ -1,0 +1,170 @@
+"""Why a job does not run: asked of the leader of its group, who asks the others about its queue."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from wheelsched.contract.names import WaitCode
+from wheelsched.contract.targets import decode_target, origin_of
+from wheelsched.core.clock import Clock
+from wheelsched.core.errors import OutcomeUnknown, Unavailable
+from wheelsched.core.ids import group_of
+from wheelsched.core.instants import format_instant
+from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.breaker import BreakerState
+from wheelsched.insight.overview import HELD
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import NO_LEADER, Leaders
+from wheelsched.model.rows import JobState
+from wheelsched.model.schedules import Phase
+from wheelsched.model.states import FINAL, LEASED, Lane, Status, due_at_ms
+from wheelsched.work.jobs import Jobs
+from wheelsched.work.queues import QueueAdmin
+from wheelsched.work.trouble import cap_words, pause_words, rate_words
+from wheelsched.work.views import JobRecord, QueueView
+
+AHEAD_MAX: Final = 1_000
+# Longer than an election, and than the leader waits for the others.
+_PATIENCE_S: Final = 3.0
+
+_Reason = tuple[WaitCode, str]
+
+
+class Wait(msgspec.Struct, array_like=True, frozen=True):
+    """`until_ms`: the instant that it waits for, if it is one."""
+
+    queue: str
+    status: Status
+    since_ms: int
+    until_ms: int | None
+    reasons: list[_Reason]
+    ahead: int
+
+
+WAITING: Final[Call[Wait | None]] = Call("waiting", tuple[str, bytes], Wait | None, is_safe=True)
+# Jobs that come before it; and those of its tenant that run, where that has a cap.
+AHEAD: Final[Call[tuple[int, int]]] = Call("ahead", tuple[JobState], tuple[int, int], is_safe=True)
+
+
+class Waits:
+    def __init__(self, dispatcher: Dispatcher, jobs: Jobs, queues: QueueAdmin, leaders: Leaders, clock: Clock, *, group_count: int) -> None:
+        self._dispatcher = dispatcher
+        self._jobs = jobs
+        self._queues = queues
+        self._leaders = leaders
+        self._clock = clock
+        self._group_count = group_count
+        leaders.serve(WAITING, self._read_here)
+        leaders.serve(AHEAD, self._ahead_here)
+
+    async def read(self, tenant: str, job_id: bytes) -> Wait | None:
+        """None: no such job. Where nobody leads, that is the reason, of the job as this node last heard of it."""
+        try:
+            async with asyncio.timeout(_PATIENCE_S if self._leaders.peers() else None):
+                return await self._leaders.ask(group_of(job_id, self._group_count), WAITING, tenant, job_id)
+        except (TimeoutError, Unavailable, OutcomeUnknown):
+            if (state := self._jobs.state_here(tenant, job_id)) is None:
+                raise Unavailable(NO_LEADER, retry_after_s=1) from None
+            status = self._jobs.status_here(state)
+            return _wait(state, status, [] if status in FINAL else [("no-leader", "no node that can be reached leads the job's group")])
+
+    async def _read_here(self, tenant: str, job_id: bytes) -> Wait | None:
+        if (record := await self._jobs.read(tenant, job_id)) is None:
+            return None
+        state, status = record.state, record.status
+        if status in FINAL or status in LEASED:
+            return _wait(state, status, [] if status in FINAL else [("running", self._lease_words(record))])
+        reasons: list[_Reason] = [("held", HELD)] if self._dispatcher.on_hold else []
+        if status is not Status.QUEUED:
+            reasons += self._of_time(state, status)
+        if (settings := self._queues.settings(tenant, state.queue)).paused:
+            reasons.append(("queue-paused", pause_words(settings)))
+        if status is not Status.QUEUED:
+            return _wait(state, status, reasons)
+        view = await self._queues.glance(tenant, state.queue)  # first, for it clears stale records away
+        counts = await self._leaders.ask_everyone(AHEAD, state)
+        if view is None:
+            return None  # it went with its tenant
+        ahead = min(sum(ahead for ahead, _ in counts.values()), AHEAD_MAX)
+        reasons += self._of_limits(record, view, sum(running for _, running in counts.values()))
+        return _wait(state, status, reasons or list(_of_turn(state, view, ahead)), ahead)
+
+    async def _ahead_here(self, state: JobState) -> tuple[int, int]:
+        if (queue := self._dispatcher.queues.get(state.tenant, state.queue)) is None:
+            return 0, 0
+        return await self._dispatcher.backlog.count_ahead(queue, state, AHEAD_MAX), queue.tenant_cap.running if queue.tenant_cap else 0
+
+    def _lease_words(self, record: JobRecord) -> str:
+        state = record.state
+        if (lease := self._dispatcher.find_lease(state.job_id)) is None:
+            return "its tasks are under way"
+        until = format_instant(self._clock.wall_ms() + lease.deadline_ms - self._clock.mono_ms())
+        return f"attempt {state.attempt} runs on {state.worker or 'a worker without a name'}, with a lease until {until}"
+
+    def _of_time(self, state: JobState, status: Status) -> Iterator[_Reason]:
+        now_ms, due = self._clock.wall_ms(), format_instant(due_at_ms(state))
+        if state.run is not None and _is_buffered(state):
+            yield "overlap", f"an earlier run of schedule {state.run.schedule} has not ended (overlap)"
+        elif due_at_ms(state) <= now_ms and self._dispatcher.on_hold:
+            return
+        elif status is Status.RETRYING:
+            yield "backoff", f"attempt {state.attempt} failed, and the next is due at {due}"
+        elif state.lane == Lane.FLEXIBLE and state.run_at_ms <= now_ms and not state.attempt:
+            yield "window", f"it is flexible, and its place in its window is {due}"
+        else:
+            yield "not-due", f"it is not due before {due}"
+
+    def _of_limits(self, record: JobRecord, view: QueueView, tenant_running: int) -> Iterator[_Reason]:
+        state, settings = record.state, view.settings
+        if 0 <= settings.max_concurrency <= view.running:
+            yield "queue-cap", cap_words(view.load, settings)
+        if view.load.is_at_rate(settings, view.now_ms):
+            yield "queue-rate", rate_words(settings)
+        if state.run is not None and state.run.schedule_id:
+            name = state.run.schedule
+            if (
+                0
+                <= (limit := self._dispatcher.caps.read_limit(state.tenant, name))
+                <= self._dispatcher.leases.count_runs(state.tenant, name)
+            ):
+                yield "schedule-cap", f"schedule {name} runs {limit} at once and no more (max_concurrency)"
+        if state.callback:
+            name = origin_of(decode_target(record.spec.target).url).name
+            target = self._dispatcher.callbacks.targets.get(state.tenant, name)
+            if target is not None and target.breaker.state in (BreakerState.OPEN, BreakerState.PROBING):
+                yield "breaker-open", f"calls to {name} fail; it is tried now and then, and the job uses no attempt meanwhile"
+        cap = self._dispatcher.queues.get_capped(state.tenant, "")
+        if cap is not None and tenant_running >= (limit := cap.settings.max_concurrency):
+            yield "quota", f"{tenant_running:,} of {limit:,} jobs of the tenant run (its max_concurrency)"
+
+
+def _of_turn(state: JobState, view: QueueView, ahead: int) -> Iterator[_Reason]:
+    """Of a job that nothing holds back."""
+    load = view.load
+    if not state.callback and not load.waiting_workers and (not ahead or load.is_deserted(view.settings, view.now_ms)):
+        last = f"; the last did at {format_instant(load.last_claim_at_ms)}" if load.last_claim_at_ms else ""
+        yield "no-worker", f"no worker asks for jobs of {state.queue}{last}"
+    elif not ahead:
+        yield "behind-others", "other calls are under way, and it is not its turn yet" if state.callback else "it is being handed out"
+    if ahead:
+        yield "behind-others", "other jobs of the queue come first"
+
+
+def _is_buffered(state: JobState) -> bool:
+    return state.held and state.run is not None and state.run.phase == Phase.BUFFERED
+
+
+def _wait(state: JobState, status: Status, reasons: list[_Reason], ahead: int = 0) -> Wait:
+    since_ms = state.updated_at_ms
+    if status is Status.QUEUED:
+        since_ms = max(since_ms, due_at_ms(state))
+    elif status is Status.RUNNING:
+        since_ms = state.started_at_ms or since_ms
+    elif status is Status.SCHEDULED and not state.attempt:
+        since_ms = state.created_at_ms
+    has_instant = status in (Status.SCHEDULED, Status.RETRYING) and not _is_buffered(state)
+    return Wait(state.queue, status, since_ms, due_at_ms(state) if has_instant else None, reasons, ahead)

@@ -1,0 +1,405 @@
+"""Who leads which group, and the ways there: to the leader of one group, to all leaders, and commands to whoever leads.
+
+A call goes to the node that leads its group, wherever it came in. What was refused before it was in a log is sent on, to whoever leads now,
+for as long as an election takes; what has an unknown outcome is repeated only where that does no harm. A node that is alone leads
+everything, and is asked in the same way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from wheelsched.core.errors import BY_CODE, NotFound, NotLeader, OutcomeUnknown, Unavailable, WheelschedError
+from wheelsched.leaders.calls import Call, encode
+from wheelsched.model.commands import AnyCommand, Create, CreateFlow, Discard, PutSchedule, Reply
+from wheelsched.replica import RaftReplicas, propose_each
+from wheelsched.replica.proposals import command_bytes
+
+Result = TypeVar("Result")
+
+# An election takes a second or less, and so does finding out who won: a call waits for that before it is answered 503.
+PATIENCE_S: Final = 4.0
+LOOK_AGAIN_S: Final = 0.02
+LATER_MAX: Final = 500
+# Commands in one call to another node: half of what a frame holds.
+FORWARD_BYTES_MAX: Final = 4 * 1024 * 1024
+# The longest a call to another node may take.
+CALL_MS: Final = 10_000
+# Who leads what is told to all nodes when it changes, and again each second: those without a replica of a group learn it only so.
+GOSSIP_S: Final = 1.0
+
+# Beside the codes of core/errors.py: the command is to be sent to another node.
+NOT_LEADER: Final = "not-leader"
+
+Request = Callable[[int, str, bytes, int], Awaitable[bytes]]
+Answerer = Callable[[int, str, bytes], Awaitable[bytes]]
+
+
+class Answer(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """What became of one command: its reply, or the error in its place."""
+
+    reply: Reply | None
+    code: str = ""
+    detail: str = ""
+
+
+class Leads(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The groups that a node leads, with their terms."""
+
+    groups: list[tuple[int, int]]
+
+
+LEADS: Final[Call[None]] = Call("leads", tuple[Leads], None, is_safe=True)
+PROPOSE: Final[Call[list[Answer]]] = Call("propose", tuple[list[tuple[int, AnyCommand]]], list[Answer])
+
+
+async def nobody(node: int, method: str, _body: bytes, _timeout_ms: int) -> bytes:
+    """The `request` of a node that is alone."""
+    raise AssertionError(f"{method} to node {node}, and there is none")
+
+
+class Leaders:
+    """`request(node, method, body, timeout_ms)` as of `peers.Transport`; `peers()`: ids of the other nodes; `led()`: groups led here."""
+
+    def __init__(
+        self,
+        replicas: RaftReplicas,
+        group_count: int,
+        led: Callable[[], Sequence[int]],
+        request: Request,
+        peers: Callable[[], Sequence[int]],
+    ) -> None:
+        self._replicas = replicas
+        self._group_count = group_count
+        self._led = led
+        self._request = request
+        self.peers = peers
+        self.own_id = replicas.node_id
+        self.is_left = False  # this node was removed, and nobody answers it
+        self._told: dict[int, tuple[int, int]] = {}  # group -> (term, node)
+        self._here: dict[str, Callable[..., Awaitable[Any]]] = {}
+        self._answerers: dict[str, Answerer] = {}
+        self._later: dict[int, deque[AnyCommand]] = {}  # by group, proposed by a task for each
+        self._later_wake = asyncio.Event()
+        self._gossip_wake = asyncio.Event()
+        self.serve(PROPOSE, self._propose_here)
+
+    # Who leads.
+
+    def leader_of(self, group: int) -> int | None:
+        """The id of the node that leads the group; None where none is known."""
+        term, node = self._told.get(group, (0, None))
+        own_term, own = self._replicas.term_of(group), self._replicas.leader_of(group)
+        # A node that left the group hears no leader, in whatever term: then it goes by what it was told.
+        return own if own_term > term or (own_term == term and own is not None) else node
+
+    def require(self, *groups: int) -> None:
+        """Raise `NotLeader` unless this node may act for the groups at this instant."""
+        for group in groups:
+            if not self._replicas.leads(group):
+                raise NotLeader(f"group {group} is led by another node", leader=self.leader_of(group))
+
+    def on_leads(self, node: int, groups: Sequence[tuple[int, int]]) -> None:
+        for group, term in groups:
+            if term >= self._told.get(group, (0, 0))[0]:
+                self._told[group] = (term, node)
+
+    def on_changed(self) -> None:
+        """This node leads another group, or one less."""
+        self._gossip_wake.set()
+
+    async def run(self) -> None:
+        """Tell the other nodes who leads, and propose what nobody waits for, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._gossip(), name="gossip")
+            tasks.create_task(self._propose_what_waits(), name="proposals")
+
+    async def _gossip(self) -> None:
+        """Each node is told by itself: when there is news, one that has died is still being told the last."""
+        telling: dict[int, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                self._gossip_wake.clear()
+                for node in self.peers():
+                    if node not in telling or telling[node].done():
+                        telling[node] = tasks.create_task(self._tell_leads(node), name=f"gossip to {node}")
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(GOSSIP_S):
+                        await self._gossip_wake.wait()
+
+    async def _tell_leads(self, node: int) -> None:
+        """What this node leads, and again what it leads by the time that this was answered."""
+        told: list[tuple[int, int]] | None = None
+        while told != (led := [(group, self._replicas.term_of(group)) for group in self._led()]):
+            told = led
+            with suppress(WheelschedError):  # it is told again in a second
+                await self._request(node, LEADS.name, LEADS.encode((Leads(led),)), 1_000)
+
+    # What is answered here.
+
+    def serve(self, call: Call[Result], here: Callable[..., Awaitable[Result]]) -> None:
+        """`here(*arguments)` answers a call, of this node and of others. Raises `NotLeader` for groups that are led elsewhere."""
+
+        async def answer(_sender: int, _method: str, body: bytes) -> bytes:
+            return encode(await here(*call.decode(body)))
+
+        self._here[call.name] = here
+        self._answerers[call.name] = answer
+
+    def serve_raw(self, methods: Iterable[str], answer: Answerer) -> None:
+        """`answer(sender, method, body)` takes these calls of other nodes."""
+        self._answerers.update(dict.fromkeys(methods, answer))
+
+    async def answer(self, sender: int, method: str, body: bytes) -> bytes:
+        """A call of another node. Raises `WheelschedError`, for a method that is none too."""
+        if method == LEADS.name:
+            (leads,) = LEADS.decode(body)
+            self.on_leads(sender, leads.groups)
+            return encode(None)
+        answerer = self._answerers.get(method)
+        if answerer is None:
+            # Also where its API is not open yet: whoever asks comes again.
+            raise Unavailable(f"no call {method}: that node is just starting, or runs another release", retry_after_s=1)
+        return await answerer(sender, method, body)
+
+    # Questions.
+
+    async def at_leader(
+        self, group: int, here: Callable[[], Awaitable[Result]], there: Callable[[int], Awaitable[Result]], *, is_safe: bool
+    ) -> Result:
+        """What the leader of a group answers: `here()` if that is this node, else `there(node)`. `is_safe`: repeating it does no harm."""
+        until_s, unknown = _now_s() + PATIENCE_S, None
+        while True:
+            leader = self.leader_of(group)
+            try:
+                if leader is None:
+                    raise NotLeader(f"group {group} has no leader at the moment; try again in a second")
+                if leader != self.own_id:
+                    return await there(leader)
+                self.require(group)
+                return await here()
+            except Unavailable as error:
+                # What this node refuses for another reason would be refused again.
+                if self._is_vain(until_s) or (leader == self.own_id and not isinstance(error, NotLeader)):
+                    # That nobody takes it now does not undo what somebody may have done before.
+                    raise unknown or error from None
+            except OutcomeUnknown as error:
+                unknown = error
+                if not is_safe or self._is_vain(until_s):
+                    raise
+            await asyncio.sleep(LOOK_AGAIN_S)
+
+    async def ask(self, group: int, call: Call[Result], *arguments: Any) -> Result:
+        """The same of a typed call."""
+        return await self.at_leader(
+            group, lambda: self._here[call.name](*arguments), lambda node: self.ask_node(node, call, *arguments), is_safe=call.is_safe
+        )
+
+    def _is_vain(self, until_s: float) -> bool:
+        """Whether to ask no more."""
+        return self.is_left or _now_s() >= until_s
+
+    async def ask_node(self, node: int, call: Call[Result], *arguments: Any, timeout_ms: int = CALL_MS) -> Result:
+        if node == self.own_id:
+            result: Result = await self._here[call.name](*arguments)
+            return result
+        return call.decode_result(await self._request(node, call.name, call.encode(arguments), timeout_ms))
+
+    async def request(self, node: int, method: str, body: bytes, timeout_ms: int) -> bytes:
+        """The bare answer of another node."""
+        return await self._request(node, method, body, timeout_ms)
+
+    async def ask_all(
+        self, call: Call[Result], arguments: Callable[[list[int]], tuple[Any, ...]], *, also: Sequence[int] = ()
+    ) -> list[Result]:
+        """The answers of all nodes that lead groups with jobs, or one of `also`; `arguments(groups)` of each."""
+        until_s = _now_s() + PATIENCE_S
+        while True:
+            by_leader: dict[int | None, list[int]] = {}
+            for group in (*range(self._group_count), *also):
+                by_leader.setdefault(self.leader_of(group), []).append(group)
+            try:
+                if None in by_leader:
+                    raise Unavailable(f"{len(by_leader[None])} groups have no leader at the moment; try again in a second", retry_after_s=1)
+                asked = [self.ask_node(node, call, *arguments(groups)) for node, groups in by_leader.items() if node is not None]
+                return list(await asyncio.gather(*asked))
+            except (Unavailable, OutcomeUnknown):
+                if self._is_vain(until_s):
+                    raise
+            await asyncio.sleep(LOOK_AGAIN_S)
+
+    async def ask_everyone(
+        self, call: Call[Result], *arguments: Any, but: Collection[int | None] = (), timeout_ms: int = 1_000
+    ) -> dict[int, Result]:
+        """The answers of all nodes that give one soon, leading or not, by their ids; this node's first."""
+
+        async def ask(node: int) -> list[tuple[int, Result]]:
+            with suppress(WheelschedError):
+                return [(node, await self.ask_node(node, call, *arguments, timeout_ms=timeout_ms))]
+            return []
+
+        asked = [ask(node) for node in (self.own_id, *self.peers()) if node not in but]
+        return dict(answer for answers in await asyncio.gather(*asked) for answer in answers)
+
+    async def ask_each(
+        self, groups: Sequence[int], ask: Callable[[int | None, list[int]], Awaitable[Sequence[Result]]], is_open: Callable[[Result], bool]
+    ) -> list[Result]:
+        """The answers to many questions, each about a group: `ask(node, places)` puts those of one leader to it at once, and all leaders
+        are asked at the same time. What is open after that is asked again, for as long as an election takes."""
+        until_s = _now_s() + PATIENCE_S
+        answers: dict[int, Result] = {}
+        left = list(range(len(groups)))
+        while left:
+            leaders = {group: self.leader_of(group) for group in {groups[place] for place in left}}
+            by_leader: dict[int | None, list[int]] = {}
+            for place in left:
+                by_leader.setdefault(leaders[groups[place]], []).append(place)
+            asked = [ask(node, places) for node, places in by_leader.items()]
+            results = await asyncio.gather(*asked) if len(asked) > 1 else [await asked[0]]  # one needs no task
+            for places, result in zip(by_leader.values(), results, strict=True):
+                answers.update(zip(places, result, strict=True))
+            left = [place for place in left if is_open(answers[place])]
+            if not left or self._is_vain(until_s):
+                break
+            await asyncio.sleep(LOOK_AGAIN_S)
+        return [answers[place] for place in range(len(groups))]
+
+    # Commands.
+
+    async def propose(self, pairs: Sequence[tuple[int, AnyCommand]]) -> list[Reply]:
+        """Replies in order. One command that came to nothing raises; among many it is a refusal, and the others stand."""
+        replicas = self._replicas
+        if replicas.groups_share_fate:
+            # A caller that hangs up cancels its future alone: the commands are in the inbox.
+            return await replicas.propose_many(pairs, urgent=_is_urgent(pairs)).future
+        answers = await asyncio.shield(self._propose_all(pairs))
+        if len(answers) == 1 and answers[0].reply is None:
+            answer = _told(answers[0])
+            raise BY_CODE.get(answer.code, WheelschedError)(answer.detail)
+        return [answer.reply or _refused(answer) for answer in answers]
+
+    async def _propose_all(self, pairs: Sequence[tuple[int, AnyCommand]]) -> list[Answer]:
+        maybe: set[int] = set()
+
+        async def ask(node: int | None, places: list[int]) -> list[Answer]:
+            answers = await self._propose_to(node, pairs, places)
+            if maybe:
+                answers = [
+                    _UNKNOWN if place in maybe and _is_gone(pairs[place][1], answer) else answer
+                    for place, answer in zip(places, answers, strict=True)
+                ]
+            if node != self.own_id:
+                maybe.update(place for place, answer in zip(places, answers, strict=True) if answer is _MAYBE)
+            return answers
+
+        answers = await self.ask_each([group for group, _ in pairs], ask, lambda answer: answer.code == NOT_LEADER)
+        if not maybe:
+            return answers
+        # That nobody leads now does not undo what somebody may have taken before.
+        return [_UNKNOWN if place in maybe and answer.code == NOT_LEADER else answer for place, answer in enumerate(answers)]
+
+    async def _propose_to(self, node: int | None, pairs: Sequence[tuple[int, AnyCommand]], places: Sequence[int]) -> list[Answer]:
+        if node is None:
+            return [_NO_LEADER] * len(places)
+        if len(places) > 1 and node != self.own_id and sum(command_bytes(pairs[place][1]) for place in places) > FORWARD_BYTES_MAX:
+            middle = len(places) // 2
+            parts = await asyncio.gather(*(self._propose_to(node, pairs, part) for part in (places[:middle], places[middle:])))
+            return parts[0] + parts[1]
+        try:
+            return await self.ask_node(node, PROPOSE, [pairs[place] for place in places])
+        except Unavailable:  # nothing was sent, or nothing was taken
+            return [_NO_LEADER] * len(places)
+        except WheelschedError as error:
+            if not all(_is_safe(pairs[place][1]) for place in places):
+                return [Answer(None, error.code, error.detail)] * len(places)
+            return [_MAYBE] * len(places)
+
+    async def _propose_here(self, pairs: list[tuple[int, AnyCommand]]) -> list[Answer]:
+        results = await propose_each(self._replicas, pairs, urgent=_is_urgent(pairs))
+        return [Answer(result) if isinstance(result, Reply) else _failed(result) for result in results]
+
+    def propose_later(self, group: int, command: AnyCommand) -> None:
+        """A command that nobody waits for and that may be proposed twice: it is, until it is applied."""
+        if self._replicas.groups_share_fate:
+            self._replicas.propose_many(((group, command),), own=True)  # also where no more may wait for the disk
+            return
+        self._later.setdefault(group, deque()).append(command)
+        self._later_wake.set()
+
+    @property
+    def has_waiting(self) -> bool:
+        """Whether something of `propose_later` is yet to be applied."""
+        return bool(self._later)
+
+    async def _propose_what_waits(self) -> None:
+        """Each group's by itself: one that has no leader may have none for long."""
+        proposing: dict[int, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                await self._later_wake.wait()
+                self._later_wake.clear()
+                for group in self._later:
+                    if group not in proposing or proposing[group].done():
+                        proposing[group] = tasks.create_task(self._propose_waiting(group), name=f"proposals of group {group}")
+
+    async def _propose_waiting(self, group: int) -> None:
+        waiting = self._later[group]
+        while waiting:
+            for answer in await self._propose_all([(group, command) for command in islice(waiting, LATER_MAX)]):
+                command = waiting.popleft()
+                if answer.code in AGAIN:
+                    waiting.append(command)
+        del self._later[group]
+
+
+# What came to nothing, or may have: it is asked again.
+AGAIN: Final = frozenset({NOT_LEADER, Unavailable.code, OutcomeUnknown.code})
+_UNKNOWN: Final = Answer(None, OutcomeUnknown.code, "no node answered in time; it may have been done all the same")
+# As `_NO_LEADER`, of what was sent before: to be proposed again, which does no harm.
+_MAYBE: Final = Answer(None, NOT_LEADER, "not answered")
+NO_LEADER: Final = "no node leads the job's group at the moment; try again in a second"
+_NO_LEADER: Final = Answer(None, NOT_LEADER, NO_LEADER)
+_NEW_WORK: Final = frozenset({Create, CreateFlow, PutSchedule})
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def _failed(error: Exception) -> Answer:
+    if isinstance(error, NotLeader):
+        return Answer(None, NOT_LEADER, error.detail)
+    if isinstance(error, WheelschedError):
+        return Answer(None, error.code, error.detail)
+    raise error
+
+
+def _told(answer: Answer) -> Answer:
+    """As callers know it: there is no telling them who leads."""
+    return Answer(None, Unavailable.code, answer.detail) if answer.code == NOT_LEADER else answer
+
+
+def _refused(answer: Answer) -> Reply:
+    return Reply(_told(answer).code, answer.detail)
+
+
+def _is_urgent(pairs: Sequence[tuple[int, AnyCommand]]) -> bool:
+    """Whether it is taken beyond the bound for new work."""
+    return _NEW_WORK.isdisjoint([type(command) for _, command in pairs])
+
+
+def _is_safe(command: AnyCommand) -> bool:
+    """Whether applying it twice is as good as once. A job without a key would be there twice."""
+    return not (isinstance(command, Create) and not command.fingerprint)
+
+
+def _is_gone(command: AnyCommand, answer: Answer) -> bool:
+    """Of a discard that was sent before: it may be the reason itself why there is no such job."""
+    return isinstance(command, Discard) and answer.reply is not None and answer.reply.refusal == NotFound.code

@@ -1,0 +1,375 @@
+"""This node's part of the caps and rates that a cluster keeps together.
+
+The coordinator is whoever leads the meta group: every node knows who that is, and settings reach it first. Each node reports to it what it
+has running, ready and allowed of queues with a cap or rate: when a job finds no room, when it is asked, when something changed within a
+second, and all of it when it wins or loses a group, or another node becomes the coordinator. A queue without either is nobody's concern
+here. A tenant's cap is one more queue, without a name (`TenantCap`).
+
+A node that starts does not know what was set while it was away: it hands out nothing before it has read that, for five seconds at most.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgspec
+import structlog
+
+from wheelsched.core.clock import Clock, Rng
+from wheelsched.core.errors import NotLeader
+from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.queues import QueueMemory
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import Request
+from wheelsched.model.keys import META_GROUP
+from wheelsched.replica.raft_replicas import RaftReplicas
+from wheelsched.sharing.coordinator import DONE, TOKENS_MS, Allowed, Coordinator, Given, Name, QueueReport, Report
+from wheelsched.sharing.offers import NO_ANSWER
+
+RENEW_MS: Final = 1_000
+# An answer is a round trip away; one that was lost is asked for again.
+ANSWER_MS: Final = 500
+# After a report that came to nothing, and while there is no coordinator or it is in doubt who leads a group.
+AGAIN_MS: Final = 50
+# Ends of jobs beyond the allowance are reported together.
+FREED_MS: Final = 5
+CATCH_UP_AGAIN_MS: Final = 20
+READY_MAX: Final = 1 << 20
+# An election, and some. Where the meta group has no majority for longer, jobs go by what is known of their queues.
+CATCH_UP_MS: Final = 5_000
+# Of queues with long names some 200 bytes each: what one message holds, several times over. The others are in the next.
+ENTRIES_MAX: Final = 5_000
+
+log = structlog.get_logger()
+
+REPORT_USE: Final[Call[Allowed]] = Call("report_use", tuple[Report], Allowed, is_safe=True)
+META_POSITION: Final[Call[int]] = Call("meta_position", tuple[()], int, is_safe=True)
+ASK_REPORT: Final[Call[None]] = Call("ask_report", tuple[list[tuple[str, str]]], None, is_safe=True)
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+@dataclass(slots=True)
+class _QueueUse:
+    """A queue with a cap or rate. `reported_used`: in the last report that was answered, -1: in none; `unmet`: how many of the jobs
+    that were ready then found no room."""
+
+    reported_used: int = -1
+    unmet: int = 0
+    found_no_room: bool = False  # a job found no room since
+    tokens_again_ms: int = 0  # monotonic: no use asking for tokens before
+
+
+@dataclass(frozen=True, slots=True)
+class AllowanceStatistics:
+    """Queues with a cap or rate; reports since the start, and those that were not answered; whether this node is the coordinator."""
+
+    queues: int
+    reports: int
+    unanswered: int
+    is_coordinator: bool
+
+
+class Allowances:
+    """See `dispatch.queues.Sharing`. `request` and `peers` as of `Leaders`."""
+
+    METHODS: Final = frozenset({REPORT_USE.name, ASK_REPORT.name, META_POSITION.name})
+
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        replicas: RaftReplicas,
+        request: Request,
+        peers: Callable[[], Sequence[int]],
+        clock: Clock,
+        rng: Rng,
+        *,
+        group_count: int,
+    ) -> None:
+        self._dispatcher = dispatcher
+        self._replicas = replicas
+        self._request = request
+        self._peers = peers
+        self._clock = clock
+        self._rng = rng
+        self._own_id = replicas.node_id
+        self._group_count = group_count
+        self._life = rng.getrandbits(62)
+        self._number = 0
+        self._epoch = 0
+        self._led: list[int] = []  # in this epoch
+        self._reported_epoch = -1  # of the last report that was answered with everything
+        self._token = 0
+        self._coordinator_id = 0
+        self._coordinator: Coordinator | None = None  # this node's, while it is the coordinator
+        self._uses: dict[QueueMemory, _QueueUse] = {}
+        self._due: dict[QueueMemory, int] = {}  # to be reported, and when
+        self._wake = asyncio.Event()
+        self._tasks: asyncio.TaskGroup | None = None
+        self._reports = self._unanswered = 0
+        self._dispatcher.queues.share(self)
+        self._dispatcher.claims.withhold()
+
+    def statistics(self) -> AllowanceStatistics:
+        return AllowanceStatistics(len(self._uses), self._reports, self._unanswered, self._coordinator is not None)
+
+    # What queues and groups report.
+
+    def on_settings(self, queue: QueueMemory) -> None:
+        settings = queue.settings
+        if settings.max_concurrency < 0 and settings.rate_per_s < 0:
+            if self._uses.pop(queue, None) is not None:
+                self._due.pop(queue, None)
+                queue.allowance, queue.is_recalled = 0, False
+            return
+        use = self._uses.setdefault(queue, _QueueUse())
+        use.reported_used = -1
+        use.tokens_again_ms = 0
+        if settings.max_concurrency < 0:
+            queue.allowance, queue.is_recalled = 0, False
+        self._report_in(queue, 0)
+
+    def on_no_room(self, queue: QueueMemory) -> None:
+        use = self._uses.get(queue)
+        if use is None:
+            return
+        use.found_no_room = True
+        # Once it knows, the coordinator asks when there is room; tokens are asked for when there may be some.
+        if not use.unmet or use.reported_used < 0:
+            self._report_in(queue, 0)
+        elif queue.settings.rate_per_s >= 0 and queue.tokens < 1:
+            self._report_at(queue, use.tokens_again_ms)
+
+    def on_freed(self, queue: QueueMemory) -> None:
+        use = self._uses.get(queue)
+        if use is None:
+            return
+        used = queue.running + queue.reserved
+        if used < use.reported_used and (used >= queue.allowance or not queue.wanting_count):
+            self._report_in(queue, FREED_MS)
+
+    def on_leadership_changed(self) -> None:
+        """This node leads another group, or one less: what it was allowed was for those it led before. The meta group is none of them."""
+        if self._led != self._dispatcher.led:
+            self._led = list(self._dispatcher.led)
+            self._epoch += 1
+            for queue in self._uses:
+                queue.begin_epoch()
+        is_coordinator = self._replicas.leads(META_GROUP)
+        if is_coordinator and self._coordinator is None and self._uses:
+            self._begin_coordinating()
+            for node in self._peers():
+                self._spawn(self._ask(node, ()))  # to report everything
+        elif not is_coordinator:
+            self._coordinator = None
+        self._wake.set()
+
+    def _begin_coordinating(self) -> Coordinator:
+        self._coordinator = Coordinator(self._rng.getrandbits(62) | 1, self._group_count, self._limits, self._clock.mono_ms())
+        return self._coordinator
+
+    def _report_in(self, queue: QueueMemory, in_ms: int) -> None:
+        self._report_at(queue, self._clock.mono_ms() + in_ms)
+
+    def _report_at(self, queue: QueueMemory, at_ms: int) -> None:
+        if at_ms < self._due.get(queue, 1 << 62):
+            self._due[queue] = at_ms
+            self._wake.set()
+
+    # What other nodes ask.
+
+    async def answer(self, sender: int, method: str, body: bytes) -> bytes:
+        """A call of another node, one of `METHODS`."""
+        if method == REPORT_USE.name:
+            return _encode(self.on_report(sender, *REPORT_USE.decode(body)))
+        if method == META_POSITION.name:
+            return _encode(await self._position())
+        self.on_ask(*ASK_REPORT.decode(body))
+        return _encode(None)
+
+    def on_report(self, sender: int, report: Report) -> Allowed:
+        """Raises `NotLeader` where this node is not the coordinator at this instant."""
+        if not self._replicas.leads(META_GROUP):
+            self._coordinator = None
+            raise NotLeader("another node shares out the caps of queues", leader=self._replicas.leader_of(META_GROUP))
+        coordinator = self._coordinator or self._begin_coordinating()
+        answer = coordinator.on_report(sender, report, self._clock.mono_ms())
+        for node, names in coordinator.take_asks().items():
+            if node == self._own_id:
+                self.on_ask(names)
+            else:
+                self._spawn(self._ask(node, names))
+        return answer
+
+    def _limits(self, tenant: str, name: str) -> tuple[int, float]:
+        queue = self._dispatcher.queues.get_capped(tenant, name)
+        return (-1, -1.0) if queue is None else (queue.settings.max_concurrency, queue.settings.rate_per_s)
+
+    async def _ask(self, node: int, names: Sequence[Name]) -> None:
+        with suppress(*NO_ANSWER):  # it reports by itself within a second, or is asked again
+            await self._request(node, ASK_REPORT.name, ASK_REPORT.encode((list(names),)), ANSWER_MS)
+
+    def on_ask(self, names: Sequence[Name]) -> None:
+        for name in names:
+            queue = self._dispatcher.queues.get_capped(*name)
+            if queue is not None and queue in self._uses:
+                self._report_in(queue, 0)
+        self._wake.set()
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        if self._tasks is None:
+            work.close()
+        else:
+            self._tasks.create_task(work, name="ask for reports")
+
+    # Settings that were changed while this node was away.
+
+    async def _position(self) -> int:
+        """How far the meta group has come, at its leader."""
+        await self._replicas.read_barrier(META_GROUP)
+        return self._replicas.status(META_GROUP).applied
+
+    async def _catch_up(self) -> None:
+        until_ms = self._clock.mono_ms() + CATCH_UP_MS
+        position = 1 << 62
+        while self._replicas.status(META_GROUP).applied < position:
+            if self._clock.mono_ms() >= until_ms:
+                log.warning("settings_may_be_old", waited_ms=CATCH_UP_MS, reason="the meta group's leader was not reached")
+                break
+            with suppress(*NO_ANSWER):
+                leader = self._replicas.leader_of(META_GROUP)
+                if leader and position == 1 << 62:
+                    body = META_POSITION.encode(())
+                    position = (
+                        await self._position()
+                        if leader == self._own_id
+                        else META_POSITION.decode_result(await self._request(leader, META_POSITION.name, body, ANSWER_MS))
+                    )
+                    continue
+            await self._clock.sleep_until(self._clock.mono_ms() + CATCH_UP_AGAIN_MS)
+        self._dispatcher.claims.admit(self._dispatcher.queues)
+
+    # Telling the coordinator.
+
+    async def run(self) -> None:
+        """Tell the coordinator what it has to know, until cancelled."""
+        async with asyncio.TaskGroup() as self._tasks:
+            self._tasks.create_task(self._catch_up(), name="catch up with settings")
+            try:
+                renew_at_ms = 0
+                while True:
+                    now_ms = self._clock.mono_ms()
+                    if now_ms >= renew_at_ms:
+                        renew_at_ms = now_ms + RENEW_MS
+                        self._renew(now_ms)
+                    self._wake.clear()
+                    pause_ms = await self._report_what_is_due()
+                    await asyncio.sleep(0)  # where this node is the coordinator itself, nothing above waits
+                    now_ms = self._clock.mono_ms()
+                    if pause_ms:
+                        await self._clock.sleep_until(now_ms + pause_ms)
+                    elif not self._uses:
+                        await self._wake.wait()
+                    elif (next_ms := min([renew_at_ms, *self._due.values()])) > now_ms:
+                        with suppress(TimeoutError):
+                            async with asyncio.timeout((next_ms - now_ms) / 1000):
+                                await self._wake.wait()
+            finally:
+                self._tasks = None
+
+    def _renew(self, now_ms: int) -> None:
+        """Tell of queues that changed, or that have jobs waiting for room."""
+        for queue, use in self._uses.items():
+            used = queue.running + queue.reserved
+            if used != use.reported_used or use.unmet or use.found_no_room or queue.tokens:
+                self._report_at(queue, now_ms)
+
+    async def _report_what_is_due(self) -> int:
+        """One report, where there is something to report; how long to wait before the next one."""
+        now_ms = self._clock.mono_ms()
+        coordinator = self._replicas.leader_of(META_GROUP)
+        is_new = self._reported_epoch != self._epoch or coordinator != self._coordinator_id
+        if is_new:
+            self._due = dict.fromkeys(self._uses, now_ms)
+        due = [queue for queue, at_ms in self._due.items() if at_ms <= now_ms][:ENTRIES_MAX]
+        if not due:
+            return 0
+        led = self._dispatcher.led
+        if not coordinator or not all(self._replicas.leads(group) for group in led):
+            return AGAIN_MS
+        epoch, self._number, self._reports = self._epoch, self._number + 1, self._reports + 1
+        found_no_room = [queue for queue in due if self._uses[queue].found_no_room]
+        led_terms = [(group, self._replicas.term_of(group)) for group in led] if is_new else None
+        entries = [self._entry(queue) for queue in due]
+        report = Report(self._token, self._life, self._number, epoch, led_terms, entries)
+        for queue in due:
+            self._due.pop(queue, None)
+            self._uses[queue].found_no_room = False
+        try:
+            answer = await self._put(coordinator, report)
+        except NO_ANSWER:
+            self._unanswered += 1
+            self._report_again(due, found_no_room)
+            return AGAIN_MS
+        if answer.result != DONE:
+            is_known = answer.token == self._token and coordinator == self._coordinator_id
+            self._token, self._coordinator_id, self._reported_epoch = answer.token, coordinator, -1
+            self._report_again(due, found_no_room)
+            # Whoever is asked for everything, and has just reported it, gains nothing by haste.
+            return AGAIN_MS if is_known and is_new else 0
+        self._coordinator_id = coordinator
+        if epoch == self._epoch:
+            self._reported_epoch = epoch
+            for queue, entry, given in zip(due, entries, answer.given, strict=True):
+                if queue in self._uses:
+                    self._take(queue, entry, given, now_ms)
+        return 0
+
+    def _report_again(self, due: Sequence[QueueMemory], found_no_room: Sequence[QueueMemory]) -> None:
+        for queue in due:
+            if queue in self._uses:
+                self._report_in(queue, 0)
+        for queue in found_no_room:
+            if queue in self._uses:
+                self._uses[queue].found_no_room = True
+
+    async def _put(self, coordinator: int, report: Report) -> Allowed:
+        if coordinator == self._own_id:
+            return self.on_report(coordinator, report)
+        return REPORT_USE.decode_result(await self._request(coordinator, REPORT_USE.name, REPORT_USE.encode((report,)), ANSWER_MS))
+
+    def _entry(self, queue: QueueMemory) -> QueueReport:
+        settings, use = queue.settings, self._uses[queue]
+        is_wanted = use.found_no_room or queue.is_asked_for
+        ready = min(queue.wanting_count, READY_MAX) if is_wanted and not settings.paused else 0
+        returned = queue.drop_tokens() if settings.rate_per_s >= 0 and not ready else 0
+        tokens = queue.tokens if settings.rate_per_s >= 0 else 0
+        allowance = queue.allowance if settings.max_concurrency >= 0 else -1
+        return QueueReport(queue.tenant, queue.name, allowance, queue.running, queue.reserved, ready, tokens, returned)
+
+    def _take(self, queue: QueueMemory, entry: QueueReport, given: Given, sent_at_ms: int) -> None:
+        """Go by an answer."""
+        use = self._uses[queue]
+        if not given.is_limited:
+            use.reported_used = -1  # reported again in a second
+            return
+        use.reported_used, use.unmet = entry.running + entry.reserved, 0
+        if queue.settings.max_concurrency >= 0:
+            use.unmet = max(use.reported_used + entry.ready - given.allowance, 0)
+            queue.allowance = given.allowance
+            queue.is_recalled = given.is_wanted or given.allowance < queue.running + queue.reserved
+            if given.allowance < entry.allowance:
+                self._report_in(queue, 0)  # others may have it once the coordinator knows that this node heard so
+        if queue.settings.rate_per_s >= 0:
+            use.unmet = max(use.unmet, entry.ready - entry.tokens - given.tokens)
+            if given.tokens:
+                queue.add_tokens(given.tokens, sent_at_ms + TOKENS_MS)
+            use.tokens_again_ms = self._clock.mono_ms() + given.again_ms
+            if given.again_ms:
+                self._report_at(queue, use.tokens_again_ms)
+        if queue.wanting_count:
+            self._dispatcher.claims.serve(queue)

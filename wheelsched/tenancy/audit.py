@@ -1,0 +1,85 @@
+"""Who changed what, newest first, from the groups of all leaders."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Final
+
+import msgspec
+
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import Leaders
+from wheelsched.leaders.pages import Room, merged
+from wheelsched.model import audit, keys
+from wheelsched.model.audit import AuditRow, Author
+from wheelsched.model.commands import AnyCommand, RecordChange, Reply
+from wheelsched.store import Store
+
+# A page ends after so many, found or not: the next one goes on from there.
+LOOKED_AT_MAX: Final = 20_000
+_SCAN: Final = 200
+
+
+class AuditFilter(msgspec.Struct, array_like=True, frozen=True):
+    """Empty: any. `tenant` None: all, and what concerned the cluster. `actor`: a token's name or id. Instants in [from, to)."""
+
+    tenant: str | None
+    actor: str = ""
+    action: str = ""
+    from_ms: int = 0
+    to_ms: int = 1 << 62
+
+    def takes(self, row: AuditRow) -> bool:
+        author = row.author
+        return self.tenant in (None, row.tenant) and self.actor in ("", author.name, author.token_id) and self.action in ("", author.action)
+
+
+AuditPage = tuple[list[AuditRow], bytes | None]
+LIST_AUDIT: Final[Call[AuditPage]] = Call("list_audit", tuple[AuditFilter, list[int], bytes, int], AuditPage, is_safe=True)
+
+
+class AuditLog:
+    def __init__(self, store: Store, leaders: Leaders, propose_meta: Callable[[AnyCommand], Awaitable[Reply]]) -> None:
+        self._store = store
+        self._leaders = leaders
+        self._propose_meta = propose_meta
+        leaders.serve(LIST_AUDIT, self._page_here)
+
+    async def note(self, author: Author, tenant: str, thing: str) -> None:
+        """For what is changed by many commands, or by none."""
+        await self._propose_meta(RecordChange(author, tenant, thing))
+
+    async def page(self, wanted: AuditFilter, *, after: bytes, limit: int) -> AuditPage:
+        """Newest first, from the first after a place on; the place to go on after, None at the end."""
+        pages = await self._leaders.ask_all(LIST_AUDIT, lambda groups: (wanted, groups, after, limit), also=(keys.META_GROUP,))
+        return merged(pages, audit.place_of, limit)
+
+    async def _page_here(self, wanted: AuditFilter, groups: Sequence[int], after: bytes, limit: int) -> AuditPage:
+        self._leaders.require(*groups)
+        found: list[AuditRow] = []
+        room = Room()
+        rows = heapq.merge(*(self._rows(group, wanted, after) for group in groups))
+        for count, (place, data) in enumerate(rows):
+            if count == LOOKED_AT_MAX:
+                return found, place
+            if count % 500 == 499:
+                await asyncio.sleep(0)
+            row = audit.decode(data)
+            if not wanted.takes(row):
+                continue
+            if len(found) == limit or not room.takes(row):
+                return found, audit.place_of(found[-1])
+            found.append(row)
+        return found, None
+
+    def _rows(self, group: int, wanted: AuditFilter, after: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """(place, row) in order."""
+        prefix = audit.audit_prefix(group)
+        start = prefix + (after + b"\0" if after else audit.place(wanted.to_ms - 1))
+        end = prefix + audit.place(wanted.from_ms - 1) if wanted.from_ms else keys.prefix_end(prefix)
+        while start < end and (rows := self._store.scan(keys.META, start, end, _SCAN)):
+            for key, data in rows:
+                yield key[len(prefix) :], data
+            start = rows[-1][0] + b"\0"

@@ -1,0 +1,223 @@
+"""A tenant's limits, and who keeps each. A tenant without any costs a look into a table.
+
+- `creates_per_s`: one bucket at whoever leads the meta group. Nodes ask it for what came in since they asked last, so a call waits for a
+  round trip and there are never more of those than fit behind each other.
+- `max_pending`, `max_stored_bytes`: a node where the tenant creates asks all leaders for their sums, once a second.
+- `max_due_per_minute`: each group counts for itself (`engine/minutes.py`), and is told its part with every create.
+- `max_concurrency`: the dispatcher, as a queue's (`dispatch.queues.TenantCap`).
+
+Nobody is refused because nobody could be asked: then this node's own bucket says, and the last count.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from wheelsched.core.errors import QuotaExceeded, WheelschedError
+from wheelsched.dispatch import Dispatcher
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import Leaders
+from wheelsched.model.access import TenantRow
+from wheelsched.model.commands import Create
+from wheelsched.model.effects import Effect, TenantChanged
+from wheelsched.model.keys import META_GROUP
+from wheelsched.tenancy.access import Access
+from wheelsched.tenancy.usage import Stock, Usage
+
+ANSWER_MS: Final = 100
+COUNT_S: Final = 1.0  # how old a count may be
+RETRY_AFTER_S: Final = 60  # where no time can be told
+
+TAKE_CREATES: Final[Call[list[float]]] = Call("take_creates", tuple[list[tuple[str, int]]], list[float], is_safe=True)
+
+
+class _Bucket:
+    """Never more than a second's worth; below 0 what is owed."""
+
+    __slots__ = ("filled_at_s", "level")
+
+    def __init__(self, rate: int, now_s: float) -> None:
+        self.level = float(rate)
+        self.filled_at_s = now_s
+
+    def take(self, rate: int, count: int, now_s: float) -> float:
+        """0, or how many seconds to wait. Whoever finds one left may take many, and the next waits for as long."""
+        self.level = min(float(rate), self.level + rate * (now_s - self.filled_at_s))
+        self.filled_at_s = now_s
+        if self.level < 1:
+            return (1 - self.level) / rate
+        self.level -= count
+        return 0.0
+
+
+class _Asked:
+    """Creates that wait to be let in. `wait_s` None: nobody said yet."""
+
+    __slots__ = ("count", "tenant", "wait_s")
+
+    def __init__(self, tenant: str, count: int) -> None:
+        self.tenant = tenant
+        self.count = count
+        self.wait_s: float | None = None
+
+
+class _Count:
+    """What a tenant had when it was counted last. `asking`: for the next count, since `asked_at_s`."""
+
+    __slots__ = ("asked_at_s", "asking", "stock")
+
+    def __init__(self) -> None:
+        self.asked_at_s = -COUNT_S
+        self.asking: asyncio.Task[None] | None = None
+        self.stock = Stock()
+
+
+class Quotas:
+    def __init__(self, leaders: Leaders, access: Access, dispatcher: Dispatcher, *, group_count: int) -> None:
+        self.usage = Usage(dispatcher.queues, leaders)
+        self._leaders = leaders
+        self._access = access
+        self._limits_of = access.settings_of
+        self._dispatcher = dispatcher
+        self._group_count = group_count
+        self._buckets: dict[str, _Bucket] = {}
+        self._counts: dict[str, _Count] = {}
+        self._asked: list[_Asked] = []
+        self._asking = asyncio.Lock()
+        self._tasks: asyncio.TaskGroup | None = None
+        leaders.serve(TAKE_CREATES, self._take_here)
+
+    async def run(self) -> None:
+        """Own the counts that are under way, until cancelled: they outlast the calls that began them."""
+        async with asyncio.TaskGroup() as self._tasks:
+            try:
+                await asyncio.Event().wait()
+            finally:
+                self._tasks = None
+
+    # Settings, after `Access` has taken them.
+
+    def read(self) -> None:
+        for tenant in self._access.tenants():
+            self._on_changed(tenant)
+
+    def on_effects(self, effects: Sequence[Effect]) -> None:
+        for effect in effects:
+            if isinstance(effect, TenantChanged):
+                self._on_changed(effect.tenant)
+
+    def _on_changed(self, tenant: str) -> None:
+        row = self._limits_of(tenant) or TenantRow()
+        self._counts.pop(tenant, None)
+        if row.creates_per_s <= 0:
+            self._buckets.pop(tenant, None)
+        for queue in self._dispatcher.queues.cap_tenant(tenant, row.max_concurrency):
+            self._dispatcher.claims.serve(queue)
+
+    # New jobs.
+
+    async def admit(self, tenant: str, count: int) -> None:
+        """Let so many new jobs in, all or none. Raises `QuotaExceeded`."""
+        row = self._limits_of(tenant)
+        if row is not None:
+            if row.max_pending >= 0 or row.max_stored_bytes >= 0:
+                _check_stock(tenant, row, await self._stock(tenant))
+            if row.creates_per_s == 0:
+                detail = f"tenant {tenant} may create no jobs now (creates_per_s is 0)"
+                raise QuotaExceeded(detail, quota="creates_per_s", retry_after_s=RETRY_AFTER_S)
+            if row.creates_per_s > 0 and (wait_s := await self._take(tenant, count)):
+                used = row.creates_per_s - 1 + math.ceil(round(wait_s * row.creates_per_s, 6))
+                detail = f"tenant {tenant} may create {row.creates_per_s} jobs a second (creates_per_s), and has just created {used}"
+                raise QuotaExceeded(detail, quota="creates_per_s", retry_after_s=wait_s)
+        self.usage.note_creates(tenant, count)
+
+    def with_minute_max(self, tenant: str, creates: list[Create]) -> list[Create]:
+        """The commands with their group's part of `max_due_per_minute`: a tenth more than an even one, for chance is uneven."""
+        row = self._limits_of(tenant)
+        if row is None or row.max_due_per_minute < 0:
+            return creates
+        part = math.ceil(row.max_due_per_minute * 11 / (10 * self._group_count))
+        return [replace(create, minute_max=part) for create in creates]
+
+    def minute_is_full(self, tenant: str, minute: str) -> QuotaExceeded:
+        """What a group's refusal stands for. Waiting does not help."""
+        most = (self._limits_of(tenant) or TenantRow()).max_due_per_minute
+        return QuotaExceeded(
+            f"tenant {tenant} has about {most} jobs due in the minute from {minute}, which is all it may have (max_due_per_minute); "
+            "spread them over a window, by a flexible timing with window_s or a batch's spread_s",
+            quota="max_due_per_minute",
+        )
+
+    async def _stock(self, tenant: str) -> Stock:
+        count = self._counts.get(tenant)
+        if count is None:
+            count = self._counts[tenant] = _Count()
+        now_s = _now_s()
+        if count.asking is None and now_s >= count.asked_at_s + COUNT_S and self._tasks is not None:
+            count.asked_at_s, count.asking = now_s, self._tasks.create_task(self._count(tenant, count), name="count a tenant's jobs")
+        # An answer that comes later is still taken: under a flood, when the limit matters, all of them may be slow.
+        if count.asking is not None and (left_s := count.asked_at_s + ANSWER_MS / 1_000 - now_s) > 0:
+            await asyncio.wait({count.asking}, timeout=left_s)
+        return count.stock
+
+    async def _count(self, tenant: str, count: _Count) -> None:
+        with suppress(WheelschedError):
+            (count.stock,) = await self.usage.stocks([tenant])
+        count.asking = None
+
+    async def _take(self, tenant: str, count: int) -> float:
+        leader = self._leaders.leader_of(META_GROUP)
+        if leader is None or leader == self._leaders.own_id:
+            return self._take_from(tenant, count)
+        asked = _Asked(tenant, count)
+        self._asked.append(asked)
+        async with self._asking:
+            if asked.wait_s is None:
+                # For all that came meanwhile, too. Were this call given up now, the next one would ask for them again.
+                together = list(self._asked)
+                for each, wait_s in zip(together, await self._take_at(leader, together), strict=True):
+                    each.wait_s = wait_s
+                del self._asked[: len(together)]
+        assert asked.wait_s is not None
+        return asked.wait_s
+
+    async def _take_at(self, leader: int, asked: list[_Asked]) -> list[float]:
+        creates = [(each.tenant, each.count) for each in asked]
+        try:
+            return await self._leaders.ask_node(leader, TAKE_CREATES, creates, timeout_ms=ANSWER_MS)
+        except WheelschedError:
+            return await self._take_here(creates)
+
+    async def _take_here(self, creates: list[tuple[str, int]]) -> list[float]:
+        return [self._take_from(tenant, count) for tenant, count in creates]
+
+    def _take_from(self, tenant: str, count: int) -> float:
+        row = self._limits_of(tenant)
+        if row is None or row.creates_per_s <= 0:
+            return 0.0  # a setting that came to the other node first, or leaves it last
+        bucket = self._buckets.get(tenant)
+        if bucket is None:
+            bucket = self._buckets[tenant] = _Bucket(row.creates_per_s, _now_s())
+        return bucket.take(row.creates_per_s, count, _now_s())
+
+
+def _check_stock(tenant: str, row: TenantRow, stock: Stock) -> None:
+    for quota, most, used, what in (
+        ("max_pending", row.max_pending, stock.pending, "unfinished jobs"),
+        ("max_stored_bytes", row.max_stored_bytes, stock.stored_bytes, "bytes in jobs, finished ones included"),
+    ):
+        if 0 <= most <= used:
+            raise QuotaExceeded(
+                f"tenant {tenant} has {used} {what}, and may have {most} ({quota})", quota=quota, retry_after_s=RETRY_AFTER_S
+            )
+
+
+def _now_s() -> float:
+    """Real time, also where a node's clock is virtual: these limits are about calls."""
+    return asyncio.get_running_loop().time()

@@ -1,0 +1,82 @@
+"""What tenants use, on all nodes together: jobs and their bytes as the leaders count them, and creates where they were let in."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from wheelsched.dispatch.queues import PRIORITY_COUNT, Queues
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import Leaders
+from wheelsched.model.states import Status
+
+_UNFINISHED_CELLS: Final = Status.SUCCEEDED * PRIORITY_COUNT
+_QUEUES_AT_ONCE: Final = 2_000  # some 2 ms
+
+
+class Stock(NamedTuple):
+    """Jobs of a tenant: leased ones, unfinished ones, and the bytes of all that are not purged."""
+
+    running: int = 0
+    pending: int = 0
+    stored_bytes: int = 0
+
+
+STOCKS: Final[Call[list[Stock]]] = Call("tenant_stocks", tuple[list[str]], list[Stock], is_safe=True)
+CREATE_RATES: Final[Call[list[float]]] = Call("create_rates", tuple[list[str]], list[float], is_safe=True)
+
+
+class Usage:
+    def __init__(self, queues: Queues, leaders: Leaders) -> None:
+        self._queues = queues
+        self._leaders = leaders
+        self._loop = asyncio.get_running_loop()
+        self._second = 0
+        self._created: Counter[str] = Counter()  # by tenant, in that second
+        self._created_before: Counter[str] = Counter()
+        leaders.serve(STOCKS, self._stocks_here)
+        leaders.serve(CREATE_RATES, self._rates_here)
+
+    async def stocks(self, tenants: Sequence[str]) -> list[Stock]:
+        """Raises `Unavailable` while a group has no leader."""
+        found = await self._leaders.ask_all(STOCKS, lambda _: (tenants,))
+        return [Stock(*map(sum, zip(*parts, strict=True))) for parts in zip(*found, strict=True)]
+
+    async def _stocks_here(self, tenants: Sequence[str]) -> list[Stock]:
+        stocks, seen = [], 0
+        for tenant in tenants:
+            running = pending = stored_bytes = 0
+            for queue in list(self._queues.of_tenant(tenant)):
+                running += queue.running
+                pending += sum(queue.cells[:_UNFINISHED_CELLS])
+                stored_bytes += queue.stored_bytes
+                seen += 1
+                if not seen % _QUEUES_AT_ONCE:
+                    await asyncio.sleep(0)
+            stocks.append(Stock(running, pending, stored_bytes))
+        return stocks
+
+    def note_creates(self, tenant: str, count: int) -> None:
+        self._move_on()
+        self._created[tenant] += count
+
+    async def create_rates(self, tenants: Sequence[str]) -> list[int]:
+        """Jobs of each that were let in during the last second, by the nodes that answer."""
+        found = await self._leaders.ask_everyone(CREATE_RATES, tenants)
+        return [math.ceil(sum(parts)) for parts in zip(*found.values(), strict=True)]
+
+    async def _rates_here(self, tenants: Sequence[str]) -> list[float]:
+        """A sliding window: this second so far, and as much of the one before as makes it whole."""
+        missing = 1 - self._move_on()
+        return [self._created[tenant] + self._created_before[tenant] * missing for tenant in tenants]
+
+    def _move_on(self) -> float:
+        """How much of the current second is over. Real time, also where the node's clock is virtual."""
+        now_s = self._loop.time()
+        if (second := int(now_s)) != self._second:
+            self._created_before = self._created if second == self._second + 1 else Counter()
+            self._second, self._created = second, Counter()
+        return now_s - second

@@ -1,0 +1,173 @@
+"""How many jobs fall due in each minute to come, by queue: so that a spike is seen before it comes.
+
+Waiting jobs are counted from their rows, which lie in order of time; of schedules the waiting occurrence has such a row, and those
+after it are computed. What is not known yet (retries, jobs that clients will create) is not in it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence, Sized
+from itertools import groupby
+from operator import itemgetter
+from typing import Final, TypeVar
+
+import msgspec
+
+from wheelsched.core.errors import PayloadTooLarge
+from wheelsched.cron import Timing
+from wheelsched.dispatch.timetable import Timetable
+from wheelsched.leaders.calls import Call, encode
+from wheelsched.leaders.leaders import Leaders
+from wheelsched.model import keys
+from wheelsched.model.rows import decode_course, decode_definition, decode_header
+from wheelsched.model.states import Lane
+from wheelsched.store import Store
+from wheelsched.work.views import MinuteForecast
+
+MINUTE_MS: Final = 60_000
+_SLICE: Final = 500
+# Occurrences of one schedule looked at one by one; of a schedule with more, minutes are counted instead.
+_LISTED_MAX: Final = 2_000
+# Instants computed before others have their turn: half a millisecond.
+_LOOKED_AT_MAX: Final = 100
+# Queues of minutes that are packed, summed or written before others have their turn: a millisecond or so.
+_QUEUES_A_TURN: Final = 1_000
+
+T = TypeVar("T")
+Due = defaultdict[int, Counter[str]]  # jobs by start of the minute and queue
+
+# Each minute's jobs by queue are packed by themselves: a day of 1,000 queues is too much to pack or unpack in one turn of the loop.
+FORECAST: Call[list[tuple[int, bytes]]] = Call("forecast", tuple[list[int], str, int, int], list[tuple[int, bytes]], is_safe=True)
+_unpack: Final = msgspec.msgpack.Decoder(dict[str, int]).decode
+
+
+class Forecasts:
+    """What will be due in all groups."""
+
+    def __init__(self, store: Store, timetable: Timetable, leaders: Leaders) -> None:
+        self._store = store
+        self._timetable = timetable
+        self._leaders = leaders
+        leaders.serve(FORECAST, self._here)
+
+    async def minutes(self, tenant: str, *, from_ms: int, to_ms: int, top: int | None = None) -> list[MinuteForecast]:
+        """Jobs of a tenant that will be due in each minute that begins in [from, to), those with none left out; of each
+        minute the `top` busiest queues."""
+        try:
+            found = await self._leaders.ask_all(FORECAST, lambda groups: (groups, tenant, from_ms, to_ms))
+        except PayloadTooLarge:
+            # So many queues in so many minutes that no answer between nodes holds them: one half after the other.
+            middle_ms = _minute((from_ms + to_ms) // 2)
+            if not from_ms < middle_ms < to_ms:
+                raise
+            first = await self.minutes(tenant, from_ms=from_ms, to_ms=middle_ms, top=top)
+            return first + await self.minutes(tenant, from_ms=middle_ms, to_ms=to_ms, top=top)
+        minutes = groupby(heapq.merge(*found), key=itemgetter(0))
+        summed = ((at_ms, _sum(packed for _, packed in parts)) for at_ms, parts in minutes)
+        return [_busiest(at_ms, queues, top) async for at_ms, queues in by_turns(summed, lambda minute: minute[1])]
+
+    async def _here(self, groups: Sequence[int], tenant: str, from_ms: int, to_ms: int) -> list[tuple[int, bytes]]:
+        """(minute, jobs by queue) of groups that are led here, in order."""
+        self._leaders.require(*groups)
+        counts = await forecast(self._store, self._timetable, groups, tenant, from_ms=from_ms, to_ms=to_ms)
+        return [(at_ms, encode(counts.pop(at_ms))) async for at_ms in by_turns(sorted(counts), counts.__getitem__)]
+
+
+async def forecast(store: Store, timetable: Timetable, groups: Sequence[int], tenant: str, *, from_ms: int, to_ms: int) -> Due:
+    """A tenant's jobs due by minute and queue, for minutes that begin in [from, to). O(jobs of all due in that time, runs of its
+    schedules), a millisecond or so at a time."""
+    counts: Due = defaultdict(Counter)
+    for group in groups:
+        for lane in (Lane.PRECISE, Lane.FLEXIBLE):
+            await _count_rows(store, group, lane, tenant, from_ms, to_ms, counts)
+        await _count_occurrences(store, timetable, group, tenant, from_ms, to_ms, counts)
+    return counts
+
+
+async def _count_rows(store: Store, group: int, lane: int, tenant: str, from_ms: int, to_ms: int, counts: Due) -> None:
+    start, end = keys.job_range(group, lane, from_ms), keys.job_range(group, lane, to_ms)
+    while rows := store.scan(keys.JOBS, start, end, _SLICE):
+        for key, row in rows:
+            header = decode_header(row)
+            if header.tenant == tenant:
+                counts[_minute(keys.parse_job_key(key)[2])][header.queue] += 1
+        start = rows[-1][0] + b"\0"
+        await asyncio.sleep(0)
+
+
+async def _count_occurrences(store: Store, timetable: Timetable, group: int, tenant: str, from_ms: int, to_ms: int, counts: Due) -> None:
+    """Those after the waiting one, whose row is counted."""
+    prefix = keys.courses_prefix(group, tenant)
+    start = prefix
+    while rows := store.scan(keys.SCHEDULES, start, keys.prefix_end(prefix), _SLICE):
+        for key, row in rows:
+            course = decode_course(row)
+            if course.next_at_ms == -1 or course.next_at_ms >= to_ms:
+                continue
+            definition_row = store.get(keys.SCHEDULES, keys.definition_key(group, *keys.parse_schedule_key(key)))
+            if definition_row is None:
+                continue
+            definition = decode_definition(definition_row)
+            timing, offset_ms = timetable.timing(definition), definition.offset_ms
+            spread = _spread(timing, max(course.next_at_ms + 1, from_ms - offset_ms), to_ms - offset_ms)
+            for looked_at, (at_ms, count) in enumerate(spread):
+                if count:
+                    counts[_minute(at_ms + offset_ms)][definition.queue] += count
+                if looked_at % _LOOKED_AT_MAX == _LOOKED_AT_MAX - 1:
+                    await asyncio.sleep(0)
+            await asyncio.sleep(0)
+        start = rows[-1][0] + b"\0"
+        await asyncio.sleep(0)
+
+
+def _spread(timing: Timing, from_ms: int, to_ms: int) -> Iterator[tuple[int, int]]:
+    """(instant, runs) of a timing in [from, to), one by one: each costs some 5 us. There may be none at an instant."""
+    total = timing.count(from_ms, to_ms) if from_ms < to_ms else 0
+    if total <= _LISTED_MAX:
+        at_ms = from_ms - 1
+        for _ in range(total):
+            at_ms = timing.next_after(at_ms)
+            yield at_ms, 1
+        return
+    for at_ms in range(_minute(from_ms), to_ms, MINUTE_MS):
+        yield at_ms, timing.count(max(at_ms, from_ms), min(at_ms + MINUTE_MS, to_ms))
+
+
+async def by_turns(minutes: Iterable[T], queues_of: Callable[[T], Sized]) -> AsyncIterator[T]:
+    """The minutes; others have their turn in between."""
+    count = 0
+    for minute in minutes:
+        count += 5 + len(queues_of(minute))  # a minute itself costs as much as five of its queues
+        yield minute
+        if count >= _QUEUES_A_TURN:
+            count = 0
+            await asyncio.sleep(0)
+
+
+def _sum(parts: Iterable[bytes]) -> Counter[str]:
+    queues: Counter[str] = Counter()
+    for packed in parts:
+        queues.update(_unpack(packed))
+    return queues
+
+
+def _busiest(at_ms: int, queues: Counter[str], top: int | None) -> MinuteForecast:
+    shown = sorted(queues.items(), key=lambda item: (-item[1], item[0]))[:top]
+    return MinuteForecast(at_ms, tuple(shown), queues.total() - sum(count for _, count in shown))
+
+
+def due_in_minute(store: Store, group: int, at_ms: int, *, most: int) -> int:
+    """Jobs of one group that are due in the minute of an instant; at most about `most`."""
+    start_ms = _minute(at_ms)
+    count = 0
+    for lane in (Lane.PRECISE, Lane.FLEXIBLE):
+        start, end = keys.job_range(group, lane, start_ms), keys.job_range(group, lane, start_ms + MINUTE_MS)
+        count += len(store.scan(keys.JOBS, start, end, most))
+    return count
+
+
+def _minute(at_ms: int) -> int:
+    return at_ms - at_ms % MINUTE_MS

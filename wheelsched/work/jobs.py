@@ -1,0 +1,224 @@
+"""What is told of jobs, from their rows: one by one at the leader of their group, in pages from all leaders."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from wheelsched.core.clock import Clock
+from wheelsched.core.ids import format_job_id, group_of
+from wheelsched.core.invariants import invariant
+from wheelsched.dispatch import Dispatcher
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import Leaders
+from wheelsched.leaders.pages import Room, merged
+from wheelsched.model import keys
+from wheelsched.model.flows import STARTED, TaskState, decode_graph, flow_key, flow_row
+from wheelsched.model.rows import (
+    AttemptRow,
+    DoneRow,
+    JobState,
+    decode_attempt,
+    decode_done,
+    decode_spec,
+    decode_state,
+    done_key_of,
+    job_key_of,
+    place_of,
+    split_job,
+)
+from wheelsched.model.states import FINAL, LEASED, Status, status_of
+from wheelsched.replica import RaftReplicas
+from wheelsched.store import Store
+from wheelsched.store.heads import RangeHeads
+from wheelsched.work.failures import error_group, error_pattern
+from wheelsched.work.listing import Listing, Span
+from wheelsched.work.views import JobFilter, JobPage, JobRecord
+
+# Jobs looked at for one page at most: what has no index (labels) is filtered on the way, and a page may then be short.
+LOOKED_AT_MAX: Final = 5_000
+_JOBS_AT_ONCE: Final = 50
+
+LIST_JOBS: Call[JobPage] = Call("list_jobs", tuple[JobFilter, list[int], bytes | None, int], JobPage, is_safe=True)
+
+
+class Jobs:
+    def __init__(
+        self,
+        store: Store,
+        heads: RangeHeads,
+        replicas: RaftReplicas,
+        dispatcher: Dispatcher,
+        leaders: Leaders,
+        clock: Clock,
+        *,
+        group_count: int,
+    ) -> None:
+        self._store = store
+        self._replicas = replicas
+        self._dispatcher = dispatcher
+        self._leaders = leaders
+        self._clock = clock
+        self._group_count = group_count
+        self.listing = Listing(store, heads, dispatcher, replicas.watermark_ms)
+        leaders.serve(LIST_JOBS, self.page_here)
+
+    # At the leader.
+
+    async def read(self, tenant: str, job_id: bytes) -> JobRecord | None:
+        """None: no such job, another tenant's, or discarded. Raises `NotLeader`."""
+        await self._replicas.read_barrier(group_of(job_id, self._group_count))
+        return self.read_here(tenant, job_id)
+
+    def read_here(self, tenant: str, job_id: bytes) -> JobRecord | None:
+        """The same of a group that is known to be led here."""
+        state = self.state_here(tenant, job_id)
+        record = None if state is None else self.record_of(state)
+        return replace(record, tasks=self._tasks(record)) if record is not None and record.spec.graph else record
+
+    def state_here(self, tenant: str, job_id: bytes) -> JobState | None:
+        """As this node's rows have it, leading or not."""
+        row = self._store.get(keys.STATE, keys.state_key(group_of(job_id, self._group_count), job_id))
+        state = None if row is None else decode_state(row)
+        return None if state is None or state.tenant != tenant or state.status == Status.DISCARDED else state
+
+    def status_here(self, state: JobState) -> Status:
+        return status_of(state, self._replicas.watermark_ms(group_of(state.job_id, self._group_count)))
+
+    def _tasks(self, flow: JobRecord) -> tuple[TaskState, ...]:
+        group = group_of(flow.state.job_id, self._group_count)
+        stored = self._store.get(keys.SCHEDULES, flow_key(group, flow.state.job_id))
+        tasks = flow_row(flow.state, decode_graph(flow.spec.graph), stored).tasks
+        return tuple(self._started_task(group, task.job_id) if task.status == STARTED else task for task in tasks)
+
+    def _started_task(self, group: int, job_id: bytes) -> TaskState:
+        row = self._store.get(keys.STATE, keys.state_key(group, job_id))
+        if row is None:
+            return TaskState(Status.CANCELLED, job_id)  # it went with its tenant, and the flow is about to
+        job = decode_state(row)
+        return TaskState(status_of(job, self._replicas.watermark_ms(group)), job_id, job.first_started_at_ms)
+
+    async def attempts(self, tenant: str, job_id: bytes) -> tuple[JobRecord, list[tuple[int, AttemptRow]]] | None:
+        """The job and its recorded transitions as (version they led to, row), oldest first."""
+        record = await self.read(tenant, job_id)
+        if record is None:
+            return None
+        lease = self._dispatcher.find_lease(job_id)
+        if lease is not None and record.state.status in LEASED:
+            # Heartbeats moved it in memory only.
+            expires_at_ms = self._clock.wall_ms() + lease.deadline_ms - self._clock.mono_ms()
+            record = replace(record, state=replace(record.state, lease_expires_at_ms=expires_at_ms))
+        return record, self.transitions(job_id)
+
+    def transitions(self, job_id: bytes) -> list[tuple[int, AttemptRow]]:
+        prefix = keys.state_key(group_of(job_id, self._group_count), job_id)
+        rows = self._store.scan(keys.ATTEMPTS, prefix, keys.prefix_end(prefix), 10_000)
+        return [(keys.attempt_version(key), decode_attempt(row)) for key, row in rows]
+
+    def record_of(self, state: JobState) -> JobRecord | None:
+        """The whole job of a state row."""
+        group = group_of(state.job_id, self._group_count)
+        if state.status in FINAL:
+            row = self._row(keys.DONE, done_key_of(group, state), state)
+            return self._finished_record(decode_done(row))
+        if state.status == Status.DISCARDED:
+            return None
+        spec, payload = split_job(self._row(keys.JOBS, job_key_of(group, state), state))
+        lease = self._dispatcher.leases.get(state.job_id)
+        progress = lease.progress if lease is not None and state.status in LEASED else b""
+        status = status_of(state, self._replicas.watermark_ms(group))
+        return JobRecord(state, status, decode_spec(spec), payload, self._last_error(group, state), b"", progress)
+
+    def _row(self, family: str, key: bytes, state: JobState) -> bytes:
+        row = self._store.get(family, key)
+        if row is None:
+            invariant(False, "never_lost", job_id=format_job_id(state.job_id), family=family)
+        assert row is not None
+        return row
+
+    def _finished_record(self, done: DoneRow) -> JobRecord:
+        state = done.state
+        spec, payload = split_job(done.job)
+        error = done.error
+        if not error and state.status in (Status.DEAD, Status.CANCELLED):
+            # The last attempt told none, or none was under way: what is known is what failed before.
+            error = self._last_error(group_of(state.job_id, self._group_count), state)
+        return JobRecord(state, Status(state.status), decode_spec(spec), payload, error, done.result)
+
+    def _last_error(self, group: int, state: JobState) -> bytes:
+        """Of the last attempt that failed."""
+        if state.attempt == 0 or (state.attempt == 1 and state.status in LEASED):
+            return b""
+        prefix = keys.state_key(group, state.job_id)
+        for _, row in self._store.scan_back(keys.ATTEMPTS, prefix, keys.prefix_end(prefix), 8):
+            if error := decode_attempt(row).error:
+                return error
+        return b""
+
+    # Of all groups.
+
+    async def page(self, wanted: JobFilter, *, cursor: bytes | None, limit: int) -> JobPage:
+        pages = await self._leaders.ask_all(LIST_JOBS, lambda groups: (wanted, groups, cursor, limit))
+        parts = [(page.jobs, page.cursor) for page in pages]
+        return JobPage(*merged(parts, lambda record: place_of(record.state), limit, descending=wanted.descending))
+
+    # Of groups that are led here. They raise `NotLeader`, also on the way: the rows of a group that was lost may be being replaced.
+
+    async def page_here(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, limit: int) -> JobPage:
+        """The next `limit` matching jobs after `cursor`, or as many as one answer holds."""
+        self._leaders.require(*groups)
+        jobs: list[JobRecord] = []
+        room = Room()
+        # One more, to know whether it is the last page; and far more where that was not enough.
+        for count in (limit + limit // 8 + 1, LOOKED_AT_MAX):
+            places = await self.listing.first(wanted, groups, cursor, count)
+            self._leaders.require(*groups)
+            for number, place in enumerate(places):
+                if number % _JOBS_AT_ONCE == 0:
+                    await asyncio.sleep(0)
+                if len(jobs) == limit:
+                    return JobPage(jobs, cursor)
+                if (record := self._matching(wanted, place, None)) is not None:
+                    if not room.takes(record):
+                        return JobPage(jobs, cursor)
+                    jobs.append(record)
+                cursor = place
+            if len(places) < count:
+                return JobPage(jobs, None)
+        return JobPage(jobs, cursor)
+
+    async def each(self, wanted: JobFilter, groups: Sequence[int], span: Span) -> AsyncIterator[JobRecord | None]:
+        """All that match, in no order; and None for each that was looked at in vain."""
+        number = 0
+        async for rows in self.listing.walk(wanted, groups, span):
+            for place, row in rows:
+                if (number := number + 1) % _JOBS_AT_ONCE == 0:
+                    await asyncio.sleep(0)
+                yield self._matching(wanted, place, row)
+        self._leaders.require(*groups)
+
+    def _matching(self, wanted: JobFilter, place: bytes, done_row: bytes | None) -> JobRecord | None:
+        record = self._at(wanted, place) if done_row is None else self._finished_record(decode_done(done_row))
+        if record is None or not _is_of_schedule(wanted, record.state):
+            return None
+        if wanted.labels and any(record.spec.labels.get(name) != value for name, value in wanted.labels):
+            return None
+        if wanted.error_group and wanted.error_group != error_group(record.state.queue, error_pattern(record.error)):
+            return None
+        return replace(record, payload=b"", result=b"", progress=b"") if wanted.is_basic else record
+
+    def _at(self, wanted: JobFilter, place: bytes) -> JobRecord | None:
+        """The job at a place, unless its state rules it out. It may have ended since the place was read: then it is shown so."""
+        job_id = keys.parse_place(place)[2]
+        self._leaders.require(group_of(job_id, self._group_count))
+        state = self.state_here(wanted.tenant, job_id)
+        if state is None or place_of(state) != place or (wanted.statuses and self.status_here(state) not in wanted.statuses):
+            return None
+        return self.record_of(state) if _is_of_schedule(wanted, state) else None
+
+
+def _is_of_schedule(wanted: JobFilter, state: JobState) -> bool:
+    return not wanted.schedule or (state.run is not None and state.run.schedule == wanted.schedule)

@@ -1,0 +1,197 @@
+"""Where the jobs of a filter lie, in the groups that a node leads: all of them in no order, or the first by (fire_at, creation).
+
+Each status is read from its own place. Finished jobs lie in `done`, a range for each group, queue and status. What has fired and waits for
+a worker lies in `index` up to the watermark, what has not lies above it; what is leased, retries later or is held, memory knows.
+
+The ranges are not merged: a thousand queues have 32,000. They are read one after the other, and the best places so far narrow the span in
+which the next ones are looked for, so that most ranges cost one seek. Unfinished jobs come first: one that ends meanwhile is met in `done`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.queues import QueueMemory
+from wheelsched.leaders.pages import in_slices
+from wheelsched.model import keys
+from wheelsched.model.rows import decode_counts, is_job_of, label_bytes
+from wheelsched.model.states import FINAL, Lane, Status
+from wheelsched.store import Rows, Store
+from wheelsched.store.heads import RangeHeads
+from wheelsched.work.views import JobFilter
+
+_STRETCH_MIN, _STRETCH_MAX = 8, 256
+# A stretch is as long as comes to this: rows hold payloads and results.
+_STRETCH_BYTES: Final = 512 * 1024
+# In the time of one seek, so many rows are read.
+_SEEK_ROWS: Final = 8
+_ROWS_AT_ONCE: Final = 400
+_QUEUES_AT_ONCE: Final = 250
+_UNFINISHED: Final = frozenset(Status) - FINAL - {Status.DISCARDED}
+_UNFINISHED_CELLS: Final = slice(0, 3 * Status.SUCCEEDED)
+
+Row = tuple[bytes, bytes | None]  # its place; the row of a finished job, None of another
+_Range = tuple[str, bytes, bytes, bytes]  # family, prefix, and the places between which it is read
+
+
+@dataclass(slots=True)
+class Span:
+    """Places: start <= place < end."""
+
+    start: bytes
+    end: bytes
+
+    @classmethod
+    def of(cls, wanted: JobFilter, cursor: bytes | None = None) -> Span:
+        """What is left of a listing after a place."""
+        start, end = keys.time_prefix(wanted.from_ms), keys.time_prefix(wanted.to_ms)
+        if cursor is None:
+            return cls(start, end)
+        return cls(start, min(end, cursor)) if wanted.descending else cls(max(start, cursor + b"\0"), end)
+
+
+class Listing:
+    """What it finds are candidates: whoever reads their rows sees whether they match. Yields to the loop while it reads."""
+
+    def __init__(self, store: Store, heads: RangeHeads, dispatcher: Dispatcher, watermark_ms: Callable[[int], int]) -> None:
+        self._store = store
+        self._heads = heads
+        self._dispatcher = dispatcher
+        self._places = dispatcher.places
+        self._watermark_ms = watermark_ms
+
+    async def first(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, count: int) -> list[bytes]:
+        """The first `count` places after `cursor`, in the order wanted."""
+        span = Span.of(wanted, cursor)
+        best: list[bytes] = []
+        known: set[bytes] = set()
+        sorted_count = 0
+        async for rows in self.walk(wanted, groups, span, one_in=8):
+            best += [place for place, _ in rows if place not in known]
+            known.update(place for place, _ in rows)
+            # Often, so that no sort has much to do.
+            if len(best) - sorted_count > count // 8:
+                best.sort(reverse=wanted.descending)
+                known.difference_update(best[count:])
+                del best[count:]
+                if (sorted_count := len(best)) == count:
+                    span.start, span.end = (best[-1], span.end) if wanted.descending else (span.start, best[-1])
+        return sorted(best, reverse=wanted.descending)[:count]
+
+    async def walk(self, wanted: JobFilter, groups: Sequence[int], span: Span, *, one_in: int = 32) -> AsyncIterator[list[Row]]:
+        """All within `span`, which the caller may narrow on the way."""
+        statuses = wanted.statuses or frozenset(Status)
+        unfinished = statuses & _UNFINISHED
+        reads_fired = bool(unfinished)
+        if unfinished and Status.QUEUED not in unfinished and self._places.knows(groups):
+            reads_fired = False
+            async for places in self._places.find(frozenset(groups), wanted.tenant, wanted.queue, unfinished):
+                yield [(place, None) for place in places if span.start <= place < span.end]
+        sources = [self._finished(wanted, groups, span, sorted(statuses & FINAL))]
+        if reads_fired or Status.SCHEDULED in unfinished:
+            sources.insert(0, self._unfinished(wanted, groups, span, fired=reads_fired, unfired=Status.SCHEDULED in unfinished))
+        cost = 0
+        for source in sources:
+            async for where in source:
+                for rows in self._stretches(where, span, wanted.descending):
+                    if rows:
+                        yield self._candidates(wanted, where[0], rows, one_in)
+                    cost += _SEEK_ROWS + len(rows) + sum([len(row) for _, row in rows]) // 2_048
+                    if cost >= _ROWS_AT_ONCE:
+                        cost = 0
+                        await asyncio.sleep(0)
+
+    def _candidates(self, wanted: JobFilter, family: str, rows: Rows, one_in: int) -> list[Row]:
+        if wanted.labels and family != keys.INDEX:
+            # Rows without the label's bytes are passed over, but for one in so many, by a byte of its id: whoever bounds the candidates
+            # that are looked at thereby bounds the rows that are read.
+            label = label_bytes(*wanted.labels[0])
+            rows = [row for row in rows if row[0][-3] % one_in == 0 or label in row[1]]
+        if family == keys.JOBS:
+            tenant, queue = wanted.tenant.encode(), wanted.queue.encode()
+            rows = [row for row in rows if is_job_of(row[1], tenant, queue)]
+        if family == keys.DONE:
+            return [(key[-keys.PLACE_BYTES :], row) for key, row in rows]
+        places = [key[-keys.PLACE_BYTES :] for key, _ in rows]
+        only_queued = wanted.statuses & _UNFINISHED == {Status.QUEUED}
+        return [(place, None) for place in places if not (only_queued and self._places.waits_for_no_worker(place))]
+
+    def _stretches(self, where: _Range, span: Span, descending: bool) -> Iterator[Rows]:
+        """Few rows at first; more where a range turns out to matter."""
+        family, prefix, start, end = where
+        size = _STRETCH_MIN
+        while (low := prefix + max(start, span.start)) < (high := prefix + min(end, span.end)):
+            if family != keys.DONE:
+                low = max(low, self._heads.lower_bound(family, prefix))
+            rows = self._store.scan(family, low, high, size) if low < high else []
+            if len(rows) < size:
+                yield rows
+                return
+            if descending:
+                # Only now: a scan back that finds too few rows runs on over all that was deleted before the range.
+                rows = self._store.scan_back(family, low, high, size)
+                end = rows[-1][0][len(prefix) :]
+            else:
+                start = rows[-1][0][len(prefix) :] + b"\0"
+            yield rows
+            size = max(_STRETCH_MIN, min(size * 4, _STRETCH_MAX, _STRETCH_BYTES // max(len(row) for _, row in rows)))
+
+    async def _unfinished(
+        self, wanted: JobFilter, groups: Sequence[int], span: Span, *, fired: bool, unfired: bool
+    ) -> AsyncIterator[_Range]:
+        queues = await self._holding(wanted, [_UNFINISHED_CELLS])
+        by_time = await self._is_cheaper_by_time(wanted, queues)
+        for group in groups:
+            above = keys.time_prefix(self._watermark_ms(group) + 1)
+            start, end = span.start if fired else above, span.end if unfired else above
+            if by_time:
+                for lane in Lane:
+                    yield keys.JOBS, keys.job_range(group, lane, 0)[:3], start, end
+            else:
+                async for prefix, cells in self._counts(group, queues):
+                    if any(cells[_UNFINISHED_CELLS]):
+                        yield keys.INDEX, prefix, start, end
+            await asyncio.sleep(0)  # each range may begin with thousands of deleted rows
+
+    async def _is_cheaper_by_time(self, wanted: JobFilter, queues: Sequence[QueueMemory]) -> bool:
+        """`jobs` has two ranges a group, and the labels, but the jobs of all queues and tenants: whether passing over all of those would
+        cost less than the seeks that it saves."""
+        if len(queues) <= len(Lane) and not wanted.labels:
+            return False
+        own = await _count_unfinished(queues)
+        seeks = len(queues) * len(self._dispatcher.led) + (own if wanted.labels else 0)
+        return await _count_unfinished(list(self._dispatcher.queues)) - own < seeks * _SEEK_ROWS
+
+    async def _finished(self, wanted: JobFilter, groups: Sequence[int], span: Span, finals: list[Status]) -> AsyncIterator[_Range]:
+        if all(span.start >= keys.time_prefix(self._watermark_ms(group) + 1) for group in groups):
+            finals = [status for status in finals if status in (Status.CANCELLED, Status.SKIPPED)]  # the others had fired
+        ranges = [(bytes((status,)), slice(3 * status, 3 * status + 3)) for status in finals]
+        queues = await self._holding(wanted, [of_status for _, of_status in ranges])
+        for group in groups:
+            async for prefix, cells in self._counts(group, queues):
+                for letter, of_status in ranges:
+                    if any(cells[of_status]):
+                        yield keys.DONE, prefix + letter, span.start, span.end
+
+    async def _holding(self, wanted: JobFilter, cells: Sequence[slice]) -> list[QueueMemory]:
+        """The wanted queues that have such jobs at this node."""
+        known = self._dispatcher.queues
+        queues = list(filter(None, [known.get(wanted.tenant, wanted.queue)]) if wanted.queue else known.of_tenant(wanted.tenant))
+        return [queue async for some in in_slices(queues, 1_000) for queue in some if any(any(queue.cells[part]) for part in cells)]
+
+    async def _counts(self, group: int, queues: Sequence[QueueMemory]) -> AsyncIterator[tuple[bytes, list[int]]]:
+        """Prefixes of those that hold jobs in a group, each with its counts: they spare the seeks in ranges with nothing in them."""
+        for start in range(0, len(queues), _QUEUES_AT_ONCE):
+            prefixes = [queue.index_prefix(group) for queue in queues[start : start + _QUEUES_AT_ONCE]]
+            for prefix, row in zip(prefixes, self._store.multiget(keys.COUNTS, prefixes), strict=True):
+                if row is not None:
+                    yield prefix, decode_counts(row).cells
+            await asyncio.sleep(0)
+
+
+async def _count_unfinished(queues: Sequence[QueueMemory]) -> int:
+    return sum([sum(queue.cells[_UNFINISHED_CELLS]) async for some in in_slices(queues, 2_000) for queue in some])

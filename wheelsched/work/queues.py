@@ -1,0 +1,262 @@
+"""Queues as clients know them: remembered from their first job or claim on, shown as all leaders see them, paused and set."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import Any, Final, TypeVar
+
+from wheelsched.core.clock import Clock
+from wheelsched.core.errors import NotFound, QuotaExceeded
+from wheelsched.core.ids import group_of
+from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.activity import Quantiles
+from wheelsched.dispatch.queues import QueueMemory
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import Leaders
+from wheelsched.leaders.pages import in_slices
+from wheelsched.model import keys
+from wheelsched.model.audit import NOBODY, Author
+from wheelsched.model.commands import AnyCommand, Create, CreateFlow, PauseQueue, PutQueue
+from wheelsched.model.effects import Effect, QueueChanged
+from wheelsched.model.flows import decode_graph, task_queues
+from wheelsched.model.rows import JobSpec, QueueSettings, decode_queue, encode_row
+from wheelsched.model.states import Status
+from wheelsched.store import Store
+from wheelsched.work.failures import error_pattern
+from wheelsched.work.jobs import Jobs
+from wheelsched.work.trouble import LATELY_MS, Load, Trouble, trouble_of
+from wheelsched.work.views import QueueView
+
+Result = TypeVar("Result")
+
+# A queue costs memory from its first name on, and names are the clients' to choose.
+QUEUES_MAX: Final = 100_000
+QUEUES_OF_TENANT_MAX: Final = 10_000
+# Two milliseconds or so of each, where all are busy.
+_VIEWS_AT_ONCE, _LOADS_AT_ONCE = 20, 100
+# The first starts after a quiet minute are not taken for a rate.
+_RATE_SPAN_MS_MIN: Final = 10_000
+# A call whose answer is only good to have.
+GLANCE_MS: Final = 500
+
+QUEUE_VIEWS: Call[list[QueueView]] = Call("queue_views", tuple[str, list[str]], list[QueueView], is_safe=True)
+QUEUE_LOADS: Call[list[Load]] = Call("queue_loads", tuple[str], list[Load], is_safe=True)
+QUEUE_NAMES: Call[list[str]] = Call("queue_names", tuple[str, str, str, int], list[str], is_safe=True)
+
+
+class QueueAdmin:
+    def __init__(self, store: Store, dispatcher: Dispatcher, jobs: Jobs, leaders: Leaders, clock: Clock, *, group_count: int) -> None:
+        self._store = store
+        self._dispatcher = dispatcher
+        self._jobs = jobs
+        self._leaders = leaders
+        self._clock = clock
+        self._group_count = group_count
+        self._recorded: defaultdict[str, set[str]] = defaultdict(set)  # names by tenant
+        leaders.serve(QUEUE_VIEWS, self._views_here)
+        leaders.serve(QUEUE_LOADS, self.loads_here)
+        leaders.serve(QUEUE_NAMES, self._names_here)
+
+    # Remembering them.
+
+    def load(self) -> None:
+        """At the start. One that is known by its jobs alone lost its record with an unsynced tail; it is recorded with its next job."""
+        for queue in self._dispatcher.queues:
+            if self._store.get(keys.META, keys.queue_row_key(queue.tenant, queue.name)) is not None:
+                self._recorded[queue.tenant].add(queue.name)
+
+    def on_effects(self, effects: Sequence[Effect]) -> None:
+        """Of the meta group: what other nodes recorded, and queues that went with their tenant."""
+        for effect in effects:
+            if isinstance(effect, QueueChanged):
+                if self._dispatcher.queues.get(effect.tenant, effect.queue) is None:
+                    self._recorded[effect.tenant].discard(effect.queue)
+                else:
+                    self._recorded[effect.tenant].add(effect.queue)
+
+    def note(self, tenant: str, name: str) -> None:
+        """A queue is named by a job, a schedule or a setting: remember it in the meta group."""
+        names = self._recorded[tenant]
+        if name not in names:
+            if len(names) >= QUEUES_OF_TENANT_MAX:
+                detail = f"there are {QUEUES_OF_TENANT_MAX} queues already; use labels to tell jobs of one queue apart"
+                raise QuotaExceeded(detail, quota="queues", retry_after_s=60)
+            if len(self._dispatcher.queues) >= QUEUES_MAX:
+                raise QuotaExceeded(f"the cluster has {QUEUES_MAX} queues already, and takes no other", quota="queues", retry_after_s=60)
+            self._leaders.propose_later(keys.META_GROUP, PutQueue(tenant, name))
+            names.add(name)
+            self._dispatcher.queues.ensure(tenant, name)
+
+    def note_all(self, commands: Sequence[AnyCommand]) -> None:
+        """The queues of new jobs."""
+        recorded = self._recorded
+        for command in commands:
+            if type(command) is Create and command.queue not in recorded[command.tenant]:
+                self.note(command.tenant, command.queue)
+            elif type(command) is CreateFlow:
+                for name in (command.queue, *task_queues(command.spec)):
+                    self.note(command.tenant, name)
+
+    def claimed_from(self, tenant: str, names: Iterable[str]) -> list[QueueMemory]:
+        """The queues of a claim, from which they exist as well."""
+        found = []
+        for name in dict.fromkeys(names):
+            self.note(tenant, name)
+            found.append(self._dispatcher.queues.ensure(tenant, name))
+            found[-1].note_claim()
+        return found
+
+    def settings(self, tenant: str, name: str) -> QueueSettings:
+        """As this node knows them."""
+        queue = self._dispatcher.queues.get(tenant, name)
+        return QueueSettings() if queue is None else queue.settings
+
+    def is_private(self, tenant: str, name: str, spec: JobSpec | None = None) -> bool:
+        """A flow is private where one of its tasks is: it gives them its payload, and quotes their errors."""
+        tasks = decode_graph(spec.graph).tasks if spec is not None and spec.graph else ()
+        return self.settings(tenant, name).private or any(self.settings(tenant, task.queue).private for task in tasks)
+
+    # Trouble.
+
+    async def trouble(self, tenant: str) -> list[Trouble]:
+        """What is wrong with a tenant's queues, the worst first. Raises `Unavailable` where some group has no leader."""
+        return sorted(await self.judge(tenant, await self._ask_all(QUEUE_LOADS, tenant)), key=Trouble.rank)
+
+    async def judge(self, tenant: str, parts: Sequence[list[Load]]) -> list[Trouble]:
+        """The same, in no order, of what each node said by `loads_here`."""
+        by_name = {load.name: load for load in parts[0]}
+        async for loads in in_slices([load for part in parts[1:] for load in part], 10 * _LOADS_AT_ONCE):
+            for load in loads:
+                if (first := by_name.setdefault(load.name, load)) is not load:
+                    first.add(load)
+        found, now_ms = [], self._clock.wall_ms()
+        async for loads in in_slices([load for load in by_name.values() if load.ready or load.deaths], 5 * _LOADS_AT_ONCE):
+            found += [trouble for load in loads for trouble in trouble_of(load, self.settings(tenant, load.name), now_ms)]
+        return found
+
+    async def loads_here(self, tenant: str) -> list[Load]:
+        loads, now_ms = [], self._clock.wall_ms()
+        async for queues in in_slices(list(self._dispatcher.queues.of_tenant(tenant)), _LOADS_AT_ONCE):
+            loads += [await self._load(queue, now_ms) for queue in queues]
+        return loads
+
+    async def _load(self, queue: QueueMemory, now_ms: int) -> Load:
+        activity = queue.activity
+        load = Load(
+            queue.name, max(sum(queue.queued), 0), queue.running, len(queue.waiters), activity.last_claim_at_ms, activity.starts.last_at_ms
+        )
+        if queue.settings.rate_per_s >= 0:
+            load.starts_peak = activity.starts.peak(now_ms - LATELY_MS)
+        if load.ready:
+            load.no_room_at_ms = activity.no_room_at_ms
+            load.is_at_tenant_cap = queue.tenant_cap is not None and queue in queue.tenant_cap.held_back
+            for due_at_ms, lane, is_callback in await self._dispatcher.backlog.heads(queue):
+                load.note_due(due_at_ms, is_task=not is_callback, is_precise=not lane)
+        deaths, first_at_ms = activity.deaths.read(now_ms)
+        if deaths:
+            load.deaths, load.first_death_at_ms = deaths, first_at_ms
+            load.last_death = activity.deaths.last_at_ms, self._last_error(queue)
+        return load
+
+    def _last_error(self, queue: QueueMemory) -> str:
+        """What the last job died of; read once, when somebody asks."""
+        activity = queue.activity
+        job_id, activity.last_dead_id = activity.last_dead_id, b""
+        if job_id and group_of(job_id, self._group_count) in self._dispatcher.led:
+            record = self._jobs.read_here(queue.tenant, job_id)
+            is_private = record is not None and self.is_private(queue.tenant, queue.name, record.spec)
+            activity.last_error = "" if record is None or is_private else error_pattern(record.error)
+        return activity.last_error
+
+    async def _ask_all(self, call: Call[Result], *arguments: Any) -> list[Result]:
+        """Every leader, for the jobs; and whoever else answers at once, for workers may wait there."""
+        found = await self._leaders.ask_all(call, lambda _: arguments)
+        leading = set(map(self._leaders.leader_of, range(self._group_count)))
+        return [*found, *(await self._leaders.ask_everyone(call, *arguments, but=leading, timeout_ms=GLANCE_MS)).values()]
+
+    # Views.
+
+    async def view(self, tenant: str, queue: str) -> QueueView | None:
+        views = await self.views(tenant, [queue])
+        return views[0] if views else None
+
+    async def glance(self, tenant: str, queue: str) -> QueueView | None:
+        """The same of the nodes that answer at once: it never fails, and may lack jobs."""
+        found = await self._leaders.ask_everyone(QUEUE_VIEWS, tenant, [queue], timeout_ms=GLANCE_MS)
+        views = [view for views in found.values() for view in views]
+        return _summed(views) if views else None
+
+    async def names(self, tenant: str, *, prefix: str = "", after: str = "", limit: int = QUEUES_OF_TENANT_MAX) -> list[str]:
+        """In order from the first after `after`, of those that begin with `prefix`."""
+        found = await self._leaders.ask_all(QUEUE_NAMES, lambda _: (tenant, prefix, after, limit))
+        return sorted(dict.fromkeys(name for names in found for name in names))[:limit]
+
+    async def page(self, tenant: str, *, prefix: str = "", after: str, limit: int) -> tuple[list[QueueView], str | None]:
+        """Views of `names`; the name to go on after, None at the end."""
+        names = await self.names(tenant, prefix=prefix, after=after, limit=limit + 1)
+        return await self.views(tenant, names[:limit]), names[limit - 1] if len(names) > limit else None
+
+    async def views(self, tenant: str, names: list[str]) -> list[QueueView]:
+        """Of those that there are."""
+        by_name: dict[str, list[QueueView]] = {}
+        for views in await self._ask_all(QUEUE_VIEWS, tenant, names):
+            for view in views:
+                by_name.setdefault(view.name, []).append(view)
+        return [_summed(by_name[name]) async for some in in_slices(names, _LOADS_AT_ONCE) for name in some if name in by_name]
+
+    async def _views_here(self, tenant: str, names: Sequence[str]) -> list[QueueView]:
+        queues = [queue for name in names if (queue := self._dispatcher.queues.get(tenant, name)) is not None]
+        return [await self._view(queue) async for some in in_slices(queues, _VIEWS_AT_ONCE) for queue in some]
+
+    async def _view(self, queue: QueueMemory) -> QueueView:
+        now_ms = self._clock.wall_ms()
+        starts, first_at_ms = queue.activity.starts.read(now_ms)
+        return QueueView(
+            queue.name, now_ms, queue.settings, self._dispatcher.depth(queue), await self._load(queue, now_ms),
+            queue.activity.lateness.quantiles(now_ms), starts * 1000 / max(now_ms - first_at_ms, _RATE_SPAN_MS_MIN),
+        )  # fmt: skip
+
+    async def _names_here(self, tenant: str, prefix: str, after: str, limit: int) -> list[str]:
+        names = (queue.name for queue in self._dispatcher.queues.of_tenant(tenant) if queue.name > after)
+        return sorted(name for name in names if name.startswith(prefix))[:limit]
+
+    # Changes, at the leader of the meta group.
+
+    async def put(self, tenant: str, queue: str, settings: QueueSettings, *, author: Author = NOBODY) -> QueueView:
+        return await self._change(tenant, queue, PutQueue(tenant, queue, encode_row(settings), author))
+
+    async def pause(self, tenant: str, queue: str, paused: bool, *, author: Author = NOBODY, note: str = "") -> QueueView:
+        return await self._change(tenant, queue, PauseQueue(tenant, queue, paused, author, note))
+
+    async def _change(self, tenant: str, queue: str, command: AnyCommand) -> QueueView:
+        self.note(tenant, queue)
+        await self._leaders.propose([(keys.META_GROUP, command)])
+        row = self._store.get(keys.META, keys.queue_row_key(tenant, queue))
+        # The change is made, and is not refused because somebody cannot say how many jobs there are: they are counted where that is known.
+        view = await self.glance(tenant, queue)
+        if row is None or view is None:
+            raise NotFound(f"no queue {queue}")
+        # The other nodes learn it by their replica of the meta group, within a moment; the caller sees it now.
+        return replace(view, settings=decode_queue(row))
+
+
+def worst_quantiles(parts: Iterable[Quantiles | None]) -> Quantiles | None:
+    known = [part for part in parts if part is not None]
+    return (max(p50 for p50, _ in known), max(p99 for _, p99 in known)) if known else None
+
+
+def _summed(views: Sequence[QueueView]) -> QueueView:
+    """One queue as all leaders see their part of it. The quantiles of lateness are those of the worst part."""
+    if len(views) == 1:
+        return views[0]
+    depth: dict[Status, tuple[int, int, int]] = {}
+    for view in views:
+        for status, counts in view.depth.items():
+            before = depth.get(status, (0, 0, 0))
+            depth[status] = (before[0] + counts[0], before[1] + counts[1], before[2] + counts[2])
+    for view in views[1:]:
+        views[0].load.add(view.load)
+    lateness = worst_quantiles(view.lateness for view in views)
+    return replace(views[0], depth=depth, lateness=lateness, starts_per_s=sum(view.starts_per_s for view in views))

@@ -1,0 +1,442 @@
+"""Schedules: definitions in, occurrences computed beside them, runs and records out.
+
+All but `page` and `preview` is done by the node that leads the schedule's group; elsewhere it raises `NotLeader`, and nothing has happened.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Final
+
+import structlog
+from msgspec.structs import replace
+
+from wheelsched.contract.problem import refusal
+from wheelsched.core import limits
+from wheelsched.core.clock import Clock, Rng
+from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable
+from wheelsched.core.ids import group_of, keyed_run_id, new_run_id, new_schedule_id
+from wheelsched.cron import Timing
+from wheelsched.cron.words import in_words
+from wheelsched.dispatch import Dispatcher
+from wheelsched.engine.schedules import OCCURRENCE_DUE, OUTDATED, backfill_room
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import Leaders
+from wheelsched.leaders.pages import Room, merged
+from wheelsched.model import keys
+from wheelsched.model.audit import NOBODY, Author
+from wheelsched.model.commands import (
+    AnyCommand,
+    Backfill,
+    Cancel,
+    DropSchedule,
+    PauseSchedule,
+    PutSchedule,
+    Reply,
+    RunNow,
+    StartRun,
+    Update,
+)
+from wheelsched.model.flows import task_queues
+from wheelsched.model.rows import JobState, decode_course, decode_definition, decode_skip, decode_state, encode_row
+from wheelsched.model.schedules import Course, Definition, NextRun, SkipRow, Successor, same_timing
+from wheelsched.replica import RaftReplicas
+from wheelsched.store import Store
+from wheelsched.work.forecast import MINUTE_MS, due_in_minute
+from wheelsched.work.recent_runs import recent_runs
+from wheelsched.work.views import BackfillCounts, JobRecord, Preview, RunPage, ScheduleRecord
+
+# The year 9998 ends here: a zone's clock may be a day ahead, and after 9999 there is no way to write an instant (RFC 3339).
+SHOWN_MS_MAX: Final = 253_370_764_799_999
+# Fewer jobs in a minute than this are no crowd; rows looked at to tell.
+CROWD_MIN: Final = 10_000
+CROWD_LOOK_MIN: Final = 2_000
+# Thousands of schedules are made for the same minute: it is looked at once in a while.
+CROWD_KEPT_MS: Final = 10_000
+CROWDS_MAX: Final = 10_000
+# A command whose schedule changed under it is computed again; each time somebody else got on.
+TRIES_MAX: Final = 50
+# One backfill call: an hour of a schedule that runs every second is 3,600.
+BACKFILL_MAX: Final = 100_000
+_BACKFILL_SLICE: Final = 50
+_SCAN: Final = 200
+# With its recent runs, and words that are not known yet, a schedule takes a millisecond.
+_RECORDS_AT_ONCE: Final = 4
+
+log = structlog.get_logger()
+
+Propose = Callable[[int, AnyCommand], Awaitable[Reply]]
+
+LIST_SCHEDULES: Call[tuple[list[ScheduleRecord], str | None]] = Call(
+    "list_schedules", tuple[str, list[int], str, str, str, int, int], tuple[list[ScheduleRecord], str | None], is_safe=True
+)
+
+
+class Schedules:
+    """A definition is checked by `preview`, which raises `InvalidSchedule` (pointers from /cron, /time_zone … on); `put` relies on it."""
+
+    def __init__(
+        self,
+        store: Store,
+        replicas: RaftReplicas,
+        dispatcher: Dispatcher,
+        leaders: Leaders,
+        clock: Clock,
+        rng: Rng,
+        propose: Propose,
+        *,
+        group_count: int,
+        record_queue: Callable[[str, str], None],
+        complete: Callable[[JobState], JobRecord | None],
+    ) -> None:
+        """`propose(group, command)` returns when the command is applied; `complete` makes the whole job of a state row."""
+        self._store = store
+        self._replicas = replicas
+        self._leaders = leaders
+        self._dispatcher = dispatcher
+        self._timetable = dispatcher.timetable
+        self._clock = clock
+        self._rng = rng
+        self._propose = propose
+        self._group_count = group_count
+        self._record_queue = record_queue
+        self._complete = complete
+        self._crowd_look = max(CROWD_LOOK_MIN, CROWD_MIN // group_count)
+        self._crowds: dict[tuple[int, int], tuple[int, int]] = {}  # (group, minute) -> (looked at, mono ms; jobs due)
+        leaders.serve(LIST_SCHEDULES, self._page_here)
+
+    # Definitions.
+
+    def preview(self, definition: Definition, *, after_ms: int, count: int) -> Preview:
+        zone = self._timetable.zone(definition)
+        # What cannot be written is not shown.
+        runs = [at_ms for at_ms in self._timetable.timing(definition).upcoming(after_ms, count) if at_ms <= SHOWN_MS_MAX]
+        advice = self._timetable.advice(definition, self._clock.wall_ms())
+        if runs:
+            advice += self._crowd(definition, runs[0])
+        local = () if zone is None else tuple(zone.local_text(at_ms) for at_ms in runs)
+        return Preview(tuple(runs), local, advice)
+
+    def _crowd(self, definition: Definition, at_ms: int) -> tuple[str, ...]:
+        """A warning where the next run joins many others; estimated from one group, which holds a fair sample of all."""
+        at_ms += definition.offset_ms
+        group = self._group(definition.tenant, definition.name)
+        place = (group, at_ms // MINUTE_MS)
+        looked_ms, count = self._crowds.get(place, (-CROWD_KEPT_MS, 0))
+        if self._clock.mono_ms() - looked_ms >= CROWD_KEPT_MS:
+            count = due_in_minute(self._store, group, at_ms, most=self._crowd_look)
+            if len(self._crowds) >= CROWDS_MAX:
+                self._crowds.clear()
+            self._crowds[place] = (self._clock.mono_ms(), count)
+        if count * self._group_count < CROWD_MIN:
+            return ()
+        more = "more than " if count >= self._crowd_look else "about "
+        return (f"{more}{count * self._group_count:,} jobs are due in the minute of its next run; jitter_s or another minute spreads them",)
+
+    async def put(
+        self, definition: Definition, *, create: bool = False, if_version: int = 0, paused: bool | None = None, author: Author = NOBODY
+    ) -> tuple[ScheduleRecord, bool]:
+        """Create or replace; True where it was created. `paused` None: as it is. `schedule_id`, `version`, times and `paused` of the
+        definition are the node's. Raises NameTaken (`create`), VersionMismatch, IdempotencyKeyReused; NotFound with `if_version`."""
+        tenant, name = definition.tenant, definition.name
+        for queue in (definition.queue, *task_queues(definition.spec)):
+            self._record_queue(tenant, queue)
+        definition = replace(definition, schedule_id=new_schedule_id(tenant, name, self._rng))
+        group = self._group(tenant, name)
+
+        def command() -> PutSchedule:
+            found = self._timetable.read(group, tenant, name)
+            following = self._first_run(definition, found)
+            left_out = None if found is None else self._left_out_by_pause(*found, definition)
+            flag = -1 if paused is None else int(paused)
+            return PutSchedule(encode_row(definition), following, create, if_version, flag, author, left_out)
+
+        reply = await self._settle(tenant, name, command)
+        return self._required(tenant, name), reply.count == 1
+
+    def _first_run(self, definition: Definition, found: tuple[Definition, Course] | None) -> NextRun:
+        """The occurrence that a definition begins with, or goes on with where it replaces one."""
+        now_ms = self._clock.wall_ms()
+        if found is None:
+            return self._with_stretch(definition, self._timetable.next_run(definition, now_ms, check=False))
+        existing, course = found
+        definition = replace(definition, schedule_id=existing.schedule_id)
+        after_ms = now_ms
+        if same_timing(existing, definition):
+            after_ms = self._timetable.last_started(definition, now_ms + 1)
+            if course.next_at_ms != -1:
+                after_ms = min(after_ms, course.next_at_ms - 1)  # it may have come, and be yet to start
+            # What was run or cancelled ahead of its time stays so, whatever else changes.
+            after_ms = max(after_ms, course.decided_ms)
+        return self._with_stretch(definition, self._timetable.next_run(definition, after_ms, besides=course.next_job))
+
+    def _with_stretch(self, definition: Definition, first: NextRun) -> NextRun:
+        return first if first.at_ms == -1 else replace(first, before_ms=self._timetable.timing(definition).stretch_from(first.at_ms))
+
+    def _left_out_by_pause(self, existing: Definition, course: Course, wanted: Definition) -> tuple[int, int, int] | None:
+        """(first, last, count) of what was to start since a schedule stands still; None where it does not, or there was nothing."""
+        if not existing.paused:
+            return None
+        if same_timing(existing, wanted):
+            # What is yet to start by the new jitter or window is what it goes on with.
+            existing = replace(wanted, schedule_id=existing.schedule_id)
+        over_ms = self._timetable.last_started(existing, self._clock.wall_ms() + 1)
+        if over_ms <= course.decided_ms:
+            return None
+        timing = self._timetable.timing(existing)
+        return timing.next_after(course.decided_ms), over_ms, timing.count(course.decided_ms + 1, over_ms + 1)
+
+    async def read(self, tenant: str, name: str) -> ScheduleRecord | None:
+        await self._replicas.read_barrier(self._group(tenant, name))
+        return self._read(tenant, name)
+
+    def _read(self, tenant: str, name: str) -> ScheduleRecord | None:
+        found = self._timetable.read(self._group(tenant, name), tenant, name)
+        return None if found is None else self._record(*found)
+
+    def _required(self, tenant: str, name: str) -> ScheduleRecord:
+        record = self._read(tenant, name)
+        if record is None:
+            raise _no_schedule(name)
+        return record
+
+    def _record(self, definition: Definition, course: Course, recent: int = 0) -> ScheduleRecord:
+        last_run = None
+        if course.last_job:
+            row = self._store.get(keys.STATE, keys.state_key(group_of(course.last_job, self._group_count), course.last_job))
+            last_run = None if row is None else self._complete(decode_state(row))
+        preview = self.preview(definition, after_ms=self._clock.wall_ms(), count=limits.NEXT_RUNS)
+        if definition.paused:
+            preview = Preview((), (), preview.warnings)
+        elif course.next_at_ms != -1 and (not preview.next_runs or course.next_at_ms != preview.next_runs[0]):
+            preview = self._from_next(definition, course, preview)
+        timing, runs = self._timetable.timing(definition), []
+        if recent:
+            group = self._group(definition.tenant, definition.name)
+            runs = recent_runs(self._store, self._complete, group, course.schedule_id, timing, now_ms=self._clock.wall_ms(), count=recent)
+        return ScheduleRecord(definition, course, preview, last_run, in_words(timing), runs)
+
+    def _from_next(self, definition: Definition, course: Course, preview: Preview) -> Preview:
+        """The next runs begin with the occurrence that waits: one before it was taken away, or it is due this very moment."""
+        rest = self.preview(definition, after_ms=course.next_at_ms, count=limits.NEXT_RUNS - 1)
+        zone = self._timetable.zone(definition)
+        local = () if zone is None else (zone.local_text(course.next_at_ms), *rest.local)
+        return Preview((course.next_at_ms, *rest.next_runs), local, preview.warnings)
+
+    async def drop(self, tenant: str, name: str, *, author: Author = NOBODY) -> None:
+        """Raises NotFound."""
+        await self._settle(tenant, name, lambda: DropSchedule(tenant, name, author))
+
+    async def pause(self, tenant: str, name: str, paused: bool, *, note: str = "", author: Author = NOBODY) -> ScheduleRecord:
+        """Raises NotFound."""
+        group = self._group(tenant, name)
+
+        def command() -> PauseSchedule:
+            found = self._timetable.read(group, tenant, name)
+            if paused or found is None or not found[0].paused:
+                return PauseSchedule(tenant, name, paused, author=author, note=note)
+            following = self._first_run(found[0], found)
+            return PauseSchedule(tenant, name, False, found[0].version, following, self._left_out_by_pause(*found, found[0]), author)
+
+        await self._settle(tenant, name, command)
+        return self._required(tenant, name)
+
+    async def page(
+        self, tenant: str, *, queue: str = "", prefix: str = "", after: str, limit: int, recent: int = 0
+    ) -> tuple[list[ScheduleRecord], str | None]:
+        """By name from the first after `after`, of one queue and with one beginning where these are not empty; the name to go on after,
+        None at the end. Each has its last `recent` runs."""
+        pages = await self._leaders.ask_all(LIST_SCHEDULES, lambda groups: (tenant, groups, queue, prefix, after, limit, recent))
+        return merged(pages, lambda record: record.definition.name, limit)
+
+    async def _page_here(
+        self, tenant: str, groups: Sequence[int], queue: str, prefix: str, after: str, limit: int, recent: int
+    ) -> tuple[list[ScheduleRecord], str | None]:
+        """The same of groups that are led here: at most `limit`, or as many as one answer holds."""
+        self._leaders.require(*groups)
+        sources = [self._definitions(group, tenant, prefix, after) for group in groups]
+        records: list[ScheduleRecord] = []
+        room = Room()
+        for looked_at, definition in enumerate(heapq.merge(*sources, key=lambda definition: definition.name)):
+            if looked_at % 100 == 99:
+                await asyncio.sleep(0)
+            if queue and definition.queue != queue:
+                continue
+            row = self._store.get(keys.SCHEDULES, keys.course_key(self._group(tenant, definition.name), tenant, definition.name))
+            if row is None:
+                continue
+            if len(records) == limit or not room.takes(record := self._record(definition, decode_course(row), recent)):
+                return records, records[-1].definition.name
+            records.append(record)
+            if len(records) % _RECORDS_AT_ONCE == 0:
+                await asyncio.sleep(0)
+        return records, None
+
+    def _definitions(self, group: int, tenant: str, prefix: str, after: str) -> Iterator[Definition]:
+        wanted = keys.definition_key(group, tenant, prefix)
+        start = keys.definition_key(group, tenant, after) + b"\0" if after else wanted
+        while rows := self._store.scan(keys.SCHEDULES, start, keys.prefix_end(wanted), _SCAN):
+            for _, row in rows:
+                yield decode_definition(row)
+            if len(rows) < _SCAN:
+                return
+            start = rows[-1][0] + b"\0"
+
+    # Runs.
+
+    async def start_run(
+        self,
+        tenant: str,
+        name: str,
+        *,
+        run_at_ms: int,
+        delay_ms: int,
+        payload: bytes | None,
+        key: str,
+        fingerprint: bytes,
+        actor: str,
+        interval: tuple[int, int] = (-1, -1),
+        payload_ref: str = "",
+        traceparent: str = "",
+    ) -> Reply:
+        """A run by hand (`run_at_ms` -1: after the delay). Refusals: not-found, concurrency-limit, idempotency-key-reused."""
+        job_id = keyed_run_id(tenant, name, key) if key else new_run_id(tenant, name, self._clock.wall_ms(), self._rng)
+        command = StartRun(
+            job_id, tenant, name, run_at_ms, delay_ms, payload, fingerprint if key else b"", actor, interval, payload_ref, traceparent
+        )
+        return await self._propose(self._group(tenant, name), command)
+
+    async def backfill(
+        self, tenant: str, name: str, *, from_ms: int, to_ms: int, dry_run: bool = False, author: Author = NOBODY
+    ) -> BackfillCounts:
+        """A run for each occurrence in [from, to) without a job. Raises NotFound, or InvalidRequest for a range too large."""
+        group = self._group(tenant, name)
+        totals = [0, 0, 0]
+        done_ms = from_ms - 1
+        tries = 0
+        while True:
+            found = self._timetable.read(group, tenant, name)
+            if found is None:
+                raise _no_schedule(name)
+            definition, _ = found
+            timing = self._timetable.timing(definition)
+            until_ms = min(to_ms, self._clock.wall_ms() + 1)
+            if done_ms < from_ms and (count := timing.count(from_ms, until_ms)) > BACKFILL_MAX:
+                detail = f"the range holds {count} occurrences, above {BACKFILL_MAX}; backfill it in parts"
+                raise InvalidRequest(detail, errors=({"pointer": "/to", "detail": detail},))
+            if dry_run:
+                return await self._count_backfill(*found, from_ms, until_ms)
+            instants = self._slice(timing, from_ms, done_ms, until_ms)
+            if not instants:
+                return BackfillCounts(*totals)
+            reply = await self._propose(group, Backfill(tenant, name, definition.version, instants, author))
+            if reply.refusal == OUTDATED and tries < TRIES_MAX:
+                tries += 1
+                continue
+            if reply.refusal:
+                raise refusal(reply)
+            totals = [total + part for total, part in zip(totals, reply.counts, strict=True)]
+            if totals[0]:
+                author = NOBODY  # it is on record
+            done_ms = instants[-1][0]
+
+    async def _count_backfill(self, definition: Definition, course: Course, from_ms: int, until_ms: int) -> BackfillCounts:
+        timing = self._timetable.timing(definition)
+        existing, done_ms = 0, from_ms - 1
+        while instants := self._slice(timing, from_ms, done_ms, until_ms):
+            existing += sum(self._timetable.has_job(definition, at_ms) for at_ms, _, _ in instants)
+            done_ms = instants[-1][0]
+            await asyncio.sleep(0)
+        wanted = timing.count(from_ms, until_ms) - existing
+        created = backfill_room(definition, course, wanted)
+        return BackfillCounts(created, wanted - created, existing)
+
+    @staticmethod
+    def _slice(timing: Timing, from_ms: int, done_ms: int, until_ms: int) -> list[tuple[int, int, str]]:
+        """The next instants with the intervals they cover, each from the occurrence before."""
+        runs = [at_ms for at_ms in timing.upcoming(done_ms, _BACKFILL_SLICE) if at_ms < until_ms]
+        if not runs:
+            return []
+        before_ms = timing.stretch_from(runs[0])
+        return [(at_ms, start_ms, timing.nominal(at_ms)) for at_ms, start_ms in zip(runs, [before_ms, *runs], strict=False)]
+
+    async def runs(self, tenant: str, name: str, *, cursor: bytes | None, limit: int) -> RunPage | None:
+        """None: no such schedule."""
+        group = self._group(tenant, name)
+        found = self._timetable.read(group, tenant, name)
+        if found is None:
+            return None
+        schedule_id = found[0].schedule_id
+        prefix = keys.runs_prefix(group, schedule_id)
+        end = prefix + cursor if cursor else keys.prefix_end(prefix)
+        rows = self._store.scan_back(keys.SCHEDULES, prefix, end, limit)
+        jobs: list[JobRecord] = []
+        is_last = len(rows) < limit
+        room = Room()
+        for place, (key, _) in enumerate(rows):
+            state_row = self._store.get(keys.STATE, keys.state_key(group, keys.parse_run_key(key)[1]))
+            record = None if state_row is None else self._complete(decode_state(state_row))
+            if record is None:
+                continue
+            if not room.takes(record):
+                rows, is_last = rows[:place], False
+                break
+            jobs.append(record)
+        from_ms = 0 if is_last else keys.parse_run_key(rows[-1][0])[0]
+        to_ms = int.from_bytes(cursor[:8], "big") if cursor else 2**62
+        return RunPage(jobs, self._skips(group, schedule_id, from_ms, to_ms), None if is_last else rows[-1][0][len(prefix) :])
+
+    def _skips(self, group: int, schedule_id: bytes, from_ms: int, to_ms: int) -> list[SkipRow]:
+        """Records that begin in [from, to), newest first; there are at most some thousand."""
+        start, end = keys.skip_key(group, schedule_id, from_ms), keys.skip_key(group, schedule_id, to_ms)
+        return [decode_skip(row) for _, row in reversed(self._store.scan(keys.SCHEDULES, start, end, 2_000))]
+
+    # Commands on a job that may be a schedule's next occurrence.
+
+    async def change_job(self, command: Cancel | RunNow | Update) -> Reply:
+        """Propose it with the successor of the occurrence it takes away, where it does."""
+        group = group_of(command.job_id, self._group_count)
+        reply = await self._propose(group, command)
+        for _ in range(TRIES_MAX):
+            if reply.refusal != OUTDATED:
+                return reply
+            successor = self._successor(group, reply.state)
+            reply = await self._propose(group, replace(command, successor=successor))
+        raise _busy()
+
+    def _successor(self, group: int, state: JobState | None) -> Successor | None:
+        if state is None or state.run is None:
+            return None
+        found = self._timetable.read(group, state.tenant, state.run.schedule)
+        if found is None or found[1].next_at_ms == -1:
+            return None
+        definition, course = found
+        return Successor(definition.version, course.next_at_ms, self._timetable.next_run(definition, course.next_at_ms))
+
+    # Shared.
+
+    def _group(self, tenant: str, name: str) -> int:
+        return self._dispatcher.group_of_schedule(tenant, name)
+
+    async def _settle(self, tenant: str, name: str, command: Callable[[], AnyCommand]) -> Reply:
+        """Propose what `command` computes, again and again while the schedule moves on under it."""
+        group = self._group(tenant, name)
+        for _ in range(TRIES_MAX):
+            reply = await self._propose(group, command())
+            if reply.refusal == OCCURRENCE_DUE:
+                await self._dispatcher.occurrences.decide_now(tenant, name)
+            elif reply.refusal != OUTDATED:
+                if reply.refusal:
+                    raise refusal(reply)
+                return reply
+        raise _busy()
+
+
+def _busy() -> Unavailable:
+    return Unavailable("the schedule changes faster than this call could follow; try again in a moment", retry_after_s=1)
+
+
+def _no_schedule(name: str) -> NotFound:
+    return NotFound(f"no schedule {name}")

@@ -1,0 +1,165 @@
+"""The time-zone data a node computes by, and the occurrences that wait: they follow it.
+
+Each node reads the data for itself and moves what waits in the groups it leads. Whoever comes to lead a group looks through it once, for
+the node before may have had older data. So nodes can be given new data one by one or all at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Final
+
+import structlog
+
+from wheelsched.core.errors import InvalidSchedule, OutcomeUnknown, Unavailable
+from wheelsched.cron import ZoneData
+from wheelsched.dispatch import Dispatcher
+from wheelsched.model import keys
+from wheelsched.model.commands import AnyCommand, Reply, Rezone
+from wheelsched.model.rows import decode_course
+from wheelsched.model.schedules import Course
+from wheelsched.store import Store
+from wheelsched.work.views import ZonesReloaded
+
+# An installer writes file by file: data that is the same after this long is complete.
+SETTLE_S: Final = 2.0
+# A command whose schedule changed under it is computed again; each time somebody else got on.
+_TRIES_MAX: Final = 50
+_SCAN: Final = 200
+
+log = structlog.get_logger()
+
+
+class Zones:
+    """Keeps a node's timetable and the waiting occurrences of its groups by the newest data."""
+
+    def __init__(
+        self,
+        store: Store,
+        dispatcher: Dispatcher,
+        propose: Callable[[int, AnyCommand], Awaitable[Reply]],
+        read: Callable[[], ZoneData],
+        *,
+        interval_s: float,
+    ) -> None:
+        """`propose(group, command)` returns when the command is applied; `read` gives the data as it is installed now."""
+        self._store = store
+        self._timetable = dispatcher.timetable
+        self._led = dispatcher.led
+        self._propose = propose
+        self._read = read
+        self._interval_s = interval_s
+        self._turn = asyncio.Lock()
+        # Led groups to be looked through, and whether other rules count there whatever their version says.
+        self._unseen: dict[int, bool] = {}
+
+    @property
+    def version(self) -> str:
+        return self._timetable.zones.version
+
+    @property
+    def is_followed(self) -> bool:
+        """Every group that is led here was looked through."""
+        return not self._unseen and not self._turn.locked()
+
+    def on_lead(self, group: int) -> None:
+        # Only a newer version recomputes then, so that nodes with different ones do not take turns.
+        self._unseen[group] = False
+
+    def on_follow(self, group: int) -> None:
+        self._unseen.pop(group, None)
+
+    async def run(self) -> None:
+        """Look for newer data, and through groups that were won since, until cancelled."""
+        while True:
+            async with self._turn:
+                await self._follow()
+            await asyncio.sleep(self._interval_s)
+            try:
+                await self._look()
+            except (OSError, ValueError) as error:
+                log.warning("zones_unreadable", error=str(error), remedy="repair the time-zone data; the one in memory stays in use")
+
+    async def reload(self) -> ZonesReloaded:
+        """Use the data as it is installed now, be it an older version or a patched one. Raises `Unavailable` where it cannot be read."""
+        try:
+            fresh = await asyncio.to_thread(self._read)
+        except (OSError, ValueError) as error:
+            detail = f"the time-zone data cannot be read ({error}); repair it, the one in memory stays in use"
+            raise Unavailable(detail, retry_after_s=60) from error
+        async with self._turn:
+            self._use(fresh)
+            return await self._follow()
+
+    async def _look(self) -> None:
+        if await asyncio.to_thread(self._timetable.zones.is_current):
+            return
+        fresh = await asyncio.to_thread(self._read)
+        await asyncio.sleep(SETTLE_S)
+        if await asyncio.to_thread(fresh.is_current):
+            async with self._turn:
+                self._use(fresh)
+
+    def _use(self, zones: ZoneData) -> None:
+        self._timetable.use(zones)
+        self._unseen = dict.fromkeys(self._led, True)
+        log.info("zones_loaded", version=zones.version)
+
+    async def _follow(self) -> ZonesReloaded:
+        """Move what waits by other rules in the groups not yet looked through."""
+        changed: dict[str, None] = {}
+        moved = 0
+        for group, forced in list(self._unseen.items()):
+            if self._unseen.pop(group, None) is None:
+                continue  # lost meanwhile
+            try:
+                async for tenant, name, course in self._courses(group):
+                    if self._is_affected(course, forced=forced):
+                        changed[course.zone] = None
+                        moved += await self._rezone(group, tenant, name)
+            except (Unavailable, OutcomeUnknown, OSError, ValueError) as error:
+                # Led elsewhere by now: then that node looks. Else again with the next look; what was moved stays so.
+                if group in self._led:
+                    self._unseen.setdefault(group, forced)
+                    log.warning("zones_not_followed", group=group, error=str(error), remedy="none: it is tried again")
+        if moved:
+            log.info("occurrences_moved", version=self.version, zones=sorted(changed), moved=moved)
+        return ZonesReloaded(self.version, tuple(sorted(changed)), moved)
+
+    async def _courses(self, group: int) -> AsyncIterator[tuple[str, str, Course]]:
+        prefix = keys.courses_prefix(group)
+        start = prefix
+        while rows := self._store.scan(keys.SCHEDULES, start, keys.prefix_end(prefix), _SCAN):
+            for key, row in rows:
+                yield *keys.parse_schedule_key(key), decode_course(row)
+            start = rows[-1][0] + b"\0"
+            await asyncio.sleep(0)
+
+    def _is_affected(self, course: Course, *, forced: bool) -> bool:
+        if not course.zone_version or course.next_at_ms == -1:
+            return False
+        zones = self._timetable.zones
+        if not forced and zones.version <= course.zone_version:
+            return False
+        if course.zone not in zones.names:
+            log.error("zone_unknown", zone=course.zone, version=zones.version, remedy="install time-zone data that has it")
+            return False
+        return zones.zone(course.zone).digest != course.zone_digest
+
+    async def _rezone(self, group: int, tenant: str, name: str) -> bool:
+        """Move a schedule's waiting occurrence to its instant by the data now in use; whether it moved."""
+        for _ in range(_TRIES_MAX):
+            found = self._timetable.read(group, tenant, name)
+            if found is None or found[0].paused or found[1].next_at_ms == -1:
+                return False
+            definition, course = found
+            try:
+                following = self._timetable.next_run(definition, course.decided_ms, besides=course.next_job)
+            except InvalidSchedule as error:  # accepted once, by a release whose grammar this one lacks
+                log.error("occurrence_not_moved", schedule=name, error=str(error), remedy="run the newest release on all nodes")
+                return False
+            reply = await self._propose(group, Rezone(tenant, name, definition.version, course.next_at_ms, following))
+            if not reply.refusal:  # else it has moved on
+                return not reply.replayed
+        raise Unavailable(f"schedule {name} changes faster than its zone could follow", retry_after_s=1)
