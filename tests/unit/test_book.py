@@ -8,10 +8,13 @@ import pytest
 from builders import GROUP, NOW_MS, a_create, an_id
 from engine_model import merged, random_stories
 
+from wheelsched.core.ids import group_of
 from wheelsched.core.invariants import InvariantBroken
+from wheelsched.dispatch.found import find
 from wheelsched.engine import book
 from wheelsched.model import keys
 from wheelsched.model.commands import COMMAND_VERSION, Claim, EntryPayload, Fire, decode_entry, encode_entry
+from wheelsched.model.rows import TIMER
 from wheelsched.raft import EntryKind, HardState, make_entry
 from wheelsched.replica.applying import Applier, Member, ToApply
 from wheelsched.store.memory import MemoryStore
@@ -81,3 +84,16 @@ def test_it_keeps_its_bounds_and_makes_room_in_time(monkeypatch: pytest.MonkeyPa
     for second in range(10):
         group.apply(EntryPayload(COMMAND_VERSION, NOW_MS + second * 1_000, []))
     assert pages and group.applier.book.room_bytes > 0
+
+
+def test_it_keeps_its_bounds_where_jobs_are_found_and_never_claimed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As a backlog is whose target is down, or whose schedule is at its cap."""
+    group = Group()
+    creates = [create for number in range(400) if group_of((create := a_create(str(number))).job_id, 4) == GROUP]
+    group.apply(EntryPayload(COMMAND_VERSION, NOW_MS, creates))
+    monkeypatch.setattr(book, "BYTES_MAX", 10_000)
+    assert len(creates) > 50
+    cold = book.Book()
+    for serial in group.applier.book.by_serial:
+        found, _, stale = find(group.store, cold, [(0, TIMER.pack(NOW_MS, serial, 1, 0))], 4)
+        assert found and not stale and len(cold.pages) < 13

@@ -42,6 +42,8 @@ Records = Sequence[tuple[int, bytes]]  # by lane, packed
 
 def find(store: Store, book: Book, taken: Records, group_count: int) -> tuple[dict[int, list[Found]], list[Found], int]:
     """(the jobs of reserved records by group, those that are runs of schedules, how many records are stale: their rows are gone)."""
+    # Jobs that are found and put aside make no entry, which would trim it. First, for a page that went later would pass for a stale record.
+    book.trim()
     if seeks := seeks_of(taken, book.by_serial, group_count):
         book.add_rows(store, store.find(keys.JOBS, seeks))
     return found_in(taken, book.by_serial, group_count, Found)

@@ -1,10 +1,11 @@
-"""The book: jobs that are about to run, or run, with their states decoded and their rows at hand.
+"""The book: a write-through cache of jobs that are about to run, or run. A page is one job: its state decoded, and its row.
 
 A job is claimed and ended from its page, so neither reads the store. The book decides nothing: replicas may hold different pages, and any
 page may be dropped at any time between entries.
 
 `book_agrees`: a page is what the store holds. `Transaction` keeps it so: a new state goes onto the page, and whoever writes a job's row
-drops it. Where rows are replaced behind its back, as by a snapshot, the book is cleared.
+drops it; `Runs` in `native/rows.pyx` does the same by itself. Where rows are replaced behind its back, as by a snapshot, the book is
+cleared. A leader also reads pages in between entries: `dispatch/loader.py` ahead of time, `dispatch/found.py` for a claim.
 """
 
 from __future__ import annotations
@@ -69,12 +70,20 @@ class Book:
             self.by_serial.pop(page.state.serial, None)
             self.room_bytes += PAGE_BYTES + len(page.row)
 
-    def trim(self, now_ms: int) -> None:
-        """Keep the bounds."""
-        while self.room_bytes < (ROOM_BYTES - BYTES_MAX if self._aged_s == now_ms // 1_000 else 1) and self.pages:
+    def age(self, now_ms: int) -> None:
+        """Where there is no room for new jobs, make some, once a second."""
+        if self.room_bytes <= 0 and self._aged_s != now_ms // 1_000:
             self._aged_s = now_ms // 1_000
-            for job_id in [*islice(self.pages, AGED_PAGES)]:
-                self.drop(job_id)
+            self._drop_oldest()
+
+    def trim(self) -> None:
+        """Come back under `BYTES_MAX`. For whoever adds pages without asking for room, at a moment when none is counted on."""
+        while ROOM_BYTES - self.room_bytes > BYTES_MAX:
+            self._drop_oldest()
+
+    def _drop_oldest(self) -> None:
+        for job_id in [*islice(self.pages, AGED_PAGES)]:
+            self.drop(job_id)
 
     def clear(self) -> None:
         self.pages.clear()

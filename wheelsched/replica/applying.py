@@ -99,5 +99,6 @@ class Applier:
             member.counts.clear()
         done = member.machine.apply(member.state, txn, entry)
         txn.finish()
-        self.book.trim(entry.stamp_ms)
+        self.book.age(entry.stamp_ms)
+        self.book.trim()
         return done
