@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import Counter
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.harness.callers import open_callers
 from tests.harness.http import call, end
 from tests.harness.socket_cluster import SocketCluster, cluster_of, in_memory
 from wheelsched.contract import problem
@@ -295,3 +297,11 @@ async def test_a_cap_counts_what_ran_before_it_and_who_waits_is_served_when_it_g
             assert not waiting.done()
             await limit(cluster, **after)
             assert len((await waiting)["jobs"]) == 1
+
+
+async def test_a_count_ages_by_a_virtual_clock_too(tmp_path: Path) -> None:
+    async with open_callers(tmp_path) as api:
+        await api.ok("PUT", "/v1/tenants/default", {"max_pending": 1})
+        await api.ok("POST", "/v1/jobs", JOB)
+        await api.ok("POST", "/v1/clock:advance", {"by_s": 1})
+        assert (await api.call("POST", "/v1/jobs", JOB)).status == 429

@@ -628,6 +628,7 @@ class Node:
             for at_ms in self._feed_upkeep.stops(to_ms):
                 await self._go_to(clock, at_ms)
                 await self._feed_upkeep.turn()
+            self.quotas.forget_counts()
             self._store.write({keys.RAFT_META: {self.CLOCK_KEY: clock.wall_ms().to_bytes(8, "big")}})
             await self._store.sync()
             return clock.wall_ms()

@@ -120,6 +120,10 @@ class Quotas:
         for queue in self._dispatcher.queues.cap_tenant(tenant, row.max_concurrency):
             self._dispatcher.claims.serve(queue)
 
+    def forget_counts(self) -> None:
+        """A virtual clock has moved: they are older than real time tells."""
+        self._counts.clear()
+
     # New jobs.
 
     async def admit(self, tenant: str, count: int) -> None:
