@@ -424,3 +424,8 @@ async def test_a_claim_that_is_refused_ends_nothing(other: bytes) -> None:
         body = b'{"completions":[{"token":"%b","outcome":"succeeded"}],%b}' % (job["lease_token"].encode(), other)
         assert (await api.call("POST", "/v1/queues/mail:claim", body)).status == 400
         assert (await api.call("GET", f"/v1/jobs/{job['job_id']}")).json["status"] == "RUNNING"
+
+
+async def test_a_claim_without_ends_is_no_batch_and_may_not_be_as_large() -> None:
+    async with serving() as api:
+        assert (await api.call("POST", "/v1/queues/mail:claim", b"{%b}" % (b" " * 2**20))).status == 413

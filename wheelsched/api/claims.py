@@ -15,7 +15,8 @@ from wheelsched.api.attempts import End
 from wheelsched.api.request import Request, Response
 from wheelsched.contract import shapes
 from wheelsched.contract.shapes import given, ms_of
-from wheelsched.core.errors import Unauthenticated, Unavailable, WheelschedError
+from wheelsched.core.errors import PayloadTooLarge, Unauthenticated, Unavailable, WheelschedError
+from wheelsched.core.limits import REQUEST_BYTES_MAX
 from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
@@ -42,6 +43,8 @@ async def claim_queues(node: Node, request: Request) -> Response:
 
 
 async def _claim(node: Node, request: Request, queues: Sequence[str], model: shapes.ClaimRequest, ends: list[End]) -> Response:
+    if not ends and len(request.body) > REQUEST_BYTES_MAX:
+        raise PayloadTooLarge(f"the body has {len(request.body)} bytes, above {REQUEST_BYTES_MAX}; only completions may make it larger")
     wait_ms, jobs_max, worker = ms_of(model.wait_s, 0), given(model.max, 1), given(model.worker, "")
     if model.worker is not UNSET:
         shapes.check_name(worker, "/worker", "worker")
