@@ -194,6 +194,18 @@ async def test_what_dies_later_is_not_redriven_though_the_clock_stands_still(api
     assert await go_on(api, "redrive", body, first) == 10
 
 
+@pytest.mark.parametrize(("status", "count"), [("QUEUED", 3), ("RUNNING", 2)])
+async def test_what_becomes_due_or_is_claimed_later_is_not_taken(api: Callers, status: str, count: int) -> None:
+    await create(api, 6)
+    await create(api, 4, delay_s=5)
+    await api.node.claim(jobs_max=2)
+    body = {"filter": {"status": [status]}, "limit": 1}
+    first = await api.ok("POST", "/v1/jobs:cancel", body)
+    await api.node.advance(s=5)
+    await api.node.claim()
+    assert await go_on(api, "cancel", body, first) == count
+
+
 async def test_a_redrive_keeps_to_its_rate_and_leaves_the_rest_dead(api: Callers) -> None:
     await create(api, 30)
     await kill(api)
@@ -314,3 +326,32 @@ async def test_no_call_shows_a_reader_what_a_private_queue_holds(api: Callers) -
     assert await telling(reader) == []
     assert len(await telling(await api.token("read", "operate", tenant="default"))) >= 17
     assert (await api.call("GET", f"/v1/jobs/{made[1]}/result", token=reader)).status == 403
+
+
+async def test_nothing_that_was_kept_shows_a_queue_once_it_is_private(api: Callers) -> None:
+    await create(api, queue="open", tasks={"default": {}})
+    await kill(api, "hush")
+    reader = await api.token("read", tenant="default")
+    for is_private in (False, True):
+        await api.ok("PUT", "/v1/queues/default", {"private": is_private})
+        for path in ("/v1/overview", "/v1/dead-letters"):
+            assert ("hush" in (await api.call("GET", path, token=reader)).text) != is_private
+
+
+async def test_a_tenant_made_again_gets_no_answer_that_was_kept_for_the_old_one(api: Callers) -> None:
+    await create(api, tenant="acme", queue="hush", delay_s=600)
+    path = "/v1/forecast?top=8"
+    assert "hush" in (await api.call("GET", path, tenant="acme")).text
+    await api.ok("DELETE", "/v1/tenants/acme")
+    while (await api.call("PUT", "/v1/tenants/acme", {})).status == 409:
+        await api.node.node.tenants.wipe()
+    assert "hush" not in (await api.call("GET", path, tenant="acme")).text
+
+
+async def test_a_token_pages_through_its_own_queues_and_no_cursor_names_another(api: Callers) -> None:
+    for queue in "abcde":
+        await create(api, queue=queue)
+    token = await api.token("read", tenant="default", queues=["b", "d"])
+    first = await api.ok("GET", "/v1/queues?limit=1", token=token)
+    last = await api.ok("GET", f"/v1/queues?limit=1&cursor={first['next_cursor']}", token=token)
+    assert [queue["name"] for queue in first["queues"] + last["queues"]] == ["b", "d"] and last["next_cursor"] is None

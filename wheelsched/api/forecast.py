@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from msgspec import UNSET, Raw
 
-from wheelsched.api import cursors, jobs
+from wheelsched.api import cursors, jobs, privacy
 from wheelsched.api.request import Request, Response
 from wheelsched.contract import shapes
 from wheelsched.contract.bodies import encode
@@ -36,8 +36,8 @@ async def forecast(node: Node, request: Request) -> Response:
         raise invalid("?to", f"to is more than {limits.FORECAST_S_MAX // 86_400} days after from; ask for a shorter stretch")
     top = cursors.count_of(request.query, "top", TOP_MAX, advice="leave it out for all queues")
     # A virtual clock may be a year further within that minute.
-    key = ("forecast", request.tenant, repr(sorted(request.query.items())), now_ms if node.clock_is_virtual else 0)
-    return Response(200, await request.front.cache.get(key, _KEEP_S, lambda: _make(node, request.tenant, from_ms, to_ms, top)))
+    key = ("forecast", repr(sorted(request.query.items())), now_ms if node.clock_is_virtual else 0)
+    return await privacy.cached(node, request, key, _KEEP_S, lambda: _make(node, request.tenant, from_ms, to_ms, top))
 
 
 async def _make(node: Node, tenant: str, from_ms: int, to_ms: int, top: int | None) -> bytes:

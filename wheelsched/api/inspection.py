@@ -66,7 +66,7 @@ async def dead_letter_groups(node: Node, request: Request) -> Response:
         shown = [_group(group, sees_all) async for some in in_slices(groups, 200) for group in some]
         return encode(insight.DeadLetterSummary(groups=shown, jobs=sum(group.jobs for group in groups), is_exact=is_exact))
 
-    return Response(200, await request.front.cache.get(("dead letters", request.tenant, queue, sees_all), _DEAD_KEEP_S, make))
+    return await privacy.cached(node, request, ("dead letters", queue, sees_all), _DEAD_KEEP_S, make)
 
 
 def _group(group: ErrorGroup, sees_all: bool) -> insight.DeadLetterGroup:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from wheelsched.api import answers
+from wheelsched.api import answers, privacy
 from wheelsched.api.request import Request, Response
 from wheelsched.contract import insight
 from wheelsched.contract.bodies import encode
@@ -17,7 +17,7 @@ KEEP_S: Final = 2.0
 
 
 async def overview(node: Node, request: Request) -> Response:
-    return Response(200, await request.front.cache.get(("overview", request.tenant), KEEP_S, lambda: _make(node, request.tenant)))
+    return await privacy.cached(node, request, "overview", KEEP_S, lambda: _make(node, request.tenant))
 
 
 async def _make(node: Node, tenant: str) -> bytes:

@@ -5,12 +5,12 @@ A worker still gets the payload of what it claims, and whoever creates a job is 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Hashable
 
 from msgspec import UNSET
 
 from wheelsched.api import answers
-from wheelsched.api.request import Request
+from wheelsched.api.request import Request, Response
 from wheelsched.contract import shapes
 from wheelsched.feed.events import FeedEvent
 from wheelsched.model.access import Scope
@@ -30,6 +30,12 @@ def sees_all(request: Request) -> bool:
 def hides(node: Node, request: Request, queue: str, spec: JobSpec | None = None) -> bool:
     """Whether what a job of this queue holds is left out for the caller."""
     return not sees_all(request) and node.queues.is_private(request.tenant, queue, spec)
+
+
+async def cached(node: Node, request: Request, key: Hashable, keep_s: float, make: Callable[[], Awaitable[bytes]]) -> Response:
+    """An answer that is kept for the caller's tenant, until what it may show changes."""
+    tenant = request.tenant
+    return Response(200, await request.front.cache.get((tenant, node.queues.privacy_epochs[tenant], key), keep_s, make))
 
 
 def errors_shown(node: Node, request: Request) -> Callable[[FeedEvent], bool]:

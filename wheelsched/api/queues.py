@@ -9,7 +9,7 @@ import msgspec
 from msgspec import UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api import answers, cursors
+from wheelsched.api import answers, cursors, privacy
 from wheelsched.api.idempotency import fingerprint, header_key
 from wheelsched.api.jobs import choice_in, name_in, page_of
 from wheelsched.api.overview import KEEP_S
@@ -47,25 +47,26 @@ async def list_queues(node: Node, request: Request) -> Response:
     after = (cursors.position_of(request.query, seal) or b"").decode()
 
     async def make() -> bytes:
-        if order == "name":
+        if order == "name" and request.caller.queues is None:
             views, last = await node.queues.page(tenant, prefix=prefix, after=after, limit=limit)
         else:
-            places = [place for place in await _by_trouble(node, request, prefix) if place > after]
+            places = [place for place in await _places(node, request, prefix, order) if place > after]
             views = await node.queues.views(tenant, [place.rpartition(" ")[2] for place in places[:limit]])
             last = places[limit - 1] if len(places) > limit else None
-        views = [view for view in views if request.may_name(view.name)]
         shown: list[Any] = [msgspec.Raw(encode(answers.queue(view))) async for some in in_slices(views, _VIEWS_AT_ONCE) for view in some]
         return encode(shapes.QueuePage(queues=shown, next_cursor=seal.cursor(None if last is None else last.encode())))
 
-    key = ("queues", tenant, request.caller.queues, prefix, after, limit)
-    return Response(200, await (make() if order == "name" else request.front.cache.get(key, KEEP_S, make)))
+    key = ("queues", request.caller.queues, prefix, after, limit)
+    return Response(200, await make()) if order == "name" else await privacy.cached(node, request, key, KEEP_S, make)
 
 
-async def _by_trouble(node: Node, request: Request, prefix: str) -> list[str]:
-    """The queues' places, which sort as their worst trouble does and end in their names."""
+async def _places(node: Node, request: Request, prefix: str, order: str) -> list[str]:
+    """Texts that sort in this order and end in the queues' names. Of the caller's alone, for a cursor can be read."""
+    names = list(filter(request.may_name, await node.queues.names(request.tenant, prefix=prefix)))
+    if order == "name":
+        return names
     ranks = {trouble.queue: "%d %020d" % trouble.rank()[:2] for trouble in reversed(await node.queues.trouble(request.tenant))}  # noqa: UP031
-    names = await node.queues.names(request.tenant, prefix=prefix)
-    return sorted(f"{ranks.get(name, 'well')} {name}" for name in names if request.may_name(name))
+    return sorted(f"{ranks.get(name, 'well')} {name}" for name in names)
 
 
 async def get(node: Node, request: Request) -> Response:
@@ -80,7 +81,10 @@ async def put(node: Node, request: Request) -> Response:
     queue = _queue(request)
     model = bodies.decode(shapes.QueuePut, request.body)
     settings = _settings(model)
-    return ok(answers.queue(await node.queues.put(request.tenant, queue, settings, author=request.author)))
+    view = await node.queues.put(request.tenant, queue, settings, author=request.author)
+    if settings.private:
+        await node.tenants.wait_known()
+    return ok(answers.queue(view))
 
 
 def _settings(model: shapes.QueuePut) -> QueueSettings:

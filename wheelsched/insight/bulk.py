@@ -15,7 +15,7 @@ from wheelsched.leaders.leaders import Leaders
 from wheelsched.leaders.pages import in_slices, merged
 from wheelsched.model import keys
 from wheelsched.model.rows import JobState, decode_attempt, place_of
-from wheelsched.model.states import Status
+from wheelsched.model.states import FINAL, Status, due_at_ms
 from wheelsched.replica import RaftReplicas
 from wheelsched.store import Store
 from wheelsched.work.jobs import Jobs
@@ -29,7 +29,7 @@ _PAGES_MAX: Final = 10
 _JOBS_AT_ONCE: Final = 50
 _TRANSITIONS_MAX: Final = 16
 
-Mark = tuple[int, int]  # `order` and `event_count` of a `GroupState`
+Mark = tuple[int, int, int, int]  # `order`, `event_count`, `watermark_ms` and `fencing` of a `GroupState`
 _Page = tuple[list[bytes], bytes | None]  # places, and the one to go on after
 _Named = dict[bytes, tuple[str, Status]]
 
@@ -90,7 +90,7 @@ class Selections:
     async def _marks_here(self, groups: Sequence[int]) -> dict[int, Mark]:
         self._leaders.require(*groups)
         states = {group: self._replicas.group_state(group) for group in groups}
-        return {group: (state.order, state.event_count) for group, state in states.items()}
+        return {group: (state.order, state.event_count, state.watermark_ms, state.fencing) for group, state in states.items()}
 
     async def _choose_here(self, wanted: JobFilter, groups: Sequence[int], marks: list[Mark], cursor: bytes | None, limit: int) -> _Page:
         page = await self._jobs.page_here(wanted, groups, cursor, limit)
@@ -112,8 +112,8 @@ class Selections:
 
     def _matched_at(self, mark: Mark, state: JobState, wanted: JobFilter) -> bool:
         """Of a job that matches now: whether it was there at the mark, in a wanted status, and nobody has changed it since."""
-        order, event_count = mark
-        if order_of(state.serial) > order:
+        order, event_count, watermark_ms, fencing = mark
+        if order_of(state.serial) > order or not _could_be(wanted.statuses, state, watermark_ms, fencing):
             return False
         if state.version == 1:
             return True
@@ -131,3 +131,14 @@ class Selections:
                 if (state := self._jobs.state_here(tenant, job_id)) is not None:
                     found[job_id] = state.queue, self._jobs.status_here(state)
         return found
+
+
+def _could_be(statuses: frozenset[Status], state: JobState, watermark_ms: int, fencing: int) -> bool:
+    """Whether a job may have had one of these at a mark, as far as becoming due and being claimed go: neither leaves a record."""
+    if state.status in FINAL or state.held:
+        return True
+    if state.fire_at_ms > watermark_ms:
+        return Status.SCHEDULED in statuses
+    if state.fencing > fencing:
+        return Status.QUEUED in statuses or Status.RETRYING in statuses
+    return state.status != Status.RETRYING or due_at_ms(state) <= watermark_ms or Status.RETRYING in statuses

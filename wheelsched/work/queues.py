@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeVar
@@ -20,7 +20,7 @@ from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, Create, CreateFlow, PauseQueue, PutQueue
 from wheelsched.model.effects import Effect, QueueChanged
-from wheelsched.model.flows import decode_graph, task_queues
+from wheelsched.model.flows import decode_graph, is_flow, task_queues
 from wheelsched.model.rows import JobSpec, QueueSettings, decode_queue, encode_row
 from wheelsched.model.states import Status
 from wheelsched.store import Store
@@ -55,6 +55,8 @@ class QueueAdmin:
         self._clock = clock
         self._group_count = group_count
         self._recorded: defaultdict[str, set[str]] = defaultdict(set)  # names by tenant
+        # By tenant: grows when a queue is made private or goes with its tenant. An answer kept from before may show too much.
+        self.privacy_epochs: Counter[str] = Counter()
         leaders.serve(QUEUE_VIEWS, self._views_here)
         leaders.serve(QUEUE_LOADS, self.loads_here)
         leaders.serve(QUEUE_NAMES, self._names_here)
@@ -71,7 +73,10 @@ class QueueAdmin:
         """Of the meta group: what other nodes recorded, and queues that went with their tenant."""
         for effect in effects:
             if isinstance(effect, QueueChanged):
-                if self._dispatcher.queues.get(effect.tenant, effect.queue) is None:
+                queue = self._dispatcher.queues.get(effect.tenant, effect.queue)
+                if queue is None or queue.settings.private:
+                    self.privacy_epochs[effect.tenant] += 1
+                if queue is None:
                     self._recorded[effect.tenant].discard(effect.queue)
                 else:
                     self._recorded[effect.tenant].add(effect.queue)
@@ -161,13 +166,12 @@ class QueueAdmin:
         return load
 
     def _last_error(self, queue: QueueMemory) -> str:
-        """What the last job died of; read once, when somebody asks."""
+        """What the last job died of; read once, when somebody asks. Not of a flow, which quotes a task's, whose queue may be private."""
         activity = queue.activity
         job_id, activity.last_dead_id = activity.last_dead_id, b""
         if job_id and group_of(job_id, self._group_count) in self._dispatcher.led:
             record = self._jobs.read_here(queue.tenant, job_id)
-            is_private = record is not None and self.is_private(queue.tenant, queue.name, record.spec)
-            activity.last_error = "" if record is None or is_private else error_pattern(record.error)
+            activity.last_error = "" if record is None or is_flow(record.state) else error_pattern(record.error)
         return activity.last_error
 
     async def _ask_all(self, call: Call[Result], *arguments: Any) -> list[Result]:
