@@ -361,3 +361,14 @@ async def test_a_single_node_asks_nobody(is_capped: bool) -> None:
             taken += await capped.claim(1, jobs_max=10)
         assert await capped.claim(1, wait_s=0.1) == []
         await capped.close()
+
+
+@of_queue_or_tenant
+async def test_a_leader_that_runs_out_of_jobs_passes_its_place_on_at_once(of: str) -> None:
+    async with open_capped(of=of, max_concurrency=1) as capped:
+        await spread(capped)
+        await capped.create(24)
+        await capped.complete(1, await capped.claim(1))
+        for _ in range(23):
+            (job,) = await capped.claim(1, wait_s=0.2)
+            await capped.complete(1, [job])

@@ -59,6 +59,7 @@ class _QueueUse:
     that were ready then found no room."""
 
     reported_used: int = -1
+    reported_ready: int = 0
     unmet: int = 0
     found_no_room: bool = False  # a job found no room since
     tokens_again_ms: int = 0  # monotonic: no use asking for tokens before
@@ -149,7 +150,8 @@ class Allowances:
         if use is None:
             return
         used = queue.running + queue.reserved
-        if used < use.reported_used and (used >= queue.allowance or not queue.wanting_count):
+        # Room is kept for jobs that were reported as ready, too: that they are done is news, though no fewer run than did then.
+        if (queue.allowance <= used < use.reported_used) or (not queue.wanting_count and used < use.reported_used + use.reported_ready):
             self._report_in(queue, FREED_MS)
 
     def on_leadership_changed(self) -> None:
@@ -357,7 +359,7 @@ class Allowances:
         if not given.is_limited:
             use.reported_used = -1  # reported again in a second
             return
-        use.reported_used, use.unmet = entry.running + entry.reserved, 0
+        use.reported_used, use.reported_ready, use.unmet = entry.running + entry.reserved, entry.ready, 0
         if queue.settings.max_concurrency >= 0:
             use.unmet = max(use.reported_used + entry.ready - given.allowance, 0)
             queue.allowance = given.allowance
