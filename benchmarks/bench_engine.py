@@ -291,7 +291,7 @@ async def _timed(recorded: Recorded, work: Callable[[], Awaitable[None]]) -> tup
 
 
 def _stop_recording(node: Node, jobs_done: int) -> None:
-    store = node._store
+    store = node.store
     if jobs_done >= RECORDED_JOBS_MAX and isinstance(store, RecordingStore):
         store.recorded.on = False
 

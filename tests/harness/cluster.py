@@ -21,7 +21,8 @@ from wheelsched.core.errors import OutcomeUnknown
 from wheelsched.core.settings import Settings
 from wheelsched.cron import ZoneData
 from wheelsched.model import keys
-from wheelsched.node.node import Network, Node
+from wheelsched.node.node import Node
+from wheelsched.node.parts import Network, Parts
 from wheelsched.peers.calls import check_answer, check_request
 from wheelsched.peers.errors import NotConnected
 from wheelsched.raft import AnyMessage, Configuration, RaftConfig, make_configuration
@@ -60,7 +61,7 @@ class TestNode:
     async def start(self) -> None:
         settings, clock, rng = self.cluster.settings, LoopClock(), random.Random(f"{self.cluster.seed} {self.node_id}")
 
-        def make(node: Node) -> RaftReplicas:
+        def make(node: Parts) -> RaftReplicas:
             groups = (*range(settings.cluster.group_count), keys.META_GROUP)
             return RaftReplicas(
                 self.store, RaftLog(self.store, groups), clock, rng, _Peers(self), self.node_id, groups,

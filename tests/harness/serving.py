@@ -26,6 +26,7 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.commands import AnyCommand, Reply
 from wheelsched.node import Node
+from wheelsched.node.status import node_status
 from wheelsched.work.views import Readiness
 
 NOW_MS = 1_800_000_000_000
@@ -103,7 +104,7 @@ class ServedNode:
             watching.cancel()
 
     async def _watch_waiters(self) -> None:
-        while not self.direct.node.status()["waiters"]:  # noqa: ASYNC110  # each turn of the loop takes the claim further
+        while not node_status(self.direct.node)["waiters"]:  # noqa: ASYNC110  # each turn of the loop takes the claim further
             await asyncio.sleep(0)
         self.waiting.set()
 

@@ -83,7 +83,7 @@ class SocketCluster:
         await self.running.pop(name)
 
     async def kill(self, name: str) -> None:
-        network = self.nodes.pop(name)._network
+        network = self.nodes.pop(name).network
         assert network is not None and network.transport is not None
         tasks = (self.running.pop(name), network.transport)
         for task in tasks:

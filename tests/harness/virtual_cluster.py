@@ -33,8 +33,9 @@ from wheelsched.model.commands import EntryPayload
 from wheelsched.model.effects import Effect
 from wheelsched.model.rows import JobState, decode_state
 from wheelsched.node.clock_guard import ClockGuard
-from wheelsched.node.node import Network as NodeNetwork
 from wheelsched.node.node import Node
+from wheelsched.node.parts import Network as NodeNetwork
+from wheelsched.node.parts import Parts
 from wheelsched.peers import ClockOffsets
 from wheelsched.peers.errors import NotConnected
 from wheelsched.peers.frames import BODY_BYTES_MAX
@@ -446,7 +447,7 @@ class VirtualNode:
             await node.run()
             pinging.cancel()
 
-    def _make_replicas(self, clock: SeenClock, rng: random.Random, node: Node) -> RaftReplicas:
+    def _make_replicas(self, clock: SeenClock, rng: random.Random, node: Parts) -> RaftReplicas:
         groups = self.cluster.groups
         return self.cluster.replicas_type(
             self.store, RaftLog(self.store, groups), clock, rng, _Peers(self, self.life), self.node_id, groups,
@@ -478,7 +479,7 @@ class VirtualNode:
         applier.apply = watched  # type: ignore[method-assign]
         applier._run = ran  # type: ignore[method-assign]
 
-    def _watch_audit(self, node: Node) -> None:
+    def _watch_audit(self, node: Parts) -> None:
         """What the audit repairs is a fault, and the repair would hide it from every check that comes later."""
         repair = node.dispatcher.audit.repair
 
@@ -493,16 +494,16 @@ class VirtualNode:
         if self.life == life:
             self.cluster.watcher.on_wall(self.node_id, wall_ms - self.cluster.true_ms())
 
-    def _on_effects(self, node: Node, group: int, effects: Sequence[Effect]) -> None:
+    def _on_effects(self, node: Parts, group: int, effects: Sequence[Effect]) -> None:
         if group != keys.META_GROUP:
             self.cluster.watcher.on_effects(self, group)
         node.on_effects(group, effects)
 
-    def _on_lead(self, node: Node, group: int) -> None:
+    def _on_lead(self, node: Parts, group: int) -> None:
         self.cluster.watcher.on_leadership(self.node_id, group, True)
         node.on_lead(group)
 
-    def _on_follow(self, node: Node, group: int) -> None:
+    def _on_follow(self, node: Parts, group: int) -> None:
         self.cluster.watcher.on_leadership(self.node_id, group, False)
         node.on_follow(group)
 

@@ -44,7 +44,6 @@ from wheelsched.model import keys
 from wheelsched.model.rows import JobState, decode_state, encode_row
 from wheelsched.model.schedules import Course, Definition
 from wheelsched.model.states import LEASED
-from wheelsched.node.node import Node
 from wheelsched.raft import Configuration, Entry, PreVoteRequest, Raft
 from wheelsched.replica.applying import Applier
 from wheelsched.replica.leaderships import Leaderships
@@ -54,6 +53,7 @@ from wheelsched.sharing.remote_claims import RemoteClaims
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog, _meta_key
 from wheelsched.timers import split_by_queue
+from wheelsched.work.attempts import Attempts
 from wheelsched.work.views import ZonesReloaded
 from wheelsched.work.zones import Zones
 
@@ -173,8 +173,8 @@ async def moves_mark_after_scan(self: Loader, group: int, lane: int) -> None:
     marks[group] = max(until_ms, marks[group])
 
 
-def answers_after_expire(self: Node, job_id: bytes, attempt: int, fencing: int, tenant: str) -> Any:
-    lease = self.dispatcher.find_lease(job_id)
+def answers_after_expire(self: Attempts, job_id: bytes, attempt: int, fencing: int, tenant: str) -> Any:
+    lease = self._dispatcher.find_lease(job_id)
     return None if lease is None or lease.attempt != attempt or lease.fencing != fencing else lease
 
 
@@ -300,7 +300,7 @@ BUGS: Final = (
         (("cluster_sim", 20), ("simulate", 20)),
     ),
     Bug("loader mark moved after the scan", ((Loader, "_load_group", moves_mark_after_scan),), (("simulate", 40),)),
-    Bug("heartbeat answered after Expire", ((Node, "_live_lease", answers_after_expire),), (("simulate", 20),)),
+    Bug("heartbeat answered after Expire", ((Attempts, "_live_lease", answers_after_expire),), (("simulate", 20),)),
     Bug("held mark ignored", ((Context, "settle_due", never_holds),), (("simulate clocks", 30),)),
     Bug("membership applied twice", ((Raft, "apply_conf", applies_conf_twice),), (("vectors membership", 0), ("plan churn", 20))),
     Bug("duplicated timer after re-election", ((Timers, "clear_group", keeps_timers),), (("simulate", 5),)),

@@ -463,7 +463,7 @@ class Simulation:
         """They are replaced while the node runs, or while it does not."""
         self.zones.upgrade()
         if self.rng.random() < 0.5:
-            await self.node.node.reload_zones()
+            await self.node.node.zones.reload_everywhere()
         else:
             await self._lose_power()
 

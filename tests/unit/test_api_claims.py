@@ -15,6 +15,7 @@ from tests.harness.serving import NOW_MS, ServedNode, on_both_loops, serving
 from wheelsched.api.attempts import _cut_error
 from wheelsched.contract import shapes
 from wheelsched.core.ids import format_token
+from wheelsched.node.status import node_status
 
 
 async def test_a_claimed_job_has_the_fields_of_the_contract() -> None:
@@ -23,7 +24,7 @@ async def test_a_claimed_job_has_the_fields_of_the_contract() -> None:
             "POST", "/v1/jobs", b'{"queue":"mail","payload": {"a" :1} ,"labels":{"k":"v"},"delay_s":0.25,"timeout_s":1.5}'
         )
         job = answer.json
-        await api.node.advance_clock(NOW_MS + 250)
+        await api.node.time_travel.advance(NOW_MS + 250)
         claimed = await api.call("POST", "/v1/queues/mail:claim", {"max": 10, "lease_s": 45, "wait_s": 20, "worker": "host-7"})
         assert b'"payload":{"a" :1},' in claimed.body
         (item,) = claimed.json["jobs"]
@@ -84,7 +85,7 @@ async def test_heartbeats() -> None:
         job = await api.create()
         (claimed,) = await api.claim(lease_s=30)
         path = f"/v1/attempts/{claimed['lease_token']}:heartbeat"
-        await api.node.advance_clock(NOW_MS + 10_000)
+        await api.node.time_travel.advance(NOW_MS + 10_000)
         assert (await api.call("POST", path)).json == {"lease_expires_at": "2027-01-15T08:00:40Z", "cancel_requested": False}
         beat = await api.call("POST", path, b'{"lease_s":60,"progress":{"n" : 1e400}}')
         assert beat.json["lease_expires_at"] == "2027-01-15T08:01:10Z"
@@ -103,7 +104,7 @@ async def test_a_token_that_is_not_the_current_attempt_is_stale(verb: str) -> No
     async with serving() as api:
         await api.create(retry={"initial_backoff_s": 0, "max_backoff_s": 0})
         (old,) = await api.claim()
-        await api.node.advance_clock(NOW_MS + 46_000)
+        await api.node.time_travel.advance(NOW_MS + 46_000)
         (new,) = await api.claim()
         body = {"outcome": "succeeded"} if verb == "complete" else {}
         for token in (old["lease_token"], "att_x", "x", "att_" + "0" * 46, format_token(b"\xff" * 16, 1, 1), "%20"):
@@ -399,10 +400,10 @@ async def test_a_claim_ends_attempts_and_shares_their_fsync() -> None:
         await api.call("POST", "/v1/jobs:batch", {"jobs": [{"queue": "mail"}] * 2})
         first = await _claim_after(api, [])
         assert first["results"] == []
-        syncs = api.node.status()["store"]["syncs"]
+        syncs = node_status(api.node)["store"]["syncs"]
         second = await _claim_after(api, first["jobs"])
         assert second["results"] == [{"status": 200, "job_id": first["jobs"][0]["job_id"], "job_status": "SUCCEEDED"}]
-        assert api.node.status()["store"]["syncs"] == syncs + 1
+        assert node_status(api.node)["store"]["syncs"] == syncs + 1
         last = await _claim_after(api, [{"lease_token": "none"}, *second["jobs"], {"lease_token": 1}, *first["jobs"]])
         assert (last["jobs"], [result["status"] for result in last["results"]]) == ([], [409, 200, 400, 200])
 

@@ -428,11 +428,11 @@ async def test_events_tell_every_transition() -> None:
         job = await api.create(delay_s=10)
         path = f"/v1/jobs/{job['job_id']}"
         await api.call("PATCH", path, {"delay_s": 20})
-        await api.node.advance_clock(NOW_MS + 20_000)
+        await api.node.time_travel.advance(NOW_MS + 20_000)
         (first,) = await api.claim(worker="w1")
         await api.call("POST", f"/v1/attempts/{first['lease_token']}:release")
         await api.claim(worker="w2", lease_s=5)
-        await api.node.advance_clock(NOW_MS + 25_000)
+        await api.node.time_travel.advance(NOW_MS + 25_000)
         retrying = (await api.call("GET", path)).json
         await api.call("POST", f"{path}:run")
         (third,) = await api.claim(worker="w3")
@@ -478,9 +478,9 @@ async def test_events_end_where_the_job_is(cut: int) -> None:
             await api.call("POST", f"/v1/attempts/{claimed['lease_token']}:complete", {"outcome": outcome, "retry_after_s": 5})
 
         steps = [
-            lambda: api.node.advance_clock(NOW_MS + 10_000),
+            lambda: api.node.time_travel.advance(NOW_MS + 10_000),
             lambda: complete("retryable_failure"),
-            lambda: api.node.advance_clock(NOW_MS + 20_000),
+            lambda: api.node.time_travel.advance(NOW_MS + 20_000),
             lambda: complete("retryable_failure"),
             lambda: api.call("POST", f"{path}:redrive"),
             lambda: api.claim(),
@@ -500,7 +500,7 @@ async def test_events_end_where_the_job_is(cut: int) -> None:
 async def test_a_skipped_job_says_why() -> None:
     async with serving() as api:
         job = await api.create(start_deadline_s=5)
-        await api.node.advance_clock(NOW_MS + 6_000)
+        await api.node.time_travel.advance(NOW_MS + 6_000)
         assert await api.claim() == []
         skipped = (await api.call("GET", f"/v1/jobs/{job['job_id']}")).json
         assert (skipped["status"], skipped["last_error"]["code"]) == ("SKIPPED", "start_deadline")

@@ -152,7 +152,7 @@ async def test_a_backup_holds_what_was_acknowledged_before_it_and_one_instant_of
         await node.create_many([{"queue": "q", "payload": "x" * 20_000} for _ in range(300)])
         before = {record.state.job_id for record in await node.list_jobs("q")}
         slow = make_settings({"cluster": {"snapshot_mib_per_s": 10}})
-        node.node.backups = Backups(slow, node.store, node.clock, node.rng, node.node.views.read)
+        node.node.backups = Backups(slow, node.store, node.clock, node.rng, Views(node.store).read)
         backup = asyncio.create_task(back_up(node, tmp_path / "b"))
         while not backup.done():
             for _ in range(10):

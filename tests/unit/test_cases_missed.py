@@ -23,6 +23,7 @@ from wheelsched.core.errors import ConcurrencyLimit, Unavailable
 from wheelsched.cron import ZoneData
 from wheelsched.model.schedules import Reason
 from wheelsched.model.states import Status
+from wheelsched.node.status import node_status
 from wheelsched.work.views import JobRecord
 
 MINUTE_MS = 60_000
@@ -308,20 +309,20 @@ async def test_new_zone_data_moves_what_waits_in_the_zones_that_changed_alone(tm
         one_off = await node.create(run_at_ms=ms("2026-01-06T08:00:00"))
         assert (await node.schedule("berlin")).course.next_at_ms == ms("2026-01-06T08:00:00")
         in_use[0] = new
-        told_of = await node.node.reload_zones()
+        told_of = await node.node.zones.reload_everywhere()
         assert (told_of.version, told_of.zones, told_of.moved) == ("2099a", ("Europe/Berlin",), 1)
         assert (await node.schedule("berlin")).course.next_at_ms == ms("2026-01-06T00:00:00")
         assert (await node.schedule("berlin")).course.zone_version == "2099a"
         assert (await node.schedule("paris")).course.next_at_ms == ms("2026-01-06T08:00:00")
         assert (await node.get(one_off)).state.fire_at_ms == ms("2026-01-06T08:00:00")
-        assert node.node.status()["time_zone_data"] == "2099a"
+        assert node_status(node.node)["time_zone_data"] == "2099a"
         assert b"2099a" in await node.node.metrics.render()
         await node.advance(to=ms("2026-01-08T12:00:00"))
         berlin = [at_of(job) for job in (await node.runs("berlin"))[0] if job.status is Status.QUEUED]
         assert berlin == [ms(f"2026-01-{day:02}T00:00:00") for day in (6, 7, 8)], "neither an extra run nor a lost one"
         paris = [at_of(job) for job in (await node.runs("paris"))[0] if job.status is Status.QUEUED]
         assert paris == [ms(f"2026-01-{day:02}T08:00:00") for day in (6, 7, 8)]
-        assert (await node.node.reload_zones()).moved == 0
+        assert (await node.node.zones.reload_everywhere()).moved == 0
 
 
 async def test_zone_data_that_cannot_be_read_changes_nothing(tmp_path: Path) -> None:
@@ -331,10 +332,10 @@ async def test_zone_data_that_cannot_be_read_changes_nothing(tmp_path: Path) -> 
         await node.put_schedule(cron="0 9 * * *", zone="Europe/Berlin")
         (folder / "tzdata.zi").write_text("")
         with pytest.raises(Unavailable, match="the one in memory stays in use"):
-            await node.node.reload_zones()
+            await node.node.zones.reload_everywhere()
         (folder / "tzdata.zi").unlink()
         with pytest.raises(Unavailable, match="cannot be read"):
-            await node.node.reload_zones()
+            await node.node.zones.reload_everywhere()
         await node.advance(to=ms("2026-01-06T09:00:00"))
         assert [at_of(job) for job in (await node.runs())[0]] == [ms("2026-01-06T08:00:00"), ms("2026-01-07T08:00:00")]
 
@@ -360,7 +361,7 @@ async def test_an_occurrence_that_new_zone_data_moves_into_the_past_runs_at_once
         await node.put_schedule(cron="0 9 * * *", zone="Europe/Berlin")
         await node.advance(to=ms("2026-01-06T03:00:00"))
         in_use[0] = new
-        assert (await node.node.reload_zones()).moved == 1
+        assert (await node.node.zones.reload_everywhere()).moved == 1
         await node.advance(to=ms("2026-01-06T23:00:00"))
         assert [at_of(job) for job in (await node.runs())[0]] == [
             ms("2026-01-05T08:00:00"),

@@ -21,8 +21,8 @@ from wheelsched.model.rows import JobSpec, QueueSettings, encode_spec
 from wheelsched.model.schedules import Definition, Overlap
 from wheelsched.model.states import Status
 from wheelsched.node import Node
-from wheelsched.node import node as node_module
 from wheelsched.replica import Proposer, propose_each
+from wheelsched.work import attempts
 from wheelsched.work.views import JobFilter, JobRecord
 
 pytestmark = pytest.mark.virtual_time
@@ -120,7 +120,7 @@ async def test_a_lease_that_is_made_longer_while_its_leader_changes_is_not_calle
                     await asyncio.sleep(0)
             return answers
 
-        monkeypatch.setattr(node_module, "propose_each", propose_and_hand_over)
+        monkeypatch.setattr(attempts, "propose_each", propose_and_hand_over)
         assert not (await beat(leader, job, lease_ms=state.lease_ms + 1)).refusal
 
 
@@ -346,7 +346,7 @@ class _Known:
 def test_who_leads_is_known_by_the_newest_term_also_where_the_group_was_left(
     own_term: int, own_leader: int | None, told_term: int, wanted: int | None
 ) -> None:
-    leaders = Leaders(_Known(own_term, own_leader), 8, tuple, nobody, tuple)  # type: ignore[arg-type]
+    leaders = Leaders(_Known(own_term, own_leader), None, 8, tuple, nobody, tuple)  # type: ignore[arg-type]
     if told_term:
         leaders.on_leads(2, [(7, told_term)])
     assert leaders.leader_of(7) == wanted

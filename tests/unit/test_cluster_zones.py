@@ -88,9 +88,9 @@ async def test_a_cluster_asked_to_reload_its_zone_data_moves_each_schedule_once(
     async with open_test_cluster(read_zones=lambda: ZoneData.of_folder(folder)) as cluster:
         await put_schedules(cluster)
         zone_data(folder, "2098a", Berlin="Asia/Tokyo")  # patched, under the same version
-        told = await cluster.face(2).reload_zones()
+        told = await cluster.face(2).zones.reload_everywhere()
         assert (told.version, told.zones, told.moved) == ("2098a", ("Europe/Berlin",), 12)
-        assert (await cluster.face(1).reload_zones()).moved == 0
+        assert (await cluster.face(1).zones.reload_everywhere()).moved == 0
 
 
 async def test_a_move_that_came_to_nothing_is_tried_again(tmp_path: Path) -> None:
@@ -111,6 +111,6 @@ async def test_a_move_that_came_to_nothing_is_tried_again(tmp_path: Path) -> Non
 
         local.zones._propose = lose_the_first
         zone_data(folder, "2098a", Berlin="Asia/Tokyo")
-        assert (await local.reload_zones()).moved < 12
+        assert (await local.zones.reload_everywhere()).moved < 12
         await wait_until(lambda: local.zones.is_followed)
-        assert lost and (await local.reload_zones()).moved == 0
+        assert lost and (await local.zones.reload_everywhere()).moved == 0

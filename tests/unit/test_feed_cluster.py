@@ -234,7 +234,7 @@ async def test_a_receiver_that_is_down_for_ten_minutes_gets_the_same_batches_and
         for _ in range(2):
             await create(node, 80)
             await asyncio.sleep(300)
-        await node.advance_clock(node.clock.wall_ms() + 5_000)
+        await node.time_travel.advance(node.clock.wall_ms() + 5_000)
         sink = await call(node, "PUT", "/v1/sinks/s", SINK | {"batch_max": 30})
         assert (sink["lag_s"], sink["last_error"], len(set(receiver.keys))) == (5, "connection: refused", GROUP_COUNT)
         assert list(node.sinks.samples()) == [("sinks_failing", (), 1)]
@@ -252,7 +252,7 @@ async def test_a_sink_that_was_down_too_long_says_so_and_goes_on_at_once_when_it
         await call(node, "PUT", "/v1/sinks/s", SINK)
         lost = await call(node, "POST", "/v1/jobs", {"queue": "mail", "delay_s": 1e6})
         await asyncio.sleep(100)
-        await node.advance_clock(node.clock.wall_ms() + 86_460_000)
+        await node.time_travel.advance(node.clock.wall_ms() + 86_460_000)
         await create(node, 20)
         await call(node, "PUT", "/v1/sinks/s", {"url": "https://example.org/mended"})
         await asyncio.sleep(2)
@@ -261,7 +261,7 @@ async def test_a_sink_that_was_down_too_long_says_so_and_goes_on_at_once_when_it
         await create(node, 20)
         await asyncio.sleep(2)
         assert len(receiver.events) == 20
-        assert not [key for key, _ in node._store.scan(keys.META, b"", b"", 1_000) if key[2:3] in b"kK"]
+        assert not [key for key, _ in node.store.scan(keys.META, b"", b"", 1_000) if key[2:3] in b"kK"]
 
 
 @pytest.mark.parametrize("error", ["connection: refused", None], ids=["refuse", "hang"])

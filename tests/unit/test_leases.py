@@ -6,6 +6,7 @@ import pytest
 
 from tests.harness.node import open_test_node
 from wheelsched.core.errors import StaleLease
+from wheelsched.node.status import node_status
 
 
 async def test_a_heartbeat_that_names_no_length_gets_the_claims() -> None:
@@ -24,9 +25,9 @@ async def test_only_a_length_beyond_the_one_on_record_goes_through_the_log() -> 
     async with open_test_node() as node:
         await node.create()
         (claimed,) = await node.claim(lease_s=30)
-        entries = node.node.status()["log"]["entries"]
+        entries = node_status(node.node)["log"]["entries"]
         for lease_s in (None, 10, 30, 29):
             await node.heartbeat(claimed, lease_s=lease_s)
-        assert node.node.status()["log"]["entries"] == entries
+        assert node_status(node.node)["log"]["entries"] == entries
         await node.heartbeat(claimed, lease_s=31)
-        assert node.node.status()["log"]["entries"] == entries + 1
+        assert node_status(node.node)["log"]["entries"] == entries + 1

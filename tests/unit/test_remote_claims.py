@@ -137,7 +137,7 @@ async def open_world(seed: int = 0) -> AsyncIterator[World]:
             node = world.nodes[number].node
             claims = world.claims[number] = RemoteClaims(
                 node.dispatcher,
-                node._claim_here,
+                node.claim,
                 partial(world.request, number),
                 lambda: sorted(world.nodes),
                 world.clock,

@@ -17,6 +17,7 @@ from wheelsched.dispatch.timers import Due, Special, Timers
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand
 from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, timer_word
+from wheelsched.node.status import node_status
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.store.heads import RangeHeads
 from wheelsched.store.memory import MemoryStore
@@ -104,7 +105,7 @@ def test_special_timers_are_told_from_plain_ones_wherever_they_stand_in_a_batch(
 async def test_rows_that_moved_to_another_time_count_as_gone_from_where_they_were() -> None:
     """Else a queue whose jobs are put off again and again never gets a new head, and scans run over all that ever stood there."""
     async with open_test_node() as node:
-        heads = node.node._heads
+        heads = node.node.heads
         heads._trim_deletions = 5
         jobs = [await node.create(delay_s=10) for _ in range(100)]
         for job in jobs:
@@ -185,10 +186,10 @@ async def test_the_start_deadline_of_a_job_that_started_is_forgotten_and_propose
         await node.advance(s=61)
         assert [await node.status(job) for job in late] == ["SKIPPED", "SKIPPED"]
         assert await node.status(moved) == "QUEUED"
-        entries = node.node.status()["log"]["entries"]
+        entries = node_status(node.node)["log"]["entries"]
         await node.advance(s=3_600)
         assert await node.status(moved) == "SKIPPED"
-        assert node.node.status()["log"]["entries"] == entries + 1
+        assert node_status(node.node)["log"]["entries"] == entries + 1
 
 
 async def test_a_fire_goes_before_what_waits_in_the_inbox_of_its_group() -> None:

@@ -13,6 +13,7 @@ from tests.harness.callers import ADMIN, Callers, open_callers
 from wheelsched.api.turns import ITEMS_MAX
 from wheelsched.core.errors import Unavailable
 from wheelsched.model import keys
+from wheelsched.node.status import node_status
 
 JOB = {"queue": "mail"}
 NIGHTLY = {"cron": "0 3 * * *", "job_template": {"queue": "mail"}}
@@ -262,7 +263,7 @@ async def test_a_long_poll_ends_with_its_token_and_its_jobs_go_back_uncounted(tm
         worker = await callers.ok("POST", "/v1/tokens", {"name": "w", "scopes": ["work"], "tenant": "acme"})
         polls = [asyncio.create_task(callers.call("POST", f"/v1/queues/{queue}:claim", {"wait_s": 60}, token=token))
                  for queue, token in (("mail", worker["token"]), ("mail", worker["token"]), ("bills", ADMIN))]  # fmt: skip
-        while callers.node.node.status()["waiters"] < 3:  # noqa: ASYNC110  # each turn of the loop takes the claims further
+        while node_status(callers.node.node)["waiters"] < 3:  # noqa: ASYNC110  # each turn of the loop takes the claims further
             await asyncio.sleep(0)
         await callers.ok("DELETE", f"/v1/tokens/{worker['token_id']}")
         job = await callers.ok("POST", "/v1/jobs", JOB, tenant="acme")
@@ -279,7 +280,7 @@ async def test_a_long_poll_may_end_for_two_reasons_at_once(tmp_path: Path) -> No
     async with open_callers(tmp_path) as callers:
         worker = await callers.ok("POST", "/v1/tokens", {"name": "w", "scopes": ["work"], "tenant": "acme"})
         poll = asyncio.create_task(callers.call("POST", "/v1/queues/mail:claim", {"wait_s": 60}, token=worker["token"]))
-        while not callers.node.node.status()["waiters"]:  # noqa: ASYNC110  # as above
+        while not node_status(callers.node.node)["waiters"]:  # noqa: ASYNC110  # as above
             await asyncio.sleep(0)
         await callers.ok("DELETE", f"/v1/tokens/{worker['token_id']}")
         access = callers.node.node.access

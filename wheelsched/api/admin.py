@@ -14,6 +14,7 @@ from wheelsched.contract.problem import Fault, invalid, refuse
 from wheelsched.core import instants
 from wheelsched.core.errors import NotFound
 from wheelsched.node import Node
+from wheelsched.node.status import node_status
 from wheelsched.runtime.metrics import CONTENT_TYPE
 
 
@@ -32,7 +33,7 @@ async def readyz(node: Node, request: Request) -> Response:
 
 
 async def status(node: Node, request: Request) -> Response:
-    return Response(200, msgspec.json.encode(node.status(), enc_hook=str))
+    return Response(200, msgspec.json.encode(node_status(node), enc_hook=str))
 
 
 async def metrics(node: Node, request: Request) -> Response:
@@ -49,7 +50,7 @@ async def clock(node: Node, request: Request) -> Response:
 
 async def advance(node: Node, request: Request) -> Response:
     model = bodies.decode(shapes.ClockAdvance, request.body)
-    now_ms = await node.advance_clock(_advance_to_ms(node, model))
+    now_ms = await node.time_travel.advance(_advance_to_ms(node, model))
     await node.audit.note(request.author, "", "")
     return _now(now_ms)
 

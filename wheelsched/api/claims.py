@@ -24,7 +24,7 @@ from wheelsched.node import Node
 _NO_JOBS: Final = b'{"jobs":[]}'
 _SUCCEEDED: Final = int(Outcome.SUCCEEDED)
 
-Claim = Callable[..., Awaitable[list[ClaimedJob]]]  # `Node.claim`, with all but `wait_ms`
+Claim = Callable[..., Awaitable[list[ClaimedJob]]]  # `Attempts.claim`, with all but `wait_ms`
 
 
 async def claim_queue(node: Node, request: Request) -> Response:

@@ -3,7 +3,7 @@
 Jobs that were claimed for a client belong to it unless it closed before the answer was sent, or reset before it read it. What a
 server sees of that:
 
-1. While the claim waits: end of file or a reset. The connection cancels the handler, and `Node.claim` gives back.
+1. While the claim waits: end of file or a reset. The connection cancels the handler, and `Attempts.claim` gives back.
 2. When the answer is written: a transport that is closing or gone, or that loses the connection while the answer still waits to be
    sent. Given back by the connection.
 3. After the write, a reset: `connection_lost` with an exception. The kernel of a client that died or closed with the answer unread

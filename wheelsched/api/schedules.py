@@ -519,6 +519,6 @@ async def list_runs(node: Node, request: Request) -> Response:
 
 
 async def reload_zones(node: Node, request: Request) -> Response:
-    found = await node.reload_zones()
+    found = await node.zones.reload_everywhere()
     await node.audit.note(request.author, "", found.version)
     return ok(shapes.ZonesInfo(version=found.version, zones=list(found.zones), moved=found.moved))

@@ -29,7 +29,7 @@ async def put(node: Node, request: Request) -> Response:
     for index, queue in enumerate(wanted.queues):
         check_name(queue, f"/queues/{index}", "queue")
     sink = SinkRow(bodies.encode(target), wanted, given(model.batch_max, limits.PAGE_DEFAULT), await node.feed.heads())
-    reply = await node.propose_meta(PutSink(request.tenant, name, sink, request.author))
+    reply = await node.leaders.propose_meta(PutSink(request.tenant, name, sink, request.author))
     if reply.refusal:
         raise QuotaExceeded(reply.detail, quota="sinks", retry_after_s=60)
     (info,) = await _infos(node, request.tenant, {name: sink})
@@ -46,7 +46,7 @@ async def get(node: Node, request: Request) -> Response:
 
 
 async def delete(node: Node, request: Request) -> Response:
-    reply = await node.propose_meta(DropSink(request.tenant, _name(request), request.author))
+    reply = await node.leaders.propose_meta(DropSink(request.tenant, _name(request), request.author))
     if reply.refusal:
         raise refusal(reply)
     return Response(204, b"")

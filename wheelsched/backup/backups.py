@@ -16,7 +16,7 @@ import structlog
 from wheelsched import __version__
 from wheelsched.backup import Manifest, take_backup
 from wheelsched.backup.buckets import is_url
-from wheelsched.backup.taking import BackupProgress, Read
+from wheelsched.backup.taking import BackupProgress, Read, Slice, Views
 from wheelsched.contract.problem import invalid
 from wheelsched.core.addresses import check_store_url
 from wheelsched.core.clock import Clock, Rng
@@ -24,6 +24,8 @@ from wheelsched.core.errors import InvalidRequest, Unavailable, WheelschedError
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.instants import format_instant
 from wheelsched.core.settings import Settings
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import Leaders
 from wheelsched.model import keys
 from wheelsched.runtime.config import data_dir
 from wheelsched.store import Store
@@ -32,6 +34,8 @@ from wheelsched.store.objects import ObjectStore
 RECENT_MAX: Final = 20
 MIB: Final = 1024 * 1024
 DONE_KEY: Final = b"B"  # raft_meta: when this node last finished one
+
+READ_BACKUP: Final[Call[Slice]] = Call("read_backup", tuple[int, bytes, int], Slice)
 
 log = structlog.get_logger()
 
@@ -48,6 +52,18 @@ class BackupRecord:
     ended_at_ms: int = 0
     error: str = ""
     manifest: Manifest | None = field(default=None, repr=False)
+
+
+def read_at_leaders(store: Store, leaders: Leaders) -> Read:
+    """The way to a slice of any group. From now on this node shows those that it leads to the others."""
+    views = Views(store)
+
+    async def read_here(group: int, reader: bytes, sequence: int) -> Slice:
+        leaders.require(group)
+        return await views.read(group, reader, sequence)
+
+    leaders.serve(READ_BACKUP, read_here)
+    return lambda group, reader, sequence: leaders.ask(group, READ_BACKUP, group, reader, sequence)
 
 
 class Backups:

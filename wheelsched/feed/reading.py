@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import secrets
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
@@ -52,24 +52,12 @@ HEADS: Final[Call[dict[int, Position]]] = Call("feed_heads", tuple[list[int]], d
 
 
 class Feed:
-    """`catch_up()` returns when the meta group's rows here hold all that was acknowledged before."""
-
-    def __init__(
-        self,
-        store: Store,
-        replicas: RaftReplicas,
-        leaders: Leaders,
-        clock: Clock,
-        catch_up: Callable[[], Awaitable[None]],
-        *,
-        group_count: int,
-    ) -> None:
+    def __init__(self, store: Store, replicas: RaftReplicas, leaders: Leaders, clock: Clock) -> None:
         self._store = store
         self._replicas = replicas
         self._leaders = leaders
         self._clock = clock
-        self._catch_up = catch_up
-        self._groups = range(group_count)
+        self._groups = range(leaders.group_count)
         leaders.serve(READ, self._read_led)
         leaders.serve(HEADS, self._heads_led)
 
@@ -79,7 +67,7 @@ class Feed:
         """What tells this feed from that of another cluster, and from the one before a restore; drawn for the first reader."""
         while (found := self._store.get(keys.META, feed.FEED_ID_KEY)) is None:
             await self._leaders.propose([(keys.META_GROUP, NameFeed(secrets.token_bytes(8)))])
-            await self._catch_up()
+            await self._leaders.catch_up()
         return found
 
     async def heads(self) -> list[Position]:

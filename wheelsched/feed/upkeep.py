@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -40,10 +41,9 @@ class FeedUpkeep:
             await asyncio.sleep(_TURN_S)
             await self.turn()
 
-    def stops(self, to_ms: int) -> list[int]:
-        """On the way to an instant, which is the last."""
+    def stops(self, to_ms: int) -> Iterable[int]:
         first_ms = self._clock.wall_ms() + max(self._look_at_ms - self._clock.mono_ms(), 0)
-        return [*(range(first_ms, to_ms, _LOOK_EVERY_MS)[:_STOPS_MAX] if self._alerts.tenants else ()), to_ms]
+        return range(first_ms, to_ms, _LOOK_EVERY_MS)[:_STOPS_MAX] if self._alerts.tenants else ()
 
     async def turn(self) -> None:
         """Do what it is time for."""

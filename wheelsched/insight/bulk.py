@@ -40,12 +40,12 @@ LOOK_UP: Final[Call[_Named]] = Call("bulk_look_up", tuple[str, list[int], list[b
 
 
 class Selections:
-    def __init__(self, store: Store, replicas: RaftReplicas, jobs: Jobs, leaders: Leaders, *, group_count: int) -> None:
+    def __init__(self, store: Store, replicas: RaftReplicas, jobs: Jobs, leaders: Leaders) -> None:
         self._store = store
         self._replicas = replicas
         self._jobs = jobs
         self._leaders = leaders
-        self._group_count = group_count
+        self._group_count = leaders.group_count
         leaders.serve(MARKS, self._marks_here)
         leaders.serve(CHOOSE, self._choose_here)
         leaders.serve(COUNT, self._count_here)

@@ -73,7 +73,6 @@ class Overviews:
         leaders: Leaders,
         clock: Clock,
         *,
-        group_count: int,
         name_of: Callable[[int], str],
         is_clock_off: Callable[[], bool],
     ) -> None:
@@ -82,7 +81,7 @@ class Overviews:
         self._queues = queues
         self._leaders = leaders
         self._clock = clock
-        self._group_count = group_count
+        self._group_count = leaders.group_count
         self._name_of = name_of
         self._is_clock_off = is_clock_off
         self._first_step = clock.wall_ms() // STEP_MS

@@ -51,13 +51,13 @@ AHEAD: Final[Call[tuple[int, int]]] = Call("ahead", tuple[JobState], tuple[int, 
 
 
 class Waits:
-    def __init__(self, dispatcher: Dispatcher, jobs: Jobs, queues: QueueAdmin, leaders: Leaders, clock: Clock, *, group_count: int) -> None:
+    def __init__(self, dispatcher: Dispatcher, jobs: Jobs, queues: QueueAdmin, leaders: Leaders, clock: Clock) -> None:
         self._dispatcher = dispatcher
         self._jobs = jobs
         self._queues = queues
         self._leaders = leaders
         self._clock = clock
-        self._group_count = group_count
+        self._group_count = leaders.group_count
         leaders.serve(WAITING, self._read_here)
         leaders.serve(AHEAD, self._ahead_here)
 

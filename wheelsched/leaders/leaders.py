@@ -16,9 +16,11 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from wheelsched.core.clock import Clock
 from wheelsched.core.errors import BY_CODE, NotFound, NotLeader, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.leaders.calls import Call, encode
-from wheelsched.model.commands import AnyCommand, Create, CreateFlow, Discard, PutSchedule, Reply
+from wheelsched.model.commands import AnyCommand, Backfill, Create, CreateFlow, Discard, PutSchedule, Reply, StartRun
+from wheelsched.model.keys import META_GROUP
 from wheelsched.replica import RaftReplicas, propose_each
 from wheelsched.replica.proposals import command_bytes
 
@@ -34,6 +36,8 @@ FORWARD_BYTES_MAX: Final = 4 * 1024 * 1024
 CALL_MS: Final = 10_000
 # Who leads what is told to all nodes when it changes, and again each second: those without a replica of a group learn it only so.
 GOSSIP_S: Final = 1.0
+# A follower hears of what was committed with the next heartbeat.
+CATCH_UP_MS: Final = 2_000
 
 # Beside the codes of core/errors.py: the command is to be sent to another node.
 NOT_LEADER: Final = "not-leader"
@@ -57,6 +61,7 @@ class Leads(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 LEADS: Final[Call[None]] = Call("leads", tuple[Leads], None, is_safe=True)
+META_INDEX: Final[Call[int]] = Call("meta_index", tuple[()], int, is_safe=True)
 PROPOSE: Final[Call[list[Answer]]] = Call("propose", tuple[list[tuple[int, AnyCommand]]], list[Answer])
 
 
@@ -71,13 +76,15 @@ class Leaders:
     def __init__(
         self,
         replicas: RaftReplicas,
+        clock: Clock,
         group_count: int,
         led: Callable[[], Sequence[int]],
         request: Request,
         peers: Callable[[], Sequence[int]],
     ) -> None:
         self._replicas = replicas
-        self._group_count = group_count
+        self.group_count = group_count
+        self._clock = clock
         self._led = led
         self._request = request
         self.peers = peers
@@ -90,6 +97,7 @@ class Leaders:
         self._later_wake = asyncio.Event()
         self._gossip_wake = asyncio.Event()
         self.serve(PROPOSE, self._propose_here)
+        self.serve(META_INDEX, self._meta_index)
 
     # Who leads.
 
@@ -223,7 +231,7 @@ class Leaders:
         until_s = _now_s() + PATIENCE_S
         while True:
             by_leader: dict[int | None, list[int]] = {}
-            for group in (*range(self._group_count), *also):
+            for group in (*range(self.group_count), *also):
                 by_leader.setdefault(self.leader_of(group), []).append(group)
             try:
                 if None in by_leader:
@@ -325,6 +333,11 @@ class Leaders:
         results = await propose_each(self._replicas, pairs, urgent=_is_urgent(pairs))
         return [Answer(result) if isinstance(result, Reply) else _failed(result) for result in results]
 
+    async def propose_led(self, group: int, command: AnyCommand) -> Reply:
+        """To a group that is led here."""
+        urgent = not isinstance(command, (PutSchedule, StartRun, Backfill))
+        return (await asyncio.shield(self._replicas.propose(group, command, urgent=urgent).future))[0]
+
     def propose_later(self, group: int, command: AnyCommand) -> None:
         """A command that nobody waits for and that may be proposed twice: it is, until it is applied."""
         if self._replicas.groups_share_fate:
@@ -357,6 +370,25 @@ class Leaders:
                 if answer.code in AGAIN:
                     waiting.append(command)
         del self._later[group]
+
+    # The meta group, whose rows every node has.
+
+    async def propose_meta(self, command: AnyCommand) -> Reply:
+        """What concerns the cluster as a whole."""
+        return (await self.propose([(META_GROUP, command)]))[0]
+
+    async def catch_up(self) -> None:
+        """Return when the meta group's rows here hold all that was acknowledged before. Raises `Unavailable` where nobody can tell."""
+        index = await self.ask(META_GROUP, META_INDEX)
+        until_ms = self._clock.mono_ms() + CATCH_UP_MS
+        while self._replicas.applied_index(META_GROUP) < index:
+            if self._clock.mono_ms() >= until_ms:
+                raise Unavailable("this node is behind the others; ask another one, or again in a moment", retry_after_s=1)
+            await asyncio.sleep(LOOK_AGAIN_S)
+
+    async def _meta_index(self) -> int:
+        await self._replicas.read_barrier(META_GROUP)
+        return self._replicas.applied_index(META_GROUP)
 
 
 # What came to nothing, or may have: it is asked again.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import secrets
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,9 +26,10 @@ from wheelsched.node.canaries import Canaries
 from wheelsched.node.clock_guard import ClockGuard
 from wheelsched.node.gate import Gate
 from wheelsched.node.gauges import Gauges
-from wheelsched.node.node import Network, Node
+from wheelsched.node.node import Node
+from wheelsched.node.parts import Network, Parts
+from wheelsched.node.time_travel import CLOCK_KEY
 from wheelsched.peers import Handlers, Transport, follow_tls, make_transport
-from wheelsched.peers.transport import PeerStatistics
 from wheelsched.raft import make_configuration
 from wheelsched.replica.peers import Nobody
 from wheelsched.replica.raft_replicas import RaftReplicas
@@ -74,7 +75,7 @@ async def open_alone(
         clock, rng = clock or _open_clock(settings, opened), rng or random.Random(secrets.randbits(256))
         groups = _groups(settings)
 
-        def make_replicas(node: Node) -> RaftReplicas:
+        def make_replicas(node: Parts) -> RaftReplicas:
             return RaftReplicas(
                 opened, RaftLog(opened, groups), clock, rng, Nobody(), ALONE_ID, groups,
                 first_configuration=lambda _group: make_configuration((ALONE_ID,)), on_effects=node.on_effects, on_lead=node.on_lead,
@@ -83,7 +84,7 @@ async def open_alone(
             )  # fmt: skip
 
         node = Node(settings, opened, clock, rng, metrics, read_zones or (lambda: read_zone_data(settings)), make_replicas)
-        _observe(node, opened)
+        _observe(node)
         await node.start()
     except BaseException:
         opened.close()
@@ -136,7 +137,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = ()) -> N
         await node.start()
         node.join(
             MembershipParts(
-                store, identity, transport, node.replicas, _groups(settings), clock, node.propose_meta, gate.bootstrap,
+                store, identity, transport, node.replicas, _groups(settings), clock, node.leaders.propose_meta, gate.bootstrap,
                 release=__version__, nodes=settings.cluster.nodes, health=node.health,
             )
         )  # fmt: skip
@@ -163,7 +164,7 @@ def _member(
 ) -> Node:
     groups = _groups(settings)
 
-    def make_replicas(node: Node) -> RaftReplicas:
+    def make_replicas(node: Parts) -> RaftReplicas:
         return RaftReplicas(
             store, RaftLog(store, groups, joining=identity.joining(groups)), clock, rng, transport, identity.raft_id, groups,
             first_configuration=identity.first_configuration, on_effects=node.on_effects, on_lead=node.on_lead,
@@ -176,14 +177,15 @@ def _member(
 
     network = Network(transport.request, peers, running, guard, lambda: transport.statistics().peers)
     node = Node(settings, store, clock, rng, metrics, lambda: read_zone_data(settings), make_replicas, network)
-    _observe(node, store, network.statistics)
+    _observe(node)
     return node
 
 
-def _observe(node: Node, store: Store, peers: Callable[[], Sequence[PeerStatistics]] = tuple) -> None:
+def _observe(node: Node) -> None:
+    """These look at the whole node, as from outside."""
     canaries = Canaries(node)
-    node.services["canaries"] = canaries.run
-    node.metrics.sources += (Gauges(node, store, peers).samples, canaries.samples, node.sinks.samples)
+    node.chores["canaries"] = canaries.run
+    node.metrics.sources += (Gauges(node).samples, canaries.samples, node.sinks.samples)
 
 
 async def _unless_ended(running: asyncio.Task[None], work: Coroutine[Any, Any, None]) -> None:
@@ -220,7 +222,7 @@ def _open_clock(settings: Settings, store: Store) -> Clock:
     if settings.clock.kind == "real":
         return open_real_clock(settings)
     start_ms = parse_instant(settings.clock.start) if settings.clock.start else RealClock().wall_ms()
-    last = store.get(keys.RAFT_META, Node.CLOCK_KEY)
+    last = store.get(keys.RAFT_META, CLOCK_KEY)
     return VirtualClock(max(start_ms, int.from_bytes(last, "big") if last else 0))
 
 

@@ -16,7 +16,6 @@ from wheelsched.node.node import Node
 from wheelsched.peers.transport import PeerStatistics
 from wheelsched.runtime.metrics import OTHER, Labels, Samples
 from wheelsched.runtime.tls import certificate_end_s
-from wheelsched.store import Store
 
 _UNFINISHED: Final = ("SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "CANCEL_REQUESTED")
 # A definition holds its payload: few at a time.
@@ -28,10 +27,10 @@ SLICES_A_SCRAPE: Final = 100
 class Gauges:
     """A source of `Metrics`."""
 
-    def __init__(self, node: Node, store: Store, peers: Callable[[], Sequence[PeerStatistics]]) -> None:
+    def __init__(self, node: Node) -> None:
         self._node = node
-        self._store = store
-        self._peers = peers
+        self._store = node.store
+        self._peers: Callable[[], Sequence[PeerStatistics]] = tuple if node.network is None else node.network.statistics
         self._dispatcher = node.dispatcher
         self._started_at_ms = node.clock.wall_ms()
         self._schedules: dict[int, Counter[str]] = {}  # by group and state

@@ -211,7 +211,7 @@ class RemoteClaims:
     async def claim(
         self, tenant: str, queues: Sequence[str], *, jobs_max: int, lease_ms: int | None, wait_ms: int, worker: str
     ) -> list[ClaimedJob]:
-        """As `Node.claim`, of the jobs of all nodes, about the oldest first."""
+        """As `Attempts.claim`, of the jobs of all nodes, about the oldest first."""
         until_ms = self._clock.mono_ms() + wait_ms
         arguments = (tenant, list(queues), jobs_max, lease_ms, worker)
         asked: set[int] = set()

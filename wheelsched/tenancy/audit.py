@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -14,7 +14,7 @@ from wheelsched.leaders.leaders import Leaders
 from wheelsched.leaders.pages import Room, merged
 from wheelsched.model import audit, keys
 from wheelsched.model.audit import AuditRow, Author
-from wheelsched.model.commands import AnyCommand, RecordChange, Reply
+from wheelsched.model.commands import RecordChange
 from wheelsched.store import Store
 
 # A page ends after so many, found or not: the next one goes on from there.
@@ -41,15 +41,14 @@ LIST_AUDIT: Final[Call[AuditPage]] = Call("list_audit", tuple[AuditFilter, list[
 
 
 class AuditLog:
-    def __init__(self, store: Store, leaders: Leaders, propose_meta: Callable[[AnyCommand], Awaitable[Reply]]) -> None:
+    def __init__(self, store: Store, leaders: Leaders) -> None:
         self._store = store
         self._leaders = leaders
-        self._propose_meta = propose_meta
         leaders.serve(LIST_AUDIT, self._page_here)
 
     async def note(self, author: Author, tenant: str, thing: str) -> None:
         """For what is changed by many commands, or by none."""
-        await self._propose_meta(RecordChange(author, tenant, thing))
+        await self._leaders.propose_meta(RecordChange(author, tenant, thing))
 
     async def page(self, wanted: AuditFilter, *, after: bytes, limit: int) -> AuditPage:
         """Newest first, from the first after a place on; the place to go on after, None at the end."""

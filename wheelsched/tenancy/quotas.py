@@ -79,13 +79,13 @@ class _Count:
 
 
 class Quotas:
-    def __init__(self, leaders: Leaders, access: Access, dispatcher: Dispatcher, *, group_count: int) -> None:
+    def __init__(self, leaders: Leaders, access: Access, dispatcher: Dispatcher) -> None:
         self.usage = Usage(dispatcher.queues, leaders)
         self._leaders = leaders
         self._access = access
         self._limits_of = access.settings_of
         self._dispatcher = dispatcher
-        self._group_count = group_count
+        self._group_count = leaders.group_count
         self._buckets: dict[str, _Bucket] = {}
         self._counts: dict[str, _Count] = {}
         self._asked: list[_Asked] = []
@@ -120,7 +120,7 @@ class Quotas:
         for queue in self._dispatcher.queues.cap_tenant(tenant, row.max_concurrency):
             self._dispatcher.claims.serve(queue)
 
-    def forget_counts(self) -> None:
+    async def forget_counts(self) -> None:
         """A virtual clock has moved: they are older than real time tells."""
         self._counts.clear()
 

@@ -35,21 +35,14 @@ class Tenants:
     """Who was told of a change finds it in the next answer of any node. `tenant` empty: of all tenants, and of none."""
 
     def __init__(
-        self,
-        store: Store,
-        known: Access,
-        leaders: Leaders,
-        sweep_blobs: Callable[[str, int], Awaitable[object]],
-        clock: Clock,
-        *,
-        group_count: int,
+        self, store: Store, known: Access, leaders: Leaders, sweep_blobs: Callable[[str, int], Awaitable[object]], clock: Clock
     ) -> None:
         self._store = store
         self._known = known
         self._leaders = leaders
         self._sweep_blobs = sweep_blobs
         self._clock = clock
-        self._group_count = group_count
+        self._group_count = leaders.group_count
         self._passes: dict[tuple[str, int], int] = {}  # by deleted tenant, and when that was
         leaders.serve(CATCH_UP, known.catch_up)
 

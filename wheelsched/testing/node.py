@@ -205,11 +205,11 @@ class TestNode:
         await self._advance_to(self.clock.wall_ms() + round(s * 1000) if to is None else _ms_of(to))
 
     async def _advance_to(self, to_ms: int) -> None:
-        await self.while_running(self.node.advance_clock(to_ms))
+        await self.while_running(self.node.time_travel.advance(to_ms))
 
     async def settle(self) -> None:
         """Let everything happen that is due at this very instant; the clock stands."""
-        await self.while_running(self.node.settle())
+        await self.while_running(self.node.time_travel.settle())
 
     async def step_wall_clock(self, *, s: float) -> None:
         """Set the wall clock forward or back, as an operator does; monotonic time stands. Then settle."""

@@ -4,5 +4,5 @@ Each part answers for the groups that this node leads, from their rows and the d
 
 `views.py` has what they answer with. `jobs.py` reads jobs, which `listing.py` finds and whose errors `failures.py` puts into one line.
 `queues.py` shows and sets queues, and `trouble.py` says what is wrong with one. `schedules.py` keeps schedules, with `recent_runs.py`;
-`zones.py` lets them follow new time-zone data, and `forecast.py` counts what will be due.
+`zones.py` lets them follow new time-zone data, and `forecast.py` counts what will be due. `attempts.py` is what workers call.
 """

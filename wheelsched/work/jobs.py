@@ -47,22 +47,14 @@ LIST_JOBS: Call[JobPage] = Call("list_jobs", tuple[JobFilter, list[int], bytes |
 
 class Jobs:
     def __init__(
-        self,
-        store: Store,
-        heads: RangeHeads,
-        replicas: RaftReplicas,
-        dispatcher: Dispatcher,
-        leaders: Leaders,
-        clock: Clock,
-        *,
-        group_count: int,
+        self, store: Store, heads: RangeHeads, replicas: RaftReplicas, dispatcher: Dispatcher, leaders: Leaders, clock: Clock
     ) -> None:
         self._store = store
         self._replicas = replicas
         self._dispatcher = dispatcher
         self._leaders = leaders
         self._clock = clock
-        self._group_count = group_count
+        self._group_count = leaders.group_count
         self.listing = Listing(store, heads, dispatcher, replicas.watermark_ms)
         leaders.serve(LIST_JOBS, self.page_here)
 

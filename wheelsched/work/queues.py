@@ -47,13 +47,13 @@ QUEUE_NAMES: Call[list[str]] = Call("queue_names", tuple[str, str, str, int], li
 
 
 class QueueAdmin:
-    def __init__(self, store: Store, dispatcher: Dispatcher, jobs: Jobs, leaders: Leaders, clock: Clock, *, group_count: int) -> None:
+    def __init__(self, store: Store, dispatcher: Dispatcher, jobs: Jobs, leaders: Leaders, clock: Clock) -> None:
         self._store = store
         self._dispatcher = dispatcher
         self._jobs = jobs
         self._leaders = leaders
         self._clock = clock
-        self._group_count = group_count
+        self._group_count = leaders.group_count
         self._recorded: defaultdict[str, set[str]] = defaultdict(set)  # names by tenant
         # By tenant: grows when a queue is made private or goes with its tenant. An answer kept from before may show too much.
         self.privacy_epochs: Counter[str] = Counter()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 import structlog
@@ -67,7 +67,6 @@ _RECORDS_AT_ONCE: Final = 4
 
 log = structlog.get_logger()
 
-Propose = Callable[[int, AnyCommand], Awaitable[Reply]]
 
 LIST_SCHEDULES: Call[tuple[list[ScheduleRecord], str | None]] = Call(
     "list_schedules", tuple[str, list[int], str, str, str, int, int], tuple[list[ScheduleRecord], str | None], is_safe=True
@@ -85,13 +84,11 @@ class Schedules:
         leaders: Leaders,
         clock: Clock,
         rng: Rng,
-        propose: Propose,
         *,
-        group_count: int,
         record_queue: Callable[[str, str], None],
         complete: Callable[[JobState], JobRecord | None],
     ) -> None:
-        """`propose(group, command)` returns when the command is applied; `complete` makes the whole job of a state row."""
+        """`complete` makes the whole job of a state row."""
         self._store = store
         self._replicas = replicas
         self._leaders = leaders
@@ -99,11 +96,11 @@ class Schedules:
         self._timetable = dispatcher.timetable
         self._clock = clock
         self._rng = rng
-        self._propose = propose
-        self._group_count = group_count
+        self._propose = leaders.propose_led
+        self._group_count = leaders.group_count
         self._record_queue = record_queue
         self._complete = complete
-        self._crowd_look = max(CROWD_LOOK_MIN, CROWD_MIN // group_count)
+        self._crowd_look = max(CROWD_LOOK_MIN, CROWD_MIN // leaders.group_count)
         self._crowds: dict[tuple[int, int], tuple[int, int]] = {}  # (group, minute) -> (looked at, mono ms; jobs due)
         leaders.serve(LIST_SCHEDULES, self._page_here)
 

@@ -7,7 +7,7 @@ the node before may have had older data. So nodes can be given new data one by o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 import structlog
@@ -15,8 +15,10 @@ import structlog
 from wheelsched.core.errors import InvalidSchedule, OutcomeUnknown, Unavailable
 from wheelsched.cron import ZoneData
 from wheelsched.dispatch import Dispatcher
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import Leaders
 from wheelsched.model import keys
-from wheelsched.model.commands import AnyCommand, Reply, Rezone
+from wheelsched.model.commands import Rezone
 from wheelsched.model.rows import decode_course
 from wheelsched.model.schedules import Course
 from wheelsched.store import Store
@@ -28,31 +30,27 @@ SETTLE_S: Final = 2.0
 _TRIES_MAX: Final = 50
 _SCAN: Final = 200
 
+RELOAD_ZONES: Final[Call[ZonesReloaded]] = Call("reload_zones", tuple[()], ZonesReloaded, is_safe=True)
+
 log = structlog.get_logger()
 
 
 class Zones:
     """Keeps a node's timetable and the waiting occurrences of its groups by the newest data."""
 
-    def __init__(
-        self,
-        store: Store,
-        dispatcher: Dispatcher,
-        propose: Callable[[int, AnyCommand], Awaitable[Reply]],
-        read: Callable[[], ZoneData],
-        *,
-        interval_s: float,
-    ) -> None:
-        """`propose(group, command)` returns when the command is applied; `read` gives the data as it is installed now."""
+    def __init__(self, store: Store, dispatcher: Dispatcher, leaders: Leaders, read: Callable[[], ZoneData], *, interval_s: float) -> None:
+        """`read` gives the data as it is installed now."""
         self._store = store
         self._timetable = dispatcher.timetable
         self._led = dispatcher.led
-        self._propose = propose
+        self._leaders = leaders
+        self._propose = leaders.propose_led
         self._read = read
         self._interval_s = interval_s
         self._turn = asyncio.Lock()
         # Led groups to be looked through, and whether other rules count there whatever their version says.
         self._unseen: dict[int, bool] = {}
+        leaders.serve(RELOAD_ZONES, self.reload)
 
     @property
     def version(self) -> str:
@@ -80,6 +78,13 @@ class Zones:
                 await self._look()
             except (OSError, ValueError) as error:
                 log.warning("zones_unreadable", error=str(error), remedy="repair the time-zone data; the one in memory stays in use")
+
+    async def reload_everywhere(self) -> ZonesReloaded:
+        """Let every node read its time-zone data again and move the waiting occurrences of zones that changed."""
+        nodes = [self._leaders.own_id, *self._leaders.peers()]
+        found = await asyncio.gather(*(self._leaders.ask_node(node, RELOAD_ZONES) for node in nodes))
+        zones = sorted({zone for each in found for zone in each.zones})
+        return ZonesReloaded(found[0].version, tuple(zones), sum(each.moved for each in found))
 
     async def reload(self) -> ZonesReloaded:
         """Use the data as it is installed now, be it an older version or a patched one. Raises `Unavailable` where it cannot be read."""

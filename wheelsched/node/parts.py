@@ -1,0 +1,235 @@
+"""The wiring of a node, all of it: its parts, what they do by themselves, and who hears what from the log."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from wheelsched.backup.backups import Backups, read_at_leaders
+from wheelsched.blobs.archive import Archive
+from wheelsched.blobs.blobs import Blobs
+from wheelsched.callbacks.signing import Signing
+from wheelsched.callbacks.targets import TargetAdmin
+from wheelsched.core.clock import Clock, Rng
+from wheelsched.core.settings import Settings
+from wheelsched.cron import ZoneData
+from wheelsched.dispatch import Dispatcher
+from wheelsched.feed.alerts import Alerts
+from wheelsched.feed.reading import Feed
+from wheelsched.feed.sinks import Sinks
+from wheelsched.feed.upkeep import FeedUpkeep
+from wheelsched.insight.bulk import Selections
+from wheelsched.insight.dead_letters import DeadLetterGroups
+from wheelsched.insight.overview import Overviews
+from wheelsched.insight.waiting import Waits
+from wheelsched.leaders.leaders import Leaders, Request, nobody
+from wheelsched.members.parts import MembershipParts
+from wheelsched.model import keys
+from wheelsched.model.effects import Effect
+from wheelsched.node.clock_guard import ClockGuard
+from wheelsched.node.time_travel import Timed, TimeTravel
+from wheelsched.peers.transport import PeerStatistics
+from wheelsched.replica import RaftReplicas
+from wheelsched.runtime.clock import VirtualClock
+from wheelsched.runtime.files import Files
+from wheelsched.runtime.lag import LoopLag
+from wheelsched.runtime.metrics import Metrics
+from wheelsched.sharing.allowances import Allowances
+from wheelsched.sharing.offers import CLAIM_NOW
+from wheelsched.sharing.remote_claims import RemoteClaims
+from wheelsched.store import Store
+from wheelsched.store.heads import RangeHeads
+from wheelsched.tenancy.access import Access
+from wheelsched.tenancy.audit import AuditLog
+from wheelsched.tenancy.quotas import Quotas
+from wheelsched.tenancy.tenants import Tenants
+from wheelsched.work.attempts import Attempts
+from wheelsched.work.forecast import Forecasts
+from wheelsched.work.jobs import Jobs
+from wheelsched.work.queues import QueueAdmin
+from wheelsched.work.schedules import Schedules
+from wheelsched.work.zones import Zones
+
+
+@dataclass(frozen=True, slots=True)
+class Network:
+    """The way to the other nodes. `request(node, method, body, timeout_ms)` as of `peers.Transport`; `peers()`: their ids; `transport`: it
+    at work, which ends with the node, and the node with it; `statistics()`: what `/status` tells of the others."""
+
+    request: Request
+    peers: Callable[[], Sequence[int]]
+    transport: asyncio.Task[None] | None = None
+    clock_guard: ClockGuard | None = None
+    statistics: Callable[[], Sequence[PeerStatistics]] = tuple
+
+
+class Parts:
+    """A new part is made in `__init__`. If it works by itself it is named in `chores`; if a virtual clock is to move it, in `timed`;
+    if it follows the log, in the `on_` methods."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        store: Store,
+        clock: Clock,
+        rng: Rng,
+        metrics: Metrics,
+        read_zones: Callable[[], ZoneData],
+        make_replicas: Callable[[Parts], RaftReplicas],
+        network: Network | None = None,
+    ) -> None:
+        """`make_replicas(parts)` gives the groups, which call the `on_` methods. `network` None: the node is alone."""
+        self.settings = settings
+        self.store = store
+        self.clock = clock
+        self.clock_is_virtual = isinstance(clock, VirtualClock)
+        self.rng = rng
+        self.metrics = metrics
+        self.network = network
+        self.group_count = settings.cluster.group_count
+        self.heads = RangeHeads(store)
+        self.files = Files()
+        self.lag = LoopLag()
+        self.membership: MembershipParts | None = None  # of one that is not alone: set before it runs
+        self.executor_restarts: Callable[[], int] = lambda: 0
+        self._started = False
+
+        # The log, what a leader does, and the ways to the others.
+        replicas = self.replicas = make_replicas(self)
+        replicas.on_commit_ms = lambda ms: metrics.commit_latency.observe(ms / 1000)
+        dispatcher = self.dispatcher = Dispatcher(
+            store, self.heads, replicas, clock, rng, settings.scheduler, metrics, read_zones(), group_count=self.group_count,
+            places=settings.executor.max_concurrency, weight_of=self._weight_of,
+        )  # fmt: skip
+        request, peers = (network.request, network.peers) if network is not None else (nobody, tuple)
+        leaders = self.leaders = Leaders(replicas, clock, self.group_count, lambda: dispatcher.led, request, peers)
+
+        # work/
+        jobs = self.jobs = Jobs(store, self.heads, replicas, dispatcher, leaders, clock)
+        queues = self.queues = QueueAdmin(store, dispatcher, jobs, leaders, clock)
+        self.schedules = Schedules(store, replicas, dispatcher, leaders, clock, rng, record_queue=queues.note, complete=jobs.record_of)
+        self.forecasts = Forecasts(store, dispatcher.timetable, leaders)
+        self.zones = Zones(store, dispatcher, leaders, read_zones, interval_s=settings.scheduler.zone_check_interval_s)
+        attempts = Attempts(replicas, dispatcher, queues, leaders, rng, metrics)
+        self.claim = attempts.claim
+        self.give_back = attempts.give_back
+        self.heartbeat_many = attempts.heartbeat_many
+        self.complete_many = attempts.complete_many
+
+        # callbacks/, blobs/, backup/
+        self.targets = TargetAdmin(dispatcher.callbacks, leaders, clock)
+        self.signing = Signing(store, clock, leaders.propose_meta, leaders.catch_up)
+        self.blobs = Blobs(settings, store, replicas, leaders, clock, rng, lambda: dispatcher.on_hold)
+        self.archive = Archive(settings, dispatcher, store, replicas, clock, rng) if settings.archive.url else None
+        dispatcher.purging = self.archive or dispatcher.purging
+        self.backups = Backups(settings, store, clock, rng, read_at_leaders(store, leaders), cluster_id=self._cluster_id)
+
+        # tenancy/
+        tell_meta = partial(leaders.propose_later, keys.META_GROUP)
+        self.access = Access(store, clock, settings, self.files, catch_up=leaders.catch_up, tell=tell_meta)
+        self.tenants = Tenants(store, self.access, leaders, self.blobs.sweep, clock)
+        self.audit = AuditLog(store, leaders)
+        self.quotas = Quotas(leaders, self.access, dispatcher)
+
+        # insight/
+        self.selections = Selections(store, replicas, jobs, leaders)
+        self.waits = Waits(dispatcher, jobs, queues, leaders, clock)
+        self.dead_letters = DeadLetterGroups(dispatcher, jobs, queues, leaders)
+        self.overviews = Overviews(store, dispatcher, queues, leaders, clock, name_of=self._name_of, is_clock_off=self._is_clock_off)
+
+        # feed/
+        self.feed = Feed(store, replicas, leaders, clock)
+        self.sinks = Sinks(store, self.feed, dispatcher, leaders, self.signing, rng, cluster=settings.cluster.name)
+        alerts = Alerts(store, dispatcher, leaders, self.sinks, clock, queues.trouble)
+        feed_upkeep = FeedUpkeep(store, dispatcher, leaders, alerts, clock, keep_s=settings.feed.keep_s)
+
+        timed = (Timed(self.blobs.turn), Timed(feed_upkeep.turn, feed_upkeep.stops), Timed(self.quotas.forget_counts))
+        self.time_travel = TimeTravel(clock, store, dispatcher, timed)
+        # Each is a task of this name for as long as the node runs; one that raises ends the node.
+        self.chores: dict[str, Callable[[], Coroutine[Any, Any, None]]] = {
+            "dispatcher": dispatcher.run,
+            "overview": self.overviews.run,
+            "lag": self.lag.run,
+            "time zones": self.zones.run,
+            "blobs": self.blobs.run,
+            "sinks": self.sinks.run,
+            "files": self.files.run,
+            "access": self.access.run,
+            "quotas": self.quotas.run,
+            "deleted tenants": self.tenants.run,
+        }
+        if not self.clock_is_virtual:
+            self.chores["feed"] = feed_upkeep.run
+
+        # sharing/
+        self.remote_claims: RemoteClaims | None = None
+        self.allowances: Allowances | None = None
+        if network is not None:
+            claims = self.remote_claims = RemoteClaims(dispatcher, attempts.claim, request, peers, clock, rng, attempts.release_later)
+            self.claim = claims.claim
+            self.allowances = Allowances(dispatcher, replicas, request, peers, clock, rng, group_count=self.group_count)
+            leaders.serve(CLAIM_NOW, claims.claim_now)
+            leaders.serve_raw(claims.METHODS, claims.answer)
+            leaders.serve_raw(self.allowances.METHODS, self.allowances.answer)
+            self.chores |= {"leaders": leaders.run, "remote claims": claims.run, "allowances of queues": self.allowances.run}
+
+    def _name_of(self, node: int) -> str:
+        if self.network is None or node == self.leaders.own_id:
+            return self.settings.node.id
+        return next((peer.name for peer in self.network.statistics() if peer.node == node), str(node))
+
+    def _weight_of(self, tenant: str) -> int:
+        return self.access.weight_of(tenant)
+
+    def _cluster_id(self) -> bytes:
+        return b"" if self.membership is None else self.membership.cluster_id
+
+    def _is_clock_off(self) -> bool:
+        return self.network is not None and self.network.clock_guard is not None and self.network.clock_guard.is_off
+
+    # What the log tells.
+
+    def on_effects(self, group: int, effects: Sequence[Effect]) -> None:
+        # While the log is replayed nobody is served yet: memory is made from the rows afterwards.
+        if self._started:
+            self.dispatcher.on_effects(group, effects)
+            self.sinks.on_effects(group, effects)
+            if group == keys.META_GROUP:
+                self.access.on_effects(effects)
+                self.quotas.on_effects(effects)
+                self.queues.on_effects(effects)
+
+    def on_lead(self, group: int) -> None:
+        self.metrics.elections += 1
+        if group != keys.META_GROUP:
+            self.dispatcher.lead(group)
+            self.zones.on_lead(group)
+            self.sinks.on_lead(group)
+        self._on_leadership_changed()
+
+    def on_follow(self, group: int) -> None:
+        if group != keys.META_GROUP:
+            self.dispatcher.unlead(group)
+            self.zones.on_follow(group)
+            self.sinks.on_follow(group)
+        self._on_leadership_changed()
+
+    def _on_leadership_changed(self) -> None:
+        if self.allowances is not None:
+            self.allowances.on_leadership_changed()
+        self.leaders.on_changed()
+
+    def on_replaced(self, group: int) -> None:
+        """A snapshot took the place of all rows of a group."""
+        self.heads.forget(keys.group_prefix(group))
+        if group == keys.META_GROUP and self._started:
+            self._read_settings()
+
+    def _read_settings(self) -> None:
+        self.dispatcher.read_settings()
+        self.access.read()
+        self.quotas.read()
+        self.sinks.read()

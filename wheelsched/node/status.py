@@ -1,0 +1,59 @@
+"""What a node tells of itself at `/status`."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from wheelsched import __version__
+from wheelsched.node.node import Node
+from wheelsched.peers.transport import PeerStatistics
+
+
+def node_status(node: Node) -> dict[str, Any]:
+    dispatch = node.dispatcher.statistics()
+    store = node.store.statistics()
+    readiness = node.readiness()
+    return {
+        "version": __version__,
+        "node": node.settings.node.id,
+        "cluster": node.settings.cluster.name,
+        "groups": node.group_count,
+        "ready": readiness.ready,
+        "reasons": list(readiness.reasons),
+        "uptime_s": round(time.time() - node.started_at_s, 3),
+        "clock": "virtual" if node.clock_is_virtual else "real",
+        "loaded": node.dispatcher.is_loaded,
+        "held": node.dispatcher.on_hold,
+        "queues": len(node.dispatcher.queues),
+        "time_zone_data": node.zones.version,
+        "timers": {"count": dispatch.timers, "bytes": dispatch.timer_bytes},
+        "ready_jobs": {"count": dispatch.ready, "bytes": dispatch.ready_bytes},
+        "in_flight": dispatch.in_flight,
+        "waiters": dispatch.waiters,
+        "dispatch_lag_ms": node.dispatcher.firing.lag_ms(),
+        "loop_lag_ms": round(node.lag.lag_ms, 3),
+        "audit": {"sweeps": node.dispatcher.audit.sweep_count, "repairs": dispatch.audit_repairs},
+        "log": {"turns": node.replicas.turn_count, "entries": node.replicas.entry_count, "inbox": node.replicas.inbox_count},
+        "store": {
+            "writable": store.writable,
+            "disk_free_bytes": store.disk_free_bytes,
+            "disk_bytes": store.disk_bytes,
+            "memory_bytes": store.memory_bytes,
+            "syncs": store.sync_count,
+        },
+        "led": list(node.dispatcher.led),
+        "peers": [] if node.network is None else [_peer_status(peer) for peer in node.network.statistics()],
+    }
+
+
+def _peer_status(peer: PeerStatistics) -> dict[str, Any]:
+    """Messages and bytes count from the start of this process; `dropped_messages`: for want of a connection or of room. `settings_differ`:
+    a sentence for each setting that all nodes should share and these two do not."""
+    return {
+        "node": peer.name, "connected": peer.connected, "accepted": peer.accepted, "connects": peer.connects,
+        "sent_messages": peer.sent_messages, "sent_bytes": peer.sent_bytes, "received_messages": peer.received_messages,
+        "received_bytes": peer.received_bytes, "dropped_messages": peer.dropped_messages, "queued_bytes": peer.queued_bytes,
+        "round_trip_ms": peer.round_trip_ms, "clock_offset_ms": peer.clock_offset_ms, "last_refusal": peer.last_refusal,
+        "settings_differ": list(peer.settings_differ),
+    }  # fmt: skip

@@ -1,0 +1,129 @@
+"""What a worker does: it claims jobs, keeps their leases alive, and ends or gives back its attempts."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from wheelsched.core.clock import Rng
+from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
+from wheelsched.core.ids import format_job_id, group_of
+from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.found import ClaimedJob
+from wheelsched.dispatch.leases import Beat, HeartbeatReply, Lease
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import AGAIN, NO_LEADER, Leaders
+from wheelsched.model.commands import AnyCommand, Complete, Extend, Release, Reply
+from wheelsched.replica import RaftReplicas, propose_each
+from wheelsched.runtime.metrics import Metrics
+from wheelsched.work.queues import QueueAdmin
+
+HEARTBEAT: Final[Call[list[HeartbeatReply]]] = Call("heartbeat", tuple[list[Beat], str], list[HeartbeatReply], is_safe=True)
+
+
+class Attempts:
+    def __init__(
+        self, replicas: RaftReplicas, dispatcher: Dispatcher, queues: QueueAdmin, leaders: Leaders, rng: Rng, metrics: Metrics
+    ) -> None:
+        self._replicas = replicas
+        self._dispatcher = dispatcher
+        self._queues = queues
+        self._leaders = leaders
+        self._rng = rng
+        self._metrics = metrics
+        self._group_count = leaders.group_count
+        leaders.serve(HEARTBEAT, self._beat_all)
+
+    async def claim(
+        self, tenant: str, queues: Sequence[str], *, jobs_max: int, lease_ms: int | None, wait_ms: int, worker: str
+    ) -> list[ClaimedJob]:
+        """Lease up to `jobs_max` ready jobs of the groups that are led here; with none ready wait up to `wait_ms` (real time) for the
+        first. Cancelling the call while it waits or claims gives back whatever was claimed for it, uncounted."""
+        memories = self._queues.claimed_from(tenant, queues)
+        started = time.monotonic()
+        handed = await self._dispatcher.claims.claim(memories, jobs_max=jobs_max, lease_ms=lease_ms, wait_ms=wait_ms, worker=worker)
+        if handed:
+            self._metrics.claim_wait.observe(time.monotonic() - started)
+        return handed
+
+    def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
+        """The answer with these jobs did not reach the worker: release them, uncounted, in the background."""
+        self._dispatcher.claims.give_back(jobs)
+
+    def release_later(self, jobs: Sequence[ClaimedJob]) -> None:
+        """The same, wherever their groups are led."""
+        for job in jobs:
+            state = job.state
+            group = group_of(state.job_id, self._group_count)
+            self._leaders.propose_later(group, Release(state.job_id, state.attempt, state.fencing, undelivered=True))
+
+    async def heartbeat_many(self, beats: Sequence[Beat], *, tenant: str = "") -> list[HeartbeatReply]:
+        """In order, with one wait. `tenant`: whose caller has the tokens, here and below; empty: this node or another."""
+
+        async def ask(node: int | None, places: list[int]) -> list[HeartbeatReply]:
+            if node is None:
+                return [HeartbeatReply(Unavailable.code, NO_LEADER)] * len(places)
+            try:
+                return await self._leaders.ask_node(node, HEARTBEAT, [beats[place] for place in places], tenant)
+            except (Unavailable, OutcomeUnknown) as error:
+                return [HeartbeatReply(error.code, error.detail)] * len(places)
+
+        groups = [group_of(beat[0], self._group_count) for beat in beats]
+        return await self._leaders.ask_each(groups, ask, lambda reply: reply.refusal in AGAIN)
+
+    async def _beat_all(self, beats: Sequence[Beat], tenant: str) -> list[HeartbeatReply]:
+        """Of leases in groups that are led here."""
+        longer: list[tuple[int, AnyCommand]] = []
+        places: list[int] = []
+        for place, (job_id, attempt, fencing, lease_ms, _) in enumerate(beats):
+            lease = None if lease_ms is None else self._live_lease(job_id, attempt, fencing, tenant)
+            if lease is not None and lease_ms is not None and lease_ms > lease.lease_ms:
+                longer.append((group_of(job_id, self._group_count), Extend(job_id, attempt, fencing, lease_ms, tenant)))
+                places.append(place)
+        # All at once: the log may keep those waiting that go through it.
+        replies = [self._beat(tenant, *beat) for beat in beats]
+        # A longer one than the log knows has to outlive this node.
+        extended = await propose_each(self._replicas, longer, urgent=True) if longer else []
+        for place, answer in zip(places, extended, strict=True):
+            if isinstance(answer, WheelschedError):
+                replies[place] = HeartbeatReply(answer.code, answer.detail)
+            elif isinstance(answer, Exception):
+                raise answer
+            else:
+                replies[place] = self._beat(tenant, *beats[place])
+        return replies
+
+    def _beat(self, tenant: str, job_id: bytes, attempt: int, fencing: int, lease_ms: int | None, progress: bytes | None) -> HeartbeatReply:
+        group = group_of(job_id, self._group_count)
+        if not self._replicas.leads(group):
+            # Its leases are known elsewhere: who holds one must not be told here that it is over.
+            return HeartbeatReply(Unavailable.code, f"group {group} is led by another node")
+        lease = self._live_lease(job_id, attempt, fencing, tenant)
+        if lease is None:
+            return HeartbeatReply(StaleLease.code, f"attempt {attempt} of {format_job_id(job_id)} is not the current one; claim again")
+        expires_at_ms = self._dispatcher.leases.heartbeat(lease, lease.claim_ms if lease_ms is None else lease_ms, progress)
+        return HeartbeatReply("", "", expires_at_ms, lease.cancel_requested)
+
+    def _live_lease(self, job_id: bytes, attempt: int, fencing: int, tenant: str) -> Lease | None:
+        lease = self._dispatcher.find_lease(job_id)
+        if lease is None or lease.attempt != attempt or lease.fencing != fencing or lease.ending:
+            return None
+        return lease if tenant in ("", lease.state.tenant) else None
+
+    async def complete_many(
+        self, completions: Sequence[tuple[bytes, int, int, int, bytes, bytes, int]], *, tenant: str = ""
+    ) -> list[Reply]:
+        """End attempts, each (job id, attempt, fencing, outcome, error, result, retry_after_ms)."""
+        draw, group_count = self._rng.getrandbits, self._group_count
+        replies = await self._leaders.propose(
+            [
+                (
+                    group_of(job_id, group_count),
+                    Complete(job_id, attempt, fencing, outcome, draw(32), error, result, retry_after_ms, tenant),
+                )
+                for job_id, attempt, fencing, outcome, error, result, retry_after_ms in completions
+            ]
+        )
+        self._metrics.stale_completions += [reply.refusal for reply in replies].count(StaleLease.code)
+        return replies
