@@ -140,6 +140,7 @@ class AsyncClient:
         self._transport = transport
         self._calls = Calls(transport, auto_idempotency=auto_idempotency)
         self.jobs = Jobs(self._calls)
+        self.create, self.clear, self.task_result = self.jobs.create, self.jobs.clear, self.jobs.task_result
         self.events = Events(self._calls)
         self.sinks = Sinks(self._calls)
         self.cursor: str | None = None  # see `follow`

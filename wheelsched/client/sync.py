@@ -171,6 +171,7 @@ class Client(_Blocking[AsyncClient]):
         client = AsyncClient(auto_idempotency=auto_idempotency, transport=transport)
         super().__init__(client)
         self.jobs = BlockingJobs(client.jobs)
+        self.create, self.clear, self.task_result = self.jobs.create, self.jobs.clear, self.jobs.task_result
         self.queues = BlockingQueues(client.queues)
         self.schedules = BlockingSchedules(client.schedules)
         self.dead_letters = BlockingDeadLetters(client.dead_letters)
