@@ -253,6 +253,8 @@ async def test_bodies_on_the_wire(tmp_path: Path) -> None:
             assert (await wire.answer()).status == 100
         ninth = await served.call("POST", "/v1/blobs", b"1")
         assert (ninth.status, ninth.headers["retry-after"]) == (503, "1")
+        await served.call("PUT", "/v1/tenants/other")
+        assert (await served.call("POST", "/v1/blobs", b"1", Wheelsched_Tenant="other")).status == 201
         wires[0].send(b"5\r\nhalf")
         wires[0].writer.write_eof()
         assert (await wires[0].answer()).status == 400
@@ -263,7 +265,7 @@ async def test_bodies_on_the_wire(tmp_path: Path) -> None:
             wire.request(method, made.headers["location"], Accept="application/octet-stream")
             got = await wire.answer(is_head=method == "HEAD")
             assert (got.body, got.headers["content-type"]) == (body, "application/octet-stream")
-        assert len(names_in(served.node.settings.blobs.url)) == 1
+        assert len(names_in(served.node.settings.blobs.url)) == 2
 
 
 @pytest.mark.parametrize("url", ["s3://key:hush@bucket/x", "s3://key:hush/1@bucket", "az://c?sig=hush", "/hush", "https://hush", "s3://"])

@@ -26,6 +26,7 @@ from wheelsched.runtime.config import data_dir
 from wheelsched.store import Store
 from wheelsched.store.objects import MEMORY_URL, PIECE_BYTES, ObjectStore
 
+# As many again are kept for tenants that have no upload under way: the slow ones of another must not shut them out.
 UPLOADS_MAX: Final = 8
 # Less than a node waits for a call that it has passed on.
 LOOK_UP_S: Final = 5.0
@@ -69,7 +70,7 @@ class Blobs:
         if not url and not settings.cluster.nodes:
             url = MEMORY_URL if self._folder is None else (self._folder / "blobs").as_uri()
         self.objects = ObjectStore(url, "blobs.url") if url else None
-        self._upload_count = 0
+        self._uploading: list[str] = []  # a tenant for each upload
         self._writing = asyncio.Lock()
         self._sweep_at_ms = 0
         self._turn = asyncio.Lock()
@@ -85,9 +86,9 @@ class Blobs:
     async def put(self, tenant: str, body: AsyncIterator[bytes], *, by_content: bool = False) -> tuple[str, int]:
         """(reference, size) of a new blob. `by_content`: the reference ends in a digest of the bytes instead of chance."""
         objects = self._required()
-        if self._upload_count >= UPLOADS_MAX:
+        if len(self._uploading) >= (UPLOADS_MAX if tenant in self._uploading else 2 * UPLOADS_MAX):
             raise Unavailable(f"{UPLOADS_MAX} blobs are being uploaded already; nothing was accepted, try again soon", retry_after_s=1)
-        self._upload_count += 1
+        self._uploading.append(tenant)
         file: IO[bytes] = io.BytesIO()
         try:
             if self._folder is not None:
@@ -101,7 +102,7 @@ class Blobs:
         except OSError as error:
             raise Unavailable(f"the blob cannot be received: {error.strerror}; nothing was accepted", retry_after_s=1) from error
         finally:
-            self._upload_count -= 1
+            self._uploading.remove(tenant)
             with suppress(OSError):
                 await asyncio.to_thread(file.close)  # freeing 64 MiB takes the file system a while
         return ref, size
