@@ -435,3 +435,12 @@ def test_counts_of_minutes_go_when_they_are_over_and_with_their_tenant(group: En
         group.advance(60_000)
     group.do(WipeTenant(first.tenant))
     assert minutes() == 0
+
+
+def test_a_transition_sets_out_from_where_the_one_before_in_its_entry_led() -> None:
+    group = EngineGroup()
+    job = group.dead()
+    group.advance(1)
+    group.apply(Redrive(job.job_id, "acme"), Cancel(job.job_id, "acme"))
+    redriven, cancelled = group.attempts(job)[-2:]
+    assert redriven.after == cancelled.before == Status.QUEUED

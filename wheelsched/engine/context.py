@@ -265,10 +265,12 @@ class Context:
 
     def record_event(self, cause: str, before: JobState, after: JobState, *, actor: str = "", error: bytes = b"", detail: str = "") -> None:
         """Write a transition that ended no attempt."""
+        # An earlier command of this entry may have told that the job is QUEUED, ahead of the Fire that makes it so.
+        is_told = any((before.job_id, before.version - 1, earlier) in self.records for earlier in ("update", "run", "redrive"))
         row = AttemptRow(
             self.time_ms,
             cause,
-            int(self.seen(before)),
+            int(self.seen_soon(before) if is_told else self.seen(before)),
             int(self.seen_soon(after)),
             before.attempt,
             int(Outcome.NONE),
