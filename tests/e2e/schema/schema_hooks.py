@@ -14,6 +14,9 @@ BACKFILL_MAX = timedelta(minutes=1)
 
 @schemathesis.hook
 def before_call(context: Any, case: schemathesis.Case, **_: Any) -> None:
+    with suppress(KeyError, TypeError, ValueError):
+        if WAIT_S_MAX < float(case.query["wait_s"]) <= 60:
+            case.query["wait_s"] = WAIT_S_MAX
     body = case.body
     if not isinstance(body, dict):
         return
