@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import random
 from collections.abc import AsyncIterator
@@ -12,9 +13,10 @@ from typing import Any
 import pytest
 from scheduling import Scheduling, scheduling
 
-from tests.harness.callers import open_callers
+from tests.harness.callers import Callers, open_callers
 from tests.harness.checks import check_audit, check_depth, check_listing, check_rows, check_schedules
 from tests.harness.node import DirectNode
+from wheelsched.model import feed, keys
 
 BILLING = {
     "rollup": {},
@@ -338,3 +340,40 @@ async def test_a_token_names_its_own_queues_in_tasks_too_and_limits_refuse_no_ta
             (job,) = (await callers.ok("POST", f"/v1/queues/{queue}:claim", {}, tenant="acme"))["jobs"]
             await callers.ok("POST", f"/v1/attempts/{job['lease_token']}:complete", {"outcome": "succeeded"}, tenant="acme")
         assert (await callers.ok("GET", path, tenant="acme"))["status"] == "SUCCEEDED"
+
+
+async def test_a_flows_payload_is_no_way_into_other_queues_or_out_of_a_private_one(tmp_path: Path) -> None:
+    async with open_callers(tmp_path) as callers:
+        limited, reader = await callers.token("produce", "operate", queues=["billing"]), await callers.token("read")
+        await callers.ok("PUT", "/v1/queues/billing", {"private": True}, tenant="acme")
+        await callers.ok("PUT", "/v1/schedules/s", {"job_template": TEMPLATE | {"payload": "hush"}}, tenant="acme")
+        path = "/v1/jobs/" + (await callers.ok("POST", "/v1/schedules/s/runs", {"delay_s": 5}, token=limited))["job_id"]
+        assert (await callers.call("POST", "/v1/schedules/s/runs", {"payload": 1}, token=limited)).status == 403
+        assert (await callers.call("PATCH", "/v1/schedules/s", {"job_template": TEMPLATE}, token=limited)).status == 403
+        assert (await callers.call("PATCH", path, {"payload": 1}, token=limited)).status == 403
+        task = (await callers.ok("POST", f"{path}:run", token=limited))["tasks"]["rollup"]["job_id"]
+        for path in ("/v1/jobs", f"/v1/jobs/{task}", f"/v1/jobs/{task}/payload"):
+            assert "hush" in (await callers.call("GET", path, tenant="acme")).text
+            assert "hush" not in (await callers.call("GET", path, token=reader)).text
+
+
+async def test_no_entry_starts_or_ends_the_tasks_of_many_wide_flows(api: Scheduling) -> None:
+    """The runs of a schedule share a group, and the feed has a row for each entry."""
+    tasks = {"first": {}} | {f"t{number}": {"queue": "wide", "after": ["first"]} for number in range(110)}
+    await api.put("s", job_template={"queue": "flows", "tasks": tasks})
+    flows = [(await api.good("POST", "/v1/schedules/s/runs"))["job_id"] for _ in range(4)]
+    ends = [{"token": job["lease_token"], "outcome": "succeeded"} for job in await api.http.claim("first", max=4)]
+    await api.good("POST", "/v1/attempts:complete", {"completions": ends})
+    await api.good("POST", "/v1/jobs:cancel", {"job_ids": flows})
+    callers = Callers(api.node)
+    await asyncio.gather(*(callers.ok("POST", f"/v1/jobs/{flow}:clear") for flow in flows))
+    sizes = [len(feed.decode(row).states) for key, row in api.node.store.scan(keys.META, b"", b"", 1_000) if key[2:3] == feed.EVENTS]
+    assert [size for size in sizes if size > 100] == [111] * 12
+
+
+async def test_the_client_has_short_names_for_flows(api: Scheduling) -> None:
+    client = api.node.client
+    flow = await client.create("billing", payload={"order": 17}, tasks={"rollup": {}})
+    await end(api, (await api.http.claim("rollup"))[0], result=5)
+    assert await client.task_result(flow.job_id, "rollup") == 5
+    assert (await client.clear(flow.job_id, tasks=["rollup"], following=False)).status == "RUNNING"

@@ -22,6 +22,8 @@ _DEAD_KEEP_S: Final = 10.0
 
 async def payload(node: Node, request: Request) -> Response:
     record = await _open(node, request)
+    if privacy.hides_inherited_payload(node, request, record):
+        raise Forbidden(f"{request.name} has the payload of a flow in a private queue; it needs a token with the scope operate")
     return _attachment(request, "payload", record.payload, record.spec.payload_ref)
 
 

@@ -288,7 +288,7 @@ def _new_draft(
     node: Node, request: Request, item: tuple[str, int, int, int, bytes, Spec], body: bytes, key: str, spread_ms: int, order: int
 ) -> Draft:
     queue, priority, run_at_ms, delay_ms, payload, spec = item
-    check_queues(request, queue, spec)
+    check_queues(request, queue, spec.row)
     tenant = request.tenant
     job_id = ids.keyed_job_id(tenant, key) if key else node.new_job_id()
     command = Create(
@@ -300,10 +300,10 @@ def _new_draft(
     return Draft(command, spec)
 
 
-def check_queues(request: Request, queue: str, spec: Spec) -> None:
+def check_queues(request: Request, queue: str, spec: bytes) -> None:
     """Raise unless the caller may name a job's queue, and those of its tasks."""
     if request.caller.queues is not None:
-        for name in (queue, *task_queues(spec.row)):
+        for name in (queue, *task_queues(spec)):
             request.check_queue(name)
 
 
@@ -593,6 +593,9 @@ async def patch(node: Node, request: Request) -> Response:
     command = _update(node, request, job_id, model)
     if (faults := flows.misplaced(model)) and (await record_of(node, request, job_id)).tasks:
         raise refuse(faults)
+    if command.payload is not None and request.caller.queues is not None:
+        record = await record_of(node, request, job_id)
+        check_queues(request, record.state.queue, encode_spec(record.spec))  # a flow's payload goes to its tasks
     if command.payload_ref:
         await blobs.check_ref(node, request.tenant, command.payload_ref)
     command = replace(command, if_version=await _matching(node, request, job_id))

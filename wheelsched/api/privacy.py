@@ -38,6 +38,12 @@ async def cached(node: Node, request: Request, key: Hashable, keep_s: float, mak
     return Response(200, await request.front.cache.get((tenant, node.queues.privacy_epochs[tenant], key), keep_s, make))
 
 
+def hides_inherited_payload(node: Node, request: Request, record: JobRecord) -> bool:
+    """A task's payload that is its flow's is as private as it is there."""
+    run = record.state.run
+    return run is not None and bool(run.payload_queue) and hides(node, request, run.payload_queue)
+
+
 def errors_shown(node: Node, request: Request) -> Callable[[FeedEvent], bool]:
     """Of events, which do not know a flow's tasks: its error is left out if any queue is private. The task's own event has it, too."""
     queues = () if sees_all(request) else node.dispatcher.queues.of_tenant(request.tenant)
@@ -55,6 +61,8 @@ def job(node: Node, request: Request, record: JobRecord, *, is_basic: bool = Fal
             shown.payload_ref = UNSET
         elif record.error:
             shown.error_summary = error_summary(record.error)
+    if hides_inherited_payload(node, request, record):
+        shown.payload = shown.payload_ref = UNSET
     return shown
 
 

@@ -204,7 +204,7 @@ def _definition(node: Node, request: Request, model: Model, base: Definition) ->
         with inside("/job_template"):
             # No trace: a request's would differ each time and make every replacement a new version.
             priority, payload, spec = jobs.content_of(node, model.job_template, "", template_faults)
-            jobs.check_queues(request, model.job_template.queue, spec)
+            jobs.check_queues(request, model.job_template.queue, spec.row)
         faults += [fault | {"pointer": "/job_template" + fault["pointer"]} for fault in template_faults]
         changes |= {
             "queue": model.job_template.queue,
@@ -452,6 +452,8 @@ async def start_run(node: Node, request: Request) -> Response:
         raise refuse(faults)
     with inside("/data_interval"):
         interval = (-1, -1) if isinstance(model.data_interval, UnsetType) else _interval(model.data_interval)
+    if payload is not None and request.caller.queues is not None and (found := await node.schedules.read(request.tenant, name)):
+        jobs.check_queues(request, found.definition.queue, found.definition.spec)  # a flow's payload goes to its tasks
     if payload_ref := given(model.payload_ref, ""):
         await blobs.check_ref(node, request.tenant, payload_ref)
     await jobs.admit(node, request, [keyed_run_id(request.tenant, name, key) if key else None])

@@ -20,6 +20,7 @@ from wheelsched.dispatch.backlog import Backlog
 from wheelsched.dispatch.callbacks import Callbacks
 from wheelsched.dispatch.caps import Caps
 from wheelsched.dispatch.claims import Claims
+from wheelsched.dispatch.fan_out import FanOut
 from wheelsched.dispatch.firing import Firing
 from wheelsched.dispatch.leases import Lease, Leases
 from wheelsched.dispatch.loader import Loader
@@ -111,6 +112,7 @@ class Dispatcher:
         self.led: list[int] = []  # groups, ascending; the parts look at this very list
         self.queues = Queues(clock, settings.ready_queue_max)
         self.timers = Timers(group_count, clock.wall_ms())
+        replicas.commands_max = FanOut(store, replicas.book, self.timers.flows).commands_max
         self.leases = Leases(clock, rng, self._propose, is_virtual=isinstance(clock, VirtualClock))
         self.caps = Caps(self._read_limit, self._count_runs)
         self.claims = Claims(store, replicas, group_count, self.caps, self._on_started)

@@ -30,6 +30,9 @@ class RunningFlows:
         for known in self._flows.pop(group, {}).values():
             _count(*known, -1)
 
+    def any_in(self, group: int) -> bool:
+        return bool(self._flows[group])
+
     def states(self, groups: Iterable[int]) -> list[JobState]:
         return [state for group in groups for state, _ in self._flows[group].values()]
 

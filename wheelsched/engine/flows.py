@@ -42,7 +42,8 @@ _VERSIONS_BACK, _ERROR_LENGTH_MAX = 8, 600
 
 def held(state: JobState, spec: JobSpec) -> JobState:
     """A new job as a flow, which the watermark passes over."""
-    return replace(state, held=True, run=replace(state.run or NO_RUN, flow=FLOW_IDLE, flow_width=decode_graph(spec.graph).width))
+    graph = decode_graph(spec.graph)
+    return replace(state, held=True, run=replace(state.run or NO_RUN, flow=FLOW_IDLE, flow_width=graph.width, flow_size=len(graph.tasks)))
 
 
 def begin_if_due(context: Context, state: JobState) -> JobState:
@@ -193,14 +194,15 @@ class Flow:
     def _create(self, task: FlowTask) -> JobState:
         context, flow = self._context, self.state
         spec = replace(decode_spec(task.spec), traceparent=self._spec.traceparent)
-        payload = task.payload
+        payload, tie = task.payload, replace(self._tie, flow_task=task.name)
         if not payload and not spec.payload_ref:
             payload, spec = self._payload, replace(spec, payload_ref=self._spec.payload_ref)
+            tie = replace(tie, payload_queue=flow.queue)
         self._row.job_count += 1
         job_id = flow_task_id(flow.job_id, flow.serial, self._row.job_count)
         priority = flow.priority if task.priority == -1 else task.priority
         wanted = Create(job_id, flow.tenant, task.queue, priority, -1, 0, spec.window_ms, 0, encode_spec(spec), payload)
-        state = replace(context.new_job(wanted, context.stamp_ms), run=replace(self._tie, flow_task=task.name))
+        state = replace(context.new_job(wanted, context.stamp_ms), run=tie)
         context.put_job(state, wanted.spec, payload)
         context.change("create", None, state)
         return state

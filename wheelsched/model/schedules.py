@@ -88,6 +88,8 @@ class Run(msgspec.Struct, array_like=True, frozen=True, gc=False):
     flow_width: int = 0  # of a flow: how many tasks start with it
     flow_run: bytes = b""  # of a task: its flow's job, and its name there
     flow_task: str = ""
+    flow_size: int = 0  # of a flow and of its tasks: how many tasks it has
+    payload_queue: str = ""  # of a task that has its flow's payload: the flow's queue, which may be private
 
 
 NO_RUN: Final = Run(b"", "", -1, int(Phase.FREE))

@@ -46,11 +46,11 @@ class Inboxes:
         self.bytes += size
         self.busy[member.group] = None
 
-    def cut(self, member: RaftMember, stamp_ms: int, may_fire: Callable[[RaftMember], bool]) -> bool:
+    def cut(self, member: RaftMember, stamp_ms: int, may_fire: Callable[[RaftMember], bool], count_max: int) -> bool:
         """Propose one entry of what waits in the group's inbox, within the bounds of an entry; whether the core took it. Where a command
         may leave something due, the Fire for it comes along, if it may."""
         inbox = member.inbox
-        proposals, commands, size, fire = take_entry(inbox, stamp_ms)
+        proposals, commands, size, fire = take_entry(inbox, stamp_ms, count_max)
         count = len(commands)
         fires = may_fire(member)
         if fire and fires:

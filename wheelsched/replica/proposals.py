@@ -10,13 +10,12 @@ from typing import Protocol
 import msgspec
 
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
-from wheelsched.core.limits import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX
+from wheelsched.core.limits import ENTRY_BYTES_MAX
 from wheelsched.model.commands import (
     AnyCommand,
     Backfill,
     Complete,
     Create,
-    CreateFlow,
     Fire,
     Occur,
     PutSchedule,
@@ -178,13 +177,14 @@ class ProposalRun(msgspec.Struct, gc=False):
         return front
 
 
-def take_entry(inbox: deque[Proposal | ProposalRun], stamp_ms: int) -> tuple[list[Proposal | ProposalRun], list[AnyCommand], int, bool]:
+def take_entry(
+    inbox: deque[Proposal | ProposalRun], stamp_ms: int, count_max: int
+) -> tuple[list[Proposal | ProposalRun], list[AnyCommand], int, bool]:
     """Take away what fits into one entry: (who waits, commands, their bytes, whether one of them may leave something due)."""
     proposals: list[Proposal | ProposalRun] = []
     commands: list[AnyCommand] = []
     size = 0
     fire = False
-    count_max = ENTRY_COMMANDS_MAX
     while inbox and len(commands) < count_max:
         first = inbox[0]
         if type(first) is ProposalRun:
@@ -206,8 +206,6 @@ def take_entry(inbox: deque[Proposal | ProposalRun], stamp_ms: int) -> tuple[lis
         proposals.append(first)
         if type(command) is Fire:
             command = bounded_by(command, stamp_ms)
-        elif type(command) is CreateFlow:
-            count_max -= command.width
         commands.append(command)
         fire = fire or may_be_due(command, stamp_ms)
     return proposals, commands, size, fire

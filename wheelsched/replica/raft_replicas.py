@@ -137,6 +137,8 @@ class RaftReplicas:
         self._stopping = False
         self._stop_at_ms = 0
         self.fires_along = True
+        # How much of a group's inbox its next entry may take; the dispatcher knows which commands are more work than they seem.
+        self.commands_max: Callable[[int, Sequence[Proposal | ProposalRun]], int] = lambda _group, _inbox: ENTRY_COMMANDS_MAX
         self.turn_count = 0
         self.entry_count = 0
         self.dropped_count = 0  # messages of others that were not fit to be stepped
@@ -557,7 +559,7 @@ class RaftReplicas:
                 continue
             is_time = is_level_with_disk or member.waiting_count >= ENTRY_COMMANDS_MAX
             is_level = member.raft.commit - member.state.applied_index < APPLY_BACKLOG_MAX
-            if is_time and is_level and self._inboxes.cut(member, stamp_ms, self._may_fire):
+            if is_time and is_level and self._inboxes.cut(member, stamp_ms, self._may_fire, self.commands_max(group, member.inbox)):
                 self.entry_count += 1
                 self._dirty[member] = None
             if member.inbox:
