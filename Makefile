@@ -39,7 +39,8 @@ $(STAMP): $(BUILD_INPUTS)
 	@$(PYTHON) -m wheelsched.cli version
 	@touch $@
 
-# The packages of one extra, for the targets that need them. Not as `.[extra]`, which would compile everything again.
+# The packages of one extra, for the targets that need them (by hand: make .venv/.extra-test).
+# Not as `.[extra]`, which would compile everything again.
 $(VENV)/.extra-%: $(STAMP)
 	@$(PYTHON) -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["optional-dependencies"]["$*"], sep="\n")' <pyproject.toml >$@
 	@echo "installing the extra '$*'"

@@ -43,7 +43,7 @@ def pytest_configure(config: pytest.Config) -> None:
         "markers", "virtual_time: on a loop that jumps to the next timer instead of waiting for it; (False): not this test of the file"
     )
     config.addinivalue_line("markers", "blocking_allowed: this test may block the event loop")
-    config.addinivalue_line("markers", "linux: needs /proc, /dev/full, a tmpfs or loopback addresses beside 127.0.0.1; skipped elsewhere")
+    config.addinivalue_line("markers", "linux: needs /proc, /dev/full or loopback addresses beside 127.0.0.1; skipped elsewhere")
     allow_open_files()
     if platform.system() == "Darwin":  # whose own temporary folder has so long a name that no socket fits below it
         os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
