@@ -72,7 +72,7 @@ def dev(
         clock = "virtual"
     given: dict[str, Value | None] = {
         # Fewer groups make larger entries; 32 are for clusters, and data of this command stays with one node.
-        "cluster.group_count": DEV_GROUP_COUNT,
+        "cluster.group_count": None if "WHEELSCHED_CLUSTER__GROUP_COUNT" in os.environ else DEV_GROUP_COUNT,
         # So that the first callback of a new user arrives, at a receiver on the same machine.
         "executor.allow_networks": tuple(Row("command line", network) for network in ("127.0.0.0/8", "::1/128")),
         "scheduler.canary_interval_s": None if "WHEELSCHED_SCHEDULER__CANARY_INTERVAL_S" in os.environ else 0,

@@ -11,8 +11,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
-import uvloop
-
 _MS_NS: Final = 1_000_000
 
 
@@ -24,7 +22,7 @@ def alarm(ring: Callable[[], None]) -> Iterator[Callable[[int], None]]:
     it waits by the loop as well."""
     loop = asyncio.get_running_loop()
     libc = ctypes.PyDLL(None)  # `os` has these calls from Python 3.13 on
-    is_possible = sys.platform == "linux" and isinstance(loop, uvloop.Loop)
+    is_possible = sys.platform == "linux" and type(loop).__module__ == "uvloop"
     file = libc.timerfd_create(time.CLOCK_MONOTONIC, os.O_NONBLOCK | os.O_CLOEXEC) if is_possible else -1
     if file < 0:
         yield lambda _ms: None
