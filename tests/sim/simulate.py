@@ -415,7 +415,8 @@ class Simulation:
             return
         for queue in node.face.dispatcher.queues:
             waits = [waiter for waiter in queue.waiters if not waiter.future.done()]
-            idle = not waits or not queue.ready_count or not queue.may_take()
+            is_next = queue in node.face.dispatcher.claims._fresh  # it is served when this turn of the loop is over
+            idle = not waits or not queue.ready_count or not queue.may_take() or is_next
             ensure(idle, "waiter_is_served", node=node.node_id, queue=queue.name, ready=queue.ready_count)
 
     def _check_lost(self, node: VirtualNode) -> None:

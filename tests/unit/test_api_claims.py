@@ -430,3 +430,12 @@ async def test_a_claim_that_is_refused_ends_nothing(other: bytes) -> None:
 async def test_a_claim_without_ends_is_no_batch_and_may_not_be_as_large() -> None:
     async with serving() as api:
         assert (await api.call("POST", "/v1/queues/mail:claim", b"{%b}" % (b" " * 2**20))).status == 413
+
+
+async def test_a_claim_gets_the_job_again_that_it_asks_to_retry_at_once() -> None:
+    async with serving() as api:
+        await api.call("POST", "/v1/jobs", {"queue": "mail"})
+        first = await _claim_after(api, [])
+        await api.call("POST", "/v1/clock:advance", {"by_s": 1})
+        again = await _claim_after(api, first["jobs"], "retryable_failure", retry_after_s=0)
+        assert [job["attempt"] for job in again["jobs"]] == [2]

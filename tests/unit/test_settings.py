@@ -72,7 +72,8 @@ def test_every_example_in_conf_is_good(tmp_path: Path, monkeypatch: pytest.Monke
     (tmp_path / "admin-token").write_text(new_token())
     monkeypatch.chdir(tmp_path)
     for path in (ROOT / "conf").glob("*.yaml"):
-        check_settings(path, environment={})
+        if path.name != "kubernetes.yaml":  # a manifest: tests/e2e/test_chart.py checks the settings in it
+            check_settings(path, environment={})
 
 
 def test_later_sources_win(write) -> None:

@@ -113,6 +113,8 @@ class AsyncClient:
     to the event loop of its first call: RuntimeError in another.
     """
 
+    cursor: str | None = None  # see `follow`
+
     def __init__(
         self,
         base_url: str | Sequence[str] | None = None,
@@ -143,7 +145,6 @@ class AsyncClient:
         self.create, self.clear, self.task_result = self.jobs.create, self.jobs.clear, self.jobs.task_result
         self.events = Events(self._calls)
         self.sinks = Sinks(self._calls)
-        self.cursor: str | None = None  # see `follow`
         self.queues = Queues(self._calls)
         self.schedules = Schedules(self._calls)
         self.dead_letters = DeadLetters(self._calls)

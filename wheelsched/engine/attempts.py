@@ -218,6 +218,7 @@ def _end_attempt(
         due_at_ms, held = context.settle_due(context.stamp_ms + _retry_delay_ms(before, jitter, retry_after_ms))
         after = replace(before, status=RETRYING, next_attempt_at_ms=due_at_ms, held=held, **changes)
         context.mark_held(before, after)
+        context.wants_fire |= retry_after_ms == 0  # the claim that reports it may get it again
         context.record_attempt(cause, before, after, outcome=outcome, seen=Status.RETRYING, error=error)
         context.change(cause, before, after)
         return after
