@@ -4,10 +4,10 @@
 | --- | --- |
 | `node.py` | one node in memory on a still clock, asked below HTTP: commands and rows |
 | `serving.py` | its HTTP front on a socket, and a client that hides nothing |
-| `cluster.py` | several nodes in memory, joined by a network that can be cut |
 | `socket_cluster.py` | several nodes as they are served, each under its own address |
 | `virtual_loop.py`, `virtual_sockets.py` | the loop of tests marked `virtual_time`: it jumps to the next timer, and has TCP of memory |
-| `virtual_cluster.py` | a cluster on it whose disks, clocks and links fail as told: the world of the simulators |
+| `world.py` | machines on that loop, whose disks, clocks and links fail as told |
+| `virtual_cluster.py`, `cluster.py` | whole nodes on those machines; the same in fair weather, for tests of what nodes do together |
 | `replica_cluster.py`, `raft_world.py`, `meeting.py` | parts of nodes: drivers of the log, cores of consensus, first greetings |
 | `process.py`, `cluster_process.py`, `links.py` | real processes, and the links between them |
 | `commands.py` | a node that answers from a table, and how commands are called |

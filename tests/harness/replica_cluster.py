@@ -42,9 +42,7 @@ class ReplicaCluster(Simulation):
         )  # fmt: skip
 
     async def open(self) -> ReplicaCluster:
-        for node_id in range(1, self.profile.nodes + 1):
-            node = self.nodes[node_id] = SimNode(self, node_id, 1.0)
-            node.start()
+        self._open()
         await self.advance(3_000)
         return self
 
@@ -69,13 +67,12 @@ class ReplicaCluster(Simulation):
         return [other for other in self.nodes.values() if other is not node]
 
     def isolate(self, node: SimNode) -> None:
-        for other in self.others(node):
-            self.network.cut |= {(node.node_id, other.node_id), (other.node_id, node.node_id)}
+        self.network.isolate(node.node_id)
 
     async def until(self, condition: Callable[[], object], *, ms_max: int = 20_000) -> None:
-        until_ms = self.world.now_ms + ms_max
+        until_ms = self.now_ms + ms_max
         while not condition():
-            assert self.world.now_ms < until_ms, "it did not come to pass"
+            assert self.now_ms < until_ms, "it did not come to pass"
             await self.advance(10)
 
     async def create(self, number: int, **options: Any) -> Reply:  # type: ignore[override]  # not by chance

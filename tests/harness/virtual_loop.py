@@ -23,6 +23,9 @@ from tests.harness.virtual_sockets import Listener, Pipe, Ports
 # Whose callback this is; 0: nobody's.
 OWNER: Final[contextvars.ContextVar[int]] = contextvars.ContextVar("owner", default=0)
 
+START_MS: Final = 1_767_413_106_007
+# Turns of the loop at one instant after which whoever never rests is a bug of its own.
+SPINS_MAX: Final = 20_000
 _US: Final = 1_000_000
 
 
@@ -44,6 +47,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._selector = _Jumper(self)
         self._held: dict[int, list[asyncio.Handle]] = {}
         self.turn_count = 0
+        self._on_rest: Callable[[], None] | None = None
+        self._rested_at_turn = 0
         self.failures: list[BaseException] = []  # what was raised where nobody could hear it
         self.set_exception_handler(_keep)
         self._ports = Ports(self)
@@ -67,11 +72,36 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def is_paused(self, owner: int) -> bool:
         return owner in self._held
 
+    async def watch(self, ms: int, look: Callable[[], object]) -> None:
+        """Let `ms` pass, and call `look` whenever nobody can run any more. Ends early where that is true, or with what it raises."""
+        until_us, done = self._now_us + ms * 1_000, self.create_future()
+
+        def on_rest() -> None:
+            try:
+                if look() or self._now_us >= until_us:
+                    done.set_result(None)
+            except Exception as error:
+                done.set_exception(error)
+
+        timer = self.call_at(until_us / _US, _nothing)
+        self._on_rest, self._rested_at_turn = on_rest, self.turn_count
+        try:
+            await done
+        finally:
+            self._on_rest = None
+            timer.cancel()
+
     # What the base class asks of an event loop.
 
     def jump(self, timeout: float | None) -> None:
         """Called once a turn: `timeout` 0 where somebody can run now, else how long it is to the next timer; None where there is none."""
         self.turn_count += 1
+        if self._on_rest is not None and timeout != 0:
+            self._rested_at_turn = self.turn_count
+            self._on_rest()
+            if self._all_ready:
+                return
+        assert self._on_rest is None or self.turn_count - self._rested_at_turn != SPINS_MAX, "a_node_rests: somebody spins"
         if timeout is None:
             raise NothingLeft("nobody can run and no timer is set")
         if timeout > 0:
@@ -123,21 +153,28 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
 
 class LoopClock:
-    """A machine's clock that follows the loop it is read on: virtual on a `VirtualLoop`, real on any other."""
+    """A machine's clock on the running loop: its own rate, and a wall time that can be set."""
 
-    def __init__(self, start_ms: int = 1_767_413_106_007) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._ahead_ms = start_ms - self.mono_ms()
+    def __init__(self, loop: VirtualLoop | None = None, rate: float = 1.0) -> None:
+        self._loop = loop or running_loop()
+        self._rate = rate
+        self.stepped_ms = 0
 
     def wall_ms(self) -> int:
-        return self._ahead_ms + self.mono_ms()
+        return START_MS + self._loop.time_us() // 1_000 + self.stepped_ms
 
     def mono_ms(self) -> int:
-        return int(self._loop.time() * 1_000)
+        return int(self._loop.time_us() * self._rate) // 1_000
 
     async def sleep_until(self, mono_ms: int) -> None:
-        while (left_ms := mono_ms - self.mono_ms()) > 0:  # noqa: ASYNC110  # time passes, nobody signals it
-            await asyncio.sleep(left_ms / 1_000)
+        while (left := mono_ms - self.mono_ms()) > 0:  # noqa: ASYNC110  # time passes, nobody signals it
+            await asyncio.sleep(left / self._rate / 1_000)
+
+
+def running_loop() -> VirtualLoop:
+    loop = asyncio.get_running_loop()
+    assert isinstance(loop, VirtualLoop), "mark the test virtual_time"
+    return loop
 
 
 class _Ready(deque[asyncio.Handle]):

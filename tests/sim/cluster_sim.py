@@ -1,8 +1,10 @@
-"""Whole nodes of a cluster under faults: `python -m tests.sim.cluster_sim --seed S --steps N`.
+"""Drivers of the log under faults: `python -m tests.sim.cluster_sim --seed S --steps N`.
 
-Real are the driver, the Raft cores, the state machine, the log and the wire format of messages; simulated are disks (`SimStore`: syncs
-take time, cover what was written when they began, and a crash keeps a prefix of the rest), the network and the clocks. One seed fixes
-everything. Each draws which faults it has and how hard (each is off in half of the seeds), walks, checks the invariants after every
+Real are the driver, the Raft cores, the state machine, the log and the wire format of messages; simulated are disks (syncs
+take time, cover what was written when they began, and a crash keeps a prefix of the rest), the network and the clocks
+(`tests/harness/world.py`). One seed fixes everything.
+
+Each draws which faults it has and how hard (each is off in half of the seeds), walks, checks the invariants after every
 event, then heals everything and demands progress within a bound. A failure prints the seed, the last events and the command that
 replays it.
 
@@ -16,18 +18,17 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import heapq
-import math
 import random
 import sys
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import count
-from typing import Any, Final, NoReturn
-from zlib import crc32
+from typing import Any, Final
 
+from tests.harness.virtual_loop import VirtualLoop, running_loop
+from tests.harness.world import ClusterBroken, Machine, Network, Weather, World, ensure
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.core.errors import InvalidRequest, NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.model import keys
@@ -35,48 +36,20 @@ from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, Fire,
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.rows import JobSpec, decode_state, encode_spec
 from wheelsched.model.states import FINAL, Outcome
-from wheelsched.raft import (
-    AnyMessage,
-    AppendResponse,
-    Configuration,
-    RaftConfig,
-    VoteRequest,
-    VoteResponse,
-    decode_message,
-    encode_message,
-    make_configuration,
-)
+from wheelsched.raft import AnyMessage, AppendResponse, Configuration, RaftConfig, VoteRequest, VoteResponse, make_configuration
 from wheelsched.replica.proposals import Batch
 from wheelsched.replica.raft_member import RaftMember
 from wheelsched.replica.raft_replicas import RaftReplicas
 from wheelsched.replica.raft_settings import ReplicaSettings
-from wheelsched.store import StoreFailed
-from wheelsched.store.memory import MemoryStore, SortedRows, _apply
 from wheelsched.store.raftlog import RaftLog
 
-START_MS: Final = 1_767_413_106_007
 GROUPS: Final = (0, 1)
 STEPS_DEFAULT: Final = 120
 TENANT, QUEUE = "t", "q"
 TICK_MS: Final = 50
-# Turns of the loop after which a node that never rests is a bug of its own.
-SPINS_MAX: Final = 20_000
 HEAL_MS_MAX: Final = 60_000
 STALL_MS: Final = 3_000
 QUIET_CHECKS: Final = 8  # half a second apart
-
-
-class ClusterBroken(AssertionError):
-    """An invariant of the cluster does not hold; `name` says which."""
-
-    def __init__(self, name: str, **facts: object) -> None:
-        super().__init__(f"{name}: " + ", ".join(f"{key}={value!r}" for key, value in facts.items()))
-        self.name = name
-
-
-def ensure(ok: object, name: str, **facts: object) -> None:
-    if not ok:
-        raise ClusterBroken(name, **facts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,237 +122,13 @@ class Profile:
         return replace(profile, settings=settings)
 
 
-# ---- time, disk, network
+class SimNode(Machine):
+    """A machine with a driver on it, and what that told by callbacks."""
 
-
-class World:
-    """One instant for all, and what happens next. Events of a node that stands still wait until it goes on."""
-
-    def __init__(self) -> None:
-        self.now_ms = 1_000
-        self._events: list[tuple[int, int, int, Callable[[], None]]] = []
-        self._numbers = count()
-        self.paused: dict[int, list[Callable[[], None]]] = {}
-
-    def at(self, when_ms: int, node: int, event: Callable[[], None]) -> None:
-        """`node` 0: nobody's."""
-        heapq.heappush(self._events, (max(when_ms, self.now_ms), next(self._numbers), node, event))
-
-    def take(self, until_ms: int) -> tuple[int, Callable[[], None]] | None:
-        """The next event up to an instant, and whose it is; now is when it happens."""
-        while self._events and self._events[0][0] <= until_ms:
-            when_ms, _, node, event = heapq.heappop(self._events)
-            self.now_ms = when_ms
-            if node not in self.paused:
-                return node, event
-            self.paused[node].append(event)
-        self.now_ms = until_ms
-        return None
-
-    def resume(self, node: int) -> None:
-        for event in self.paused.pop(node, []):
-            self.at(self.now_ms, node, event)
-
-    async def sleep(self, ms: int, node: int) -> None:
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.at(self.now_ms + ms, node, lambda: None if future.done() else future.set_result(None))
-        await future
-
-
-class SimClock:
-    """A node's clock: its own rate, and a wall time that can be set."""
-
-    def __init__(self, world: World, node: int, rate: float) -> None:
-        self._world, self._node, self._rate = world, node, rate
-        self.stepped_ms = 0
-
-    def wall_ms(self) -> int:
-        return START_MS + self._world.now_ms + self.stepped_ms
-
-    def mono_ms(self) -> int:
-        return int(self._world.now_ms * self._rate)
-
-    async def sleep_until(self, mono_ms: int) -> None:
-        while (left := mono_ms - self.mono_ms()) > 0:
-            await self._world.sleep(math.ceil(left / self._rate), self._node)
-
-
-class SimStore(MemoryStore):
-    """Syncs take time. One at a time; each covers what was written when it began, and no more."""
-
-    def __init__(self, world: World, node: int, delay_ms: Callable[[], int]) -> None:
-        super().__init__(fatal=_fatal)
-        self._world, self._node, self._delay_ms = world, node, delay_ms
-        self._waiters: list[asyncio.Future[None]] = []
-        self._is_syncing = False
-
-    async def sync(self) -> None:
-        self.check_open()
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiters.append(future)
-        if not self._is_syncing:
-            self._begin()
-        await future
-
-    def _begin(self) -> None:
-        self._is_syncing = True
-        waiters, self._waiters = self._waiters, []
-        covered = len(self._unsynced)
-        self._world.at(self._world.now_ms + self._delay_ms(), self._node, lambda: self._finish(covered, waiters))
-
-    def _finish(self, covered: int, waiters: Sequence[asyncio.Future[None]]) -> None:
-        if self._closed:
-            return
-        for batch in self._unsynced[:covered]:
-            _apply(self._synced, batch)
-        del self._unsynced[:covered]
-        self._is_syncing = False
-        for future in waiters:
-            if not future.done():
-                future.set_result(None)
-        if self._waiters:
-            self._begin()
-
-    def durable(self, family: str) -> SortedRows:
-        """What would survive a crash."""
-        return self._synced[family]
-
-    def crash(self, keep_bytes_fraction: float = 0.0) -> SimStore:
-        left = super().crash(keep_bytes_fraction)
-        after = SimStore(self._world, self._node, self._delay_ms)
-        after._families, after._synced = left._families, left._synced
-        return after
-
-
-def _fatal(message: str) -> NoReturn:
-    raise ClusterBroken("store_failed", message=message)
-
-
-class Network:
-    """Loses, doubles, delays, reorders, cuts one way or both."""
-
-    def __init__(self, simulation: Simulation, rng: random.Random) -> None:
-        self._simulation, self._world, self._rng = simulation, simulation.world, rng
-        self.cut: set[tuple[int, int]] = set()
-        self._held: list[tuple[int, int, bytes]] = []
-        self._last_ms: dict[tuple[int, int], int] = {}
-        self.is_calm = False
-        self.transfers: dict[asyncio.Task[None], tuple[int, int]] = {}
-
-    def send(self, sender: int, to: int, messages: Sequence[tuple[int, AnyMessage]]) -> None:
-        profile, rng = self._simulation.profile, self._rng
-        for group, message in messages:
-            assert (message.group, message.sender, message.to) == (group, sender, to)
-            self._simulation.check_promise(sender, group, message)
-        data = [encode_message(message) for _, message in messages]
-        copies = 1
-        if not self.is_calm:
-            if (sender, to) in self.cut:
-                if profile.holds_cut:
-                    self._held += [(sender, to, item) for item in data]
-                return
-            if rng.random() < profile.loss:
-                return
-            copies += rng.random() < profile.duplication
-        for _ in range(copies):
-            self._post(sender, to, data)
-
-    def _post(self, sender: int, to: int, data: Sequence[bytes]) -> None:
-        delay_ms = 1 if self.is_calm else self._rng.randint(0, self._simulation.profile.delay_ms)
-        when_ms = self._world.now_ms + delay_ms
-        if self._simulation.profile.in_order:
-            when_ms = self._last_ms[sender, to] = max(when_ms, self._last_ms.get((sender, to), 0))
-        self._world.at(when_ms, to, lambda: self._deliver(sender, to, data))
-
-    def _deliver(self, sender: int, to: int, data: Sequence[bytes]) -> None:
-        node = self._simulation.nodes[to]
-        if node.replicas is not None:
-            messages = [decode_message(item) for item in data]
-            node.replicas.on_messages(sender, [(message.group, message) for message in messages])
-
-    def heal(self) -> None:
-        self.cut.clear()
-        held, self._held = self._held, []
-        for sender, to, item in held:
-            self._post(sender, to, [item])
-
-    # Snapshots.
-
-    def send_snapshot(self, sender: int, to: int, group: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> asyncio.Future[bool]:
-        sent: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        task = asyncio.ensure_future(self._move(sender, to, group, snapshot_id, chunks, sent))
-        self.transfers[task] = (sender, to)
-        task.add_done_callback(lambda task: self.transfers.pop(task, None))
-        return sent
-
-    async def _move(
-        self, sender: int, to: int, group: int, snapshot_id: int, chunks: AsyncIterator[bytes], sent: asyncio.Future[bool]
-    ) -> None:
-        installed = False
-        try:
-            replicas = self._simulation.nodes[to].replicas
-            if replicas is not None:
-                arriving = self._arriving(sender, to, chunks)
-                installed = await replicas.take_snapshot(sender, group, snapshot_id, arriving)
-                if not self.is_calm and self._rng.random() < self._simulation.profile.loss:
-                    installed = False  # the answer was lost
-                await self._world.sleep(1, sender)
-        except StoreFailed:
-            pass  # either end crashed
-        finally:
-            if not sent.done():
-                sent.set_result(installed)
-
-    async def _arriving(self, sender: int, to: int, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-        async for chunk in chunks:
-            await self._world.sleep(self._rng.randint(0, self._simulation.profile.delay_ms), to)
-            if not self.is_calm and ((sender, to) in self.cut or self._rng.random() < self._simulation.profile.loss / 4):
-                return
-            yield chunk
-
-    async def end_snapshots(self, node: int) -> None:
-        tasks = [task for task, ends in self.transfers.items() if node in ends]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-
-
-@dataclass(slots=True)
-class NodePeers:
-    """`Peers` of one node."""
-
-    network: Network
-    node: int
-
-    def send(self, node: int, messages: Sequence[tuple[int, AnyMessage]]) -> None:
-        self.network.send(self.node, node, messages)
-
-    def send_snapshot(self, node: int, group: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> asyncio.Future[bool]:
-        return self.network.send_snapshot(self.node, node, group, snapshot_id, chunks)
-
-
-# ---- nodes
-
-
-class SimNode:
-    """A node while it runs and its disk; what it was told by callbacks."""
-
-    def __init__(self, simulation: Simulation, node_id: int, rate: float) -> None:
+    def __init__(self, simulation: Simulation, node_id: int) -> None:
+        super().__init__(simulation, node_id)
         self.simulation = simulation
-        self.node_id = node_id
-        self.clock = SimClock(simulation.world, node_id, rate)
-        self.store = SimStore(simulation.world, node_id, self._sync_delay_ms)
-        self.replicas: RaftReplicas | None = None
-        self.running: asyncio.Task[None] | None = None
         self.memory: dict[int, dict[bytes, int]] = {}  # group -> job id -> version, while this node leads the group
-        self.stalled_ms = 0  # added to the next fsync
-        self._rng = random.Random(f"node {simulation.seed} {node_id}")
-        self._starts = 0
-
-    def _sync_delay_ms(self) -> int:
-        stalled_ms, self.stalled_ms = self.stalled_ms, 0
-        slowest = 1 if self.simulation.network.is_calm else self.simulation.profile.sync_ms[self.node_id - 1]
-        return stalled_ms + (self._rng.randint(0, slowest) if self._rng.random() < 0.3 else min(slowest, 1))
 
     def first_configuration(self, _group: int) -> Configuration:
         voters = range(1, self.simulation.profile.voters + 1)
@@ -392,32 +141,19 @@ class SimNode:
         for group in GROUPS:
             if raft_log.installing(group) is not None:
                 simulation.counted("installed again")
-        self._starts += 1
         self.memory.clear()
         self.replicas = simulation.replicas_type(
-            self.store, raft_log, self.clock, random.Random(f"chance {simulation.seed} {self.node_id} {self._starts}"),
-            NodePeers(simulation.network, self.node_id), self.node_id, GROUPS, first_configuration=self.first_configuration,
+            self.store, raft_log, self.machine_clock, random.Random(f"chance {simulation.seed} {self.node_id} {self.life + 1}"),
+            self.peers(), self.node_id, GROUPS, first_configuration=self.first_configuration,
             on_effects=self._on_effects, on_lead=self._on_lead, on_follow=self._on_follow, on_replaced=self._on_replaced,
             settings=simulation.profile.settings,
         )  # fmt: skip
         self.replicas.recover()
-        self.running = asyncio.create_task(self.replicas.run(), name=f"node {self.node_id}")
+        self.running = asyncio.create_task(self.replicas.run(), name=f"node {self.node_id}", context=self.context)
 
-    async def crash(self, keep_bytes_fraction: float) -> None:
-        assert self.running is not None and self.replicas is not None
-        self.store = self.store.crash(keep_bytes_fraction)
-        replicas, self.replicas = self.replicas, None
-        self.running.cancel()
-        await asyncio.gather(self.running, return_exceptions=True)
-        await self.simulation.network.end_snapshots(self.node_id)
-        replicas.abort()
-        self.running = None
+    async def crash(self, keep_bytes_fraction: float = 0.0) -> None:
+        await super().crash(keep_bytes_fraction)
         self.memory.clear()
-        self.simulation.world.paused.pop(self.node_id, None)
-
-    def member(self, group: int) -> RaftMember:
-        assert self.replicas is not None
-        return self.replicas._members[group]
 
     # What it is told.
 
@@ -437,7 +173,7 @@ class SimNode:
         self.simulation.note(f"  n{self.node_id} {'dropped' if has_left else 'took over'} the rows of group {group}")
         self.simulation.counted("left" if has_left else "snapshots")
         if has_left:
-            ensure(not self.rows(group), "left_is_dropped", node=self.node_id, group=group)
+            ensure(not self.state_rows(group), "left_is_dropped", node=self.node_id, group=group)
 
     def _on_effects(self, group: int, effects: Sequence[Effect]) -> None:
         ensure(group in self.memory, "effects_of_leaders_only", node=self.node_id, group=group)
@@ -452,21 +188,7 @@ class SimNode:
                         memory.pop(before.job_id, None)
 
     def versions(self, group: int) -> dict[bytes, int]:
-        prefix = keys.group_prefix(group)
-        rows = self.store.scan(keys.STATE, prefix, keys.prefix_end(prefix), 1 << 30)
-        return {key[2:]: decode_state(row).version for key, row in rows}
-
-    def rows(self, group: int) -> list[tuple[bytes, bytes]]:
-        """All of the group's state."""
-        prefix = keys.group_prefix(group)
-        end = keys.prefix_end(prefix)
-        return [row for family in keys.STATE_FAMILIES for row in self.store.scan(family, prefix, end, 1 << 30)]
-
-    def digest(self, group: int) -> int:
-        digest = crc32(repr(self.member(group).state).encode())
-        for key, value in self.rows(group):
-            digest = crc32(value, crc32(key, digest))
-        return digest
+        return {key[2:]: decode_state(row).version for key, row in self.rows(keys.STATE, group)}
 
 
 # ---- what clients know
@@ -487,7 +209,7 @@ class Job:
 
 
 @dataclass
-class Simulation:
+class Simulation(World[SimNode]):
     """One seed. `run` raises `ClusterBroken` where a promise does not hold, and whatever stopped a node."""
 
     seed: int
@@ -498,8 +220,6 @@ class Simulation:
     def __post_init__(self) -> None:
         self.profile = Profile.draw(random.Random(f"profile {self.seed}"))
         self.rng = random.Random(f"schedule {self.seed}")
-        self.world = World()
-        self.network = Network(self, random.Random(f"network {self.seed}"))
         self.nodes: dict[int, SimNode] = {}
         self.log: deque[str] = deque(maxlen=100_000)
         self.jobs: dict[bytes, Job] = {}
@@ -524,16 +244,29 @@ class Simulation:
 
     # The run.
 
-    async def run(self) -> list[str]:
-        for node_id in range(1, self.profile.nodes + 1):
-            node = self.nodes[node_id] = SimNode(self, node_id, self.profile.clock_rates[node_id - 1])
+    @property
+    def now_ms(self) -> int:
+        return self.loop.time_us() // 1_000
+
+    def _open(self) -> None:
+        profile = self.profile
+        self.loop = running_loop()
+        self.weather = Weather(
+            profile.loss, profile.delay_ms, profile.holds_cut, profile.sync_ms, profile.clock_rates, profile.duplication, profile.in_order
+        )
+        self.network = Network(self)
+        self.nodes = {node_id: SimNode(self, node_id) for node_id in range(1, profile.nodes + 1)}
+        for node in self.nodes.values():
             node.start()
+
+    async def run(self) -> list[str]:
+        self._open()
         try:
             await self.advance(2_000)
             moves = self._moves()
             for step in range(self.steps):
                 name, move = self.rng.choices([(name, move) for name, move, _ in moves], [weight for _, _, weight in moves])[0]
-                self.note(f"{step} {self.world.now_ms} {name}")
+                self.note(f"{step} {self.now_ms} {name}")
                 await move()
                 await self.advance(self.rng.randint(0, self.profile.pace_ms))
             await self.heal()
@@ -543,10 +276,12 @@ class Simulation:
 
     async def _close(self) -> None:
         tasks = [node.running for node in self.nodes.values() if node.running is not None]
-        tasks += list(self.network.transfers)
+        await self.resume()
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        for node_id in self.nodes:
+            await self.network.end_snapshots(node_id)
 
     def _moves(self) -> list[tuple[str, Callable[[], Coroutine[Any, Any, None]], float]]:
         profile = self.profile
@@ -567,42 +302,26 @@ class Simulation:
 
     async def advance(self, ms: int, *, until: Callable[[], object] | None = None) -> None:
         """Let everything happen that is due within `ms`, or up to the event that brings `until` about, checking after each."""
-        until_ms = self.world.now_ms + ms
-        await self.settle()
-        while (found := self.world.take(until_ms)) is not None:
-            owner, event = found
-            event()
-            await self.settle(owner)
-            if until is not None and until():
-                break
-        self.check()
 
-    async def settle(self, owner: int = 0) -> None:
-        """Let everybody do what can be done now, then check the node whose event it was (0: all)."""
-        await self._spin()
-        for node in self.nodes.values():
-            if node.running is not None and node.running.done():
-                raise _cause(node.running.exception()) or ClusterBroken("node_ended", node=node.node_id)
-        if self._failure is not None:
-            raise self._failure
-        self.check(owner)
+        def look() -> object:
+            self.check()
+            return until is not None and until()
 
-    async def _spin(self) -> None:
-        """Let all tasks run until none can: then only an event moves anything."""
-        ready = asyncio.get_running_loop()._ready  # type: ignore[attr-defined]  # the one place that knows whether anybody can run
-        for _ in range(SPINS_MAX):
-            await asyncio.sleep(0)
-            if not ready:
-                return
-        raise ClusterBroken("a_node_rests", spins=SPINS_MAX)
+        await self.loop.watch(ms, look)
 
     # ---- checks
 
-    def check(self, owner: int = 0) -> None:
+    def check(self) -> None:
+        if self._failure is not None:
+            raise self._failure
+        if self.loop.failures:
+            raise self.loop.failures[0]
         for node in self.nodes.values():
-            if node.replicas is None or owner not in (0, node.node_id):
+            if node.running is not None and node.running.done():
+                raise _cause(node.running.exception()) or ClusterBroken("node_ended", node=node.node_id)
+            if node.replicas is None:
                 continue
-            self.wall_max_ms = max(self.wall_max_ms, node.clock.wall_ms())
+            self.wall_max_ms = max(self.wall_max_ms, node.machine_clock.wall_ms())
             for group in GROUPS:
                 member = node.member(group)
                 raft = member.raft
@@ -642,7 +361,7 @@ class Simulation:
 
     def check_one_leads(self, group: int) -> None:
         leading = [node.node_id for node in self.nodes.values() if node.replicas is not None and node.replicas.leads(group)]
-        ensure(len(leading) <= 1, "one_live_lease", group=group, nodes=leading, now_ms=self.world.now_ms)
+        ensure(len(leading) <= 1, "one_live_lease", group=group, nodes=leading, now_ms=self.now_ms)
 
     def check_leader_holds(self, node: SimNode, group: int) -> None:
         """`never_lost`, at the moment a node begins to act for the group."""
@@ -661,10 +380,11 @@ class Simulation:
                     found=versions.get(job_id),
                 )
 
-    def check_promise(self, sender: int, group: int, message: AnyMessage) -> None:
+    def on_message(self, message: AnyMessage) -> None:
         """`acknowledged_is_durable`, against the disk of the sender."""
         if not isinstance(message, (VoteRequest, VoteResponse, AppendResponse)):
             return
+        sender, group = message.sender, message.group
         row = self.nodes[sender].store.durable(keys.RAFT_META).get(b"H" + keys.group_prefix(group))
         term, vote, _, last = (int.from_bytes(row[place : place + 8], "big") for place in (0, 8, 16, 24)) if row else (0, 0, 0, 0)
         ok = term >= message.term
@@ -684,7 +404,7 @@ class Simulation:
     # ---- clients
 
     def _running(self) -> list[SimNode]:
-        return [node for node in self.nodes.values() if node.replicas is not None and node.node_id not in self.world.paused]
+        return [node for node in self.nodes.values() if node.replicas is not None and not self.loop.is_paused(node.node_id)]
 
     def _leading(self, group: int) -> SimNode | None:
         nodes = self._running()
@@ -773,7 +493,7 @@ class Simulation:
             for group in GROUPS:
                 assert node.replicas is not None
                 if node.replicas.leads(group):
-                    batch = node.replicas.propose_many([(group, Fire(node.clock.wall_ms()))], own=True)
+                    batch = node.replicas.propose_many([(group, Fire(node.machine_clock.wall_ms()))], own=True)
                     self._follow_up(batch, lambda _reply: None, lambda _how: None)
                 else:
                     self._is_refused(node.replicas, group)
@@ -877,13 +597,13 @@ class Simulation:
         if kind < 0.4:
             leading = [node.node_id for node in self._running() if any(node.member(group).raft.leadership for group in GROUPS)]
             alone = self.rng.choice(leading or nodes)
-            self.network.cut |= {pair for other in nodes if other != alone for pair in ((alone, other), (other, alone))}
+            self.network.isolate(alone)
         elif kind < 0.8:
-            self.network.cut |= {(a, b) for a in nodes for b in nodes if a != b and self.rng.random() < 0.2}
+            self.network.cut_all({(a, b) for a in nodes for b in nodes if a != b and self.rng.random() < 0.2})
         else:
             side = {node for node in nodes if self.rng.random() < 0.5}
-            self.network.cut |= {(a, b) for a in nodes for b in nodes if (a in side) != (b in side)}
-        self.note(f"  cut {sorted(self.network.cut)}")
+            self.network.cut_all({(a, b) for a in nodes for b in nodes if (a in side) != (b in side)})
+        self.note(f"  cut {self.network.cuts()}")
 
     async def depose(self) -> None:
         """A leader is cut off and another one elected; what that one acknowledges, the old one must not be asked about in vain."""
@@ -892,7 +612,7 @@ class Simulation:
         if not leading:
             return
         (old,) = leading
-        self.network.cut |= {pair for other in self.nodes if other != old.node_id for pair in ((old.node_id, other), (other, old.node_id))}
+        self.network.isolate(old.node_id)
         for _ in range(60):
             await self.advance(25)
             new = [node for node in self._running() if node is not old and node.replicas is not None and node.replicas.leads(group)]
@@ -957,18 +677,18 @@ class Simulation:
     async def pause(self) -> None:
         node = self.rng.choice(list(self.nodes.values()))
         if node.replicas is not None:
-            self.world.paused.setdefault(node.node_id, [])
+            self.loop.pause(node.node_id)
             self.note(f"  n{node.node_id} stands still")
-            self.world.at(self.world.now_ms + self.rng.choice((100, 400, 900, 5_000)), 0, lambda: self.world.resume(node.node_id))
+            self.loop.call_later(self.rng.choice((0.1, 0.4, 0.9, 5.0)), self.loop.resume, node.node_id)
 
     async def resume(self) -> None:
-        for node_id in list(self.world.paused):
-            self.world.resume(node_id)
+        for node_id in self.nodes:
+            self.loop.resume(node_id)
 
     async def step_clock(self) -> None:
         node = self.rng.choice(list(self.nodes.values()))
-        node.clock.stepped_ms += self.rng.choice((-3_600_000, -5_000, -10, 10, 5_000, 3_600_000))
-        self.wall_max_ms = max(self.wall_max_ms, node.clock.wall_ms())
+        node.machine_clock.stepped_ms += self.rng.choice((-3_600_000, -5_000, -10, 10, 5_000, 3_600_000))
+        self.wall_max_ms = max(self.wall_max_ms, node.machine_clock.wall_ms())
 
     async def stall(self) -> None:
         self.rng.choice(list(self.nodes.values())).stalled_ms = STALL_MS
@@ -1021,17 +741,17 @@ class Simulation:
 
     async def heal(self) -> None:
         """No more faults: within a bound each group acts, its members agree, and everybody was answered."""
-        self.note(f"heal at {self.world.now_ms}")
+        self.note(f"heal at {self.now_ms}")
         self.network.is_calm = True
         self.network.heal()
         await self.resume()
         await self.restart()
         for node in self.nodes.values():
             node.stalled_ms = 0
-        until_ms = self.world.now_ms + HEAL_MS_MAX
+        until_ms = self.now_ms + HEAL_MS_MAX
         quiet = 0  # an fsync that stalls may still be under way, and cost one more leader his leadership
         while quiet < QUIET_CHECKS:
-            ensure(self.world.now_ms < until_ms, "progress_after_healing", unrest=self._unrest())
+            ensure(self.now_ms < until_ms, "progress_after_healing", unrest=self._unrest())
             await self.advance(500)
             quiet = 0 if self._unrest() else quiet + 1
         for group in GROUPS:
@@ -1051,7 +771,7 @@ class Simulation:
             if len(set(applied.values())) > 1 or configuration.is_joint:
                 return f"group {group} applied {applied} of {leading[0].replicas.status(group)}"
             for node_id, node in self.nodes.items():
-                if node_id not in applied and (node.member(group).raft.log.last_index or node.rows(group)):
+                if node_id not in applied and (node.member(group).raft.log.last_index or node.state_rows(group)):
                     return f"n{node_id} is no member of group {group} and keeps what it had of it"
         return ""
 
@@ -1103,7 +823,8 @@ def run_seed(seed: int, *, steps: int = STEPS_DEFAULT, replicas_type: type[RaftR
     """The run of one seed. Raises `SeedFailed` with the seed, the last events and the command that replays it."""
     simulation = Simulation(seed, steps, replicas_type=replicas_type)
     try:
-        asyncio.run(simulation.run())
+        with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+            runner.run(simulation.run())
     except Exception as error:
         command = f"python -m tests.sim.cluster_sim --seed {seed} --steps {steps} --trace"
         events = "\n".join(list(simulation.log)[-40:])

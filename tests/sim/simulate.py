@@ -55,9 +55,10 @@ import msgspec
 import wheelsched.dispatch.loader as loader_module
 from tests.harness.http import call
 from tests.harness.node import make_settings
-from tests.harness.virtual_cluster import START_MS, Down, Gone, VirtualCluster, VirtualNode, Weather
-from tests.harness.virtual_loop import VirtualLoop
-from tests.sim.cluster_sim import ClusterBroken, _cause, ensure
+from tests.harness.virtual_cluster import Down, Gone, VirtualCluster, VirtualNode, Watcher
+from tests.harness.virtual_loop import START_MS, VirtualLoop
+from tests.harness.world import ClusterBroken, Weather, ensure
+from tests.sim.cluster_sim import _cause
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.core.errors import InvalidRequest, JobNotScheduled, NotFound, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.ids import format_job_id, group_of, keyed_job_id, parse_job_id
@@ -252,7 +253,7 @@ class Walls:
         return most
 
 
-class Simulation:
+class Simulation(Watcher):
     """One seed. `run` raises `ClusterBroken` where a promise does not hold, and whatever stopped a node."""
 
     def __init__(
@@ -1033,8 +1034,8 @@ class Simulation:
     async def step_clock(self) -> None:
         node = self.rng.choice(list(self.nodes.values()))
         by_ms = self.rng.choice(self.profile.clock_steps)
-        node.machine.stepped_ms += by_ms
-        self.note(f"the clock of n{node.node_id} is set by {by_ms} ms, to {node.machine.stepped_ms}")
+        node.machine_clock.stepped_ms += by_ms
+        self.note(f"the clock of n{node.node_id} is set by {by_ms} ms, to {node.machine_clock.stepped_ms}")
         for _ in range(3):
             await self.sleep(self.rng.randint(1, 30))
             await self.create_soon()
@@ -1086,7 +1087,7 @@ class Simulation:
     async def _set_clocks_right(self) -> None:
         """All clocks show one time, at which what was made by one that was ahead is about due. Nodes believe it as they start, or because
         the others confirm it."""
-        if not any(node.machine.stepped_ms for node in self.nodes.values()):
+        if not any(node.machine_clock.stepped_ms for node in self.nodes.values()):
             return
         by_ms = -1
         # Again for what was on its way to a leader whose clock was ahead.
@@ -1096,7 +1097,7 @@ class Simulation:
                 for node in self.cluster.up():
                     await node.crash(0.0)
             for node in self.nodes.values():
-                node.machine.stepped_ms = by_ms
+                node.machine_clock.stepped_ms = by_ms
             self.note(f"all clocks are right, by {by_ms} ms")
             await self.restart()
             await self._until("clocks_are_believed", self._doubt, PROGRESS_MS)
@@ -1197,7 +1198,7 @@ class Simulation:
 
     def _wall_ms(self) -> int:
         """After healing: what every clock shows."""
-        return self.nodes[1].machine.wall_ms()
+        return self.nodes[1].machine_clock.wall_ms()
 
     def _states(self, group: int) -> dict[bytes, JobState]:
         (node,) = self.cluster.acting(group)

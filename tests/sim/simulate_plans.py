@@ -25,9 +25,9 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from tests.harness.http import call
-from tests.harness.virtual_cluster import Down, Gone, VirtualNode, Weather
+from tests.harness.virtual_cluster import Down, Gone, VirtualNode
 from tests.harness.virtual_loop import VirtualLoop
-from tests.sim.cluster_sim import ensure
+from tests.harness.world import Weather, ensure
 from tests.sim.simulate import (
     NODES,
     PROGRESS_MS,

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from tests.sim import cluster_sim
+from tests.harness.world import ClusterBroken
 from tests.sim.cluster_sim import SeedFailed, Simulation, run_seed, run_seeds
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.model.keys import RAFT_META
@@ -63,7 +63,7 @@ def test_the_same_seed_gives_the_same_events_in_another_process() -> None:
 def test_a_failure_prints_its_seed_and_the_command_that_replays_it(monkeypatch: pytest.MonkeyPatch) -> None:
     async def fall(self: Simulation) -> list[str]:
         self.note("3 something happened")
-        raise cluster_sim.ClusterBroken("never_lost", job="j1")
+        raise ClusterBroken("never_lost", job="j1")
 
     monkeypatch.setattr(Simulation, "run", fall)
     with pytest.raises(SeedFailed) as failure:
@@ -219,9 +219,9 @@ MUTANTS: list[tuple[type[RaftReplicas], str, Sequence[int]]] = [
     (with_leaderships(HasNoLease), "one_live_lease", [16, 19, 23]),
     (with_leaderships(LeasesFromTheAnswer), "one_live_lease", [16, 19, 23]),
     (with_leaderships(LeadsBeforeItKnowsAll), "never_lost", [5, 26, 36]),
-    (with_leaderships(TellsWhatIsInTheLogToHaveLost), "never_lost", [18, 35, 47]),
-    (with_transfers(InstallsUnmarked), "applied_agrees", [425, 1_069, 2_467]),
-    (with_transfers(NeverReportsASnapshot), "progress_after_healing", [1, 20]),
+    (with_leaderships(TellsWhatIsInTheLogToHaveLost), "never_lost", [35, 18, 47]),
+    (with_transfers(InstallsUnmarked), "applied_agrees", [1_069, 2_467, 6_637, 11_744]),
+    (with_transfers(NeverReportsASnapshot), "progress_after_healing", [18, 177, 348]),
 ]
 SEEDS_MAX = 60
 

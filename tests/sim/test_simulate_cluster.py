@@ -15,8 +15,8 @@ import sys
 import pytest
 
 from tests.harness.virtual_loop import OWNER, NothingLeft, VirtualLoop
+from tests.harness.world import ClusterBroken
 from tests.sim import mutants
-from tests.sim.cluster_sim import ClusterBroken
 from tests.sim.simulate import Known, Profile, SeedFailed, Simulation, Walls, run_seed
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.dispatch.audit import Audit

@@ -39,7 +39,7 @@ async def restored_node(
 
 @asynccontextmanager
 async def restored_cluster(folder: Path, count: int = 3, *, hold: bool = False) -> AsyncIterator[TestCluster]:
-    """Nodes that hold all groups each, made from a backup, on the real clock."""
+    """Nodes that hold all groups each, made from a backup."""
     cluster = TestCluster(count, seed=99, settings={})
     manifest = check_backup(folder, cluster.settings)
     for node in cluster.nodes.values():
@@ -55,9 +55,7 @@ async def restored_cluster(folder: Path, count: int = 3, *, hold: bool = False) 
             await cluster.wait_led()
         yield cluster
     finally:
-        for node in cluster.nodes.values():
-            if node.is_up:
-                await node.crash()
+        await cluster.close()
 
 
 def state_rows(store: MemoryStore, family: str) -> dict[bytes, bytes]:

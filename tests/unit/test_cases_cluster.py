@@ -25,9 +25,9 @@ from tests.harness.node import make_settings, open_test_node
 from tests.harness.replica_cluster import SMALL, ReplicaCluster, jobs_of
 from tests.harness.socket_cluster import SocketCluster, all_there, free_ports, is_settled
 from tests.harness.socket_cluster import create as create_far_off
-from tests.harness.virtual_cluster import Gone, VirtualCluster, VirtualNode, Weather
+from tests.harness.virtual_cluster import Gone, VirtualCluster, VirtualNode, Watcher
 from tests.harness.virtual_loop import LoopClock, VirtualLoop
-from tests.sim.cluster_sim import SimStore
+from tests.harness.world import SlowStore, Weather
 from tests.sim.simulate_node import quiet_logs
 from wheelsched import api
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
@@ -36,7 +36,6 @@ from wheelsched.core.settings import Settings
 from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.leaders import leaders as node_leaders
 from wheelsched.model.commands import Create, Reply
-from wheelsched.model.effects import Effect
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node, build
@@ -69,7 +68,7 @@ class Given:
         self.node, self.at_ms, self.state = node, at_ms, job.state
 
 
-class Story:
+class Story(Watcher):
     """Three nodes and one group. Watches that no two act for it at a time; `leaderships`: (ms, node, whether it begins)."""
 
     def __init__(self, loop: VirtualLoop) -> None:
@@ -84,16 +83,6 @@ class Story:
         self._workers: list[asyncio.Task[None]] = []
 
     # What the nodes do, of which only the leaderships matter here.
-
-    def note(self, event: str) -> None: ...
-
-    def on_speaks_as_leader(self, node: int, group: int, term: int) -> None: ...
-
-    def on_applied(self, node: VirtualNode, group: int, index: int) -> None: ...
-
-    def on_run(self, group: int, index: int, effects: Sequence[Effect]) -> None: ...
-
-    def on_wall(self, node: int, ahead_ms: int) -> None: ...
 
     def on_effects(self, node: VirtualNode, group: int) -> None:
         others = [other.node_id for other in self.cluster.acting(group) if other is not node]
@@ -595,13 +584,13 @@ async def test_a_cut_after_any_write_while_the_log_is_compacted_loses_nothing() 
         answered: set[int] = set()
         images: list[tuple[Any, set[int]]] = []
 
-        class Recording(SimStore):
+        class Recording(SlowStore):
             def write(self, puts: Any, ranges: Any = ()) -> None:
                 super().write(puts, ranges)
                 images.append((self._image(), set(answered)))
 
         await node.crash(1.0)
-        store = Recording(cluster.world, node.node_id, lambda: 1)
+        store = Recording(lambda: 1)
         store._families = {family: rows.snapshot() for family, rows in node.store._families.items()}
         store._synced = store._image()
         node.store = store
@@ -615,7 +604,7 @@ async def test_a_cut_after_any_write_while_the_log_is_compacted_loses_nothing() 
         firsts = set()
         for image, known in images:
             cluster.digests.clear()  # it goes on with another entry than the first time
-            after = SimStore(cluster.world, node.node_id, lambda: 1)
+            after = SlowStore(lambda: 1)
             after._families = {family: rows.snapshot() for family, rows in image.items()}
             after._synced = after._image()
             node.store = after
@@ -700,7 +689,7 @@ def test_a_leader_whose_clock_was_set_wrong_says_so_and_steps_down() -> None:
         made = await nodes.create(off, *range(1_000, 31_000, 1_000))
         nodes.employ(1, 2, 3)
         await nodes.sleep(3.5)
-        machine = nodes.nodes[off].machine
+        machine = nodes.nodes[off].machine_clock
         machine.stepped_ms = -2_000
         await nodes.wait_led(by=nodes.others(off), within_s=3)
         (reason,) = nodes.face(off).readiness().reasons

@@ -8,19 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
 
 from tests.harness.http import call, read
 from tests.harness.node import make_settings
-from tests.harness.virtual_cluster import VirtualCluster, VirtualNode, Weather
+from tests.harness.virtual_cluster import VirtualCluster, VirtualNode
 from tests.harness.virtual_loop import VirtualLoop
+from tests.harness.world import Weather
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.core.ids import group_of
 from wheelsched.model.commands import Create
-from wheelsched.model.effects import Effect
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.schedules import Definition
 from wheelsched.node import Node
@@ -39,23 +39,7 @@ class Story:
     def __init__(self, loop: VirtualLoop) -> None:
         settings = make_settings({"cluster": {"group_count": GROUP_COUNT}})
         weather = Weather(sync_ms=(1,) * 5, clock_rates=(1.0,) * 5)
-        self.cluster = VirtualCluster(1, loop, settings, ReplicaSettings(), weather, self)
-
-    # What the nodes do does not matter here.
-
-    def note(self, event: str) -> None: ...
-
-    def on_speaks_as_leader(self, node: int, group: int, term: int) -> None: ...
-
-    def on_applied(self, node: VirtualNode, group: int, index: int) -> None: ...
-
-    def on_run(self, group: int, index: int, effects: Sequence[Effect]) -> None: ...
-
-    def on_wall(self, node: int, ahead_ms: int) -> None: ...
-
-    def on_effects(self, node: VirtualNode, group: int) -> None: ...
-
-    def on_leadership(self, node: int, group: int, begins: bool) -> None: ...
+        self.cluster = VirtualCluster(1, loop, settings, ReplicaSettings(), weather)
 
     @property
     def now_ms(self) -> int:

@@ -16,6 +16,8 @@ from wheelsched.replica import raft_replicas as replicas_module
 from wheelsched.replica.proposals import RUN_COMMANDS_MIN, Batch, ProposalRun
 from wheelsched.replica.raft_replicas import RaftReplicas
 
+pytestmark = pytest.mark.virtual_time
+
 
 @pytest.fixture(autouse=True)
 def _quiet() -> None:
@@ -99,7 +101,7 @@ async def test_what_a_transfer_keeps_from_the_log_waits_in_its_order(monkeypatch
     async with ReplicaCluster(3) as cluster:
         leader, replicas = cluster.leader, cluster.replicas
         target = cluster.others(leader)[0]
-        cluster.network.cut |= {(leader.node_id, target.node_id)}
+        cluster.network.cut_all({(leader.node_id, target.node_id)})
         replicas.propose(GROUP, a_create(5_000))
         await cluster.advance(20)
         replicas.transfer(GROUP, target.node_id)  # it is not level, so it is not told to stand
@@ -114,7 +116,6 @@ async def test_what_a_transfer_keeps_from_the_log_waits_in_its_order(monkeypatch
         assert queued == [*(a_create(number) for number in range(count)), a_create(6_000)]
         assert replicas._inboxes.bytes == sum(replicas_module.command_bytes(command) for command in queued)
         cluster.network.heal()
-        cluster.network.cut.clear()
         await cluster.until(lambda: batch.future.done() and single.future.done())
         if batch.future.exception() is None:
             assert [number_of(batch, position) for position in range(count)] == list(range(count))

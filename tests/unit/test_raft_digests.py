@@ -40,6 +40,8 @@ from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog
 from wheelsched.store.rocks import RocksStore
 
+pytestmark = pytest.mark.virtual_time
+
 WINDOW = 8
 SETTINGS = ReplicaSettings(digest_window=WINDOW)
 

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from tests.harness.replica_cluster import GROUP, ReplicaCluster, a_create, jobs_of, staged_rows
-from tests.sim.cluster_sim import SimNode, SimStore
+from tests.harness.world import SlowStore
+from tests.sim.cluster_sim import SimNode
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
@@ -42,6 +43,8 @@ from wheelsched.store import Store
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import Puts, RaftLog, Ranges
 from wheelsched.store.rocks import RocksStore
+
+pytestmark = pytest.mark.virtual_time
 
 LEAVE_MS = 500
 SETTINGS = ReplicaSettings(leave_ms=LEAVE_MS)
@@ -116,11 +119,11 @@ async def test_a_node_that_was_replaced_in_a_group_drops_rows_and_log_and_keeps_
         raft = leaving.member(GROUP).raft
         promised = (raft.term, raft.vote)
         await swap(cluster, newcomer, leaving)
-        assert leaving.rows(GROUP), "not before its time: it might be taken back"
+        assert leaving.state_rows(GROUP), "not before its time: it might be taken back"
         await cluster.until(lambda: is_blank(leaving), ms_max=LEAVE_MS + 4_000)
         for _ in range(2):
             member = leaving.member(GROUP)
-            assert leaving.rows(GROUP) == [] == log_rows(leaving.store) == staged_rows(leaving.store)
+            assert leaving.state_rows(GROUP) == [] == log_rows(leaving.store) == staged_rows(leaving.store)
             assert member.state == GroupState() and member.raft.configuration == Configuration() and member.raft.log.last_index == 0
             assert (member.raft.term, member.raft.vote) == promised
             assert leaving.digest(1) == other_group, "the other group is as it was"
@@ -152,7 +155,7 @@ async def test_a_crash_after_any_write_leaves_the_whole_replica_or_none_of_it() 
         leaving = cluster.others(cluster.leader)[0]
         images = []
 
-        class Recording(SimStore):
+        class Recording(SlowStore):
             def write(self, puts: Any, ranges: Any = ()) -> None:
                 super().write(puts, ranges)
                 images.append(self._image())
@@ -164,7 +167,7 @@ async def test_a_crash_after_any_write_leaves_the_whole_replica_or_none_of_it() 
         await leaving.crash(1.0)
         blank = 0
         for image in images[-12:]:
-            store = SimStore(cluster.world, leaving.node_id, lambda: 1)
+            store = SlowStore(lambda: 1)
             store._families = {family: rows.snapshot() for family, rows in image.items()}
             store._synced = store._image()
             leaving.store = store
@@ -172,7 +175,7 @@ async def test_a_crash_after_any_write_leaves_the_whole_replica_or_none_of_it() 
             assert leaving.replicas is not None
             if is_blank(leaving):
                 blank += 1
-                assert leaving.rows(GROUP) == [] == log_rows(store)
+                assert leaving.state_rows(GROUP) == [] == log_rows(store)
             else:
                 assert jobs_of(leaving) == set(range(20)) and log_rows(store)
                 await cluster.until(lambda: is_blank(leaving))
@@ -223,7 +226,7 @@ async def test_one_whose_whole_configuration_left_meanwhile_hears_it_from_those_
         await cluster.until(lambda: is_blank(other))
         cluster.network.heal()
         for node in (3, 4):
-            cluster.network.cut |= {(away.node_id, node), (node, away.node_id)}
+            cluster.network.cut_all({(away.node_id, node), (node, away.node_id)})
         await cluster.until(lambda: is_blank(away), ms_max=5_000)
 
 
@@ -326,7 +329,7 @@ async def test_a_group_whose_survivors_do_not_know_that_it_left_can_elect() -> N
         # The entry that ends the joint configuration arrives everywhere; that it is committed is heard nowhere.
         await cluster.advance(1_000, until=lambda: all(node.member(GROUP).raft.log.last_index == raft.log.last_index for node in alive))
         last = raft.log.last_index
-        cluster.network.cut |= {(old.node_id, node.node_id) for node in alive}
+        cluster.network.cut_all({(old.node_id, node.node_id) for node in alive})
         await cluster.advance(1_000, until=lambda: not raft.configuration.is_joint)
         cluster.isolate(old)
         await cluster.until(lambda: is_blank(old))

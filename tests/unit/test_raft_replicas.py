@@ -15,7 +15,7 @@ import msgspec
 import pytest
 
 from tests.harness.replica_cluster import GROUP, SMALL, ReplicaCluster, a_create, jobs_of, staged_rows
-from tests.sim.cluster_sim import SimStore
+from tests.harness.world import SlowStore
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.core.errors import InvalidRequest, NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.settings import StoreSettings
@@ -48,6 +48,8 @@ from wheelsched.store.memory import MemoryStore
 from wheelsched.store.memory import _apply as apply_batch
 from wheelsched.store.raftlog import RaftLog
 from wheelsched.store.rocks import RocksStore
+
+pytestmark = pytest.mark.virtual_time
 
 
 @pytest.fixture(autouse=True)
@@ -84,10 +86,10 @@ async def test_a_node_alone_leads_again_right_after_a_restart_and_has_everything
 
 async def test_a_node_alone_keeps_leading_through_a_long_pause() -> None:
     async with ReplicaCluster(1) as cluster:
-        cluster.world.paused[1] = []
+        cluster.loop.pause(1)
         await cluster.advance(60_000)
         assert cluster.replicas.leads(GROUP)
-        cluster.world.resume(1)
+        cluster.loop.resume(1)
         await cluster.create(1)
 
 
@@ -120,10 +122,10 @@ async def test_votes_and_acknowledgements_leave_after_the_fsync_and_appends_befo
         for node in cluster.others(leader):
             node.stalled_ms = 300
         leader.stalled_ms = 300
-        start_ms = cluster.world.now_ms
+        start_ms = cluster.now_ms
         await cluster.create(1)
         # Had the leader waited for its own disk first, it were 600.
-        assert 290 < cluster.world.now_ms - start_ms < 450
+        assert 290 < cluster.now_ms - start_ms < 450
 
 
 async def test_load_makes_entries_larger_not_more() -> None:
@@ -253,7 +255,7 @@ async def test_what_a_new_leader_committed_is_answered_by_the_old_one() -> None:
         old = cluster.leader
         first, second = cluster.others(old)
         # One-way: what the old leader sends arrives, the answers do not.
-        cluster.network.cut |= {(first.node_id, old.node_id), (second.node_id, old.node_id), (old.node_id, second.node_id)}
+        cluster.network.cut_all({(first.node_id, old.node_id), (second.node_id, old.node_id), (old.node_id, second.node_id)})
         assert old.replicas is not None
         batch = old.replicas.propose(GROUP, a_create(1))
         await cluster.advance(10)
@@ -342,15 +344,15 @@ async def test_a_leader_that_is_cut_off_stops_acting_before_another_one_begins()
         old = cluster.leader
         assert old.replicas is not None and GROUP in old.memory
         cluster.isolate(old)
-        start_ms = cluster.world.now_ms
+        start_ms = cluster.now_ms
         await cluster.until(lambda: GROUP not in old.memory)
-        assert cluster.world.now_ms - start_ms <= cluster.profile.settings.lease_ms + 60
+        assert cluster.now_ms - start_ms <= cluster.profile.settings.lease_ms + 60
         assert old.member(GROUP).raft.leadership is not None, "it does not know yet that it lost its leadership"
         for command in (Fire(1), Claim([(a_create(1).job_id, 0)], 1_000)):
             with pytest.raises(NotLeader):
                 old.replicas.propose(GROUP, command)
         await cluster.until(lambda: any(node.replicas and node.replicas.leads(GROUP) for node in cluster.others(old)))
-        assert cluster.world.now_ms - start_ms < 2_000, "fires again within two seconds"
+        assert cluster.now_ms - start_ms < 2_000, "fires again within two seconds"
 
 
 async def test_a_lease_that_lapses_and_comes_back_is_a_new_beginning() -> None:
@@ -364,7 +366,7 @@ async def test_a_lease_that_lapses_and_comes_back_is_a_new_beginning() -> None:
         # Time passes for it without a turn: the answers of its followers come too late for the lease, in time for the leadership.
         cluster.isolate(leader)
         await cluster.advance(430)
-        cluster.network.cut.clear()
+        cluster.network.heal()
         assert not leader.replicas.leads(GROUP)
         batch = leader.replicas.propose(GROUP, a_create(2))
         await cluster.until(lambda: leader.replicas is not None and leader.replicas.leads(GROUP), ms_max=300)
@@ -384,7 +386,7 @@ async def test_a_lease_that_comes_back_waits_for_what_was_proposed_under_the_one
         await cluster.advance(50)
         cluster.isolate(leader)
         await cluster.advance(430)
-        cluster.network.cut.clear()
+        cluster.network.heal()
         assert not leader.replicas.leads(GROUP)
         await cluster.until(lambda: leader.replicas is not None and leader.replicas.leads(GROUP))
         assert batch.future.done()
@@ -405,11 +407,11 @@ async def test_a_transfer_hands_the_leadership_over_and_ends_the_lease_at_once()
         old = cluster.leader
         replicas = cluster.replicas
         to = cluster.others(old)[1].node_id
-        start_ms = cluster.world.now_ms
+        start_ms = cluster.now_ms
         replicas.transfer(GROUP, to)
         assert not replicas.leads(GROUP) and GROUP not in old.memory, "from now on somebody else can be elected"
         await cluster.until(lambda: cluster.nodes[to].replicas.leads(GROUP))  # type: ignore[union-attr]
-        assert cluster.world.now_ms - start_ms < 100
+        assert cluster.now_ms - start_ms < 100
         assert replicas.leader_of(GROUP) == to
 
 
@@ -420,12 +422,12 @@ async def test_a_transfer_that_fails_lets_the_old_leader_act_again_within_a_mome
         replicas = cluster.replicas
         target = cluster.others(old)[0]
         term = replicas.status(GROUP).term
-        cluster.network.cut |= {(old.node_id, target.node_id)}
+        cluster.network.cut_all({(old.node_id, target.node_id)})
         replicas.transfer(GROUP, target.node_id)
         waiting = replicas.propose(GROUP, a_create(1))
         assert not replicas.leads(GROUP)
         await cluster.advance(5)  # the order to stand is lost
-        cluster.network.cut.clear()
+        cluster.network.heal()
         await cluster.until(lambda: replicas.leads(GROUP), ms_max=800)
         assert replicas.status(GROUP).term > term
         await cluster.until(waiting.future.done)
@@ -718,12 +720,12 @@ async def test_a_crash_after_any_write_of_an_installation_leaves_the_old_state_o
         before = away.store
         images = []
 
-        class Recording(SimStore):
+        class Recording(SlowStore):
             def write(self, puts: Any, ranges: Any = ()) -> None:
                 super().write(puts, ranges)
                 images.append(self._image())
 
-        store = Recording(cluster.world, away.node_id, lambda: 1)
+        store = Recording(lambda: 1)
         store._families = {family: rows.snapshot() for family, rows in before._families.items()}
         store._synced = store._image()
         away.store = store
@@ -737,7 +739,7 @@ async def test_a_crash_after_any_write_of_an_installation_leaves_the_old_state_o
             again += is_halfway
             if not is_halfway and number % 4:
                 continue
-            after = SimStore(cluster.world, away.node_id, lambda: 1)
+            after = SlowStore(lambda: 1)
             after._families = {family: rows.snapshot() for family, rows in image.items()}
             after._synced = after._image()
             away.store = after
@@ -746,7 +748,7 @@ async def test_a_crash_after_any_write_of_an_installation_leaves_the_old_state_o
                 await node.crash(1.0)
             for node in cluster.nodes.values():
                 cluster._restart(node)
-            await cluster.settle()  # agrees at its applied index
+            await cluster.advance(0)  # agrees at its applied index
             await cluster.until(lambda: 40 in jobs_of(away))
             assert staged_rows(after) == []
             await away.crash(1.0)
@@ -917,6 +919,7 @@ def test_the_lease_is_shorter_than_the_promise_by_what_clocks_and_ticks_may_diff
 
 
 @pytest.mark.blocking_allowed
+@pytest.mark.virtual_time(False)  # its disk has a thread
 async def test_a_snapshot_moves_between_two_databases_while_the_first_one_changes(tmp_path: Path) -> None:
     """One view over all families: cursors made in one turn see one state of the database."""
     settings = StoreSettings(free_bytes_min=0, free_bytes_stop=0)
@@ -956,6 +959,7 @@ class NoPeers:
 
 
 @pytest.mark.blocking_allowed
+@pytest.mark.virtual_time(False)  # its disk has a thread
 async def test_a_node_alone_on_rocksdb_and_the_real_clock_keeps_what_it_answered(tmp_path: Path) -> None:
     """Three starts; the log is compacted on the way."""
     settings = StoreSettings(free_bytes_min=0, free_bytes_stop=0)

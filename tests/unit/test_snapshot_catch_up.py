@@ -12,6 +12,8 @@ from tests.harness.replica_cluster import SMALL, ReplicaCluster, jobs_of
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.raft import PeerState
 
+pytestmark = pytest.mark.virtual_time
+
 
 async def test_the_log_written_during_a_transfer_is_kept_until_the_node_has_it() -> None:
     """More than the log keeps for a peer that lags is written while the snapshot is on its way, and some more right after."""
@@ -25,9 +27,6 @@ async def test_the_log_written_during_a_transfer_is_kept_until_the_node_has_it()
         sent: list[asyncio.Future[bool]] = []
         send_snapshot = cluster.network.send_snapshot
 
-        def stall(_sent: asyncio.Future[bool]) -> None:
-            away.stalled_ms = 1_500  # what it is sent next it acknowledges late
-
         def send_slowly(sender: int, to: int, group: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> asyncio.Future[bool]:
             async def held() -> AsyncIterator[bytes]:
                 async for chunk in chunks:
@@ -35,7 +34,6 @@ async def test_the_log_written_during_a_transfer_is_kept_until_the_node_has_it()
                     yield chunk
 
             sent.append(send_snapshot(sender, to, group, snapshot_id, held()))
-            sent[-1].add_done_callback(stall)
             return sent[-1]
 
         cluster.network.send_snapshot = send_slowly  # type: ignore[method-assign]
@@ -44,6 +42,8 @@ async def test_the_log_written_during_a_transfer_is_kept_until_the_node_has_it()
         for number in range(60, 160):
             await cluster.create(number)
         may_go.set()
+        await cluster.advance(2_000, until=lambda: away.member(0).raft.log.durable > 50)
+        away.stalled_ms = 1_500  # it has the snapshot; what it is sent next it acknowledges late
         await cluster.until(sent[0].done)
         for number in range(160, 180):
             await cluster.create(number)

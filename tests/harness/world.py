@@ -1,0 +1,307 @@
+"""The one simulated world: machines on a `VirtualLoop`, whose disks, clocks and links fail as told. One thread, one seed.
+
+On them run whole nodes (`virtual_cluster.py`) or drivers of the log alone (`tests/sim/cluster_sim.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import random
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Generic, TypeVar
+from zlib import crc32
+
+from tests.harness.virtual_loop import OWNER, LoopClock, VirtualLoop
+from wheelsched.model import keys
+from wheelsched.raft import AnyMessage, decode_message, encode_message
+from wheelsched.replica.raft_member import RaftMember
+from wheelsched.replica.raft_replicas import RaftReplicas
+from wheelsched.store import StoreFailed
+from wheelsched.store.memory import MemoryStore, SortedRows, _apply
+
+Kind = TypeVar("Kind", bound="Machine")
+
+
+class ClusterBroken(AssertionError):
+    """An invariant of the cluster does not hold; `name` says which."""
+
+    def __init__(self, name: str, **facts: object) -> None:
+        super().__init__(f"{name}: " + ", ".join(f"{key}={value!r}" for key, value in facts.items()))
+        self.name = name
+
+
+def ensure(ok: object, name: str, **facts: object) -> None:
+    if not ok:
+        raise ClusterBroken(name, **facts)
+
+
+@dataclass(frozen=True, slots=True)
+class Weather:
+    """How nodes, links and disks are for as long as it is not calm. Chances are per batch of messages; `sync_ms` the slowest fsync by node,
+    `clock_rates` of the monotonic clocks."""
+
+    loss: float = 0.0
+    delay_ms: int = 1
+    holds_cut: bool = False  # a cut link keeps messages until it heals: only so do stale answers arrive late
+    sync_ms: tuple[int, ...] = (1, 1, 1)
+    clock_rates: tuple[float, ...] = (1.0, 1.0, 1.0)
+    duplication: float = 0.0
+    in_order: bool = True
+    noticed_ms: int = 1_000  # a cut, by whoever would use the link; until then a request waits for its answer
+
+
+class World(Generic[Kind]):
+    """`nodes` by number from 1."""
+
+    seed: int
+    loop: VirtualLoop
+    weather: Weather
+    network: Network
+    nodes: dict[int, Kind]
+
+    def on_message(self, message: AnyMessage) -> None:
+        """It leaves its sender, whether it arrives or not."""
+
+
+class Machine:
+    """What outlives a node's process: its disk and its clock. `replicas`: while one runs, in `context`; `life` counts those that ended."""
+
+    def __init__(self, world: World[Any], node_id: int) -> None:
+        self.world = world
+        self.node_id = node_id
+        self.context = contextvars.copy_context()
+        self.context.run(OWNER.set, node_id)
+        self.machine_clock = LoopClock(world.loop, world.weather.clock_rates[node_id - 1])
+        self.store = SlowStore(self._sync_delay_ms)
+        self.replicas: RaftReplicas | None = None
+        self.running: asyncio.Task[None] | None = None
+        self.tasks: dict[asyncio.Task[Any], None] = {}  # calls under way
+        self.life = 0
+        self.stalled_ms = 0  # added to the next fsync
+        self._rng = random.Random(f"disk {world.seed} {node_id}")
+
+    def _sync_delay_ms(self) -> int:
+        stalled_ms, self.stalled_ms = self.stalled_ms, 0
+        slowest = 1 if self.world.network.is_calm else self.world.weather.sync_ms[self.node_id - 1]
+        return stalled_ms + (self._rng.randint(0, slowest) if self._rng.random() < 0.3 else min(slowest, 1))
+
+    def peers(self) -> _Peers:
+        return _Peers(self, self.life)
+
+    async def crash(self, keep_bytes_fraction: float = 0.0) -> None:
+        """Lose power: of what was not synced a prefix is left."""
+        assert self.running is not None
+        self.life += 1
+        self.store = self.store.crash(keep_bytes_fraction)
+        replicas, self.replicas = self.replicas, None
+        self.world.loop.resume(self.node_id)
+        tasks = [*self.tasks, self.running]
+        self.tasks.clear()
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        if replicas is not None:
+            replicas.abort()
+        await self.world.network.end_snapshots(self.node_id)
+        self.running = None
+
+    def member(self, group: int) -> RaftMember:
+        assert self.replicas is not None
+        return self.replicas._members[group]
+
+    def rows(self, family: str, group: int) -> list[tuple[bytes, bytes]]:
+        prefix = keys.group_prefix(group)
+        return self.store.scan(family, prefix, keys.prefix_end(prefix), 1 << 30)
+
+    def state_rows(self, group: int) -> list[tuple[bytes, bytes]]:
+        return [row for family in keys.STATE_FAMILIES for row in self.rows(family, group)]
+
+    def digest(self, group: int) -> int:
+        """Of everything that the group's members have to agree on."""
+        digest = crc32(repr(self.member(group).state).encode())
+        for key, value in self.state_rows(group):
+            digest = crc32(value, crc32(key, digest))
+        return digest
+
+
+class SlowStore(MemoryStore):
+    """Syncs take time. One at a time; each covers what was written when it began, and no more."""
+
+    def __init__(self, delay_ms: Callable[[], int]) -> None:
+        super().__init__(fatal=_fatal)
+        self._delay_ms = delay_ms
+        self._waiters: list[asyncio.Future[None]] = []
+        self._is_syncing = False
+
+    async def sync(self) -> None:
+        self.check_open()
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiters.append(future)
+        if not self._is_syncing:
+            self._begin()
+        await future
+
+    def _begin(self) -> None:
+        self._is_syncing = True
+        waiters, self._waiters = self._waiters, []
+        asyncio.get_running_loop().call_later(self._delay_ms() / 1_000, self._finish, len(self._unsynced), waiters)
+
+    def _finish(self, covered: int, waiters: Sequence[asyncio.Future[None]]) -> None:
+        if self._closed:
+            return
+        for batch in self._unsynced[:covered]:
+            _apply(self._synced, batch)
+        del self._unsynced[:covered]
+        self._is_syncing = False
+        for future in waiters:
+            if not future.done():
+                future.set_result(None)
+        if self._waiters:
+            self._begin()
+
+    def durable(self, family: str) -> SortedRows:
+        """What would survive a crash."""
+        return self._synced[family]
+
+    def crash(self, keep_bytes_fraction: float = 0.0) -> SlowStore:
+        left = super().crash(keep_bytes_fraction)
+        after = SlowStore(self._delay_ms)
+        after._families, after._synced = left._families, left._synced
+        return after
+
+
+def _fatal(message: str) -> Any:
+    raise ClusterBroken("store_failed", message=message)
+
+
+class Network:
+    """Loses, doubles, delays, reorders, cuts one way or both. Each snapshot has a connection of its own."""
+
+    def __init__(self, world: World[Any]) -> None:
+        self._world = world
+        self._loop = world.loop
+        self._rng = random.Random(f"network {world.seed}")
+        self._cut: dict[tuple[int, int], int] = {}  # since when, us
+        self._held: list[tuple[int, int, list[bytes]]] = []
+        self._last_us: dict[tuple[int, int], int] = {}
+        self.is_calm = False
+        self._snapshots: dict[asyncio.Task[None], tuple[int, int]] = {}
+
+    def is_open(self, sender: int, to: int) -> bool:
+        return (sender, to) not in self._cut
+
+    def cut(self, sender: int, to: int) -> None:
+        self._cut.setdefault((sender, to), self._loop.time_us())
+
+    def cut_all(self, links: Iterable[tuple[int, int]]) -> None:
+        for link in sorted(links):
+            self.cut(*link)
+
+    def isolate(self, node: int) -> None:
+        self.cut_all(link for other in self._world.nodes if other != node for link in ((node, other), (other, node)))
+
+    def heal(self) -> None:
+        self._cut.clear()
+        held, self._held = self._held, []
+        for sender, to, data in held:
+            self._post(sender, to, data)
+
+    def cuts(self) -> list[tuple[int, int]]:
+        return sorted(self._cut)
+
+    def _delay_us(self) -> int:
+        most_us = 1_000 if self.is_calm else self._world.weather.delay_ms * 1_000
+        return self._rng.randint(50, most_us) if most_us else 0
+
+    def _is_lost(self) -> bool:
+        return not self.is_calm and self._rng.random() < self._world.weather.loss
+
+    def _at(self, when_us: int, to: int, call: Callable[[], object]) -> None:
+        context = self._world.nodes[to].context
+        if when_us > self._loop.time_us():
+            self._loop.call_at(when_us / 1_000_000, call, context=context)
+        else:
+            self._loop.call_soon(call, context=context)
+
+    # Messages.
+
+    def send(self, sender: int, to: int, messages: Sequence[tuple[int, AnyMessage]]) -> None:
+        for group, message in messages:
+            assert (message.group, message.sender, message.to) == (group, sender, to)
+            self._world.on_message(message)
+        data = [encode_message(message) for _, message in messages]
+        if not self.is_open(sender, to):
+            if self._world.weather.holds_cut:
+                self._held.append((sender, to, data))
+        elif not self._is_lost():
+            self._post(sender, to, data)
+            if (duplication := self._world.weather.duplication) and not self.is_calm and self._rng.random() < duplication:
+                self._post(sender, to, data)
+
+    def _post(self, sender: int, to: int, data: list[bytes]) -> None:
+        delay_us = self._delay_us()
+        when_us = self._loop.time_us() + delay_us
+        if delay_us and self._world.weather.in_order:  # the loop keeps no order among timers of one instant
+            when_us = self._last_us[sender, to] = max(when_us, self._last_us.get((sender, to), 0) + 1)
+        self._at(when_us, to, partial(self._deliver, sender, to, data))
+
+    def _deliver(self, sender: int, to: int, data: Sequence[bytes]) -> None:
+        replicas = self._world.nodes[to].replicas
+        if replicas is not None:
+            messages = [decode_message(item) for item in data]
+            replicas.on_messages(sender, [(message.group, message) for message in messages])
+
+    # Snapshots.
+
+    def send_snapshot(self, sender: int, to: int, group: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> asyncio.Future[bool]:
+        sent: asyncio.Future[bool] = self._loop.create_future()
+        context = self._world.nodes[to].context
+        task = self._loop.create_task(self._move(sender, to, group, snapshot_id, chunks, sent), context=context)
+        self._snapshots[task] = (sender, to)
+        task.add_done_callback(lambda task: self._snapshots.pop(task, None))
+        return sent
+
+    async def _move(
+        self, sender: int, to: int, group: int, snapshot_id: int, chunks: AsyncIterator[bytes], sent: asyncio.Future[bool]
+    ) -> None:
+        installed = False
+        try:
+            replicas = self._world.nodes[to].replicas
+            if replicas is not None:
+                installed = await replicas.take_snapshot(sender, group, snapshot_id, self._arriving(sender, to, chunks))
+                installed = installed and self.is_open(to, sender) and not self._is_lost()
+        except StoreFailed:
+            pass  # either end crashed
+        finally:
+            self._at(self._loop.time_us() + 1_000, sender, lambda: None if sent.done() else sent.set_result(installed))
+
+    async def _arriving(self, sender: int, to: int, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        async for chunk in chunks:
+            await asyncio.sleep(self._delay_us() / 1_000_000)
+            if not self.is_open(sender, to) or self._is_lost():
+                return
+            yield chunk
+
+    async def end_snapshots(self, node: int) -> None:
+        tasks = [task for task, ends in self._snapshots.items() if node in ends]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+@dataclass(slots=True)
+class _Peers:
+    """`Peers` of one life of a node: a process that is dead says nothing more."""
+
+    node: Machine
+    life: int
+
+    def send(self, node: int, messages: Sequence[tuple[int, AnyMessage]]) -> None:
+        if self.node.life == self.life:
+            self.node.world.network.send(self.node.node_id, node, messages)
+
+    def send_snapshot(self, node: int, group: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> asyncio.Future[bool]:
+        return self.node.world.network.send_snapshot(self.node.node_id, node, group, snapshot_id, chunks)
