@@ -12,12 +12,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from wheelsched.api import answers, attempts, jobs
+from wheelsched.api import answers, attempts, creating
 from wheelsched.api import canonical as forms
 from wheelsched.api.batches import BATCHES
+from wheelsched.api.content import shown
+from wheelsched.api.creating import Draft
 from wheelsched.api.idempotency import digest
 from wheelsched.api.items import results_json
-from wheelsched.api.jobs import Draft, _shown
 from wheelsched.contract.bodies import encode
 from wheelsched.core.ids import keyed_job_id
 from wheelsched.dispatch.found import ClaimedJob
@@ -51,7 +52,7 @@ def states(draw: st.DrawFn, *statuses: int) -> JobState:
 
 async def written_one_by_one(drafts: list[Draft], replies: list[Reply]) -> list[bytes]:
     nobody: Any = None  # neither node nor request is asked about a job just made
-    return [encode(await jobs._result(nobody, nobody, draft, reply)) for draft, reply in zip(drafts, replies, strict=True)]
+    return [encode(await creating._result(nobody, nobody, draft, reply)) for draft, reply in zip(drafts, replies, strict=True)]
 
 
 @SETTINGS
@@ -61,7 +62,7 @@ def test_answers_to_creates(made: list[JobState], data: st.DataObject) -> None:
     specs = [data.draw(st.sampled_from(SPECS[:3])) for _ in made]
     payloads = [data.draw(PAYLOADS) for _ in made]
     drafts = [
-        Draft(Create(state.job_id, "acme", state.queue, 1, -1, 0, 0, 0, b"", payload), _shown(spec))
+        Draft(Create(state.job_id, "acme", state.queue, 1, -1, 0, 0, 0, b"", payload), shown(spec))
         for state, spec, payload in zip(made, specs, payloads, strict=True)
     ]
     replies = [Reply(state=state) for state in made]
@@ -95,7 +96,7 @@ def test_answers_to_completions(made: list[JobState], data: st.DataObject) -> No
 
 def test_drafts_with_keys_and_without() -> None:
     """`test_api_batches.py` compares them with those of the decoder; this tells which gets which id and place."""
-    spec = _shown(JobSpec())
+    spec = shown(JobSpec())
     items: list[Any] = [
         ("mail", 1, -1, 0, b"1", spec),
         ("mail", 0, 5, 0, b"2", spec, "key", b"{}"),

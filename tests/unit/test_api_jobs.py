@@ -14,7 +14,7 @@ import pytest
 from tests.harness.node import open_test_node
 from tests.harness.serving import NOW_MS, ServedNode, serving
 from wheelsched.api.app import Api
-from wheelsched.api.jobs import create_batch
+from wheelsched.api.creating import create_batch
 from wheelsched.api.request import Request
 from wheelsched.contract import shapes
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable

@@ -10,8 +10,8 @@ from msgspec import UNSET, UnsetType
 
 from wheelsched.api import answers
 from wheelsched.api.batches import BATCHES
+from wheelsched.api.content import too_large
 from wheelsched.api.items import decode_envelope, in_turns, refused, results_json
-from wheelsched.api.jobs import too_large
 from wheelsched.api.request import Request, Response, ok
 from wheelsched.contract import bodies, shapes
 from wheelsched.contract.bodies import encode

@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api import answers, blobs, cursors, jobs, privacy
+from wheelsched.api import answers, blobs, content, creating, cursors, jobs, privacy
 from wheelsched.api.idempotency import fingerprint, header_key
 from wheelsched.api.items import decode_envelope, in_turns, refused
 from wheelsched.api.request import Request, Response, ok
@@ -203,8 +203,8 @@ def _definition(node: Node, request: Request, model: Model, base: Definition) ->
         template_faults: list[Fault] = []
         with inside("/job_template"):
             # No trace: a request's would differ each time and make every replacement a new version.
-            priority, payload, spec = jobs.content_of(node, model.job_template, "", template_faults)
-            jobs.check_queues(request, model.job_template.queue, spec.row)
+            priority, payload, spec = content.content_of(node, model.job_template, "", template_faults)
+            content.check_queues(request, model.job_template.queue, spec.row)
         faults += [fault | {"pointer": "/job_template" + fault["pointer"]} for fault in template_faults]
         changes |= {
             "queue": model.job_template.queue,
@@ -446,17 +446,17 @@ async def start_run(node: Node, request: Request) -> Response:
     model = bodies.decode(shapes.RunCreate, request.body)
     key = header_key(request)
     faults: list[Fault] = []
-    run_at_ms, delay_ms = jobs.time_of(node, model.run_at, model.delay_s, faults)
-    payload = jobs.payload_of(node, model)
+    run_at_ms, delay_ms = content.time_of(node, model.run_at, model.delay_s, faults)
+    payload = content.payload_of(node, model)
     if faults:
         raise refuse(faults)
     with inside("/data_interval"):
         interval = (-1, -1) if isinstance(model.data_interval, UnsetType) else _interval(model.data_interval)
     if payload is not None and request.caller.queues is not None and (found := await node.schedules.read(request.tenant, name)):
-        jobs.check_queues(request, found.definition.queue, found.definition.spec)  # a flow's payload goes to its tasks
+        content.check_queues(request, found.definition.queue, found.definition.spec)  # a flow's payload goes to its tasks
     if payload_ref := given(model.payload_ref, ""):
         await blobs.check_ref(node, request.tenant, payload_ref)
-    await jobs.admit(node, request, [keyed_run_id(request.tenant, name, key) if key else None])
+    await creating.admit(node, request, [keyed_run_id(request.tenant, name, key) if key else None])
     reply = await node.schedules.start_run(
         request.tenant,
         name,
@@ -473,7 +473,7 @@ async def start_run(node: Node, request: Request) -> Response:
     if reply.refusal:
         raise refusal(reply)
     assert reply.state is not None
-    response = await jobs.made_before(request, reply.state.job_id)
+    response = await creating.made_before(request, reply.state.job_id)
     if not reply.replayed:
         response.status, response.headers = 201, response.headers[:-1]
     return response

@@ -1,0 +1,167 @@
+"""What a body says of a job (time, payload, options), checked and turned into rows: for creating, changing, and schedules."""
+
+from __future__ import annotations
+
+from typing import Any, Final, NamedTuple
+
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
+
+from wheelsched.api import answers, flows
+from wheelsched.api.request import Request
+from wheelsched.contract import bodies, shapes
+from wheelsched.contract.problem import Fault, invalid
+from wheelsched.contract.shapes import Flexible, HttpTarget, given, ms_of
+from wheelsched.contract.targets import store_target
+from wheelsched.core import instants, limits
+from wheelsched.core.errors import PayloadTooLarge, RunAtTooFar
+from wheelsched.model.blobs import REF, cannot_be_named
+from wheelsched.model.flows import task_queues
+from wheelsched.model.rows import JobSpec, encode_spec
+from wheelsched.node import Node
+
+PRIORITIES: Final = {"critical": 0, "default": 1, "bulk": 2}
+DELAY_MS_MAX: Final = limits.DELAY_S_MAX * 1000
+
+
+class Spec(NamedTuple):
+    """What most jobs of a queue share, and how an answer shows it: members `timing`, from `retry` to `labels`, and `target`."""
+
+    window_ms: int
+    row: bytes
+    spec: JobSpec
+    timing: bytes
+    tail: bytes
+    target: bytes
+
+
+def check_queues(request: Request, queue: str, spec: bytes) -> None:
+    """Raise unless the caller may name a job's queue, and those of its tasks."""
+    if request.caller.queues is not None:
+        for name in (queue, *task_queues(spec)):
+            request.check_queue(name)
+
+
+def content_of(node: Node, model: shapes.JobTemplate, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, Spec]:
+    """(priority, payload, spec): what a job is, apart from its time."""
+    shapes.check_name(model.queue, "/queue", "queue")
+    priority, payload, spec = _content(node, model, traceparent, faults)
+    if not isinstance(model.tasks, UnsetType):
+        faults += flows.misplaced(model)
+        spec = shown(replace(spec.spec, graph=_graph(node, bytes(model.tasks))))
+    return priority, payload, spec
+
+
+def _graph(node: Node, tasks: bytes) -> bytes:
+    if len(tasks) > limits.FLOW_BYTES_MAX:
+        raise too_large("tasks", len(tasks), limits.FLOW_BYTES_MAX)
+
+    def read_content(task: shapes.JobContent, faults: list[Fault]) -> tuple[int, bytes, bytes]:
+        priority, payload, spec = _content(node, task, "", faults)
+        return priority, payload, spec.row
+
+    return flows.graph_of(tasks, read_content)
+
+
+def _content(node: Node, model: shapes.JobContent, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, Spec]:
+    window_ms = instants.to_ms(model.timing.window_s) if isinstance(model.timing, Flexible) else 0
+    payload = payload_of(node, model)
+    priority = PRIORITIES[given(model.priority, "default")]
+    return priority, b"null" if payload is None else payload, _spec(model, window_ms, traceparent, faults)
+
+
+def time_of(node: Node, run_at: str | UnsetType, delay_s: float | UnsetType, faults: list[Fault]) -> tuple[int, int]:
+    """(run_at ms or -1, delay ms or 0)."""
+    if isinstance(run_at, UnsetType):
+        if isinstance(delay_s, UnsetType):
+            return -1, 0
+        if delay_s > limits.DELAY_S_MAX:
+            raise _too_far(
+                "/delay_s", f"delay_s {delay_s!r} is above {limits.DELAY_S_MAX} (366 days); use a schedule, or create the job later"
+            )
+        return -1, instants.to_ms(delay_s)
+    if not isinstance(delay_s, UnsetType):
+        detail = "run_at and delay_s are both given; send one of them"
+        faults += ({"pointer": "/run_at", "detail": detail}, {"pointer": "/delay_s", "detail": detail})
+        return -1, 0
+    try:
+        run_at_ms = instants.parse_instant(run_at)
+    except ValueError as error:
+        faults.append({"pointer": "/run_at", "detail": f"run_at {bodies.shown(run_at)} {error}"})
+        return -1, 0
+    if run_at_ms > node.clock.wall_ms() + DELAY_MS_MAX:
+        raise _too_far("/run_at", f"run_at {run_at} is more than 366 days ahead; use a schedule, or create the job later")
+    return run_at_ms, 0
+
+
+def _too_far(pointer: str, detail: str) -> RunAtTooFar:
+    return RunAtTooFar(detail, errors=({"pointer": pointer, "detail": detail},))
+
+
+def payload_of(node: Node, model: shapes.JobContent | shapes.JobPatch | shapes.RunCreate) -> bytes | None:
+    """Empty where the body has a `payload_ref` instead, None where it has neither."""
+    if not isinstance(model.payload_ref, UnsetType):
+        if not isinstance(model.payload, UnsetType):
+            raise invalid("/payload_ref", "payload and payload_ref are both given; send one of them")
+        if REF.fullmatch(model.payload_ref) is None:
+            raise invalid("/payload_ref", cannot_be_named(bodies.shown(model.payload_ref)[1:-1]))
+        return b""
+    if isinstance(model.payload, UnsetType):
+        return None
+    payload = bytes(model.payload)
+    most = node.settings.limits.payload_bytes
+    if len(payload) > most:
+        raise too_large("payload", len(payload), most)
+    return payload
+
+
+def too_large(field: str, size: int, most: int) -> PayloadTooLarge:
+    way_out = "upload it with POST /v1/blobs and send payload_ref" if field == "payload" else "store it elsewhere and send a reference"
+    detail = f"{field} has {size} bytes, above {most}; {way_out}"
+    return PayloadTooLarge(detail, errors=({"pointer": "/" + field, "detail": detail},))
+
+
+def shown(spec: JobSpec) -> Spec:
+    """A spec with its row and its words in an answer."""
+    return Spec(spec.window_ms, encode_spec(spec), spec, *answers.spec_words(spec))
+
+
+_DEFAULTS: Final = JobSpec()
+PLAIN: Final = shown(_DEFAULTS)
+
+
+def _spec(model: shapes.JobContent, window_ms: int, traceparent: str, faults: list[Fault]) -> Spec:
+    if (
+        model.retry is UNSET
+        and model.timeout_s is UNSET
+        and model.start_deadline_s is UNSET
+        and model.labels is UNSET
+        and model.payload_ref is UNSET
+        and not isinstance(model.target, HttpTarget)
+        and not window_ms
+        and not traceparent
+    ):
+        return PLAIN
+    payload_ref = given(model.payload_ref, "")
+    return shown(replace(_DEFAULTS, payload_ref=payload_ref, window_ms=window_ms, traceparent=traceparent, **spec_members(model, faults)))
+
+
+def spec_members(model: shapes.JobContent | shapes.JobPatch, faults: list[Fault]) -> dict[str, Any]:
+    """Members of `JobSpec` that a body gives, its window apart."""
+    retry = given(model.retry, shapes.Retry())
+    labels = given(model.labels, None)
+    if labels:
+        shapes.check_labels(labels, faults)
+    timeout_s, target = model.timeout_s, None
+    if isinstance(model, shapes.JobContent) and isinstance(model.target, HttpTarget):
+        target, timeout_s = store_target(model.target, timeout_s, faults)
+    members = {
+        "max_attempts": given(retry.max_attempts, None),
+        "initial_backoff_ms": ms_of(retry.initial_backoff_s, None),
+        "max_backoff_ms": ms_of(retry.max_backoff_s, None),
+        "timeout_ms": ms_of(timeout_s, None),
+        "start_deadline_ms": ms_of(model.start_deadline_s, None) if isinstance(model, shapes.JobContent) else None,
+        "labels": labels,
+        "target": target,
+    }
+    return {name: value for name, value in members.items() if value is not None}
