@@ -289,9 +289,9 @@ cdef bytes done_row(bytes packed, bytes job, bytes result):
     return row
 
 
-cdef class Runs:
+cdef class Streaks:
     """Each method applies what stands at `start` and behind it, up to the first with which anything is unusual, and does all that the rule
-    would: rows, book, counts, effects. `context`: as the handlers get it; see `engine/runs.py` for the arguments."""
+    would: rows, book, counts, effects. `context`: as the handlers get it; see `engine/streaks.py` for the arguments."""
 
     cdef _Places at
     cdef object page_kind, create_kind, complete_kind, reply_kind, effect_kind, blank, copy

@@ -20,7 +20,7 @@ from wheelsched.core.ids import order_at
 from wheelsched.dispatch import found as finding
 from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.dispatch.found import ClaimedJob, Found
-from wheelsched.engine import runs
+from wheelsched.engine import streaks
 from wheelsched.engine.book import Page
 from wheelsched.model import keys
 from wheelsched.model.commands import (
@@ -147,7 +147,7 @@ class Group:
         self.store.write(puts)
         with pytest.MonkeyPatch.context() as patch:
             if self._one_by_one:
-                patch.setattr(runs, "RUNS", None)
+                patch.setattr(streaks, "STREAKS", None)
             self.applier.apply(ToApply(self.member, index, 1, entry, (told,)))
         assert before == {job_id: encode_body(state) for job_id, state in states.items()}, "a state that others hold was written to"
         book.check(self.store, lambda _job_id: GROUP)

@@ -18,7 +18,7 @@ import pytest
 
 from tests.harness.http import call, open_api
 from wheelsched._native import compiled
-from wheelsched.engine import runs
+from wheelsched.engine import streaks
 from wheelsched.replica.raft_replicas import RaftReplicas
 from wheelsched.testing import open_test_node
 
@@ -97,7 +97,7 @@ def review_all(replicas: RaftReplicas, _member: object) -> None:
 
 @pytest.mark.parametrize(
     ("owner", "name", "waste"),
-    [(runs, "RUNS", None), (RaftReplicas, "_review", review_all)],
+    [(streaks, "STREAKS", None), (RaftReplicas, "_review", review_all)],
     ids=["each job by itself", "all groups reviewed for each entry"],
 )
 async def test_a_waste_breaks_the_bound(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, waste: object) -> None:

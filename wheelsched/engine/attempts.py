@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from wheelsched.core.ids import format_job_id
 from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, RETRYING, RUNNING, SCHEDULED, SKIPPED, SUCCEEDED, Context
-from wheelsched.engine.runs import claim_run
+from wheelsched.engine.streaks import claim_streak
 from wheelsched.model.commands import Claim, Complete, Expire, Extend, Release, Reply
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import Outcome, Status
@@ -50,7 +50,7 @@ def claim(context: Context, command: Claim) -> Reply:
     jobs, lease_ms, worker = command.jobs, command.lease_ms, command.worker
     states: list[JobState | None] = []
     while len(states) < len(jobs):
-        states += claim_run(context, command, len(states))
+        states += claim_streak(context, command, len(states))
         if len(states) < len(jobs):
             states.append(_claim_one(context, *jobs[len(states)], lease_ms, worker))
     return Reply(states=tuple(states))

@@ -20,7 +20,7 @@ def write_events(context: Context) -> None:
     """At the end of an entry: an event for each new version of a job, and for each job that was removed.
 
     Hot. The first job of an effect stands for all, and the bytes do not depend on how jobs fall into effects: replicas with and without
-    compiled runs write the same.
+    compiled streaks write the same.
     """
     states: list[JobState] = []
     records: dict[int, AttemptRow] = {}

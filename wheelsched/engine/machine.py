@@ -18,9 +18,9 @@ from wheelsched.engine import (
     meta_members,
     meta_signing,
     purge,
-    runs,
     schedules,
     sinks,
+    streaks,
     wiping,
 )
 from wheelsched.engine.context import Context
@@ -100,7 +100,7 @@ class GroupMachine:
         replies: list[Reply] = []
         while len(replies) < len(commands):
             start = len(replies)
-            if made := runs.apply_run(context, commands, start):
+            if made := streaks.apply_streak(context, commands, start):
                 replies += made
             else:
                 command = commands[start]

@@ -43,7 +43,7 @@ class Create(Command, frozen=True, tag="c"):
 
 
 class CreateFlow(Create, frozen=True, tag="flow"):
-    """A create whose spec has a graph; a kind of its own, so that compiled runs leave it alone."""
+    """A create whose spec has a graph; a kind of its own, so that compiled streaks leave it alone."""
 
     width: int = 1  # how many tasks start with it
 

@@ -17,8 +17,8 @@ from wheelsched.model.rows import JobState
 class JobsChanged(msgspec.Struct, frozen=True, gc=False):
     """Jobs changed for one cause, one behind the other. No `befores`: they were created; no `afters`: they are gone (purged, discarded).
 
-    Specs and payloads are not carried: read the rows. `tallies` of many that moved with nothing unusual about any (compiled runs alone tell
-    them): how many moved alike, as (tenant, queue, status before, after, priority, lane, count, bytes that they grew by).
+    Specs and payloads are not carried: read the rows. `tallies` of many that moved with nothing unusual about any (compiled streaks alone
+    tell them): how many moved alike, as (tenant, queue, status before, after, priority, lane, count, bytes that they grew by).
     """
 
     cause: str  # as in states.MOVES, or "create", "purge"

@@ -1,6 +1,6 @@
 """Commands that follow one another and are alike, applied together by compiled code, where there is any.
 
-Most entries under load are such runs, and what a job costs by itself is the calls around it. The rule is what the handlers in `jobs.py`
+Most entries under load are such streaks, and what a job costs by itself is the calls around it. The rule is what the handlers in `jobs.py`
 and `attempts.py` do to each: `native/rows.pyx` does the same to those with which nothing is unusual, and stops at the first that is.
 `tests/contract/test_native_rows.py` holds it to that.
 """
@@ -22,7 +22,7 @@ from wheelsched.model.rows import JobState, decode_spec, encode_body
 
 _ROWS: Final = compiled("rows")
 # None: every command goes to its handler.
-RUNS = _ROWS and _ROWS.Runs(
+STREAKS = _ROWS and _ROWS.Streaks(
     kinds=(JobState, Page, Create, Complete, Reply, JobsChanged),
     calls=(encode_body, decode_spec, keys.queue_prefix, spread_hash),
     families=(keys.JOBS, keys.STATE, keys.INDEX, keys.DONE),
@@ -30,15 +30,15 @@ RUNS = _ROWS and _ROWS.Runs(
 )
 
 
-def apply_run(context: Context, commands: Sequence[AnyCommand], start: int) -> list[Reply]:
-    """Apply the run that begins at `start`; a reply for each of its commands, none where the first one is for its handler."""
+def apply_streak(context: Context, commands: Sequence[AnyCommand], start: int) -> list[Reply]:
+    """Apply the streak that begins at `start`; a reply for each of its commands, none where the first one is for its handler."""
     kind = type(commands[start])
-    if RUNS is None or (kind is not Create and kind is not Complete):
+    if STREAKS is None or (kind is not Create and kind is not Complete):
         return []
-    replies: list[Reply] = (RUNS.create if kind is Create else RUNS.succeed)(context, commands, start)
+    replies: list[Reply] = (STREAKS.create if kind is Create else STREAKS.succeed)(context, commands, start)
     return replies
 
 
-def claim_run(context: Context, command: Claim, start: int) -> list[JobState]:
+def claim_streak(context: Context, command: Claim, start: int) -> list[JobState]:
     """Lease the jobs from `start` on with which nothing is unusual."""
-    return [] if RUNS is None else RUNS.claim(context, command, start)
+    return [] if STREAKS is None else STREAKS.claim(context, command, start)
