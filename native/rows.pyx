@@ -11,6 +11,7 @@ from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.string cimport memcmp, memcpy
 
 from fields cimport field, field_set, place_of
+from record cimport TIMER_BYTES, Timer
 
 cdef enum:
     ID_BYTES = 16
@@ -121,16 +122,9 @@ cdef const char* id_of(bytes job_id) except NULL:
 # --- what a leader does with created jobs ---------------------------------------------------------------------------------------
 
 cdef enum:
-    RECORD_BYTES = 24
     KIND_JOB = 0
 
 cdef uint32_t CALLBACK_BIT = <uint32_t>1 << 31
-
-cdef packed struct Record:
-    int64_t at_ms
-    uint64_t serial
-    uint32_t version
-    uint32_t word
 
 
 cdef bytes cut_to(bytes room, Py_ssize_t size):
@@ -155,7 +149,7 @@ def sort_created(list states not None, int64_t watermark_ms, int64_t loaded_prec
     cdef uint32_t number = 0
     cdef int priority, lane, place, counted_priority = -1
     cdef str tenant = None, queue = None
-    cdef Record* record
+    cdef Timer* record
     cdef _Places at
     for place in range(4):
         used[place] = 0
@@ -191,14 +185,14 @@ def sort_created(list states not None, int64_t watermark_ms, int64_t loaded_prec
         else:
             continue
         if rooms[place] is None:
-            rooms[place] = PyBytes_FromStringAndSize(NULL, count * RECORD_BYTES)
-        record = <Record*>(PyBytes_AS_STRING(<bytes>rooms[place]) + used[place])
+            rooms[place] = PyBytes_FromStringAndSize(NULL, count * TIMER_BYTES)
+        record = <Timer*>(PyBytes_AS_STRING(<bytes>rooms[place]) + used[place])
         record.at_ms, record.serial = fire_at_ms, field(state, at.serial)
         record.version, record.word = field(state, at.version), number << 5 | <uint32_t>priority << 3 | KIND_JOB
         if field(state, at.callback) is True:
             record.word |= CALLBACK_BIT
             has_callbacks = True
-        used[place] += RECORD_BYTES
+        used[place] += TIMER_BYTES
     if made:
         tallies.append((tenant, queue, counted_priority, made, made_bytes, first_ms))
     cut = [b"" if rooms[place] is None else cut_to(<bytes>rooms[place], used[place]) for place in range(4)]
@@ -540,8 +534,8 @@ cdef class Streaks:
 
 
 cdef Py_ssize_t size_of(bytes records) except -1:
-    if PyBytes_GET_SIZE(records) % RECORD_BYTES:
-        raise ValueError(f"{PyBytes_GET_SIZE(records)} bytes of records are not a multiple of {RECORD_BYTES}")
+    if PyBytes_GET_SIZE(records) % TIMER_BYTES:
+        raise ValueError(f"{PyBytes_GET_SIZE(records)} bytes of records are not a multiple of {TIMER_BYTES}")
     return PyBytes_GET_SIZE(records)
 
 
@@ -553,11 +547,11 @@ def seeks_of(taken, dict pages not None, int group_count):
     cdef list seeks = []
     cdef bytes seek
     cdef Py_ssize_t place
-    cdef Record record
+    cdef Timer record
     cdef Bytes at
     for lane, records in taken:
-        for place in range(size_of(<bytes?>records) // RECORD_BYTES):
-            memcpy(&record, PyBytes_AS_STRING(records) + place * RECORD_BYTES, RECORD_BYTES)
+        for place in range(size_of(<bytes?>records) // TIMER_BYTES):
+            memcpy(&record, PyBytes_AS_STRING(records) + place * TIMER_BYTES, TIMER_BYTES)
             if record.serial not in pages:
                 seek = PyBytes_FromStringAndSize(NULL, SEEK_BYTES)
                 at = new_bytes(seek)
@@ -574,15 +568,15 @@ def found_in(taken, dict pages not None, int group_count, kind):
     cdef dict by_group = {}
     cdef list runs = []
     cdef Py_ssize_t place, stale = 0
-    cdef Record record
+    cdef Timer record
     for lane, records in taken:
-        for place in range(size_of(<bytes?>records) // RECORD_BYTES):
-            memcpy(&record, PyBytes_AS_STRING(records) + place * RECORD_BYTES, RECORD_BYTES)
+        for place in range(size_of(<bytes?>records) // TIMER_BYTES):
+            memcpy(&record, PyBytes_AS_STRING(records) + place * TIMER_BYTES, TIMER_BYTES)
             page = pages.get(record.serial)
             if page is None or <int64_t>(state := page.state).fire_at_ms != record.at_ms or state.lane != lane:
                 stale += 1
                 continue
-            found = kind(state.job_id, record.version, lane, PyBytes_FromStringAndSize(<const char*>&record, RECORD_BYTES), page.row)
+            found = kind(state.job_id, record.version, lane, PyBytes_FromStringAndSize(<const char*>&record, TIMER_BYTES), page.row)
             (<list>by_group.setdefault(group_of_serial(record.serial, group_count), []) if state.run is None else runs).append(found)
     return by_group, runs, stale
 

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from wheelsched.timers.ready_pure import READY
+from wheelsched.model.rows import TIMER
 
 Record = tuple[int, int, int, int]
 Mark = tuple[int, int]
@@ -27,11 +27,11 @@ def ready(request: pytest.FixtureRequest) -> Any:
 
 
 def pack(records: list[Record]) -> bytes:
-    return b"".join(READY.pack(*record) for record in records)
+    return b"".join(TIMER.pack(*record) for record in records)
 
 
 def unpack(records: bytes) -> list[Record]:
-    return list(READY.iter_unpack(records))  # type: ignore[arg-type]
+    return list(TIMER.iter_unpack(records))  # type: ignore[arg-type]
 
 
 @dataclass

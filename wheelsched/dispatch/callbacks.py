@@ -19,9 +19,9 @@ from wheelsched.contract.targets import Origin, decode_target, origin_of
 from wheelsched.dispatch.breaker import BreakerState, Endpoint
 from wheelsched.dispatch.found import ClaimedJob, Found
 from wheelsched.dispatch.parked import Place
-from wheelsched.dispatch.queues import PRIORITY_COUNT, RECORD_BYTES, QueueMemory, Taken, TakenCallbacks
+from wheelsched.dispatch.queues import PRIORITY_COUNT, QueueMemory, Taken, TakenCallbacks
 from wheelsched.dispatch.targets import HeldPlace, Target, Targets
-from wheelsched.model.rows import CALLBACK_SHELF, TIMER, JobState, decode_spec, shelf_of_word, split_job
+from wheelsched.model.rows import CALLBACK_SHELF, TIMER, TIMER_BYTES, JobState, decode_spec, shelf_of_word, split_job
 from wheelsched.model.states import Lane
 from wheelsched.timers import DeficitRoundRobin, PriorityShares
 
@@ -118,7 +118,7 @@ class Callbacks:
                 if not await self._wait(deadline):
                     return []
                 continue
-            count = sum(len(part) for _, taken in reserved for _, part in taken) // RECORD_BYTES
+            count = sum(len(part) for _, taken in reserved for _, part in taken) // TIMER_BYTES
             handed = await self._claims.claim_callbacks(reserved, worker)
             self._in_turn = not self._in_turn and 2 * len(handed) < count
             if handed:
@@ -305,8 +305,8 @@ def _take_first(choices: Sequence[_Choice], lane: int, priority: int, count: int
         # One by one, as long as others may be next.
         part = queue.take_callbacks(lane, priority, 1 if heads else min(count - taken, room[0]))
         records.append((lane, part))
-        taken += len(part) // RECORD_BYTES
-        room[0] -= len(part) // RECORD_BYTES
+        taken += len(part) // TIMER_BYTES
+        room[0] -= len(part) // TIMER_BYTES
         head = queue.ready_queue(lane, CALLBACK_SHELF + priority).head()
         if head is not None and room[0] > 0:
             heapq.heappush(heads, ((turn + 1, 0) if in_turn else head, number))

@@ -27,7 +27,7 @@ from wheelsched.dispatch.loader import Loader
 from wheelsched.dispatch.occurrences import Occurrences
 from wheelsched.dispatch.places import Places
 from wheelsched.dispatch.purging import Purging
-from wheelsched.dispatch.queues import RECORD_BYTES, QueueMemory, Queues
+from wheelsched.dispatch.queues import QueueMemory, Queues
 from wheelsched.dispatch.timers import Special, Timers, pack
 from wheelsched.dispatch.timetable import Timetable
 from wheelsched.model import keys
@@ -36,6 +36,7 @@ from wheelsched.model.commands import AnyCommand
 from wheelsched.model.effects import CaughtUp, Effect, Fired, HoldReleased, JobsChanged, OccurrencesSkipped, QueueChanged, ScheduleChanged
 from wheelsched.model.rows import (
     QUEUE_NUMBER_MAX,
+    TIMER_BYTES,
     JobState,
     decode_counts,
     decode_definition,
@@ -493,7 +494,7 @@ class Dispatcher:
             queue.make_ready(group, lane, shelf_of_word(key << 3), batch)
             self.claims.serve_soon(queue)
             if is_fired and queue.tenant != SYSTEM:
-                self._metrics.jobs_fired += len(batch) // RECORD_BYTES
+                self._metrics.jobs_fired += len(batch) // TIMER_BYTES
 
     def _on_fired(self, group: int, lane: int, records: bytes) -> None:
         self._ready(group, lane, records, is_fired=True)

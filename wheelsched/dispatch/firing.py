@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import struct
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
@@ -12,14 +11,13 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.limits import FLOW_TASKS_MAX
 from wheelsched.dispatch.flights import PATIENCE_S, Flights
 from wheelsched.dispatch.occurrences import OUTAGE_MS, Occurrences
-from wheelsched.dispatch.queues import RECORD_BYTES
 from wheelsched.dispatch.timers import Special, Timers
 from wheelsched.dispatch.waking import Waking
 from wheelsched.model.commands import Fire
+from wheelsched.model.rows import TIMER_BYTES, TIMER_KEY
 from wheelsched.replica import RaftReplicas
 from wheelsched.runtime.alarm import alarm
 
-_RECORD_START = struct.Struct("<qQI")  # fire_at, serial, version: a record but for its word
 HELD_MAX = 100  # held jobs named by one command
 IDLE_MS = 1_000
 # Between two turns of flows: the claims of what fired with the last one get through the log before the next is in their way.
@@ -99,13 +97,13 @@ class Firing:
         pending = self._pending.get(group)
         if not pending:
             return
-        start = _RECORD_START.pack(fire_at_ms, serial, version)
+        start = TIMER_KEY.pack(fire_at_ms, serial, version)
         for place, batch in enumerate(pending):
             position = batch.records.find(start) if batch.lane == lane else -1
-            while position % RECORD_BYTES and position > 0:
+            while position % TIMER_BYTES and position > 0:
                 position = batch.records.find(start, position + 1)
             if position >= 0:
-                left = batch.records[:position] + batch.records[position + RECORD_BYTES :]
+                left = batch.records[:position] + batch.records[position + TIMER_BYTES :]
                 pending[place] = batch._replace(records=left)
                 return
 
@@ -116,7 +114,7 @@ class Firing:
 
     @property
     def pending_count(self) -> int:
-        return sum(len(batch.records) // RECORD_BYTES for batches in self._pending.values() for batch in batches)
+        return sum(len(batch.records) // TIMER_BYTES for batches in self._pending.values() for batch in batches)
 
     async def turn(self, *, patience_s: float | None = None) -> bool:
         """Fire everything due now; True if there is more than one sweep's worth. Returns when that is applied, or after `patience_s`:

@@ -5,8 +5,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from wheelsched.dispatch.queues import RECORD_BYTES, QueueMemory
-from wheelsched.model.rows import TIMER
+from wheelsched.dispatch.queues import QueueMemory
+from wheelsched.model.rows import TIMER, TIMER_BYTES
 from wheelsched.timers import without_partitions
 
 
@@ -23,7 +23,7 @@ class Parked(dict[Place, bytearray]):
 
     @property
     def count(self) -> int:
-        return sum(map(len, self.values())) // RECORD_BYTES
+        return sum(map(len, self.values())) // TIMER_BYTES
 
     def add(self, place: Place, record: bytes) -> None:
         self.setdefault(place, bytearray()).extend(record)
@@ -31,12 +31,12 @@ class Parked(dict[Place, bytearray]):
     def let_back(self, place: Place, count: int) -> int:
         """Let the first of a place return to it, `count` at most; how many that were."""
         records = self[place]
-        taken = bytes(records[: count * RECORD_BYTES])
+        taken = bytes(records[: count * TIMER_BYTES])
         del records[: len(taken)]
         if not records:
             del self[place]
         place.queue.let_back(place.lane, place.shelf, taken)
-        return len(taken) // RECORD_BYTES
+        return len(taken) // TIMER_BYTES
 
     def first(self, place: Place) -> tuple[int, int]:
         """(fire_at, serial) of the first of a place."""
@@ -45,7 +45,7 @@ class Parked(dict[Place, bytearray]):
 
     def drop_first(self, place: Place) -> None:
         """Its job has moved on."""
-        del self[place][:RECORD_BYTES]
+        del self[place][:TIMER_BYTES]
         if not self[place]:
             del self[place]
 

@@ -16,13 +16,12 @@ from wheelsched.core.clock import Clock
 from wheelsched.dispatch.activity import Activity, LastHour
 from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model import keys
-from wheelsched.model.rows import CALLBACK_SHELF, QueueSettings
+from wheelsched.model.rows import CALLBACK_SHELF, TIMER_BYTES, QueueSettings
 from wheelsched.model.states import LANES, Status
 from wheelsched.timers import PriorityShares, ReadyQueue, without_partitions
 
 PRIORITY_COUNT = 3
 CELL_COUNT = 30  # statuses x priorities, as in QueueCounts
-RECORD_BYTES = 24
 UNLIMITED: Final = 1 << 30
 # A tenant asks for room for so many of its queues at once: half a millisecond.
 _HELD_BACK_COUNTED: Final = 256
@@ -351,7 +350,7 @@ class QueueMemory:
         """Reserve the first callbacks of one priority, `count` at most; the caller has asked `callback_room`. Reservations end as
         those of `take`."""
         records = self.ready_queue(lane, CALLBACK_SHELF + priority).take(count)
-        self._reserve(len(records) // RECORD_BYTES)
+        self._reserve(len(records) // TIMER_BYTES)
         return records
 
     def take(self, jobs_max: int) -> Taken:
@@ -384,7 +383,7 @@ class QueueMemory:
             if share and queue is not None:
                 records = queue.take(share)
                 taken.append((lane, records))
-                count += len(records) // RECORD_BYTES
+                count += len(records) // TIMER_BYTES
         self._reserve(count)
         return count
 
@@ -397,7 +396,7 @@ class QueueMemory:
 
     def put_back(self, lane: int, shelf: int, records: bytes) -> None:
         """Records taken and not claimed go back where they were."""
-        count = len(records) // RECORD_BYTES
+        count = len(records) // TIMER_BYTES
         self.reserved -= count
         self.let_back(lane, shelf, records)
         if self.settings.rate_per_s >= 0:
@@ -417,7 +416,7 @@ class QueueMemory:
 
     def make_ready(self, group: int, lane: int, shelf: int, records: bytes) -> None:
         """Take records of a group's jobs that have become QUEUED."""
-        count = len(records) // RECORD_BYTES
+        count = len(records) // TIMER_BYTES
         priority = shelf if shelf < CALLBACK_SHELF else shelf - CALLBACK_SHELF
         self.queued[priority] += count
         self._of_group(group)[priority] += count

@@ -21,8 +21,8 @@ from wheelsched.contract.targets import Origin
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.dispatch.breaker import FAILING_AFTER_MS, Breaker, BreakerState, Endpoint
 from wheelsched.dispatch.parked import Parked, Place
-from wheelsched.dispatch.queues import PRIORITY_COUNT, RECORD_BYTES, QueueMemory
-from wheelsched.model.rows import CALLBACK_SHELF
+from wheelsched.dispatch.queues import PRIORITY_COUNT, QueueMemory
+from wheelsched.model.rows import CALLBACK_SHELF, TIMER_BYTES
 from wheelsched.model.states import Lane
 from wheelsched.timers import PriorityShares
 
@@ -283,7 +283,7 @@ class Targets:
             return 0
         places.sort(key=parked.first)
         by_priority = [[place for place in places if place.shelf == CALLBACK_SHELF + priority] for priority in range(PRIORITY_COUNT)]
-        critical, default, bulk = (sum(len(parked[place]) for place in of_one) // RECORD_BYTES for of_one in by_priority)
+        critical, default, bulk = (sum(len(parked[place]) for place in of_one) // TIMER_BYTES for of_one in by_priority)
         count = 0
         for of_one, share in zip(by_priority, target.shares.split(room, (critical, default, bulk)), strict=True):
             left = share

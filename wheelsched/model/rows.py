@@ -22,8 +22,10 @@ FORMAT: Final = b"\x01"
 # Who acts where nobody called.
 SCHEDULER: Final = "scheduler"
 
-# Timer record: at_ms, the job's serial, version, word (wheelsched.timers and wheelsched.timers carry it opaquely).
+# Timer record: at_ms, the job's serial, version, word. `native/record.pxd` is the same for compiled code.
 TIMER: Final = struct.Struct("<qQII")
+TIMER_BYTES: Final = TIMER.size
+TIMER_KEY: Final = struct.Struct(TIMER.format[:-1])  # all but the word
 # Kinds of timer, in the low three bits of the word: fired by the watermark; fired by name; a retry.
 KIND_JOB, KIND_HELD, KIND_RETRY, KIND_NEXT = 0, 1, 2, 3
 

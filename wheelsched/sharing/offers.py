@@ -17,9 +17,10 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.dispatch.claims import Claims
 from wheelsched.dispatch.found import ClaimedJob
-from wheelsched.dispatch.queues import RECORD_BYTES, QueueMemory, Queues, Taken
+from wheelsched.dispatch.queues import QueueMemory, Queues, Taken
 from wheelsched.leaders.calls import Call, split_to_fit
 from wheelsched.leaders.leaders import Request
+from wheelsched.model.rows import TIMER_BYTES
 
 RENEW_MS: Final = 1_000
 DEMAND_MS: Final = 3_000
@@ -320,15 +321,15 @@ class Offers:
 
 
 def _count(taken: Taken) -> int:
-    return sum(len(records) for _, records in taken) // RECORD_BYTES
+    return sum(len(records) for _, records in taken) // TIMER_BYTES
 
 
 def _split(taken: Taken, count: int) -> tuple[Taken, Taken]:
     """The first `count` records, and the rest. Each piece keeps one priority, as `QueueMemory.take` gave it."""
     first, rest = Taken.under(taken.epoch), Taken.under(taken.epoch)
     for lane, records in taken:
-        size = min(count * RECORD_BYTES, len(records))
-        count -= size // RECORD_BYTES
+        size = min(count * TIMER_BYTES, len(records))
+        count -= size // TIMER_BYTES
         if size:
             first.append((lane, records[:size]))
         if size < len(records):

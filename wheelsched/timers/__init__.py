@@ -37,8 +37,8 @@ compiled; `NATIVE` says which ones these are. `WHEELSCHED_PURE=1` in the environ
 from typing import TYPE_CHECKING
 
 from wheelsched._native import compiled
+from wheelsched.model.rows import TIMER
 from wheelsched.timers.shares import DeficitRoundRobin, PriorityShares
-from wheelsched.timers.wheel_pure import TIMER
 
 if TYPE_CHECKING:
     from wheelsched.timers.ready_pure import ReadyQueue, split_by_queue, without_partitions

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import heapq
-import struct
 
-READY = struct.Struct("<qQII")  # fire_at, serial, version, word: the timer's record, see `wheelsched.timers`
+from wheelsched.model.rows import TIMER
 
 Mark = tuple[int, int]  # at_ms, serial
 
 
 def checked(records: bytes) -> bytes:
     """`records`, or ValueError if they are not whole ones."""
-    if len(records) % READY.size:
-        raise ValueError(f"{len(records)} bytes of records are not a multiple of {READY.size}")
+    if len(records) % TIMER.size:
+        raise ValueError(f"{len(records)} bytes of records are not a multiple of {TIMER.size}")
     return records
 
 
@@ -54,7 +53,7 @@ class ReadyQueue:
 
         ValueError unless the length is a multiple of 24. O(log n) a record, a spill O(bound log bound).
         """
-        for record in READY.iter_unpack(checked(records)):
+        for record in TIMER.iter_unpack(checked(records)):
             if self._mark is not None and record[:2] >= self._mark:
                 self.dropped += 1
                 continue
@@ -71,7 +70,7 @@ class ReadyQueue:
         if n < 0:
             raise ValueError(f"n {n} is below 0")
         count = min(n, len(self._heap))
-        return b"".join(READY.pack(*heapq.heappop(self._heap)) for _ in range(count))
+        return b"".join(TIMER.pack(*heapq.heappop(self._heap)) for _ in range(count))
 
     def clear(self) -> None:
         """Forget all records and the mark; `dropped` keeps counting."""
@@ -97,8 +96,8 @@ class ReadyQueue:
 
 def without_partitions(records: bytes, first: int, last: int) -> bytes:
     """The records whose partition, the low 10 bits of `serial`, is not in [first, last]; their order is kept. O(records)."""
-    kept = [record for record in READY.iter_unpack(checked(records)) if not first <= record[1] & 1023 <= last]
-    return b"".join(READY.pack(*record) for record in kept)
+    kept = [record for record in TIMER.iter_unpack(checked(records)) if not first <= record[1] & 1023 <= last]
+    return b"".join(TIMER.pack(*record) for record in kept)
 
 
 def split_by_queue(records: bytes) -> list[tuple[int, bytes]]:
@@ -107,6 +106,6 @@ def split_by_queue(records: bytes) -> list[tuple[int, bytes]]:
     Order inside a group is kept. ValueError unless the length is a multiple of 24. O(records + groups log groups).
     """
     parts: dict[int, bytearray] = {}
-    for record in READY.iter_unpack(checked(records)):
-        parts.setdefault(record[3] >> 3, bytearray()).extend(READY.pack(*record))
+    for record in TIMER.iter_unpack(checked(records)):
+        parts.setdefault(record[3] >> 3, bytearray()).extend(TIMER.pack(*record))
     return [(key, bytes(part)) for key, part in sorted(parts.items())]

@@ -7,11 +7,10 @@ exact; and a timer costs some 300 bytes instead of 25.
 from __future__ import annotations
 
 import heapq
-import struct
 from collections.abc import Iterator
 from itertools import islice
 
-TIMER = struct.Struct("<qQII")
+from wheelsched.model.rows import TIMER
 
 # One turn of a level is one slot of the next: 1 ms, 1.024 s, 70 min, 198 d. The cascade from level 1 touches 1,024 slots,
 # which stay in cache, and a timer within 70 minutes moves only once.
