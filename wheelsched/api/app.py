@@ -33,7 +33,6 @@ from wheelsched.node import Node
 
 log = structlog.get_logger(__name__)
 
-_REQUEST_ID_LENGTH_MAX: Final = 128
 _ACCEPTS_KEPT_MAX: Final = 1_000
 # A token may be revoked while a body arrives, and counts no more a second later.
 _ARRIVED_SOON_S: Final = 0.5

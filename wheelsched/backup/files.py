@@ -31,7 +31,6 @@ _MAGIC: Final = b"wsback\x00\x01"
 _FRAME: Final = struct.Struct(">II")  # length, crc of the chunk
 # A chunk is 256 KiB and a row more, and no row is larger than a payload and a result.
 _CHUNK_BYTES_MAX: Final = 4 * 1024 * 1024
-_READ_BYTES: Final = 1024 * 1024
 _DIGEST_BYTES: Final = 32
 
 

@@ -23,7 +23,7 @@ def audit(session: Session, limit: int, **wanted: str | None) -> None:
     Example:
       wheelsched audit --actor deploy --from 2026-12-01T00:00:00Z
     """
-    found = list(session.remote.pages(session.client.audit.list, key="entries", limit=limit, **wanted))
+    found = list(session.remote.listed(session.client.audit.list, key="entries", limit=limit, **wanted))
     if session.output.as_json:
         session.output.document({"entries": found})
     session.output.table(("AT", "TENANT", "ACTOR", "ACTION", "OBJECT"), map(_cells, found))

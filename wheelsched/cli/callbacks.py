@@ -35,7 +35,7 @@ def list_(session: Session, state: TargetStateName | None, limit: int) -> None:
     Example:
       wheelsched targets list
     """
-    found = list(session.remote.pages(session.client.targets.list, key="targets", limit=limit, state=state))
+    found = list(session.remote.listed(session.client.targets.list, key="targets", limit=limit, state=state))
     if session.output.as_json:
         session.output.document({"targets": found})
     session.output.table(_COLUMNS, map(_cells, found))

@@ -40,7 +40,7 @@ def list_(session: Session, queue: str, limit: int) -> None:
     Example:
       wheelsched dead-letters list mail
     """
-    found = list(session.remote.pages(session.client.dead_letters.list, queue, key="jobs", limit=limit))
+    found = list(session.remote.listed(session.client.dead_letters.list, queue, key="jobs", limit=limit))
     if session.output.as_json:
         session.output.document({"jobs": found})
     session.output.table(COLUMNS, map(job_cells, found))

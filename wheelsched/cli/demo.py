@@ -239,7 +239,7 @@ class Demo:
 
     def _account(self, outage: Outage, replayed: int, mistakes: int) -> Account:
         remote = self._remote()
-        known = {job["job_id"]: job for job in remote.pages(remote.client.jobs.list, key="jobs", limit=None, queue=QUEUE)}
+        known = {job["job_id"]: job for job in remote.listed(remote.client.jobs.list, key="jobs", limit=None, queue=QUEUE)}
         runs = read_runs(self.data)
         finished = []
         flow = remote.get(f"/v1/jobs/{self._flow_id}")

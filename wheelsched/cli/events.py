@@ -118,7 +118,7 @@ def list_(session: Session) -> None:
     Example:
       wheelsched sinks list
     """
-    found = list(session.remote.pages(session.client.sinks.list, key="sinks", limit=None))
+    found = list(session.remote.listed(session.client.sinks.list, key="sinks", limit=None))
     if session.output.as_json:
         session.output.document({"sinks": found})
     session.output.table(_COLUMNS, map(_cells, found))

@@ -22,7 +22,6 @@ from wheelsched.cli.options import DURATION, Session, remote_options
 from wheelsched.cli.output import Output
 from wheelsched.cli.remote import Result
 from wheelsched.core.errors import InvalidRequest, NotFound, WheelschedError
-from wheelsched.core.limits import PAGE_MAX
 
 if TYPE_CHECKING:
     from wheelsched.imports import Comparison, ImportSettings, LogFormat, Plan, PlannedSchedule, Stretch
@@ -368,7 +367,7 @@ def _there(session: Session, plan: Plan) -> dict[str, dict[str, Any]]:
     found: dict[str, dict[str, Any]] = {}
     with session.output.progress() as bar:
         task = bar.add_task("looking at what is there", total=None) if bar else None
-        for schedule in session.remote.pages(session.client.schedules.list, key="schedules", limit=None):
+        for schedule in session.remote.listed(session.client.schedules.list, key="schedules", limit=None):
             if not planned.isdisjoint((schedule["name"], _first(plan, schedule["name"]))) or _is_of(plan, schedule):
                 found[schedule["name"]] = schedule
             if bar is not None and task is not None:
@@ -526,9 +525,7 @@ def _stretches(session: Session, schedules: Sequence[PlannedSchedule], from_ms: 
     found: dict[str, list[Stretch]] = {}
     for schedule in schedules:
         stretches = found[schedule.name] = []
-        cursor: str | None = None
-        while True:
-            page = session.remote.asked(session.client.schedules.runs, schedule.name, limit=PAGE_MAX, cursor=cursor)
+        for page in session.remote.pages(session.client.schedules.runs, schedule.name, key="jobs", limit=None):
             skipped = [row for row in page["skipped"] if row["reason"] == "shadow"]
             here = [Stretch(parse_instant(row["from"]), parse_instant(row["to"]), row["count"]) for row in skipped]
             # The next run is in the list too, and has not come yet.
@@ -537,8 +534,7 @@ def _stretches(session: Session, schedules: Sequence[PlannedSchedule], from_ms: 
             ]
             here += [Stretch(at_ms, at_ms, 1) for at_ms in fired]
             stretches += here
-            cursor = page["next_cursor"]
-            if cursor is None or any(stretch.from_ms < from_ms for stretch in here):
+            if any(stretch.from_ms < from_ms for stretch in here):
                 break
     return found
 

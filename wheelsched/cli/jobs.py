@@ -146,7 +146,7 @@ def list_(session: Session, newest_first: bool, limit: int, everything: bool, **
       wheelsched jobs list --label order=4711 --all --json
     """
     order = "desc" if newest_first else None
-    found = list(session.remote.pages(session.client.jobs.list, key="jobs", limit=None if everything else limit, order=order, **chosen))
+    found = list(session.remote.listed(session.client.jobs.list, key="jobs", limit=None if everything else limit, order=order, **chosen))
     if session.output.as_json:
         session.output.document({"jobs": found})
         return

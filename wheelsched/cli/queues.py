@@ -36,7 +36,7 @@ def list_(session: Session, prefix: str | None, limit: int) -> None:
     Example:
       wheelsched queues list
     """
-    found = list(session.remote.pages(session.client.queues.list, key="queues", limit=limit, prefix=prefix))
+    found = list(session.remote.listed(session.client.queues.list, key="queues", limit=limit, prefix=prefix))
     if session.output.as_json:
         session.output.document({"queues": found})
     columns = ("QUEUE", *(f">{status}" for status in _SHOWN), ">OLDEST READY", ">LATE P50", ">LATE P99", "PAUSED", "TROUBLE")

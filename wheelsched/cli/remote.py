@@ -126,13 +126,17 @@ class Remote:
             self._read(self._transport.answer)  # which says it better where that was no JSON at all
             raise
 
+    def listed(self, call: Callable[..., object], *args: Any, key: str, limit: int | None, **options: Any) -> Iterator[dict[str, Any]]:
+        """The items of those `pages`."""
+        return (item for page in self.pages(call, *args, key=key, limit=limit, **options) for item in page[key])
+
     def pages(self, call: Callable[..., object], *args: Any, key: str, limit: int | None, **options: Any) -> Iterator[dict[str, Any]]:
-        """The items of a listing of `client`, page after page, at most `limit`."""
+        """A listing of `client`, page after page, until `limit` items have come under `key`."""
         cursor: str | None = None
         left = limit
         while left is None or left > 0:
             page = self.asked(call, *args, **options, limit=PAGE_MAX if left is None else min(left, PAGE_MAX), cursor=cursor)
-            yield from page[key]
+            yield page
             left = None if left is None else left - len(page[key])
             cursor = page.get("next_cursor")
             if cursor is None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from typing import IO, Any, Final
 
@@ -15,7 +15,7 @@ from wheelsched.cli.jobs import COLUMNS as JOB_COLUMNS
 from wheelsched.cli.jobs import job_cells
 from wheelsched.cli.many import each, lines_of, once, send, tell_lines
 from wheelsched.cli.options import DURATION, JSON, KEY, Session, callback_option, remote_options, said, work_options
-from wheelsched.core.limits import DELAY_S_MAX, EVERY_S_MIN, NEXT_RUNS, PAGE_MAX, PREVIEW_MAX, RECENT_RUNS_MAX, RUN_MS_MAX
+from wheelsched.core.limits import DELAY_S_MAX, EVERY_S_MIN, NEXT_RUNS, PREVIEW_MAX, RECENT_RUNS_MAX, RUN_MS_MAX
 
 POLICIES: Final = ("run_latest", "run_all", "skip")
 OVERLAPS: Final = ("allow", "forbid", "replace", "buffer_one")
@@ -213,7 +213,7 @@ def list_(session: Session, queue: str | None, prefix: str | None, recent: int, 
     """
     most = None if everything else limit
     found = list(
-        session.remote.pages(session.client.schedules.list, key="schedules", limit=most, queue=queue, prefix=prefix, recent=recent)
+        session.remote.listed(session.client.schedules.list, key="schedules", limit=most, queue=queue, prefix=prefix, recent=recent)
     )
     if session.output.as_json:
         session.output.document({"schedules": found})
@@ -330,7 +330,7 @@ def runs(session: Session, name: str, limit: int) -> None:
       wheelsched schedules runs report --limit 10
     """
     found, skipped = [], []
-    for page in _run_pages(session, name, limit):
+    for page in session.remote.pages(session.client.schedules.runs, name, key="jobs", limit=limit):
         found += page["jobs"]
         skipped += page["skipped"]
     if session.output.as_json:
@@ -343,17 +343,6 @@ def runs(session: Session, name: str, limit: int) -> None:
         session.output.table(("FROM", "TO", ">COUNT", "REASON"), rows, title="left out")
     if len(found) == limit:
         session.output.say(f"the newest {limit}; --limit shows more")
-
-
-def _run_pages(session: Session, name: str, limit: int) -> Iterator[dict[str, Any]]:
-    cursor, left = None, limit
-    while left > 0:
-        page = session.remote.asked(session.client.schedules.runs, name, limit=min(left, PAGE_MAX), cursor=cursor)
-        yield page
-        left -= len(page["jobs"])
-        cursor = page["next_cursor"]
-        if cursor is None:
-            return
 
 
 # --- do --------------------------------------------------------------------------------------------------------------------------

@@ -64,7 +64,7 @@ def list_(session: Session, limit: int) -> None:
     Example:
       wheelsched tenants list
     """
-    found = list(session.remote.pages(session.client.tenants.list, key="tenants", limit=limit))
+    found = list(session.remote.listed(session.client.tenants.list, key="tenants", limit=limit))
     if session.output.as_json:
         session.output.document({"tenants": found})
     settings = ("weight", "max_concurrency", "creates_per_s", "max_pending", "max_stored_bytes", "max_due_per_minute")

@@ -97,7 +97,7 @@ def list_(session: Session, limit: int) -> None:
     Example:
       wheelsched tokens list --tenant acme
     """
-    found = list(session.remote.pages(session.client.tokens.list, key="tokens", limit=limit))
+    found = list(session.remote.listed(session.client.tokens.list, key="tokens", limit=limit))
     if session.output.as_json:
         session.output.document({"tokens": found})
     columns = ("TOKEN ID", "NAME", "TENANT", "SCOPES", "QUEUES", "EXPIRES", "LAST USED")

@@ -53,6 +53,7 @@ from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.store import Store
 from wheelsched.store.heads import RangeHeads
+from wheelsched.store.scanning import scan_rows
 from wheelsched.timers import ReadyQueue, split_by_queue
 
 Ready = tuple[list[tuple[JobState, QueueMemory]], list[tuple[JobState, QueueMemory]]]  # by lane
@@ -212,27 +213,21 @@ class Dispatcher:
 
     def _count_rows(self, group: int, sign: int) -> None:
         """Add the group's jobs to the counts of their queues, or take them away."""
-        start, end = keys.group_prefix(group), keys.prefix_end(keys.group_prefix(group))
-        while rows := self._store.scan(keys.COUNTS, start, end, 1_000):
-            for key, row in rows:
-                queue, counts = self.queues.ensure(*keys.parse_counts_key(key)), decode_counts(row)
-                queue.stored_bytes += sign * counts.stored_bytes
-                for place, count in enumerate(counts.cells):
-                    queue.cells[place] += sign * count
-                if queue.tenant_cap is not None:
-                    queue.tenant_cap.recount(queue)
-            start = rows[-1][0] + b"\0"
+        for key, row in scan_rows(self._store, keys.COUNTS, keys.group_prefix(group), size=1_000):
+            queue, counts = self.queues.ensure(*keys.parse_counts_key(key)), decode_counts(row)
+            queue.stored_bytes += sign * counts.stored_bytes
+            for place, count in enumerate(counts.cells):
+                queue.cells[place] += sign * count
+            if queue.tenant_cap is not None:
+                queue.tenant_cap.recount(queue)
 
     def read_settings(self) -> None:
         """Settings of all queues, and whether the cluster is on hold, from the meta group's rows."""
         self._look_whether_held()
         prefix = keys.group_prefix(keys.META_GROUP) + b"q"
-        start, end = prefix, keys.prefix_end(prefix)
-        while rows := self._store.scan(keys.META, start, end, 1_000):
-            for key, row in rows:
-                tenant, name = key[3:].split(b"\0")
-                self.queues.ensure(tenant.decode(), name.decode()).set_settings(decode_queue(row))
-            start = rows[-1][0] + b"\0"
+        for key, row in scan_rows(self._store, keys.META, prefix, size=1_000):
+            tenant, name = key[3:].split(b"\0")
+            self.queues.ensure(tenant.decode(), name.decode()).set_settings(decode_queue(row))
 
     def _look_whether_held(self) -> None:
         was_on_hold, self.on_hold = self.on_hold, self._store.get(keys.META, keys.HOLD_KEY) is not None

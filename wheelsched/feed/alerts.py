@@ -19,6 +19,7 @@ from wheelsched.model import feed, keys
 from wheelsched.model.commands import TellTrouble
 from wheelsched.model.feed import TROUBLE, TroubleRow, key_of
 from wheelsched.store import Store
+from wheelsched.store.scanning import scan_slices
 from wheelsched.work.trouble import Trouble
 
 # Looks in a row. A queue at the edge would else begin and end all day.
@@ -72,12 +73,10 @@ class Alerts:
     async def _begun(self) -> dict[_Name, TroubleRow]:
         found = {}
         for group in list(self._dispatcher.led):
-            start = prefix = key_of(group, TROUBLE)
-            while rows := self._store.scan(keys.META, start, keys.prefix_end(prefix), _AT_ONCE):
+            for rows in scan_slices(self._store, keys.META, key_of(group, TROUBLE), size=_AT_ONCE):
                 for key, data in rows:
                     row = feed.decode_trouble(data)
                     found[feed.name_in(key, 0), row.queue, row.code] = row
-                start = rows[-1][0] + b"\0"
                 await asyncio.sleep(0)
         return found
 

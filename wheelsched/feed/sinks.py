@@ -23,6 +23,7 @@ from wheelsched.model.effects import Effect, JobsChanged, SinkChanged, TroubleTo
 from wheelsched.model.feed import PROGRESS, SINKS, SinkProgress, SinkRow, key_of
 from wheelsched.runtime.metrics import Samples
 from wheelsched.store import Store
+from wheelsched.store.scanning import scan_slices
 
 log = structlog.get_logger()
 
@@ -100,10 +101,8 @@ class Sinks:
     def read(self) -> None:
         """All from the rows, at the start and after a snapshot."""
         names = [(tenant, name) for tenant, sinks in self._sinks.items() for name in sinks]
-        start = prefix = key_of(keys.META_GROUP, SINKS)
-        while rows := self._store.scan(keys.META, start, keys.prefix_end(prefix), _SCAN):
+        for rows in scan_slices(self._store, keys.META, key_of(keys.META_GROUP, SINKS), size=_SCAN):
             names += [(feed.name_in(key, 0), feed.name_in(key, 1)) for key, _ in rows]
-            start = rows[-1][0] + b"\0"
         for tenant, name in dict.fromkeys(names):
             self._read_one(tenant, name)
 

@@ -12,14 +12,12 @@ from typing import Final
 import msgspec
 
 from wheelsched.core.invariants import invariant
-from wheelsched.model.keys import META_GROUP, group_prefix, prefix_end
+from wheelsched.model.keys import META_GROUP, group_prefix
 
 _FORMAT: Final = b"\x01"
 _PREFIX: Final = group_prefix(META_GROUP)
 TENANTS_PREFIX: Final = _PREFIX + b"n"
 TOKENS_PREFIX: Final = _PREFIX + b"t"
-TENANTS_END: Final = prefix_end(TENANTS_PREFIX)
-TOKENS_END: Final = prefix_end(TOKENS_PREFIX)
 
 DIGEST_BYTES: Final = 32
 TOKEN_ID_BYTES: Final = 10  # of the digest: enough to tell tokens apart, and no way to one

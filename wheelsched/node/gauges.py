@@ -16,6 +16,7 @@ from wheelsched.node.node import Node
 from wheelsched.peers.transport import PeerStatistics
 from wheelsched.runtime.metrics import OTHER, Labels, Samples
 from wheelsched.runtime.tls import certificate_end_s
+from wheelsched.store.scanning import scan_slices
 
 _UNFINISHED: Final = ("SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "CANCEL_REQUESTED")
 # A definition holds its payload: few at a time.
@@ -98,10 +99,8 @@ class Gauges:
         while True:
             for group in list(self._dispatcher.led):
                 counts: Counter[str] = Counter()
-                start = prefix = keys.definitions_prefix(group)
-                while rows := self._store.scan(keys.SCHEDULES, start, keys.prefix_end(prefix), SCHEDULES_A_SLICE):
+                for rows in scan_slices(self._store, keys.SCHEDULES, keys.definitions_prefix(group), size=SCHEDULES_A_SLICE):
                     counts.update("paused" if decode_definition(row).paused else "active" for _, row in rows)
-                    start = rows[-1][0] + b"\0"
                     yield False
                 self._schedules[group] = counts
             yield True

@@ -31,6 +31,7 @@ from wheelsched.model.effects import Effect, TenantChanged, TokenChanged
 from wheelsched.runtime.config import is_loopback
 from wheelsched.runtime.files import Files
 from wheelsched.store import Store
+from wheelsched.store.scanning import scan_rows
 
 # How long a poll may outlive a token that expired, or left the file; one that is revoked ends it at once.
 LOOK_S: Final = 1.0
@@ -270,10 +271,7 @@ class Access:
         self._ended.set()
 
     def _rows(self, prefix: bytes) -> Iterable[tuple[bytes, bytes]]:
-        start, end = prefix, keys.prefix_end(prefix)
-        while rows := self._store.scan(keys.META, start, end, _SCAN):
-            yield from rows
-            start = rows[-1][0] + b"\0"
+        return scan_rows(self._store, keys.META, prefix, size=_SCAN)
 
     def on_effects(self, effects: Sequence[Effect]) -> None:
         """Of the meta group."""

@@ -16,6 +16,7 @@ from wheelsched.model import audit, keys
 from wheelsched.model.audit import AuditRow, Author
 from wheelsched.model.commands import RecordChange
 from wheelsched.store import Store
+from wheelsched.store.scanning import scan_rows
 
 # A page ends after so many, found or not: the next one goes on from there.
 LOOKED_AT_MAX: Final = 20_000
@@ -78,7 +79,5 @@ class AuditLog:
         prefix = audit.audit_prefix(group)
         start = prefix + (after + b"\0" if after else audit.place(wanted.to_ms - 1))
         end = prefix + audit.place(wanted.from_ms - 1) if wanted.from_ms else keys.prefix_end(prefix)
-        while start < end and (rows := self._store.scan(keys.META, start, end, _SCAN)):
-            for key, data in rows:
-                yield key[len(prefix) :], data
-            start = rows[-1][0] + b"\0"
+        for key, data in scan_rows(self._store, keys.META, start, end, size=_SCAN):
+            yield key[len(prefix) :], data

@@ -25,6 +25,7 @@ from wheelsched.model import keys
 from wheelsched.model.rows import decode_course, decode_definition, decode_header
 from wheelsched.model.states import Lane
 from wheelsched.store import Store
+from wheelsched.store.scanning import scan_slices
 from wheelsched.work.views import MinuteForecast
 
 MINUTE_MS: Final = 60_000
@@ -89,20 +90,17 @@ async def forecast(store: Store, timetable: Timetable, groups: Sequence[int], te
 
 async def _count_rows(store: Store, group: int, lane: int, tenant: str, from_ms: int, to_ms: int, counts: Due) -> None:
     start, end = keys.job_range(group, lane, from_ms), keys.job_range(group, lane, to_ms)
-    while rows := store.scan(keys.JOBS, start, end, _SLICE):
+    for rows in scan_slices(store, keys.JOBS, start, end, size=_SLICE):
         for key, row in rows:
             header = decode_header(row)
             if header.tenant == tenant:
                 counts[_minute(keys.parse_job_key(key)[2])][header.queue] += 1
-        start = rows[-1][0] + b"\0"
         await asyncio.sleep(0)
 
 
 async def _count_occurrences(store: Store, timetable: Timetable, group: int, tenant: str, from_ms: int, to_ms: int, counts: Due) -> None:
     """Those after the waiting one, whose row is counted."""
-    prefix = keys.courses_prefix(group, tenant)
-    start = prefix
-    while rows := store.scan(keys.SCHEDULES, start, keys.prefix_end(prefix), _SLICE):
+    for rows in scan_slices(store, keys.SCHEDULES, keys.courses_prefix(group, tenant), size=_SLICE):
         for key, row in rows:
             course = decode_course(row)
             if course.next_at_ms == -1 or course.next_at_ms >= to_ms:
@@ -119,7 +117,6 @@ async def _count_occurrences(store: Store, timetable: Timetable, group: int, ten
                 if looked_at % _LOOKED_AT_MAX == _LOOKED_AT_MAX - 1:
                     await asyncio.sleep(0)
             await asyncio.sleep(0)
-        start = rows[-1][0] + b"\0"
         await asyncio.sleep(0)
 
 

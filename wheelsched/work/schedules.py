@@ -44,6 +44,7 @@ from wheelsched.model.rows import JobState, decode_course, decode_definition, de
 from wheelsched.model.schedules import Course, Definition, NextRun, SkipRow, Successor, same_timing
 from wheelsched.replica import RaftReplicas
 from wheelsched.store import Store
+from wheelsched.store.scanning import scan_rows
 from wheelsched.work.forecast import MINUTE_MS, due_in_minute
 from wheelsched.work.recent_runs import recent_runs
 from wheelsched.work.views import BackfillCounts, JobRecord, Preview, RunPage, ScheduleRecord
@@ -274,12 +275,8 @@ class Schedules:
     def _definitions(self, group: int, tenant: str, prefix: str, after: str) -> Iterator[Definition]:
         wanted = keys.definition_key(group, tenant, prefix)
         start = keys.definition_key(group, tenant, after) + b"\0" if after else wanted
-        while rows := self._store.scan(keys.SCHEDULES, start, keys.prefix_end(wanted), _SCAN):
-            for _, row in rows:
-                yield decode_definition(row)
-            if len(rows) < _SCAN:
-                return
-            start = rows[-1][0] + b"\0"
+        for _, row in scan_rows(self._store, keys.SCHEDULES, start, keys.prefix_end(wanted), size=_SCAN):
+            yield decode_definition(row)
 
     # Runs.
 

@@ -22,6 +22,7 @@ from wheelsched.model.commands import Rezone
 from wheelsched.model.rows import decode_course
 from wheelsched.model.schedules import Course
 from wheelsched.store import Store
+from wheelsched.store.scanning import scan_slices
 from wheelsched.work.views import ZonesReloaded
 
 # An installer writes file by file: data that is the same after this long is complete.
@@ -133,12 +134,9 @@ class Zones:
         return ZonesReloaded(self.version, tuple(sorted(changed)), moved)
 
     async def _courses(self, group: int) -> AsyncIterator[tuple[str, str, Course]]:
-        prefix = keys.courses_prefix(group)
-        start = prefix
-        while rows := self._store.scan(keys.SCHEDULES, start, keys.prefix_end(prefix), _SCAN):
+        for rows in scan_slices(self._store, keys.SCHEDULES, keys.courses_prefix(group), size=_SCAN):
             for key, row in rows:
                 yield *keys.parse_schedule_key(key), decode_course(row)
-            start = rows[-1][0] + b"\0"
             await asyncio.sleep(0)
 
     def _is_affected(self, course: Course, *, forced: bool) -> bool:
