@@ -4,7 +4,7 @@ Seconds and RFC 3339 become integer milliseconds here and nowhere deeper; a clie
 pass through as the bytes they came in.
 
 Read `routes.py` first: every call is one row there, and `/openapi.json` is made of the same rows and models. Then `app.py` (what happens
-to any request), `sites.py` (whom a browser may call for), and one of `jobs.py`, `queues.py`, `claims.py`, `attempts.py`, `admin.py`: a
+to any request), `sites.py` (whom a browser may call for), and one of `creating.py`, `jobs.py`, `queues.py`, `claims.py`: a
 handler gets the node and the request. What a body may hold and what JSON is stands in `contract/`; `answers.py` makes the contract's
 answers of what the node knows. `connection.py` speaks HTTP/1.1 with aiohttp's parser and hides it from all the others; `hangup.py` says
 when the answer to a claim did not reach its worker. HTTP callbacks have a side door:
