@@ -153,18 +153,20 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
 
 class LoopClock:
-    """A machine's clock on the running loop: its own rate, and a wall time that can be set."""
+    """A machine's clock that follows a loop, virtual or real: its own rate, and a wall time that can be set."""
 
     def __init__(self, loop: VirtualLoop | None = None, rate: float = 1.0) -> None:
-        self._loop = loop or running_loop()
+        followed = loop or asyncio.get_running_loop()
+        began_s = followed.time()
+        self._time_us = followed.time_us if isinstance(followed, VirtualLoop) else lambda: int((followed.time() - began_s) * _US)
         self._rate = rate
         self.stepped_ms = 0
 
     def wall_ms(self) -> int:
-        return START_MS + self._loop.time_us() // 1_000 + self.stepped_ms
+        return START_MS + self._time_us() // 1_000 + self.stepped_ms
 
     def mono_ms(self) -> int:
-        return int(self._loop.time_us() * self._rate) // 1_000
+        return int(self._time_us() * self._rate) // 1_000
 
     async def sleep_until(self, mono_ms: int) -> None:
         while (left := mono_ms - self.mono_ms()) > 0:  # noqa: ASYNC110  # time passes, nobody signals it

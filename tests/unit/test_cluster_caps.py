@@ -368,7 +368,9 @@ async def test_a_leader_that_runs_out_of_jobs_passes_its_place_on_at_once(of: st
     async with open_capped(of=of, max_concurrency=1) as capped:
         await spread(capped)
         await capped.create(24)
-        await capped.complete(1, await capped.claim(1))
+        first = await capped.claim(1)
+        await asyncio.sleep(1)  # who had the place before the others asked hears of them with its next report
+        await capped.complete(1, first)
         for _ in range(23):
             (job,) = await capped.claim(1, wait_s=0.2)
             await capped.complete(1, [job])

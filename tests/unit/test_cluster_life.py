@@ -166,12 +166,12 @@ async def test_whoever_has_a_disk_that_hangs_lets_others_lead(monkeypatch: pytes
     async with cluster_of("n1", "n2", "n3") as cluster:
         slow = max(cluster.nodes.values(), key=lambda node: len(node.dispatcher.led))
         assert slow.dispatcher.led
-        monkeypatch.setattr(slow._store, "sync_pending_ms", lambda: 400.0)
+        monkeypatch.setattr(slow.store, "sync_pending_ms", lambda: 400.0)
         await asyncio.sleep(1)
         assert not slow.dispatcher.led
         await create(slow, 10)
         other = next(node for node in cluster.nodes.values() if node.dispatcher.led)
-        monkeypatch.setattr(other._store, "sync_pending_ms", lambda: 400.0)
+        monkeypatch.setattr(other.store, "sync_pending_ms", lambda: 400.0)
         for _ in range(8):
             await asyncio.sleep(1)
             led = {name: len(node.dispatcher.led) for name, node in cluster.nodes.items()}

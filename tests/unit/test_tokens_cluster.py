@@ -163,7 +163,7 @@ async def test_a_tenant_goes_from_all_groups_whoever_leads_them(auth: AuthSettin
                         await ask(cluster, left[0], "GET", "/v1/tenants/acme")
                     await asyncio.sleep(1)
         for name in left:
-            store = cluster.nodes[name]._store
+            store = cluster.nodes[name].store
             for family in STATE_FAMILIES:
                 found = [key for key, row in store.scan(family, b"", b"", 100_000) if b"acme" in key or b"acme" in row]
                 # Who changed what outlives it.

@@ -221,7 +221,7 @@ async def test_what_ails_one_node_is_told_by_another_under_its_name(monkeypatch:
     in_memory(monkeypatch)
     async with cluster_of("n1", "n2", "n3") as cluster:
         ailing: Any = cluster.nodes["n2"]
-        ailing._store.writable = False
+        ailing.store.writable = False
         monkeypatch.setattr(ailing.dispatcher.firing, "lag_ms", lambda: 1_000)
         monkeypatch.setattr(ailing.clock, "wall_ms", lambda: cluster.nodes["n1"].clock.wall_ms() - 600)
         await asyncio.sleep(8)
