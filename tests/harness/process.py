@@ -20,6 +20,7 @@ import json
 import multiprocessing
 import os
 import random
+import re
 import signal
 import sys
 import time
@@ -47,6 +48,9 @@ class NodeFailed(RuntimeError):
 def size(name: str, default: int) -> int:
     """How often or how many, as the environment says."""
     return int(os.environ.get(name) or default)
+
+
+_FAULT: Final = re.compile(r'Traceback|audit_repair|"level": ?"(error|critical)"|\[(error|critical) *\]')  # of JSON and of text
 
 
 class NodeProcess:
@@ -163,7 +167,7 @@ class NodeProcess:
 
     def log_faults(self) -> list[str]:
         """Lines that no node should ever write: tracebacks, errors, repairs."""
-        return [line for line in self.log().splitlines() if "Traceback" in line or '"level":"error"' in line or "audit_repair" in line]
+        return [line for line in self.log().splitlines() if _FAULT.search(line)]
 
 
 @contextmanager
