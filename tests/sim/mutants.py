@@ -26,6 +26,8 @@ import wheelsched.engine.schedules as schedules_module
 import wheelsched.raft.raft as raft_module
 import wheelsched.replica.raft_member as raft_member_module
 import wheelsched.replica.raft_replicas as replicas_module
+from tests.harness.virtual_loop import OWNER
+from tests.harness.world import Machine
 from tests.sim import cluster_sim, raft_mutants, simulate, simulate_plans, simulate_schedules
 from tests.sim.raft_plans import run_plan
 from tests.sim.raft_scenarios import load_scenarios, run_scenario
@@ -39,6 +41,7 @@ from wheelsched.dispatch.occurrences import Occurrences
 from wheelsched.dispatch.queues import QueueMemory
 from wheelsched.dispatch.timers import Timers
 from wheelsched.dispatch.timetable import Timetable
+from wheelsched.engine import streaks
 from wheelsched.engine.context import Context
 from wheelsched.model import keys
 from wheelsched.model.rows import JobState, decode_state, encode_row
@@ -192,7 +195,7 @@ def keeps_timers(self: Timers, group: int) -> None:
         self.loaded_ms[lane][group] = 0
 
 
-def wakes_nobody(self: Dispatcher, group: int, lane: int, records: bytes) -> None:
+def wakes_nobody(self: Dispatcher, group: int, lane: int, records: bytes, *, is_fired: bool = False) -> None:
     for key, batch in split_by_queue(records):
         self.queues.by_number(key >> 2).make_ready(group, lane, key & 3, batch)
 
@@ -201,7 +204,7 @@ def writes_other_rows(self: Applier, member: Any, txn: Any, entry: Any) -> Any:
     """On one node, now and then."""
     done = _run(self, member, txn, entry)
     states = txn.writes[keys.STATE]
-    if getattr(self._store, "_node", 0) == 2 and entry.stamp_ms % 7 == 0:
+    if OWNER.get() == 2 and entry.stamp_ms % 7 == 0:
         for key, row in states.items():
             if row is not None:
                 state = decode_state(row)
@@ -209,11 +212,11 @@ def writes_other_rows(self: Applier, member: Any, txn: Any, entry: Any) -> Any:
     return done
 
 
-def looks_the_same(self: cluster_sim.SimNode, group: int) -> int:
+def looks_the_same(self: Machine, group: int) -> int:
     return 0
 
 
-def takes_any_token(context: Any, command: Any) -> Any:
+def takes_any_token(context: Any, command: Any, tenant: str = "") -> Any:
     state = context.txn.state(command.job_id)
     return state if state is not None and state.status in LEASED else None
 
@@ -281,6 +284,9 @@ def _raft(name: str) -> tuple[Patch, ...]:
     return (next(mutant for mutant in raft_mutants.MUTANTS if mutant.name == name).patch,)
 
 
+# Compiled code has a copy of some rules, in which no bug can be planted.
+_BY_HANDLERS: Final = (streaks, "STREAKS", None)
+
 BUGS: Final = (
     Bug("acknowledge before fsync", ((RaftReplicas, "_await_durable", acknowledges_before_fsync),), (("cluster_sim", 5), ("simulate", 20))),
     Bug("vote forgotten on restart", _raft("vote forgotten on restart"), (("vectors durability", 0), ("walk", 10))),
@@ -301,15 +307,13 @@ BUGS: Final = (
     ),
     Bug("loader mark moved after the scan", ((Loader, "_load_group", moves_mark_after_scan),), (("simulate", 40),)),
     Bug("heartbeat answered after Expire", ((Attempts, "_live_lease", answers_after_expire),), (("simulate", 20),)),
-    Bug("held mark ignored", ((Context, "settle_due", never_holds),), (("simulate clocks", 30),)),
+    Bug("held mark ignored", ((Context, "settle_due", never_holds), _BY_HANDLERS), (("simulate clocks", 30),)),
     Bug("membership applied twice", ((Raft, "apply_conf", applies_conf_twice),), (("vectors membership", 0), ("plan churn", 20))),
     Bug("duplicated timer after re-election", ((Timers, "clear_group", keeps_timers),), (("simulate", 5),)),
     Bug("lost wake-up of a waiter", ((Dispatcher, "_ready", wakes_nobody),), (("simulate", 5),)),
     # The simulation would see it at once, so it is told not to look: the nodes have to.
     Bug(
-        "rows that differ on one node",
-        ((Applier, "_run", writes_other_rows), (cluster_sim.SimNode, "digest", looks_the_same)),
-        (("cluster_sim", 20),),
+        "rows that differ on one node", ((Applier, "_run", writes_other_rows), (Machine, "digest", looks_the_same)), (("cluster_sim", 20),)
     ),
     Bug("room given out before all told what runs", ((_Ledger, "is_blind", False),), (("simulate caps", 30),)),
     Bug("lease unknown until its row is read", ((Dispatcher, "find_lease", forgets_unread_leases),), (("plan new_leader", 12),)),
@@ -361,6 +365,8 @@ def _by_schedules(hunter: str, schedules: int) -> Catch | None:
             run(seed)
         except Exception as error:
             cause = error.__cause__ or error
+            if isinstance(cause, TypeError):
+                raise  # no catch: the planted function does not fit its caller any more
             said = str(cause).partition(":")[0] if isinstance(cause, AssertionError) else ""
             return Catch(hunter, seed, str(getattr(error, "name", "") or getattr(cause, "name", "") or said[:60] or type(cause).__name__))
     return None
