@@ -318,7 +318,7 @@ cdef class Streaks:
         cdef const char* raw_id
         cdef bytes spec = None, prefix = None, job_id, payload, row
         cdef str tenant = None, queue = None
-        cdef list states = [], job_keys = [], index_keys = []
+        cdef list states = [], job_keys = [], index_keys = [], encoded = context.encoded
         keep_until = now_ms + self.keep_keyed_ms
         for start in range(start, len(commands)):
             command = commands[start]
@@ -367,7 +367,7 @@ cdef class Streaks:
             index_key = place_key(prefix, fire_at_ms, serial, raw_id)
             job_rows[key] = row
             index_rows[index_key] = index_row(lane, priority)
-            state_rows[state_key(group, raw_id)] = FORMAT + self.encode(state)
+            state_rows[state_key(group, raw_id)] = FORMAT + self.pack(state, encoded)
             if fire_at_ms <= now_ms + self.near_ms and room_bytes > 0:
                 pages[job_id] = by_serial[field(state, at.serial)] = self.page_kind(state, row)
                 room_bytes -= self.page_bytes + len(row)
@@ -402,7 +402,7 @@ cdef class Streaks:
         cdef dict pages = txn.book.pages, state_rows = txn.writes[self.states]
         cdef int group = context.group, status
         cdef int64_t watermark_ms = group_state.watermark_ms, fencing = group_state.fencing, due_at_ms, version, named
-        cdef list jobs = command.jobs, befores = [], afters = []
+        cdef list jobs = command.jobs, befores = [], afters = [], encoded = context.encoded
         now, lease_ms, worker = context.time_ms, command.lease_ms, command.worker
         expires = context.stamp_ms + lease_ms
         for start in range(start, len(jobs)):
@@ -433,7 +433,7 @@ cdef class Streaks:
             field_set(after, at.worker, worker)
             field_set(after, at.updated_at_ms, now)
             page.state = after
-            state_rows[state_key(group, id_of(<bytes?>job_id))] = FORMAT + self.encode(after)
+            state_rows[state_key(group, id_of(<bytes?>job_id))] = FORMAT + self.pack(after, encoded)
             befores.append(before)
             afters.append(after)
         group_state.fencing = fencing
@@ -451,7 +451,7 @@ cdef class Streaks:
         cdef uint64_t serial
         cdef const char* raw_id
         cdef bytes job_id, prefix = None, done_prefix = None, packed, row, result
-        cdef list befores = [], afters = []
+        cdef list befores = [], afters = [], encoded = context.encoded
         tenant = queue = None
         now = context.time_ms
         keep_until = now + self.keep_keyed_ms
@@ -485,7 +485,7 @@ cdef class Streaks:
                 done_prefix = prefix + bytes((SUCCEEDED,))
             raw_id = id_of(job_id)
             fire_at_ms, serial = field(before, at.fire_at_ms), field(before, at.serial)
-            packed, row = <bytes?>self.encode(after), <bytes?>page.row
+            packed, row = self.pack(after, encoded), <bytes?>page.row
             job_rows[job_key(group, field(before, at.lane), fire_at_ms, serial, raw_id)] = None
             index_rows[place_key(prefix, fire_at_ms, serial, raw_id)] = None
             done_rows[place_key(done_prefix, fire_at_ms, serial, raw_id)] = done_row(packed, row, result)
@@ -498,6 +498,11 @@ cdef class Streaks:
         book.room_bytes = room_bytes
         self.tell(context, "succeeded", befores, afters)
         return [self.reply_kind("", "", after) for after in afters]
+
+    cdef bytes pack(self, state, list encoded):
+        cdef bytes packed = <bytes?>self.encode(state)
+        encoded.append(packed)
+        return packed
 
     cdef tell(self, context, str cause, list befores, list afters):
         """What `Context.change` does beside storing the row, once for all that moved alike. No `befores`: they were made."""

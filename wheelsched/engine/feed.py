@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from operator import attrgetter
-from typing import Final
+from typing import Any, Final
+
+import msgspec
 
 from wheelsched.engine.context import Context
 from wheelsched.model import keys
@@ -39,10 +41,17 @@ def write_events(context: Context) -> None:
     if not states:
         return
     if len(states) == 1 or len(set(map(_tenant_of, states))) == 1:
-        _append(context, states[0].tenant, FeedRow(states, records), len(states))
+        told = _array_of(context.encoded) if len(context.encoded) == len(states) > 1 else states
+        _append(context, states[0].tenant, FeedRow(told, records), len(states))
         return
     for tenant, row in _by_tenant(states, records).items():
         _append(context, tenant, row, len(row.states))
+
+
+def _array_of(encoded: list[bytes]) -> Any:
+    """What is encoded as the list of these would be."""
+    head = msgspec.msgpack.encode([None] * len(encoded))[: -len(encoded)]
+    return msgspec.Raw(b"".join([head, *encoded]))
 
 
 def _by_tenant(states: list[JobState], records: dict[int, AttemptRow]) -> dict[str, FeedRow]:
