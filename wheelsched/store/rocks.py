@@ -137,11 +137,12 @@ class RocksStore(WritesBehind):
         try:
             iterator = column.iter(_below(end))
             iterator.seek(start)
-            while iterator.valid():
-                rows.append((iterator.key(), iterator.value()))
+            key_of, value_of, step = iterator.key, iterator.value, iterator.next
+            while (key := key_of()) is not None:
+                rows.append((key, value_of()))
                 if len(rows) == limit:
                     return rows
-                iterator.next()
+                step()
             iterator.status()  # raises on a block that cannot be read, which looks like the end otherwise
         except Exception as error:
             raise self._read_failed(family, error) from error

@@ -1,6 +1,6 @@
 """How many jobs fall due in each minute to come, by queue: so that a spike is seen before it comes.
 
-Waiting jobs are counted from their rows, which lie in order of time; of schedules the waiting occurrence has such a row, and those
+Waiting jobs are counted from their index rows, which lie in order of time; of schedules the waiting occurrence has such a row, and those
 after it are computed. What is not known yet (retries, jobs that clients will create) is not in it.
 """
 
@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence, Sized
-from itertools import groupby
+from itertools import chain, groupby
 from operator import itemgetter
 from typing import Final, TypeVar
 
@@ -22,14 +23,15 @@ from wheelsched.dispatch.timetable import Timetable
 from wheelsched.leaders.calls import Call, encode
 from wheelsched.leaders.leaders import Leaders
 from wheelsched.model import keys
-from wheelsched.model.rows import decode_course, decode_definition, decode_header
+from wheelsched.model.rows import decode_course, decode_definition
 from wheelsched.model.states import Lane
 from wheelsched.store import Store
-from wheelsched.store.scanning import scan_slices
+from wheelsched.store.scanning import scan_rows, scan_slices
 from wheelsched.work.views import MinuteForecast
 
 MINUTE_MS: Final = 60_000
 _SLICE: Final = 500
+_SCAN_ROWS: Final = 20  # to begin a scan costs as much as so many rows
 # Occurrences of one schedule looked at one by one; of a schedule with more, minutes are counted instead.
 _LISTED_MAX: Final = 2_000
 # Instants computed before others have their turn: half a millisecond.
@@ -78,24 +80,32 @@ class Forecasts:
 
 
 async def forecast(store: Store, timetable: Timetable, groups: Sequence[int], tenant: str, *, from_ms: int, to_ms: int) -> Due:
-    """A tenant's jobs due by minute and queue, for minutes that begin in [from, to). O(jobs of all due in that time, runs of its
+    """A tenant's jobs due by minute and queue, for minutes that begin in [from, to). O(its queues, its jobs due then, runs of its
     schedules), a millisecond or so at a time."""
     counts: Due = defaultdict(Counter)
     for group in groups:
-        for lane in (Lane.PRECISE, Lane.FLEXIBLE):
-            await _count_rows(store, group, lane, tenant, from_ms, to_ms, counts)
+        await _count_rows(store, group, tenant, from_ms, to_ms, counts)
         await _count_occurrences(store, timetable, group, tenant, from_ms, to_ms, counts)
     return counts
 
 
-async def _count_rows(store: Store, group: int, lane: int, tenant: str, from_ms: int, to_ms: int, counts: Due) -> None:
-    start, end = keys.job_range(group, lane, from_ms), keys.job_range(group, lane, to_ms)
-    for rows in scan_slices(store, keys.JOBS, start, end, size=_SLICE):
-        for key, row in rows:
-            header = decode_header(row)
-            if header.tenant == tenant:
-                counts[_minute(keys.parse_job_key(key)[2])][header.queue] += 1
-        await asyncio.sleep(0)
+async def _count_rows(store: Store, group: int, tenant: str, from_ms: int, to_ms: int, counts: Due) -> None:
+    """Queue by queue, from the keys of the index alone: where a minute ends in them is found by halving."""
+    work = 0
+    for prefix, _ in scan_rows(store, keys.COUNTS, keys.counts_prefix(group, tenant), size=_SLICE):
+        _, queue = keys.parse_counts_key(prefix)
+        slices = scan_slices(store, keys.INDEX, prefix + keys.time_prefix(from_ms), prefix + keys.time_prefix(to_ms), size=_SLICE)
+        for rows in chain(slices, [[]]):  # a queue with none is work, too
+            first = 0
+            while first < len(rows):
+                minute_ms = _minute(keys.parse_place(rows[first][0][len(prefix) :])[0])
+                end = bisect_left(rows, (prefix + keys.time_prefix(minute_ms + MINUTE_MS),), first)
+                counts[minute_ms][queue] += end - first
+                first = end
+            work += _SCAN_ROWS + len(rows)
+            if work >= _SLICE:
+                work = 0
+                await asyncio.sleep(0)
 
 
 async def _count_occurrences(store: Store, timetable: Timetable, group: int, tenant: str, from_ms: int, to_ms: int, counts: Due) -> None:
