@@ -28,6 +28,8 @@ from wheelsched.store.objects import MEMORY_URL, PIECE_BYTES, ObjectStore
 
 # As many again are kept for tenants that have no upload under way: the slow ones of another must not shut them out.
 UPLOADS_MAX: Final = 8
+# Of all uploads to a node together: receiving is work of the loop that fires jobs.
+UPLOAD_BYTES_PER_S: Final = 64 * 1024 * 1024
 # Less than a node waits for a call that it has passed on.
 LOOK_UP_S: Final = 5.0
 SWEEP_EVERY_MS: Final = 86_400_000
@@ -189,6 +191,7 @@ async def _receive(body: AsyncIterator[bytes], file: IO[bytes], writing: asyncio
     async for piece in body:
         async with writing:  # one piece of all uploads at a time: they take one core at most, and little of each turn of the loop
             await asyncio.to_thread(file.write, piece)
+            await asyncio.sleep(len(piece) / UPLOAD_BYTES_PER_S)
     if not file.tell():
         raise InvalidRequest("the body is empty; a blob has 1 byte to 64 MiB")
     return file.tell()

@@ -16,6 +16,8 @@ from wheelsched.core.limits import COMMAND_BYTES_MAX
 from wheelsched.peers.frames import BODY_BYTES_MAX
 
 Record = TypeVar("Record")
+
+SLICES_PAUSE_S: Final = 0.002
 Position = TypeVar("Position", bytes, str)
 
 # The rest of a message is for what goes beside the records of a page: its cursor, and what a schedule left out.
@@ -64,5 +66,6 @@ async def in_slices(records: Sequence[Record], size: int) -> AsyncIterator[Seque
     """So many at a time; between them others have their turn."""
     for start in range(0, len(records), size):
         if start:
-            await asyncio.sleep(0)
+            # Not one turn of the loop: a job takes a dozen from its instant to its worker, and would wait for a slice in each.
+            await asyncio.sleep(SLICES_PAUSE_S)
         yield records[start : start + size]

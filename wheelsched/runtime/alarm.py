@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import os
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -22,7 +21,7 @@ def alarm(ring: Callable[[], None]) -> Iterator[Callable[[int], None]]:
     it waits by the loop as well."""
     loop = asyncio.get_running_loop()
     libc = ctypes.PyDLL(None)  # `os` has these calls from Python 3.13 on
-    is_possible = sys.platform == "linux" and type(loop).__module__ == "uvloop"
+    is_possible = type(loop).__module__ == "uvloop" and hasattr(libc, "timerfd_create")
     file = libc.timerfd_create(time.CLOCK_MONOTONIC, os.O_NONBLOCK | os.O_CLOEXEC) if is_possible else -1
     if file < 0:
         yield lambda _ms: None
