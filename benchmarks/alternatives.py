@@ -86,10 +86,12 @@ def node() -> Iterator[Server]:
 
 _INSERT: Final = "INSERT INTO jobs (queue, run_at, payload) SELECT $1, to_timestamp($2), unnest($3::text[])"
 _NEXT: Final = "SELECT date_part('epoch', min(run_at)) * 1000 FROM jobs WHERE queue = $1 AND state = 0"
+# Counting what has ended makes that come first; the other way round, two workers lock each other.
 _WORK: Final = """
-WITH ended AS (UPDATE jobs SET state = 2, finished_at = now(), lease_until = NULL WHERE id = ANY ($3::bigint[]))
+WITH ended AS (UPDATE jobs SET state = 2, finished_at = now(), lease_until = NULL WHERE id = ANY ($3::bigint[]) RETURNING 1)
 UPDATE jobs SET state = 1, attempt = attempt + 1, lease_until = now() + interval '45 s' WHERE id = ANY (ARRAY(
-  SELECT id FROM jobs WHERE queue = $1 AND state = 0 AND run_at <= now() ORDER BY run_at LIMIT $2 FOR UPDATE SKIP LOCKED
+  SELECT id FROM jobs WHERE queue = $1 AND state = 0 AND run_at <= now() AND (SELECT count(*) FROM ended) >= 0
+  ORDER BY run_at LIMIT $2 FOR UPDATE SKIP LOCKED
 )) RETURNING id, date_part('epoch', run_at) * 1000, payload
 """
 

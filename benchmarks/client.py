@@ -92,7 +92,10 @@ def a_job(
 
 
 def batch_request(jobs: Iterable[bytes]) -> bytes:
-    keyed = [b'%b,"idempotency_key":"%b%08x"}' % (job[:-1], _SERIAL, number) for number, job in enumerate(jobs)]
+    keyed = [
+        job if b'"idempotency_key"' in job else b'%b,"idempotency_key":"%b%08x"}' % (job[:-1], _SERIAL, number)
+        for number, job in enumerate(jobs)
+    ]
     return post("/v1/jobs:batch", b'{"jobs":[' + b",".join(keyed) + b"]}")
 
 
