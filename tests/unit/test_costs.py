@@ -2,7 +2,7 @@
 
 Counted are the instructions that the interpreter runs in the product's own code while jobs with keys go through the whole API in batches
 of 100: a create, then a claim with its completion. They are the same from run to run, and most of what a job costs hangs on them; what C
-and RocksDB do is for `make bench`. A price worth paying moves the bound.
+and RocksDB do is for `benchmarks/instructions.py`. A price worth paying moves the bound.
 """
 
 from __future__ import annotations
@@ -15,20 +15,24 @@ from types import FrameType
 from typing import Any, Final
 
 import pytest
+from msgspec.structs import replace
 
 from tests.harness.http import call, open_api
 from wheelsched._native import compiled
-from wheelsched.engine import streaks
+from wheelsched.engine import machine, streaks
 from wheelsched.replica.raft_replicas import RaftReplicas
 from wheelsched.testing import open_test_node
 
 BATCH: Final = 100
 BATCHES: Final = 4
-CREATE_MAX, PAIR_MAX = 745, 1_320  # instructions a job, a tenth above what it is
+CREATE_MAX, PAIR_MAX = 595, 1_017  # instructions a job, a hundredth above what it is
 
-pytestmark = pytest.mark.skipif(
-    sys.version_info[:2] != (3, 11) or compiled("rows") is None, reason="each release of Python has instructions of its own"
-)
+pytestmark = [
+    pytest.mark.virtual_time,
+    pytest.mark.skipif(
+        sys.version_info[:2] != (3, 11) or compiled("rows") is None, reason="each release of Python has instructions of its own"
+    ),
+]
 
 
 @dataclass(slots=True)
@@ -46,7 +50,9 @@ def counted() -> Iterator[Count]:
         return within
 
     def enter(frame: FrameType, _event: str, _argument: Any) -> Any:
-        if not frame.f_globals["__name__"].startswith("wheelsched.") or frame.f_globals["__name__"] == "wheelsched.store.memory":
+        module = frame.f_globals["__name__"]
+        is_waste = frame.f_code.co_qualname.startswith(one_more_object.__name__)
+        if not (module.startswith("wheelsched.") or is_waste) or module == "wheelsched.store.memory":
             return None
         frame.f_trace_opcodes, frame.f_trace_lines = True, False
         return within
@@ -90,6 +96,10 @@ async def test_a_job_costs_no_more_than_it_did() -> None:
     assert (create <= CREATE_MAX, pair <= PAIR_MAX) == (True, True), f"{create:.0f} and {pair:.0f} instructions a job"
 
 
+def one_more_object(commands: Any, pages: Any, unread: Any = machine._unread) -> Any:
+    return unread([replace(command) for command in commands], pages)
+
+
 def review_all(replicas: RaftReplicas, _member: object) -> None:
     for member in replicas._members.values():
         replicas._leaderships.review(member)
@@ -97,8 +107,8 @@ def review_all(replicas: RaftReplicas, _member: object) -> None:
 
 @pytest.mark.parametrize(
     ("owner", "name", "waste"),
-    [(streaks, "STREAKS", None), (RaftReplicas, "_review", review_all)],
-    ids=["each job by itself", "all groups reviewed for each entry"],
+    [(streaks, "STREAKS", None), (RaftReplicas, "_review", review_all), (machine, "_unread", one_more_object)],
+    ids=["each job by itself", "all groups reviewed for each entry", "one more object a job"],
 )
 async def test_a_waste_breaks_the_bound(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, waste: object) -> None:
     monkeypatch.setattr(owner, name, waste)
