@@ -4,7 +4,7 @@ A job is claimed and ended from its page, so neither reads the store. The book d
 page may be dropped at any time between entries.
 
 `book_agrees`: a page is what the store holds. `Transaction` keeps it so: a new state goes onto the page, and whoever writes a job's row
-drops it; `Runs` in `native/rows.pyx` does the same by itself. Where rows are replaced behind its back, as by a snapshot, the book is
+drops it; `Streaks` in `native/rows.pyx` does the same by itself. Where rows are replaced behind its back, as by a snapshot, the book is
 cleared. A leader also reads pages in between entries: `dispatch/loader.py` ahead of time, `dispatch/found.py` for a claim.
 """
 

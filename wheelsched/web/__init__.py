@@ -1,7 +1,7 @@
 """The web console's files. It is a client of the HTTP API like any other, and can do nothing that the API cannot (docs/console.md).
 
 What lies in `assets/` is what the browser gets: there is no build step. Read `app.js` first (frame and router), then `api.js` (calls and
-polling), `parts.js`, and any of `pages/`. `tools/vendor_web.py` writes `vendor/`.
+polling), `parts.js`, and any of `pages/`. `tests/release/vendor_web.py` writes `vendor/`.
 
 - No path of a request reaches the disk: `files()` is a table, read once.
 - Text of jobs is hostile. It is only ever set as text, no link leads where it says, and the policy below is the second fence.

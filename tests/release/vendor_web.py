@@ -1,4 +1,4 @@
-"""Copies the console's libraries out of their npm packages: `python tools/vendor_web.py`. Needs npm, which nothing else does."""
+"""Copies the console's libraries out of their npm packages: `python tests/release/vendor_web.py`. Needs npm, which nothing else does."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
 
-VENDOR = Path(__file__).resolve().parents[1] / "wheelsched/web/assets/vendor"
+VENDOR = Path(__file__).resolve().parents[2] / "wheelsched/web/assets/vendor"
 # Package, version, and our name of each of its files.
 PACKAGES = (
     ("preact", "11.3.0", {"preact.js": "dist/preact.mjs", "hooks.js": "hooks/dist/hooks.mjs", "preact-LICENSE.txt": "LICENSE"}),
