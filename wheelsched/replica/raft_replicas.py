@@ -67,8 +67,6 @@ log = structlog.get_logger()
 # The loop never starves sockets and timers: what is left is first in the next turn.
 MESSAGES_A_TURN_MAX, DRAIN_BUDGET_MS = 1_000, 5
 APPLY_BUDGET_MS = 5
-# Cut for one fsync, however few the groups are that have work: about what the API lets be under way at a time.
-ENTRIES_A_TURN = 8
 # Turns written and not durable. Behind a disk that slow nothing is taken any more, heartbeats included.
 TURNS_UNSYNCED_MAX = 8
 INBOUND_MESSAGES_MAX = 20_000
@@ -548,7 +546,7 @@ class RaftReplicas:
         self._on_replaced(member.group)
 
     def _cut_entries(self) -> None:
-        """Entries for the groups with commands waiting, once those cut before are durable or a whole one is full."""
+        """One entry for each group with commands waiting, once those cut before are durable or a whole one is full."""
         busy = self._inboxes.busy
         if not busy:
             return
@@ -559,13 +557,9 @@ class RaftReplicas:
             if member.raft.leadership is None:
                 self._inboxes.fail(member)
                 continue
+            is_time = is_level_with_disk or member.waiting_count >= ENTRY_COMMANDS_MAX
             is_level = member.raft.commit - member.state.applied_index < APPLY_BACKLOG_MAX
-            for _ in range(ENTRIES_A_TURN // len(busy) or 1):
-                is_time = member.waiting_count >= (1 if is_level_with_disk else ENTRY_COMMANDS_MAX)
-                if not (
-                    is_time and is_level and self._inboxes.cut(member, stamp_ms, self._may_fire, self.commands_max(group, member.inbox))
-                ):
-                    break
+            if is_time and is_level and self._inboxes.cut(member, stamp_ms, self._may_fire, self.commands_max(group, member.inbox)):
                 self.entry_count += 1
                 self._dirty[member] = None
             if member.inbox:
