@@ -29,7 +29,7 @@ def alarm(ring: Callable[[], None]) -> Iterator[Callable[[int], None]]:
     setting = (ctypes.c_long * 4)()  # struct itimerspec: an interval, then s and ns from now
 
     def set_alarm(ms: int) -> None:
-        setting[2:] = divmod(max(ms * _MS_NS - time.time_ns() % _MS_NS, 0), 1_000 * _MS_NS)
+        setting[2:] = list(divmod(max(ms * _MS_NS - time.time_ns() % _MS_NS, 0), 1_000 * _MS_NS))
         libc.timerfd_settime(file, 0, setting, None)
 
     def on_readable() -> None:
