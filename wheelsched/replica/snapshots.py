@@ -100,15 +100,21 @@ class SnapshotView:
 
 
 class ChunkReader:
-    """Checks the chunks of one snapshot against each other, for whoever keeps the rows elsewhere than in a replica."""
+    """Checks the chunks of one snapshot against each other, and keeps no rows."""
 
     def __init__(self, group: int) -> None:
-        self._group = group
+        self.group = group
         self._prefix = keys.group_prefix(group)
         self._header: Header | None = None
+        self._message: InstallSnapshot | None = None
         self._crc = 0
         self.row_count = 0
         self.is_complete = False
+
+    @property
+    def message(self) -> InstallSnapshot:
+        assert self._message is not None, "no chunk has arrived"
+        return self._message
 
     @property
     def state(self) -> GroupState:
@@ -120,22 +126,15 @@ class ChunkReader:
         """The next chunk; its rows, where it has some. Raises `SnapshotRefused`."""
         try:
             chunk = _decode_chunk(data)
-            if isinstance(chunk, Header):
-                message = decode_message(chunk.message)
-                decode_group(chunk.state)
         except msgspec.MsgspecError as error:
             raise SnapshotRefused(f"a chunk cannot be read: {error}") from error
         if self.is_complete:
             raise SnapshotRefused("a chunk came behind the last one")
         match chunk:
             case Header():
-                if self._header is not None:
-                    raise SnapshotRefused("a second header came")
-                if not isinstance(message, InstallSnapshot) or message.group != self._group:
-                    raise SnapshotRefused(f"it is not of group {self._group}")
-                self._header = chunk
+                self._begin(chunk)
             case RowsChunk() if self._header is not None:
-                self._check_rows(chunk)
+                self._add(chunk)
                 return chunk
             case End() if self._header is not None:
                 if (chunk.row_count, chunk.crc) != (self.row_count, self._crc):
@@ -145,7 +144,19 @@ class ChunkReader:
                 raise SnapshotRefused("its first chunk is missing")
         return None
 
-    def _check_rows(self, chunk: RowsChunk) -> None:
+    def _begin(self, header: Header) -> None:
+        if self._header is not None:
+            raise SnapshotRefused("a second header came")
+        try:
+            message = decode_message(header.message)
+            decode_group(header.state)
+        except msgspec.MsgspecError as error:
+            raise SnapshotRefused(f"its header cannot be read: {error}") from error
+        if not isinstance(message, InstallSnapshot) or message.group != self.group:
+            raise SnapshotRefused(f"it is not of group {self.group}")
+        self._header, self._message = header, message
+
+    def _add(self, chunk: RowsChunk) -> None:
         crc = _seal(self._crc, chunk.family, chunk.rows)
         if crc != chunk.crc:
             raise SnapshotRefused(f"rows of {chunk.family} do not match their checksum, or a chunk is missing")
@@ -157,78 +168,31 @@ class ChunkReader:
         self.row_count += len(chunk.rows)
 
 
-class IncomingSnapshot:
-    """Chunks of one snapshot as they arrive, kept outside the state. `discard` unless it was installed."""
+class IncomingSnapshot(ChunkReader):
+    """Chunks of one snapshot as they arrive, kept outside the state. `discard` unless it was installed, and after a refusal."""
 
     def __init__(self, store: Store, node_id: int, group: int, *, small_rows_max: int = SMALL_ROWS_MAX) -> None:
+        super().__init__(group)
         self._store = store
         self._node_id = node_id
-        self.group = group
         self._small_rows_max = small_rows_max
-        self._header: Header | None = None
-        self._message: InstallSnapshot | None = None
-        self._crc = self._count = self._bytes = 0
+        self._bytes = 0
         self._rows: dict[str, dict[bytes, bytes | None]] = {}  # not staged yet
         self.is_staged = False
-        self.is_complete = False
-
-    @property
-    def message(self) -> InstallSnapshot:
-        assert self._message is not None, "no chunk has arrived"
-        return self._message
-
-    @property
-    def state(self) -> GroupState:
-        assert self._header is not None, "no chunk has arrived"
-        return decode_group(self._header.state)
-
-    def take(self, data: bytes) -> None:
-        """The next chunk. Raises `SnapshotRefused`; what came before is to be discarded then."""
-        try:
-            chunk = _decode_chunk(data)
-        except msgspec.MsgspecError as error:
-            raise SnapshotRefused(f"a chunk cannot be read: {error}") from error
-        if self.is_complete:
-            raise SnapshotRefused("a chunk came behind the last one")
-        match chunk:
-            case Header():
-                self._begin(chunk)
-            case RowsChunk() if self._header is not None:
-                self._add(chunk)
-            case End() if self._header is not None:
-                if (chunk.row_count, chunk.crc) != (self._count, self._crc):
-                    raise SnapshotRefused(f"it ends after {self._count} rows, and {chunk.row_count} were sent")
-                self.is_complete = True
-            case _:
-                raise SnapshotRefused("its first chunk is missing")
 
     def _begin(self, header: Header) -> None:
-        if self._header is not None:
-            raise SnapshotRefused("a second header came")
-        try:
-            message, state = decode_message(header.message), decode_group(header.state)
-        except msgspec.MsgspecError as error:
-            raise SnapshotRefused(f"its header cannot be read: {error}") from error
-        if not isinstance(message, InstallSnapshot) or (message.group, message.to) != (self.group, self._node_id):
-            raise SnapshotRefused(f"it is not meant for group {self.group} of node {self._node_id}")
+        super()._begin(header)
+        message, state = self.message, self.state
+        if message.to != self._node_id:
+            raise SnapshotRefused(f"it is not meant for node {self._node_id}")
         if (state.applied_index, state.applied_term) != (message.index, message.snap_term):
             raise SnapshotRefused(f"its state ends at index {state.applied_index}, its header says {message.index}")
-        self._header, self._message = header, message
 
     def _add(self, chunk: RowsChunk) -> None:
-        crc = _seal(self._crc, chunk.family, chunk.rows)
-        if crc != chunk.crc:
-            raise SnapshotRefused(f"rows of {chunk.family} do not match their checksum, or a chunk is missing")
-        if chunk.family not in keys.STATE_FAMILIES:
-            raise SnapshotRefused(f"this release does not know the family {chunk.family}; upgrade this node")
-        prefix = keys.group_prefix(self.group)
-        if not all(key.startswith(prefix) for key, _ in chunk.rows):
-            raise SnapshotRefused(f"rows of {chunk.family} belong to another group")
-        self._crc = crc
-        self._count += len(chunk.rows)
+        super()._add(chunk)
         self._bytes += sum(len(key) + len(value) for key, value in chunk.rows)
         self._rows.setdefault(chunk.family, {}).update(chunk.rows)
-        if self.is_staged or self._count > self._small_rows_max or self._bytes > SMALL_BYTES_MAX:
+        if self.is_staged or self.row_count > self._small_rows_max or self._bytes > SMALL_BYTES_MAX:
             self._stage()
 
     def _stage(self) -> None:
