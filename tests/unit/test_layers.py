@@ -114,6 +114,15 @@ def test_every_file_that_the_architecture_page_names_is_there() -> None:
     assert len(named) > 15 and not [name for name in named if not (ROOT / name).exists() and not (ROOT.parent / name).exists()]
 
 
+def test_every_function_on_the_routes_of_the_architecture_page_is_there() -> None:
+    page = (ROOT.parent / "docs" / "architecture.md").read_text(encoding="utf-8")
+    named = re.findall(r"`(\w+)\.(\w+)`", page.split("### The same as functions")[1].split("\n## ")[0])
+    sources = [(path.stem, path.read_text(encoding="utf-8")) for path in ROOT.rglob("*.py")]
+    assert named
+    for owner, name in named:
+        assert any(stem == owner or f"class {owner}" in text for stem, text in sources if f"def {name}(" in text), f"{owner}.{name}"
+
+
 @pytest.mark.parametrize("package", packages())
 def test_a_package_imports_only_from_lines_below_its_own(package: str) -> None:
     wrong = [str(found) for found in imports_of(package) if not is_allowed(package, found.imported)]
