@@ -5,13 +5,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any
 
 import pytest
 
 from tests.harness.http import call, open_api
+from tests.harness.links import free_ports
 from tests.harness.virtual_loop import LoopClock
 from wheelsched.core.errors import NotFound, Unavailable
 from wheelsched.core.ids import format_job_id
@@ -47,14 +47,6 @@ def in_memory(monkeypatch: pytest.MonkeyPatch) -> Disks:
     monkeypatch.setattr(build, "open_real_clock", lambda _settings: LoopClock())
     monkeypatch.setattr(build, "open_store", disks.open)
     return disks
-
-
-def free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [each.getsockname()[1] for each in sockets]
 
 
 class SocketCluster:

@@ -103,7 +103,7 @@ def test_calls_to_one_that_came_back_begin_with_ten_and_double_at_most() -> None
 
 
 def test_an_outage_many_times_as_long_as_all_retries_kills_no_job() -> None:
-    """B-143: all attempts spent in the first minute of a three-hour outage."""
+    """Seen elsewhere: all attempts spent in the first minute of a three-hour outage."""
 
     async def story() -> None:
         async with open_calling(lambda host, job, now: FAILS if now < 108 else OK) as calling:
@@ -246,7 +246,7 @@ def test_endpoints_that_hang_leave_places_to_whoever_comes_next() -> None:
 
 
 def test_a_tenant_whose_endpoints_hang_holds_up_nobody() -> None:
-    """B-130: one slow receiver holds up the others."""
+    """Seen elsewhere: one slow receiver holds up the others."""
 
     async def story() -> None:
         async with open_calling(lambda host, job, now: OK if host == "fast.example" else HANGS) as calling:

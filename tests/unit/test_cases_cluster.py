@@ -20,10 +20,11 @@ import pytest
 
 from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.http import beat, call, end, read
+from tests.harness.links import free_ports
 from tests.harness.meeting import MeetingNode
 from tests.harness.node import make_settings, open_test_node
 from tests.harness.replica_cluster import SMALL, ReplicaCluster, jobs_of
-from tests.harness.socket_cluster import SocketCluster, all_there, free_ports, is_settled
+from tests.harness.socket_cluster import SocketCluster, all_there, is_settled
 from tests.harness.socket_cluster import create as create_far_off
 from tests.harness.virtual_cluster import Gone, VirtualCluster, VirtualNode, Watcher
 from tests.harness.virtual_loop import LoopClock, VirtualLoop

@@ -65,7 +65,6 @@ async def test_virtual_clock_wakes_sleepers_in_the_order_of_their_instants(clock
             tasks.create_task(sleeper(name, ms), name=name)
         await settle()
         assert woken == ["now", "past"]
-        assert clock.sleeper_count == 4
         clock.advance(ms=99)
         await settle()
         assert woken[2:] == ["soon"]

@@ -54,10 +54,10 @@ class Proposing(Protocol):
 class CallbackService:
     """Callbacks for one executor, and its reports."""
 
-    def __init__(self, face: Proposing, callbacks: Callbacks, metrics: Metrics, propose_later: Callable[[Expire], None]) -> None:
+    def __init__(self, proposing: Proposing, callbacks: Callbacks, metrics: Metrics, propose_later: Callable[[Expire], None]) -> None:
         """`propose_later`: until it is applied."""
-        self._give_back = face.give_back
-        self._face = face
+        self._give_back = proposing.give_back
+        self._proposing = proposing
         self._callbacks = callbacks
         self._metrics = metrics
         self._propose_later = propose_later
@@ -77,7 +77,7 @@ class CallbackService:
 
     async def heartbeat_many(self, tokens: Sequence[tuple[bytes, int, int]]) -> list[HeartbeatReply]:
         """As of `Node.heartbeat_many`. Where an attempt is over for its group the call is too: the executor breaks it off."""
-        replies = await self._face.heartbeat_many([(*token, None, None) for token in tokens])
+        replies = await self._proposing.heartbeat_many([(*token, None, None) for token in tokens])
         now_s = time.monotonic()
         for (job_id, attempt, fencing), reply in zip(tokens, replies, strict=True):
             if reply.refusal == StaleLease.code:
@@ -102,13 +102,13 @@ class CallbackService:
             if counts:
                 commands.append(
                     Complete(
-                        end.job_id, end.attempt, end.fencing, end.outcome, self._face.rng.getrandbits(32), end.error, end.result,
+                        end.job_id, end.attempt, end.fencing, end.outcome, self._proposing.rng.getrandbits(32), end.error, end.result,
                         end.retry_after_ms,
                     )
                 )  # fmt: skip
             else:
                 commands.append(Release(end.job_id, end.attempt, end.fencing, error=end.error))
-        replies = await self._face.propose_many(commands)
+        replies = await self._proposing.propose_many(commands)
         for end, reply in zip(ends, replies, strict=True):
             if reply.refusal in ("", StaleLease.code, NotFound.code):  # else the executor says it again
                 self._uncounted.discard((end.job_id, end.fencing))
@@ -137,7 +137,7 @@ class CallbackService:
         """A call that was broken off, or not made: uncounted."""
         self._over(job_id, fencing)
         self._metrics.callbacks[Outcome.RELEASED] += 1
-        (reply,) = await self._face.propose_many((Release(job_id, attempt, fencing),))
+        (reply,) = await self._proposing.propose_many((Release(job_id, attempt, fencing),))
         return reply
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
@@ -153,5 +153,5 @@ class CallbackService:
         for (job_id, fencing), (attempt, _) in held.items():
             self._callbacks.end(job_id, fencing)
             self._metrics.callbacks[Outcome.LEASE_EXPIRED] += 1
-            self._propose_later(Expire(job_id, attempt, fencing, int(Outcome.LEASE_EXPIRED), self._face.rng.getrandbits(32)))
+            self._propose_later(Expire(job_id, attempt, fencing, int(Outcome.LEASE_EXPIRED), self._proposing.rng.getrandbits(32)))
         return len(held)

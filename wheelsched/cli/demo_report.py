@@ -21,7 +21,6 @@ from wheelsched.cli.queues import seconds
 
 # Outcomes after which another attempt is right. A success, a fatal failure or a cancel ends a job.
 _CAUSES: Final = frozenset({"retryable_failure", "lease_expired", "timed_out", "released"})
-_FINAL: Final = frozenset({"SUCCEEDED", "DEAD", "CANCELLED", "SKIPPED"})
 _BAR: Final = 44
 
 

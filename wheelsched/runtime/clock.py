@@ -160,7 +160,3 @@ class VirtualClock:
         while self._sleepers and self._sleepers[0][2].done():
             heapq.heappop(self._sleepers)
         return self._sleepers[0][0] if self._sleepers else None
-
-    @property
-    def sleeper_count(self) -> int:
-        return sum(not woken.done() for _, _, woken in self._sleepers)
