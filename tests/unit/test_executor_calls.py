@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import gzip
+import random
 import shutil
 import socket
 import ssl
 import subprocess
 import time
+import tracemalloc
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from receivers import OK, SECRET, Receiver, a_callback, answer, secret
 
 from tests.harness.certificates import need_openssl
+from tests.harness.process import size
 from wheelsched.executor import caller as caller_module
 from wheelsched.executor.addresses import networks
 from wheelsched.executor.caller import Caller
@@ -212,6 +217,37 @@ async def test_http_1_0_and_a_body_until_the_end_of_the_connection_are_good(call
     async with Receiver([then_cut(b"HTTP/1.0 200 OK\r\n\r\nall of it")]) as receiver:
         came = await caller.call(a_callback(receiver.url))
     assert isinstance(came, HttpAnswer) and came.body == b"all of it"
+
+
+async def test_no_answer_raises_or_leaves_anything_in_memory(caller: Caller) -> None:
+    """Good ones with random damage, and large ones. What raised here would end the executor, and with it the calls of all tenants."""
+    rng = random.Random(1)
+    wholes = [
+        answer(503, b"why", Retry_After="Sat, 03 Jan 2099 04:05:06 +0100", Content_Type="text/plain", Set_Cookie="a=b; Max-Age=1"),
+        answer(307, Location="http://a.example/"),
+        b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nContent-Type: a/b\r\n\r\n2;x=y\r\nok\r\n0\r\nX: y\r\n\r\n",
+    ]
+    replies = [
+        answer(200, bytes(10 * 2**20)),
+        answer(200, X="x" * 2**20),
+        answer(200, gzip.compress(bytes(10**7)), Content_Encoding="gzip"),
+    ]
+    for _ in range(size("DAMAGED_ANSWERS", 30)):
+        at = rng.randrange(len(whole := rng.choice(wholes)))
+        replies.append(whole[:at] + rng.choice((b"9" * 30, b"\xff", b"\r\n", b"\0", rng.randbytes(2))) + whole[at + rng.randrange(3) :])
+    async with Receiver() as receiver:
+        tracemalloc.start()
+        try:
+            for reply in replies:
+                receiver.replies = [then_cut(reply)]
+                msgspec.json.encode((await called(caller, a_callback(receiver.url, timeout_s=1))).body())
+                receiver.replies = [OK]
+                assert (await called(caller, a_callback(receiver.url))).outcome == "succeeded", reply[:200]
+                receiver.received.clear()
+            gc.collect()
+            assert tracemalloc.get_traced_memory()[0] < 2**19
+        finally:
+            tracemalloc.stop()
 
 
 async def test_a_redirect_is_not_followed(caller: Caller) -> None:
@@ -486,6 +522,16 @@ async def test_certificates_are_checked(tmp_path: Path, folder: Path, certificat
             assert end.outcome == "succeeded"
             unknown = await caller.call(a_callback(receiver.url, tenant="other"))
             assert isinstance(unknown, NoAnswer) and unknown.trouble == "tls", "its authority is another tenant's"
+
+
+async def test_who_speaks_no_tls_is_said_to(caller: Caller) -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(65_536)
+        await then_cut(OK)(writer)
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        came = await caller.call(a_callback(f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}/"))
+    assert isinstance(came, NoAnswer) and came.trouble == "tls" and "not permitted" not in came.message
 
 
 async def test_through_a_proxy_tls_is_spoken_with_the_receiver(tmp_path: Path, folder: Path, certificates: Path) -> None:

@@ -76,7 +76,8 @@ NOW_S = 1_767_413_106.007  # Sat, 03 Jan 2026 04:05:06 GMT
         (["Saturday, 03-Jan-26 04:06:36 GMT"], 90), (["Sat Jan  3 04:06:36 2026"], 90),
         ([], None), (["0"], None), (["-5"], None), (["1.5"], None), ([""], None), (["90", "90"], None), (["soon"], None), (["٣"], None),
         (["Sat, 03 Jan 2026 04:05:06 GMT"], None), (["Sat, 03 Jan 2026"], None), (["1e3"], None), (["nan"], None),
-        (["Sat, 99 Jan 9999 99:99:99 GMT"], None),
+        (["Sat, 99 Jan 9999 99:99:99 GMT"], None), ([f"Sat, 03 Jan {'9' * 20} 04:05:06 GMT"], None),
+        ([f"Sat, 03 Jan 2026 04:05:06 +{'9' * 20}"], None),
     ],
 )  # fmt: skip
 def test_retry_after(values: list[str], wait_s: int | None) -> None:
@@ -140,7 +141,7 @@ class HangingNames:
         self.loop = asyncio.get_running_loop()
         self.begun: asyncio.Queue[str] = asyncio.Queue()
         self.gates: dict[str, threading.Event] = {}
-        self.names = Names(self._look_up, threads=6)
+        self.names = Names(self._look_up, threads=8)
 
     def _look_up(self, host: str) -> Addresses:
         self.gates[host] = gate = threading.Event()
@@ -166,9 +167,9 @@ async def test_a_tenant_whose_names_hang_leaves_room_for_others(hanging: Hanging
         return sorted([await hanging.begun.get() for _ in range(count)])
 
     asked = ask("a", 10)
-    assert await begun(3) == ["a0", "a1", "a2"], "half of six"
+    assert await begun(3) == ["a0", "a1", "a2"], "a third of eight"
     asked += ask("b", 10)
-    assert await begun(2) == ["b0", "b1"], "fewer than are free"
+    assert await begun(2) == ["b0", "b1"], "a third of the rest"
     hanging.gates["a1"].set()
     assert await asked[1] == ((2, "192.0.2.1"),)
     asked += ask("c", 1)
@@ -187,11 +188,10 @@ async def test_a_name_that_answered_before_does_not_wait_behind_those_that_may_n
     hanging.gates[await hanging.begun.get()].set()
     await good
     hung = [asyncio.ensure_future(hanging.names.addresses("a", f"a{number}")) for number in range(9)]
-    begun = [await hanging.begun.get() for _ in range(3)]
+    for _ in range(3):
+        await hanging.begun.get()
     good = asyncio.ensure_future(hanging.names.addresses("a", "good"))
-    await asyncio.sleep(0)
-    hanging.gates[begun[0]].set()
-    assert await hanging.begun.get() == "good"
+    assert await hanging.begun.get() == "good", "while all of them still hang"
     hanging.gates["good"].set()
     assert await good
     for task in hung:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
 import threading
 
 
 def main() -> None:
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # it has read no file yet, and would die of being told to read them again
     line = sys.stdin.buffer.readline()
     # Before anything else is loaded, which takes a second: the next node on this machine has the same socket, and would give jobs to an
     # executor that is not its own. On a thread, for a loop may be busy.

@@ -316,7 +316,8 @@ def _no_answer(error: Exception, job: OutgoingCall, status: int | None) -> NoAns
             if isinstance(error, aiohttp.ClientConnectorDNSError):
                 trouble = "dns"
             elif isinstance(error, aiohttp.ClientSSLError):
-                trouble = "tls"
+                # Its errno is OpenSSL's, which the system would read as "Operation not permitted".
+                return NoAnswer("tls", f"no TLS with {error.host}:{error.port}: {getattr(cause, 'reason', None) or cause}")
             why = os.strerror(cause.errno) if cause.errno is not None and cause.errno > 0 else cause.strerror or str(cause)
             return NoAnswer(trouble, f"no connection to {error.host}:{error.port}: {why}")
         case aiohttp.ClientHttpProxyError():

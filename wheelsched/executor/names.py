@@ -2,7 +2,9 @@
 
 The system's own lookup blocks a thread, for half a minute where no server answers. asyncio shares 32 threads among all, uvloop 4. Here are
 100, and a tenant gets another one only while it holds fewer than are free: alone 50, two 33 each, and whoever comes next finds as many
-free. Decided: no DNS library. It would bring the same bound to keep, a C library, and other answers than every other program on the
+free. Names that never answered get a third, so that some of a tenant's half is left to those that did.
+
+Decided: no DNS library. It would bring the same bound to keep, a C library, and other answers than every other program on the
 machine gets (nsswitch, search lists). A thread that waits costs some 30 KiB.
 """
 
@@ -69,10 +71,10 @@ class Names:
         """Start what may be started, a lookup for each tenant in turn."""
         for tenant in [*self._lines]:
             running = self._running.get(tenant, 0)
-            if running >= self._threads - sum(self._running.values()):
+            line = self._lines[tenant]
+            if running * (1 if (tenant, line[0]) in self._known else 2) >= self._threads - sum(self._running.values()):
                 continue
             self._running[tenant] = running + 1
-            line = self._lines[tenant]
             host = line.popleft()
             if line:
                 self._lines.move_to_end(tenant)

@@ -106,7 +106,7 @@ def retry_after(values: Sequence[str], *, now_s: float) -> int | None:
         return None
     try:
         at = parsedate_to_datetime(text)
-    except (ValueError, TypeError, IndexError):
+    except (ValueError, TypeError, IndexError, OverflowError):
         return None
     wait_s = math.ceil((at if at.tzinfo else at.replace(tzinfo=UTC)).timestamp() - now_s)
     return wait_s if wait_s > 0 else None
