@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any
@@ -11,6 +12,7 @@ import pytest
 
 from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.http import call, end
+from tests.harness.process import size
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.dispatch.breaker import Endpoint
@@ -368,9 +370,38 @@ async def test_a_leader_that_runs_out_of_jobs_passes_its_place_on_at_once(of: st
     async with open_capped(of=of, max_concurrency=1) as capped:
         await spread(capped)
         await capped.create(24)
-        first = await capped.claim(1)
-        await asyncio.sleep(1)  # who had the place before the others asked hears of them with its next report
-        await capped.complete(1, first)
-        for _ in range(23):
+        for _ in range(24):
             (job,) = await capped.claim(1, wait_s=0.2)
             await capped.complete(1, [job])
+
+
+@of_queue_or_tenant
+async def test_no_place_idles_while_jobs_come_here_and_there(of: str) -> None:
+    rng = random.Random(1)
+    async with open_capped(of=of, max_concurrency=1) as capped:
+        await spread(capped)
+        for _ in range(size("CAP_ROUNDS", 30)):
+            await capped.create(count := rng.randint(1, 3))
+            for _ in range(count):
+                (job,) = await capped.claim(rng.randint(1, 3), wait_s=0.1)
+                await asyncio.sleep(rng.choice((0, 0.003, 0.06)))
+                await capped.complete(1, [job])
+
+
+@of_queue_or_tenant
+async def test_a_claim_that_does_not_wait_has_the_place_that_its_own_end_freed(of: str) -> None:
+    async with open_capped(of=of, max_concurrency=1) as capped:
+        await spread(capped)
+        await capped.create(24)
+        body: dict[str, Any] = {"wait_s": 5}
+        for _ in range(24):
+            (job,) = (await capped.cluster.call(1, "POST", "/v1/queues/q:claim", body))["jobs"]
+            body = {"completions": [{"token": job["lease_token"], "outcome": "succeeded"}]}
+
+
+async def test_the_first_rate_of_a_cluster_does_not_begin_with_a_pause() -> None:
+    async with open_capped() as capped:
+        await asyncio.sleep(3)  # what an earlier coordinator may have given has run out
+        await capped.put_queue(rate_per_s=5)
+        await capped.create(1)
+        assert await capped.claim(1, wait_s=0.2)

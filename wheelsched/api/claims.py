@@ -23,6 +23,8 @@ from wheelsched.node import Node
 
 _NO_JOBS: Final = b'{"jobs":[]}'
 _SUCCEEDED: Final = int(Outcome.SUCCEEDED)
+# The place that a claim's own end freed under a cap may have to go to the node that has the next job: a few round trips.
+_PLACE_MOVES_MS: Final = 100
 
 Claim = Callable[..., Awaitable[list[ClaimedJob]]]  # `Attempts.claim`, with all but `wait_ms`
 
@@ -66,6 +68,8 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: sha
                 jobs = await claim(wait_ms=0)
     finally:
         turns.leave(size)
+    if ends and not jobs and any(queue.shares_a_cap for queue in node.queues.claimed_from(request.tenant, queues)):
+        wait_ms = max(wait_ms, _PLACE_MOVES_MS)
     try:
         jobs = jobs or await (_poll(node, request, claim, wait_ms) if wait_ms else claim(wait_ms=0))
     except Unavailable:

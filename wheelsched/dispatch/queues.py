@@ -179,6 +179,11 @@ class QueueMemory:
         self.allowance, self.is_recalled = 0, False
 
     @property
+    def shares_a_cap(self) -> bool:
+        """With other nodes: its own `max_concurrency` or its tenant's."""
+        return self.sharing is not None and (self.settings.max_concurrency >= 0 or self.tenant_cap is not None)
+
+    @property
     def is_asked_for(self) -> bool:
         """A worker waits for its jobs, at this node or another."""
         return bool(self.waiters or self.wanted_elsewhere)

@@ -162,9 +162,9 @@ class Allowances:
             for queue in self._uses:
                 queue.begin_epoch()
         is_coordinator = self._replicas.leads(META_GROUP)
-        if is_coordinator and self._coordinator is None and self._uses:
-            self._begin_coordinating()
-            for node in self._peers():
+        if is_coordinator and self._coordinator is None:
+            self._begin_coordinating()  # with nothing to share, too: the first rate need not wait for earlier tokens to run out
+            for node in self._peers() if self._uses else ():
                 self._spawn(self._ask(node, ()))  # to report everything
         elif not is_coordinator:
             self._coordinator = None
@@ -366,6 +366,8 @@ class Allowances:
             queue.is_recalled = given.is_wanted or given.allowance < queue.running + queue.reserved
             if given.allowance < entry.allowance:
                 self._report_in(queue, 0)  # others may have it once the coordinator knows that this node heard so
+            elif queue.is_recalled:
+                self.on_freed(queue)  # while the answer was on its way
         if queue.settings.rate_per_s >= 0:
             use.unmet = max(use.unmet, entry.ready - entry.tokens - given.tokens)
             if given.tokens:

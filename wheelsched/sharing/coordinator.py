@@ -103,6 +103,7 @@ class _Allotment:
         "asked_at_ms",
         "dealt_at_ms",
         "epoch",
+        "is_recalled",
         "led",
         "life",
         "limit",
@@ -123,6 +124,7 @@ class _Allotment:
         self.limit = 0  # the highest it may take its allowance to be
         self.used = 0  # running or under way, as reported
         self.ready = 0
+        self.is_recalled = False  # its last answer said that others wait for what it may free
         self.tokens = 0  # the most it may have left
         self.reported_at_ms = self.dealt_at_ms = self.raised_at_ms = -1
         self.asked_at_ms = -ASK_AGAIN_MS
@@ -315,7 +317,9 @@ class _Ledger:
             is_over = allotment.limit > targets[node] and (free < 0 or any(other != node for other in short))
             # One that is backlogged too uses what it has.
             is_old = allotment.bound > 0 and now_ms - allotment.reported_at_ms >= FRESH_MS and backlogged and node not in backlogged
-            if is_over or is_old or (free > 0 and node in short):
+            # Who got its room before others wanted any would tell of an end only with its next renewal.
+            is_untold = allotment.bound > 0 and not allotment.is_recalled and any(other != node for other in backlogged)
+            if is_over or is_old or is_untold or (free > 0 and node in short):
                 allotment.asked_at_ms = now_ms
                 asked.append(node)
         return asked
@@ -447,6 +451,7 @@ class Coordinator:
         given = Given(0)
         if allotment is not None:
             allowance, is_wanted = ledger.give(allotment, cap, now_ms) if cap >= 0 else (0, False)
+            allotment.is_recalled = is_wanted
             given = Given(allowance, is_wanted, *ledger.deal(allotment, entry.tokens, now_ms))
         self._ask(name, ledger, cap, now_ms)
         return given
