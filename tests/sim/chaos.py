@@ -707,6 +707,7 @@ class Chaos:
             member is not None
             and all(group["change"] is None for group in found["groups"])
             and all(sum(one["role"] == "voter" for one in group["replicas"]) >= wanted for group in found["groups"])
+            and all(one["up"] for group in found["groups"] for one in group["replicas"])
             and bool(held)
             and all(replica["role"] == "voter" or len(self.cluster.names) > wanted for replica in held)
         )

@@ -14,9 +14,11 @@ from played_cluster import GROUPS, PlayedCluster, PlayedNode
 
 from tests.harness.commands import Call, ScriptedNode
 from tests.harness.serving import Serving, serving
+from wheelsched.cli.cluster import _has_come
 from wheelsched.contract import shapes
 from wheelsched.core.settings import raft_id_of
 from wheelsched.members.admin import ClusterAdmin
+from wheelsched.members.members import raft_id_of_generation
 
 
 def admin_of(node: PlayedNode) -> ClusterAdmin:
@@ -89,13 +91,25 @@ async def test_nodes_are_added_drained_and_removed() -> None:
         assert [node.id for node in info.nodes] == ["n1", "n2", "n4", "n5"]
 
 
-async def test_a_lost_node_is_replaced() -> None:
+async def test_a_lost_node_is_replaced_and_never_taken_for_its_successor() -> None:
     async with a_served_cluster() as (api, cluster):
         assert (await api.call("POST", "/v1/cluster/nodes", {"id": "n3", "replace": True})).status == 400
         cluster.kill("n3")
         answer = await api.call("POST", "/v1/cluster/nodes", {"id": "n3", "replace": True})
         assert (answer.status, answer.json["peer"], answer.json["state"]) == (202, "n3:70", "joining")
-        assert [(node.id, node.lost) for node in (await view(api)).nodes] == [("n1", False), ("n2", False), ("n3", True), ("n3", False)]
+        assert [(node.id, node.lost) for node in (await view(api)).nodes] == [("n1", False), ("n2", False), ("n3/1", True), ("n3", False)]
+
+        await cluster.join("n3", raft_id_of_generation("n3", 2))
+        was_early = False
+        for _ in range(200):
+            info = await view(api)
+            replicas = {(replica.node, replica.up) for group in info.groups for replica in group.replicas}
+            assert ("n3", False) not in replicas
+            if _has_come(msgspec.to_builtins(info), "n3"):
+                break
+            was_early |= node_of(info, "n3").state == "active" and ("n3/1", False) in replicas
+            await cluster.ticks()
+        assert was_early and replicas == {("n1", True), ("n2", True), ("n3", True)}
 
 
 async def test_a_leadership_is_handed_over() -> None:

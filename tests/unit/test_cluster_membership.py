@@ -203,7 +203,7 @@ async def test_a_node_is_not_given_up_where_a_group_needs_it_for_its_majority() 
     cluster.kill("n3")
     await changes.replace("n3")
     cluster.kill("n2")
-    with pytest.raises(InvalidRequest, match="without n2 group 0 would have no majority: n3 was given up as well"):
+    with pytest.raises(InvalidRequest, match="without n2 group 0 would have no majority: n3/1 was given up as well"):
         await changes.replace("n2")
     with pytest.raises(InvalidRequest, match="without n2 group 0 would have no majority"):
         await changes.remove("n2", force=True)

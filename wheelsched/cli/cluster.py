@@ -64,6 +64,8 @@ def _show(session: Session, found: Cluster) -> None:
     for node in found["nodes"]:
         if node["up"] and node["reasons"]:
             session.output.say(f"{node['id']} is not ready: {'; '.join(node['reasons'])}")
+        if node["lost"]:
+            session.output.say(f"{node['id']} is lost: each group that still lists it lacks a copy")
 
 
 def _node_cells(node: dict[str, Any]) -> tuple[object, ...]:
@@ -243,15 +245,16 @@ def _follow(session: Session, node: str, watch: bool, is_done: Callable[[Cluster
 
 def _progress(found: Cluster, node: str) -> str:
     rows = _named(found, node)
-    what = ", ".join(f"{row['state']}, leads {row['leads']}, holds {row['holds']} groups" for row in rows) or "gone"
+    what = "; ".join(f"{row['id']}: {row['state']}, leads {row['leads']}, holds {row['holds']} groups" for row in rows)
     changing = [group["group"] for group in found["groups"] if group["change"]]
     lags = [replica["lag"] for group in found["groups"] for replica in group["replicas"] if replica["role"] == "learner" and replica["lag"]]
     behind = f", newcomers {max(lags):,} entries behind" if lags else ""
-    return f"{node}: {what}" + (f"; changing groups {', '.join(changing)}{behind}" if changing else "")
+    return (what or f"{node}: gone") + (f"; changing groups {', '.join(changing)}{behind}" if changing else "")
 
 
 def _named(found: Cluster, node: str) -> list[dict[str, Any]]:
-    return [row for row in found["nodes"] if row["id"] == node]
+    """With those that it replaces (`n3/1`)."""
+    return [row for row in found["nodes"] if row["id"].partition("/")[0] == node]
 
 
 def _is_quiet(groups: Iterable[dict[str, Any]]) -> bool:

@@ -917,7 +917,8 @@ class GroupTransfer(Model, kw_only=True):
 
 class ClusterMember(msgspec.Struct, kw_only=True):
     """`leaves`: it is removed once it holds nothing. `lost`: it never comes back. `leads`, `holds`: groups, the meta group not counted.
-    `clock_offset_s`: how far its clock is ahead of the node that answers. `ready`, `reasons`: what its `/readyz` says."""
+    `clock_offset_s`: how far its clock is ahead of the node that answers. `ready`, `reasons`: what its `/readyz` says.
+    The `id` of one that was replaced has its generation after it, here and in the groups: `n3/1`."""
 
     id: str
     state: Literal["joining", "active", "draining", "removed"]

@@ -150,11 +150,12 @@ class ClusterAdmin:
 
     def _member(self, row: MemberRow, picture: Picture | None) -> MemberView:
         report = picture.reports.get(row.raft_id) if picture is not None else None
-        leads = 0
+        name, leads = row.name, 0
         if picture is not None:
+            name = self._table.name_of(row.raft_id)
             leads = sum(leader == row.raft_id and group_name(group) != "meta" for group, (leader, _) in picture.leaders.items())
         return MemberView(
-            row.name, row.raft_id, state_name(row), row.http, row.peer, row.leaves, row.is_gone, report is not None,
+            name, row.raft_id, state_name(row), row.http, row.peer, row.leaves, row.is_gone, report is not None,
             report.release if report is not None else "", report.uptime_ms if report is not None else None, leads,
             sum(group_name(group) != "meta" for group in self._table.held(row.raft_id)),
             0 if row.raft_id == self._own_id else self._offset_ms(row.raft_id), report is not None and report.is_clock_off,

@@ -75,8 +75,12 @@ class MemberTable:
         return next((row for row in rows if not row.is_gone), rows[-1])
 
     def name_of(self, raft_id: int) -> str:
+        """One whose name was given to another has its generation after it, `n3/1`: what it held is not its successor's yet."""
         row = self.members.get(raft_id)
-        return row.name if row is not None else f"raft id {raft_id}"
+        if row is None:
+            return f"raft id {raft_id}"
+        is_replaced = any(other.name == row.name and other.generation > row.generation for other in self.members.values())
+        return f"{row.name}/{row.generation}" if is_replaced else row.name
 
     def peers(self, own_id: int, listed: Mapping[str, str] = MappingProxyType({})) -> dict[int, PeerAddress]:
         """For `Transport.set_peers`. `listed`: the addresses in this node's settings, by name. Where they differ from the rows one of the

@@ -52,6 +52,7 @@ function clockOffset({ clock_offset_s: offset, clock_off }) {
 }
 
 function State({ node, groups }) {
+  if (node.lost) return html`<${Badge} tone="bad">lost<//><small>each group that still lists it lacks a copy</small>`;
   if (!node.up) return html`<${Badge} tone="bad">down<//>`;
   const note = node.state === "draining" ? drainNote(node, groups) : node.reasons.join("; ");
   const text = node.state === "active" && !node.ready ? "not ready" : node.state;
@@ -63,11 +64,13 @@ function drainNote(node, groups) {
     const voters = replicas.filter(({ role }) => role === "voter");
     return voters.filter((voter) => voter.up && voter.node !== node.id).length <= voters.length / 2;
   }
+  if (node.leaves) return "leaves, and stops by itself when it holds nothing";
   if (isHandingOver(node, groups)) return "may be stopped when it leads 0";
   return groups.some(needsIt) ? "keep it running: without it there is no majority" : "may be stopped now";
 }
 
-function Drain({ node: { id, http, peer, state: standing }, isAlone }) {
+function Drain({ node: { id, http, peer, leaves, state: standing }, isAlone }) {
+  if (leaves) return null; // for ever: it cannot be taken back
   if (standing === "draining") {
     const takeBack = () => act("cluster/nodes", { id, http, peer }, `Took ${id} back.`);
     return html`<${Button} needs="admin" class="small" aria-label="Take back ${id}" onClick=${takeBack}>Take back<//>`;
