@@ -1,6 +1,6 @@
 # Every setting of wheelsched with its default. Generated: `wheelsched config reference > conf/reference.yaml`.
 # Leave out what you do not change. An environment variable wins over the file: WHEELSCHED_HTTP__PORT=9000
-# (or WHEELSCHED_HTTP_PORT) stands for http.port.
+# (or WHEELSCHED_HTTP_PORT) stands for http.port, and WHEELSCHED_HTTP__PORT_FILE names a file that holds the value.
 
 cluster:
   # Name of the cluster; nodes of another name are refused. (1 to 128 of A-Z a-z 0-9 . _ -, starting with a letter or digit)

@@ -161,6 +161,18 @@ def test_addresses_that_kubernetes_puts_into_the_environment_are_no_settings() -
     assert len(faults_of(None, environment={"WHEELSCHED_HTTP__PORT": "tcp://10.96.0.12:80"})) == 1
 
 
+def test_a_variable_may_name_a_file_that_holds_its_value(write) -> None:
+    assert load_settings(environment={"WHEELSCHED_HTTP_HOST_NAMES_FILE": str(write("- a.example\n"))}).http.host_names == ("a.example",)
+    file = str(write("n7\n"))
+    settings = load_settings(environment={"WHEELSCHED_NODE__ID_FILE": file, "WHEELSCHED_CLUSTER__SECRET_FILE": file})
+    assert (settings.node.id, settings.cluster.secret_file) == ("n7", file)
+    wrong = {"WHEELSCHED_HTTP__PORT_FILE": "nowhere", "WHEELSCHED_NODE__ID": "n1", "WHEELSCHED_NODE__ID_FILE": file}
+    assert faults_of(None, environment=wrong) == [
+        "environment WHEELSCHED_HTTP__PORT_FILE: nowhere cannot be read: No such file or directory",
+        "environment WHEELSCHED_NODE__ID: WHEELSCHED_NODE__ID_FILE is set as well; remove one",
+    ]
+
+
 def test_mistyped_environment_variable_of_a_section_is_refused() -> None:
     assert faults_of(None, environment={"WHEELSCHED_HTTP__PROT": "1"}) == [
         "environment: WHEELSCHED_HTTP__PROT is not a setting; did you mean WHEELSCHED_HTTP__PORT?"

@@ -219,7 +219,7 @@ def reference_yaml() -> str:
     lines = [
         "# Every setting of wheelsched with its default. Generated: `wheelsched config reference > conf/reference.yaml`.",
         "# Leave out what you do not change. An environment variable wins over the file: WHEELSCHED_HTTP__PORT=9000",
-        "# (or WHEELSCHED_HTTP_PORT) stands for http.port.",
+        "# (or WHEELSCHED_HTTP_PORT) stands for http.port, and WHEELSCHED_HTTP__PORT_FILE names a file that holds the value.",
     ]
     told: set[str] = set()
     for key in KEYS.values():
@@ -408,11 +408,19 @@ def _from_environment(environment: Mapping[str, str], faults: list[Fault]) -> It
     known = {key.environment: name for name, key in KEYS.items()}
     known |= {variable.replace("__", "_"): name for variable, name in known.items()}
     sections = tuple(f"{ENVIRONMENT_PREFIX}{section.upper()}_" for section in SECTIONS if "." not in section)
-    for variable, text in sorted(environment.items()):
-        if _SERVICE_LINK.match(f"{variable}={text}"):
+    for variable, given in sorted(environment.items()):
+        if _SERVICE_LINK.match(f"{variable}={given}"):
             continue
-        if variable in known:
-            where, name = f"environment {variable}", known[variable]
+        # A setting whose own name ends in _FILE is meant as itself.
+        if name := known.get(variable) or known.get(variable.removesuffix("_FILE")):
+            where = f"environment {variable}"
+            try:
+                text = given if variable in known else Path(given).read_text(encoding="utf-8")
+            except (OSError, UnicodeDecodeError) as error:
+                faults.append(Fault(where, f"{given} cannot be read: {getattr(error, 'strerror', None) or error}"))
+                continue
+            if f"{variable}_FILE" in environment:
+                faults.append(Fault(where, f"{variable}_FILE is set as well; remove one"))
             value: Value = _rows_of_text(KEYS[name], text, where, faults) if KEYS[name].is_list else text
             yield where, name, value
         elif variable.startswith(sections):
