@@ -54,6 +54,22 @@ def test_what_is_made_from_a_table_is_up_to_date(tool: str, file: Path) -> None:
     assert runpy.run_path(str(ROOT / "docs" / tool))["drawn"]() == file.read_text(encoding="utf-8"), f"run: python docs/{tool}"
 
 
+def unknown_metrics(text: str) -> set[str]:
+    parts = {f"{name}_{part}" for name, family in FAMILIES.items() if family.kind == "histogram" for part in ("bucket", "sum", "count")}
+    return names_in(text) - {*FAMILIES, *parts, "node", "client"}  # the last two are fixtures for pytest
+
+
+def test_every_metric_that_a_file_names_exists() -> None:
+    for file in (ALERTS, DASHBOARD, *ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")):
+        assert not unknown_metrics(file.read_text(encoding="utf-8")), file
+
+
+@pytest.mark.parametrize("file", [ALERTS, DASHBOARD, ROOT / "docs/metrics.md"], ids=["alert", "panel", "page"])
+def test_a_planted_wrong_name_is_found(file: Path) -> None:
+    for wrong in ("dispatch_lag", "dispatch_lag_seconds_bucket", "dispatch_lag_ms"):
+        assert unknown_metrics(file.read_text(encoding="utf-8").replace("dispatch_lag_seconds", wrong)) == {wrong}
+
+
 def test_alerts_and_panels_name_families_and_labels_that_there_are() -> None:
     for expression in (*QUERIES, *(rule["expr"] for rule in RULES)):
         labels = {label for name in names_in(expression) for label in FAMILIES[name.removesuffix("_bucket")].labels}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import importlib.util
 import re
 import tomllib
@@ -16,7 +15,6 @@ from wheelsched import __version__
 from wheelsched.cli.main import cli
 from wheelsched.model.states import LEGAL, MOVES, Status
 from wheelsched.runtime.config import KEYS
-from wheelsched.runtime.metrics import Metrics
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -49,16 +47,11 @@ def test_links_lead_somewhere(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_settings_and_metrics_named_in_pages_exist(page: Path) -> None:
+def test_settings_named_in_pages_exist(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     sections = "|".join(sorted({name.split(".")[0] for name in KEYS}))
     named = set(re.findall(rf"`((?:{sections})\.[a-z_]+)`", text)) - {"model.states.status_of", "node.client", "node.pem", "node.key"}
     assert named <= {*KEYS, *(name.rpartition(".")[0] for name in KEYS)}
-    body = asyncio.run(Metrics().render()).decode()
-    for metric in re.findall(r"wheelsched_([a-z_]+[a-z])\b", text):
-        if metric in ("node", "client"):
-            continue  # the fixtures for pytest
-        assert f"wheelsched_{metric}" in body, metric
 
 
 def test_commands_in_pages_exist() -> None:
