@@ -95,7 +95,7 @@ image:
 	  -f conf/container/Containerfile -t $(IMAGE) .
 
 image-test: $(VENV)/.extra-test $(VENV)/.extra-release
-	$(PYTHON) -m pytest -q tests/release/check_image.py
+	$(PYTHON) -m pytest -q --durations=2 tests/release/check_image.py
 
 # Needs helm. Writes conf/kubernetes.yaml anew.
 chart: $(VENV)/.extra-test $(VENV)/.extra-release

@@ -28,6 +28,11 @@ pytestmark = pytest.mark.timeout(120, func_only=True)
 
 CONTAINERFILE = ROOT / "conf/container/Containerfile"
 TOKEN = new_token()
+# As in Debian's own slim images.
+SLIM = """
+rm -rf /var/cache/apt/archives/*.deb /usr/share/doc/* /usr/share/locale/* /usr/lib/python3*/config-*/*.a
+echo 'Acquire::Languages "none";' >/etc/apt/apt.conf.d/no-languages
+"""
 ENTER = """
 root=$1 volumes=$2 user=$3; shift 3
 mount --bind "$root" "$root"
@@ -50,7 +55,10 @@ class Image(NamedTuple):
 def image() -> Iterator[Image]:
     if os.geteuid() or not (shutil.which("buildah") and shutil.which("debootstrap")):
         pytest.fail("run this as root, after: apt-get install buildah debootstrap", pytrace=False)
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        # In memory, about 2 GB: dpkg syncs every file, and vfs copies the whole tree for each layer and container.
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4g,mode=700", "tmpfs", folder], check=True)
+        stack.callback(subprocess.run, ["umount", "--lazy", folder])
 
         def buildah(*arguments: str | Path) -> str:
             storage = ("--storage-driver=vfs", f"--root={folder}/images", f"--runroot={folder}/run")
@@ -59,11 +67,13 @@ def image() -> Iterator[Image]:
         base = buildah("from", "scratch")
         files = buildah("mount", base)
         subprocess.run(["debootstrap", "--variant=minbase", "--include=python3-venv,libpython3-dev", "bookworm", files], check=True)
+        subprocess.run(["chroot", files, "sh", "-ec", SLIM], check=True)
         # Whom this machine believes, in case a proxy stands before the package index.
         shutil.copy(ssl.get_default_verify_paths().cafile, f"{files}/etc/ssl/host.pem")
         buildah("config", "--env=PIP_CERT=/etc/ssl/host.pem", base)
         buildah("commit", "--rm", base, "base")
-        arguments = ("--build-arg=BASE=localhost/base", "--build-arg=CFLAGS")
+        # Optimising takes most of a build's time, and `make dist` tries that.
+        arguments = ("--build-arg=BASE=localhost/base", "--build-arg=CFLAGS=-O0 -g0")
         buildah("bud", "--isolation=chroot", *arguments, "-f", CONTAINERFILE, "-t", "wheelsched", ROOT)
         print(buildah("images"))
         config = json.loads(buildah("inspect", "--type=image", "wheelsched"))["OCIv1"]["config"]
