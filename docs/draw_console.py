@@ -1,13 +1,21 @@
-"""Takes the picture of the console's overview: `python -m docs.draw_console`. Needs Chromium."""
+"""Takes the picture of the console's overview: `python -m docs.draw_console`. Needs Chromium.
+
+With a folder as its argument it writes every page there instead: empty and full, light and dark, wide and narrow.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import math
 import random
+import re
+import sys
+from itertools import product
 from pathlib import Path
 
-from tests.harness.browser import SATURDAY, User, nights_before, open_browser, open_page, things_go_wrong, work
+from playwright.async_api import Browser
+
+from tests.harness.browser import EMPTY_PAGES, SATURDAY, User, every_page, nights_before, open_browser, open_page, things_go_wrong, work
 from wheelsched.testing import TestNode, open_test_node
 
 STEP_S = 10
@@ -29,7 +37,26 @@ async def an_hour(node: TestNode) -> None:
         await node.advance(s=STEP_S - 0.004)
 
 
-async def main() -> None:
+async def draw_pages(browser: Browser, node: TestNode, pages: dict[str, str], folder: Path) -> None:
+    async with open_page(browser) as page:
+        for address, text in pages.items():
+            await page.goto(f"{node.url}/ui/#/{address}")
+            await User(page).sees(text)
+            name = re.sub(r"(s/|\?).*", "", address) or "overview"
+            for is_dark, width in product((False, True), (320, 1280)):
+                await page.emulate_media(color_scheme="dark" if is_dark else "light")
+                await page.set_viewport_size({"width": width, "height": 800})
+                await page.screenshot(path=folder / f"{name}-{'dark' if is_dark else 'light'}-{width}.png", full_page=True)
+
+
+async def draw_all(folder: Path) -> None:
+    async with open_test_node(start=SATURDAY, serve=True) as node, open_browser() as browser:
+        await draw_pages(browser, node, EMPTY_PAGES, folder / "empty")
+        await an_hour(node)
+        await draw_pages(browser, node, await every_page(node), folder / "full")
+
+
+async def draw_overview() -> None:
     async with open_test_node(start=SATURDAY, serve=True) as node, open_browser() as browser:
         await an_hour(node)
         async with open_page(browser, viewport={"width": 1280, "height": 800}, device_scale_factor=1.5) as page:
@@ -39,4 +66,4 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    asyncio.run(draw_all(Path(sys.argv[1])) if sys.argv[1:] else draw_overview())

@@ -9,6 +9,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
+from datetime import timedelta
 from pathlib import Path
 
 import aiohttp
@@ -18,13 +19,26 @@ from aiohttp import test_utils, web
 from axe_playwright_python.base import AXE_SCRIPT
 from playwright.async_api import Browser, Page, Route, expect
 
-from tests.harness.browser import CHROMIUM, NINE_O_ONE, SATURDAY, User, nights_before, open_browser, open_page, things_go_wrong, work
+from tests.harness.browser import (
+    CHROMIUM,
+    EMPTY_PAGES,
+    NINE_O_ONE,
+    SATURDAY,
+    User,
+    every_page,
+    nights_before,
+    open_browser,
+    open_page,
+    things_go_wrong,
+    work,
+)
 from tests.harness.callers import ADMIN
 from tests.harness.process import size
-from tests.harness.socket_cluster import cluster_of, in_memory, member
+from tests.harness.socket_cluster import SocketCluster, cluster_of, in_memory, member
 from wheelsched.api import serve
 from wheelsched.api.routes import ROUTES
 from wheelsched.client import AsyncClient
+from wheelsched.core.errors import InvalidRequest
 from wheelsched.testing import TestNode, open_test_node
 
 pytestmark = [
@@ -33,6 +47,7 @@ pytestmark = [
 ]
 fixture = pytest_asyncio.fixture(loop_scope="module")
 
+WRITES = [(route.method, re.sub(r"{\w+}", "mail", route.path)) for route in ROUTES if route.method != "GET"]
 HOSTILE = """<script>hit=1</script><img src=x onerror="hit=1">'"<a href=javascript:hit=1>"""
 
 
@@ -77,6 +92,17 @@ async def user(request: pytest.FixtureRequest, node: TestNode, page: Page) -> As
     assert user.clicks <= 4
 
 
+@fixture
+async def cluster(page: Page, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SocketCluster]:
+    """Of three; the page is at /ui/ of n1."""
+    in_memory(monkeypatch)
+    async with cluster_of("n1", "n2", "n3") as cluster, AsyncExitStack() as stack:
+        server = await serve(cluster.nodes["n1"], host="127.0.0.1", port=0)
+        stack.push_async_callback(server.close)
+        await page.goto(f"http://127.0.0.1:{server.port}/ui/")
+        yield cluster
+
+
 async def visit(page: Page, node: TestNode, address: str, *texts: str) -> User:
     await page.goto(f"{node.url}/ui/#/{address}")
     await User(page).sees(*texts)
@@ -90,6 +116,21 @@ async def count(node: TestNode, queue: str, status: str) -> int:
 async def ask_now(page: Page) -> None:
     """Spares the wait for the next poll."""
     await page.evaluate("dispatchEvent(new Event('online'))")
+
+
+async def axe_faults(page: Page) -> list[str]:
+    if not await page.evaluate("'axe' in window"):
+        await page.evaluate(AXE_SCRIPT)
+    found = []
+    for scheme, width in (("dark", 320), ("light", 1280)):
+        await page.emulate_media(color_scheme=scheme)
+        await page.set_viewport_size({"width": width, "height": 800})
+        assert await page.evaluate("document.documentElement.scrollWidth") == width, page.url
+        # The forecast's rows are all alike, and their 1,440 cells take axe longer than all other pages together.
+        run = "axe.run({exclude: '.heat tr:nth-child(n+3)'}, {resultTypes: ['violations'], rules: {'target-size': {enabled: true}}})"
+        violations = await page.evaluate(f"{run}.then(result => result.violations)")
+        found += [f"{page.url} {scheme} {one['id']}: {one['nodes'][0]['html']}" for one in violations]
+    return found
 
 
 # --- what people come for ---------------------------------------------------------------------------------------------------------
@@ -160,19 +201,17 @@ async def test_learn_why_a_schedule_did_not_run_and_when_it_does_next(user: User
     await user.sees("Made 1 run", "QUEUED")
 
 
-async def test_drain_a_node_and_see_when_it_may_be_stopped(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
-    in_memory(monkeypatch)
-    async with cluster_of("n1", "n2", "n3") as cluster, AsyncExitStack() as stack:
-        server = await serve(cluster.nodes["n1"], host="127.0.0.1", port=0)
-        stack.push_async_callback(server.close)
-        await page.goto(f"http://127.0.0.1:{server.port}/ui/")
-        user = User(page, by_keyboard=True)
-        await user.follow("Cluster")
-        await user.press("Drain n2")
-        await user.press("Drain node")
-        await user.sees("draining may be stopped now")
-        await user.press("Take back n2")
-        await cluster.wait(lambda view: member(view, "n2").state == "active")
+@pytest.mark.parametrize("by", ["mouse", "keyboard"])
+async def test_drain_a_node_and_see_when_it_may_be_stopped(page: Page, cluster: SocketCluster, by: str) -> None:
+    user = User(page, by_keyboard=by == "keyboard")
+    await user.follow("Cluster")
+    await user.press("Drain n2")
+    await user.press("Drain node")
+    await user.sees("draining may be stopped now")
+    assert member(await cluster.view(), "n2").leads == 0
+    await user.press("Take back n2")
+    await cluster.wait(lambda view: member(view, "n2").state == "active")
+    assert user.clicks <= 4
 
 
 async def test_find_a_quiet_minute_and_whose_jobs_make_the_spike(user: User) -> None:
@@ -185,7 +224,7 @@ async def test_find_a_quiet_minute_and_whose_jobs_make_the_spike(user: User) -> 
 
 
 async def test_cancel_a_wrong_batch_and_nothing_else(user: User, node: TestNode) -> None:
-    """Stopped while the first slice is under way, and gone on with after one more job has come to match."""
+    """Stopped while the slice in the middle is under way, and gone on with after one more job has come to match."""
     jobs, wrong = size("E2E_BATCH_JOBS", 1_100), {"queue": "campaigns", "delay_s": 7_200, "labels": {"campaign": "autumn"}}
     others = size("E2E_OTHER_JOBS", 10)
     await node.client.jobs.create_many([wrong] * jobs + [wrong | {"labels": {}, "queue": "others"}] * others)
@@ -197,9 +236,13 @@ async def test_cancel_a_wrong_batch_and_nothing_else(user: User, node: TestNode)
     held: asyncio.Queue[Route] = asyncio.Queue()
     await user.page.route("**/jobs:cancel", lambda route: held.put_nowait(route))
     await user.press(f"Cancel {jobs:,} jobs")
+    slices = max(jobs // 2_000, 1)
+    for _ in range(slices - 1):
+        await (await held.get()).continue_()
+    under_way = await held.get()
     await user.press("Stop")
-    await (await held.get()).continue_()
-    await user.sees(f"1,000 of {jobs:,}. Stopped")
+    await under_way.continue_()
+    await user.sees(f"{slices},000 of {jobs:,}. Stopped")
     await user.page.unroute("**/jobs:cancel")
     await node.client.jobs.create_many([wrong])
     await user.press("Go on")
@@ -211,21 +254,31 @@ async def test_cancel_a_wrong_batch_and_nothing_else(user: User, node: TestNode)
 # --- more of what pages do --------------------------------------------------------------------------------------------------------
 
 
-async def test_a_redrive_sends_a_minute_at_a_time_until_it_is_handed_over(node: TestNode, browser: Browser) -> None:
+async def test_a_redrive_keeps_to_five_a_second_until_it_is_stopped_or_handed_over(node: TestNode, browser: Browser) -> None:
+    await node.client.jobs.create_many([{"queue": "hooks"}] * 610)
+    for _ in range(7):
+        await work(node, "hooks", "fatal_failure")
+    began = node.now
     async with open_page(browser) as page:
-        await page.clock.install()
-        user = await visit(page, node, "jobs?queue=invoices&status=DEAD")
+        await page.clock.install(time=began)
+        user = await visit(page, node, "jobs?queue=hooks&status=DEAD")
         await user.press("Redrive…")
-        await user.write("Jobs a second", "0.1", enter=True)
-        await user.sees("6 of 18")
-        await page.clock.fast_forward("01:00")
-        await user.sees("12 of 18")
+        await user.write("Jobs a second", "5")
+        await page.clock.pause_at(began + timedelta(hours=1))
+        await user.press("Redrive 610 jobs")
+        for seconds in (55, 5):
+            await user.sees("300 of 610")
+            await node.advance(s=seconds)
+            await page.clock.fast_forward(seconds * 1_000)
+        await user.sees("600 of 610")
         await user.press("Stop")
         await user.sees("Stopped")
-        assert await count(node, "invoices", "DEAD") == 6
+        assert await count(node, "hooks", "DEAD") == 10
+        due = [job.fire_at - began async for job in node.client.jobs.iterate(queue="hooks") if job.status != "DEAD"]
+        assert sorted(due) == [timedelta(milliseconds=200 * number) for number in range(600)]
         await user.press("Go on")
         await user.press("Go on without this page")
-        await user.sees("18 of 18. Done.")
+        await user.sees("610 of 610. Done.")
 
 
 async def test_a_list_stands_still_while_a_row_is_selected(node: TestNode, page: Page) -> None:
@@ -270,45 +323,37 @@ async def test_a_payload_is_copied_and_downloaded_byte_for_byte(node: TestNode, 
 async def test_empty_pages_say_what_would_be_there(page: Page) -> None:
     async with open_test_node(serve=True) as node:
         await visit(page, node, "", "No job yet", f"curl -s {node.url}/v1/jobs")
-        await visit(page, node, "jobs", "Jobs of all queues")
-        await visit(page, node, "schedules", "No schedule here")
-        await visit(page, node, "queues", "No queue here")
-        await visit(page, node, "dead-letters", "No dead letters")
-        await visit(page, node, "forecast", "Nothing is due")
+        for address, text in EMPTY_PAGES.items():
+            await visit(page, node, address, text)
         await visit(page, node, f"jobs/job_{'0' * 32}", "unknown, purged after its retention, or another tenant's", "req_")
         await node.client.jobs.create("mail", delay_s=60)
         await visit(page, node, "", "All on time")
 
 
 async def test_every_page_passes_axe_light_and_wide_as_well_as_dark_and_narrow(node: TestNode, page: Page) -> None:
-    job = (await node.client.jobs.list(queue="invoices")).items[0]
-    pages = {
-        "": "need a look", "jobs?queue=exports": "exports:2", f"jobs/{job.job_id}": '"order"', "schedules": "digest", "queues": "p99 late",
-        "schedules/nightly-rollup": "Next runs", "queues/mail": "Weight of", "forecast": "Busiest", "cluster": "all led",
-        "dead-letters": "vat_id",
-    }  # fmt: skip
-
-    async def faults() -> list[str]:
-        found = []
-        for scheme, width in (("dark", 320), ("light", 1280)):
-            await page.emulate_media(color_scheme=scheme)
-            await page.set_viewport_size({"width": width, "height": 800})
-            assert await page.evaluate("document.documentElement.scrollWidth") == width, page.url
-            # The forecast's rows are all alike, and their 1,440 cells take axe longer than all other pages together.
-            run = "axe.run({exclude: '.heat tr:nth-child(n+3)'}, {resultTypes: ['violations'], rules: {'target-size': {enabled: true}}})"
-            violations = await page.evaluate(f"{run}.then(result => result.violations)")
-            found += [f"{page.url} {scheme} {one['id']}: {one['nodes'][0]['html']}" for one in violations]
-        return found
-
     user = await visit(page, node, "")
-    await page.evaluate(AXE_SCRIPT)
     found = []
-    for address, text in pages.items():
+    for address, text in (await every_page(node)).items():
         await visit(page, node, address, text)
-        found += await faults()
+        found += await axe_faults(page)
     await user.press("Redrive…")
     await user.sees("Jobs a second")
-    assert found + await faults() == []
+    assert found + await axe_faults(page) == []
+
+
+async def test_ten_tabs_of_one_browser_all_stay_live(node: TestNode, browser: Browser) -> None:
+    """They share six connections. Without a window none is hidden, so all poll."""
+    async with open_page(browser) as first:
+        users = [await visit(first, node, "", "4 things need a look")]
+        for _ in range(9):
+            async with first.expect_popup() as opened:  # which, unlike a new page, costs no process
+                await first.evaluate("void open('.')")
+            users.append(User(await opened.value))
+            await users[-1].sees("4 things need a look")
+        await work(node, "thumbnails")
+        for user in users:
+            await user.sees("3 things need a look", "live")
+        assert await first.evaluate("performance.getEntriesByType('navigation')[0].nextHopProtocol") == "http/1.1"
 
 
 # --- when things are against it ---------------------------------------------------------------------------------------------------
@@ -321,6 +366,8 @@ async def test_hostile_text_is_text(node: TestNode, page: Page) -> None:
         node, "evil", "fatal_failure", most=1, error={"type": "E", "message": HOSTILE, "props": {"dangerouslySetInnerHTML": HOSTILE}}
     )
     await work(node, "evil", most=1, result=HOSTILE)
+    with pytest.raises(InvalidRequest, match="worker"):
+        await client.claim("evil", worker=HOSTILE)
     (claimed,) = await client.claim("evil")
     await client.heartbeat(claimed.lease_token, progress=HOSTILE)
     await client.schedules.pause("digest", note=HOSTILE)
@@ -349,16 +396,21 @@ async def test_a_login_leaves_the_token_nowhere_and_ends_with_it(page: Page, tmp
         user = await visit(page, node, "queues", "Log in")
         await user.write("Token", "wrong", enter=True)
         await user.sees("unknown, expired or revoked")
+        assert await axe_faults(page) == []
         await user.write("Token", made.token, enter=True)
         await page.get_by_role("button", name="Pause mail", disabled=True).press("Enter")
         await user.sees("needs a token with the scope operate")
-        assert await page.evaluate("fetch('../v1/queues/mail:pause', {method: 'POST'}).then(answer => answer.status)") == 403
+        send = "([method, path]) => fetch(path, {method}).then(answer => answer.status)"
+        let_in = {path for method, path in WRITES if path != "/v1/session" and await page.evaluate(send, [method, path]) != 403}
+        assert let_in == {"/v1/schedules:preview"}
         assert await page.evaluate("[document.cookie, localStorage.length, sessionStorage.length]") == ["", 0, 0]
         assert made.token not in await page.content()
         await admin.tokens.revoke(made.token_id)
         await ask_now(page)
         await user.write("Token", ADMIN, enter=True)
         await user.press("admin-file · default")
+        await user.sees("Theme", "Tenant")
+        assert await axe_faults(page) == []
         await page.get_by_label("Tenant").select_option("acme")
         await user.sees("No queue here")
         await user.press("admin-file · acme")
@@ -370,7 +422,7 @@ async def test_a_login_leaves_the_token_nowhere_and_ends_with_it(page: Page, tmp
 async def test_a_page_of_another_origin_changes_nothing(node: TestNode, page: Page) -> None:
     """POST is the one method that a browser sends without asking first; where it asks, it gets no permission."""
     await page.goto(f"{node.url.replace('127.0.0.1', 'localhost')}/livez")
-    calls = [(route.method, node.url + re.sub(r"{\w+}", "mail", route.path)) for route in ROUTES if route.method != "GET"]
+    calls = [(method, node.url + path) for method, path in WRITES]
     await page.evaluate(
         """calls => Promise.allSettled(calls.flatMap(([method, url]) => [null, new Blob(['{}'])].map(
             body => fetch(url, {method, body, mode: method === 'POST' ? 'no-cors' : 'cors'}))))""",
@@ -380,6 +432,24 @@ async def test_a_page_of_another_origin_changes_nothing(node: TestNode, page: Pa
     answered = re.findall(r'requests_total{(.*"(?:POST|PUT|PATCH|DELETE)".*)} ', metrics)
     assert len(answered) == sum(method == "POST" for method, _ in calls)
     assert all('"403"' in labels for labels in answered)
+
+
+async def test_it_tells_of_a_leader_that_dies_and_is_replaced(page: Page, cluster: SocketCluster) -> None:
+    user = User(page)
+    await user.follow("Cluster")
+    await user.sees("all led")
+    name = next(group.leader for group in (await cluster.view()).groups if group.leader != "n1")
+    await cluster.kill(name)
+    await cluster.wait(lambda view: all(group.leader for group in view.groups))
+    await ask_now(page)
+    await user.sees("changed, seen at", "all led · 5 replicas down", "live")
+    await user.follow("Overview")
+    await user.sees(f"node down node {name} does not answer")
+    await cluster.nodes["n1"].cluster.replace(name, "", "")
+    await user.follow("Open cluster →")
+    old = page.get_by_role("table", name="Nodes").get_by_role("row").filter(has_text=f"{name}/1")
+    await expect(old).to_contain_text("lacks a copy")
+    await expect(old.get_by_role("button")).to_have_count(0)
 
 
 async def test_behind_a_path_of_a_proxy_it_outlives_its_node(node: TestNode, page: Page) -> None:

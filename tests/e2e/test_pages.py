@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 from http_calls import wait_until
 
+from tests.harness.browser import CHROMIUM, User, open_browser, open_page
 from tests.harness.certificates import need_openssl
 from tests.harness.pages import OWN_NETWORK, ROOT, Reader, blocks_of, reading
 from wheelsched.client import Client
@@ -32,11 +34,23 @@ def test_every_block_works_where_it_stands(reader: Reader, page: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_jobs_of_the_readme_get_done(reader: Reader) -> None:
+def test_the_jobs_of_the_readme_get_done_and_are_seen_in_the_console(reader: Reader) -> None:
+    """A new user's path. The timeout of this file is the five minutes that it may take."""
+
+    async def look() -> None:
+        async with open_browser() as browser, open_page(browser) as page:
+            await page.goto(f"{reader.url}/ui/")
+            user = User(page)
+            await user.follow("Schedules")
+            await user.follow("hello")
+            await user.sees("Runs and skips", "SUCCEEDED")
+
     reader.follow(ROOT / "README.md")
     with Client(reader.url) as client:
         wanted = {"ada", "bob", "eve"}
         wait_until(lambda: {job.payload["to"] for job in client.jobs.list(queue="mail", status="SUCCEEDED")} == wanted, timeout_s=120)
+    if CHROMIUM:
+        asyncio.run(look())
 
 
 def test_the_page_on_tenants_shows_no_token(reader: Reader) -> None:

@@ -188,8 +188,9 @@ def test_a_node_of_a_cluster_listens_where_its_settings_say(tmp_path: Path, make
     )
     node = make_node(command=("serve", "-c", str(file)))
     assert node.start() == f"http://127.0.0.1:{http}"
-    with pytest.raises(ConnectionRefusedError):
-        socket.create_connection(("127.0.0.2", http), timeout=10)
+    for port in (http, peer):
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(("127.0.0.2", port), timeout=10)
 
 
 def test_the_command_of_a_user_starts_and_stops(tmp_path: Path) -> None:

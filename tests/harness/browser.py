@@ -16,6 +16,11 @@ CHROMIUM: Final = os.environ.get("WHEELSCHED_CHROMIUM") or shutil.which("chromiu
 # Whatever is waited for comes at once or never; this is for a machine that is busy with something else.
 PATIENCE_MS: Final = 90_000
 _TABS_MAX: Final = 300
+# What each page says on a node that has nothing yet.
+EMPTY_PAGES: Final = {
+    "": "Create the first one", "jobs": "Jobs of all queues", "schedules": "No schedule here", "queues": "No queue here",
+    "dead-letters": "No dead letters", "forecast": "Nothing is due",
+}  # fmt: skip
 
 # The morning is Wednesday's, four days before the clocks of Berlin change.
 SATURDAY: Final = "2027-03-20T12:00:00Z"
@@ -65,7 +70,12 @@ class User:
         field = self.page.get_by_label(label, exact=True)
         if self._by_keyboard:
             await self.tab_to(field)
-        await field.fill(text)
+        # Which keys make a date depends on the language of the machine.
+        if self._by_keyboard and await field.get_attribute("type") != "datetime-local":
+            await self.page.keyboard.press("ControlOrMeta+a")
+            await self.page.keyboard.type(text)
+        else:
+            await field.fill(text)
         if enter:
             await field.press("Enter")
 
@@ -95,6 +105,16 @@ async def work(node: TestNode, queue: str, outcome: Any = "succeeded", *, most: 
     """Claim what is due, and end it so."""
     for job in await node.client.claim(queue, jobs_max=most, worker="host-9"):
         await node.client.complete(job.lease_token, outcome, **end)
+
+
+async def every_page(node: TestNode) -> dict[str, str]:
+    """After `things_go_wrong`: addresses, each with a text that says that its data has come."""
+    job = (await node.client.jobs.list(queue="invoices")).items[0]
+    return {
+        "": "need a look", "jobs?queue=exports": "exports:2", f"jobs/{job.job_id}": '"order"', "schedules": "digest", "queues": "p99 late",
+        "schedules/nightly-rollup": "Next runs", "queues/mail": "Weight of", "forecast": "Busiest", "cluster": "all led",
+        "search?for=m": "Its jobs", "dead-letters": "vat_id",
+    }  # fmt: skip
 
 
 async def nights_before(node: TestNode) -> None:

@@ -45,12 +45,12 @@ const instantOf = (history, step) => Date.parse(history.from) + step * history.s
 function FirstJob() {
   const command = curl(
     "jobs",
-    `-H 'Content-Type: application/json' -H 'Idempotency-Key: welcome-ada'`,
-    `-d '{"queue": "mail", "delay_s": 10, "payload": {"to": "ada"}}'`,
+    `-H 'Content-Type: application/json' -H 'Idempotency-Key: invoice-7'`,
+    `-d '{"queue": "invoices", "delay_s": 2, "payload": {"order": 7}}'`,
   );
   return html`
     <${Empty} title="Create the first one" command=${command}>
-      This page will show what is late, since when, and why. A job that is due in ten seconds:
+      This page will show what is late, since when, and why. A job that is due in two seconds:
     <//>
   `;
 }
