@@ -12,6 +12,7 @@ import pytest
 from tests.harness.calling import FAILS, GONE, HANGS, OK, Answer, on_virtual_loop, open_calling
 from tests.harness.http import call as ask
 from tests.harness.http import open_api
+from tests.harness.process import size
 from wheelsched.callbacks.callbacks import CallEnd
 from wheelsched.contract.targets import Origin
 from wheelsched.core.errors import Unavailable
@@ -59,8 +60,10 @@ def test_the_tasks_of_a_flow_may_be_callbacks() -> None:
 
 
 MINUTE_S = 60
-# The default retries a hundred times as fast: all six attempts in three seconds.
-QUICK = {"initial_backoff_ms": 100, "max_backoff_ms": 6_000}
+# Hours and the default retries go so many times as fast: all six attempts in three seconds.
+HASTE = size("OUTAGE_HASTE", 100)
+HOUR_S = 3_600 // HASTE
+QUICK = {"initial_backoff_ms": 10_000 // HASTE, "max_backoff_ms": 600_000 // HASTE}
 
 
 def test_an_endpoint_that_is_down_for_two_minutes_costs_ten_attempts_and_a_few_probes() -> None:
@@ -106,9 +109,9 @@ def test_an_outage_many_times_as_long_as_all_retries_kills_no_job() -> None:
     """Seen elsewhere: all attempts spent in the first minute of a three-hour outage."""
 
     async def story() -> None:
-        async with open_calling(lambda host, job, now: FAILS if now < 108 else OK) as calling:
+        async with open_calling(lambda host, job, now: FAILS if now < 3 * HOUR_S else OK) as calling:
             jobs = await calling.create(count=300, **QUICK)
-            await asyncio.sleep(150)
+            await asyncio.sleep(4 * HOUR_S)
             assert await calling.statuses(jobs) == {"SUCCEEDED": 300}
 
     on_virtual_loop(story())
@@ -128,15 +131,15 @@ def test_an_endpoint_that_hangs_until_the_deadline_kills_no_job_either() -> None
 
 
 def test_after_a_day_of_failures_every_job_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The day is a minute here."""
-    monkeypatch.setattr(breaker, "FAILING_AFTER_MS", MINUTE_S * 1_000)
+    day_s = MINUTE_S if HASTE > 1 else breaker.FAILING_AFTER_MS // 1_000
+    monkeypatch.setattr(breaker, "FAILING_AFTER_MS", day_s * 1_000)
 
     async def story() -> None:
         async with open_calling(lambda host, job, now: FAILS) as calling:
             jobs = await calling.create(count=300, **QUICK)
-            await asyncio.sleep(MINUTE_S - 1)
+            await asyncio.sleep(day_s - 1)
             assert (await calling.statuses(jobs)).keys() <= {"QUEUED", "RETRYING"}
-            await asyncio.sleep(MINUTE_S)
+            await asyncio.sleep(max(HOUR_S, MINUTE_S))
             assert await calling.statuses(jobs) == {"DEAD": 300}
             assert calling.target().breaker.state is BreakerState.FAILING
 

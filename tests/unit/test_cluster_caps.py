@@ -87,13 +87,13 @@ class Capped:
         for job in jobs:
             await end(self.cluster.face(node), job)
 
-    async def work(self, node: int, *, until: int, for_s: float = 0.005) -> None:
+    async def work(self, node: int, *, until: int, for_s: float = 0.005, jobs_max: int = 1) -> None:
         """A worker, until so many jobs are done by all. What gets lost on its way to one runs out after a second."""
         while self.succeeded() < until:
             face = self.cluster.nodes[node].face
             try:
                 async with asyncio.timeout(10):
-                    jobs = await self.claim(node, wait_s=0.5, lease_ms=1_000)
+                    jobs = await self.claim(node, jobs_max=jobs_max, wait_s=0.5, lease_ms=1_000)
                     await asyncio.sleep(for_s)
                     await self.complete(node, jobs)
             except TimeoutError:
@@ -139,17 +139,18 @@ async def test_three_leaders_keep_one_cap_and_all_jobs_run(of: str) -> None:
 
 @of_queue_or_tenant
 async def test_three_leaders_keep_one_cap_for_tasks_and_callbacks_together(of: str) -> None:
+    each = size("MIXED_JOBS", 60)
     async with open_capped(of=of, max_concurrency=5) as capped:
         await spread(capped)
-        await capped.create(60)
-        await capped.create(60, target=b'{"url":"http://a.example/"}')
+        await capped.create(each)
+        await capped.create(each, target=b'{"url":"http://a.example/"}')
         called = 0
 
         async def call_all(node: int) -> None:
             """The executor of a node."""
             nonlocal called
             face = capped.cluster.face(node)
-            while capped.succeeded() < 120:
+            while capped.succeeded() < 2 * each:
                 jobs = await face.dispatcher.callbacks.claim(jobs_max=100, wait_ms=500, worker="executor")
                 assert all(job.spec.target for job in jobs)
                 called += len(jobs)
@@ -158,11 +159,11 @@ async def test_three_leaders_keep_one_cap_for_tasks_and_callbacks_together(of: s
                     face.dispatcher.callbacks.end(job.state.job_id, job.state.fencing, Endpoint.SUCCESS)
                 await capped.complete(node, jobs)
 
-        async with asyncio.timeout(60):
-            workers = (capped.work(node, until=120) for node in (1, 2, 3) for _ in range(3))
+        async with asyncio.timeout(each):
+            workers = (capped.work(node, until=2 * each) for node in (1, 2, 3) for _ in range(3))
             await asyncio.gather(*workers, *map(call_all, (1, 2, 3)))
         assert capped.most == 5
-        assert called == 60
+        assert called == each, "so no worker had one"
 
 
 @of_queue_or_tenant
@@ -184,7 +185,7 @@ async def test_a_cap_holds_while_leaders_die_and_hand_over(of: str) -> None:
                 await spread(capped)
 
         async with asyncio.timeout(120):
-            working = asyncio.gather(*(capped.work(node, until=150, for_s=0.02) for node in (1, 2, 3) for _ in range(3)))
+            working = asyncio.gather(*(capped.work(number % 3 + 1, until=150, for_s=0.02, jobs_max=10) for number in range(100)))
             await disturb()
             await working
         assert 2 <= capped.most <= 3

@@ -10,13 +10,16 @@ from typing import Any
 
 import pytest
 
+from tests.harness import process
 from tests.harness.callers import open_callers
 from tests.harness.http import call, end
 from tests.harness.socket_cluster import SocketCluster, cluster_of, in_memory
 from wheelsched.contract import problem
 from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded
+from wheelsched.dispatch import claims as claiming
 from wheelsched.model.access import TenantRow
 from wheelsched.model.keys import META_GROUP
+from wheelsched.model.rows import TIMER_BYTES
 from wheelsched.node import Node
 from wheelsched.tenancy.quotas import Quotas
 
@@ -305,3 +308,26 @@ async def test_a_count_ages_by_a_virtual_clock_too(tmp_path: Path) -> None:
         await api.ok("POST", "/v1/jobs", JOB)
         await api.ok("POST", "/v1/clock:advance", {"by_s": 1})
         assert (await api.call("POST", "/v1/jobs", JOB)).status == 429
+
+
+async def test_what_waits_behind_a_cap_is_not_looked_at_and_delays_no_other_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
+    looked_at, find = 0, claiming.find
+
+    def counted(store: Any, book: Any, taken: Any, group_count: int) -> Any:
+        nonlocal looked_at
+        looked_at += sum(len(records) for _, records in taken) // TIMER_BYTES
+        return find(store, book, taken, group_count)
+
+    monkeypatch.setattr(claiming, "find", counted)
+    async with cluster_of("n1") as cluster:
+        node = cluster.nodes["n1"]
+        await limit(cluster, max_concurrency=2)
+        for _ in range(process.size("HELD_BACK_JOBS", 2_000) // 1_000):
+            await create(node, 1_000)
+        for _ in range(10):
+            held = (await post(node, "queues/mail:claim", {"max": 100, "wait_s": 1}))["jobs"]
+            await call(node, "POST", "/v1/jobs", JOB | {"delay_s": 0.1})
+            assert (await call(node, "POST", "/v1/queues/mail:claim", {"wait_s": 0.15}))["jobs"]
+            for job in held:
+                await succeed(node, job)
+    assert looked_at == 10 * (2 + 1)

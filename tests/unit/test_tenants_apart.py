@@ -10,6 +10,7 @@ from typing import Any
 from tests.harness.callers import Callers, open_callers
 from wheelsched.api import openapi
 from wheelsched.api.routes import ROUTES, Route
+from wheelsched.contract.targets import origin_of
 
 # Alike in length, so that nothing but the name differs.
 THEIRS, NOBODYS = "mail", "liam"
@@ -34,6 +35,7 @@ async def fill(callers: Callers, tenant: str) -> dict[str, list[str]]:
     return {
         "job_id": [waiting, dead["job_id"], running["job_id"]],
         "lease_token": [running["lease_token"], dead["lease_token"]],
+        "payload_ref": [(await ok("POST", "/v1/blobs", b"1"))["payload_ref"]],
         "queue": [THEIRS],
         "sink": [THEIRS],
         "schedule": [THEIRS],
@@ -47,6 +49,8 @@ def never(name: str) -> str:
     prefix, mark, digits = name.partition("_")
     if not mark:
         return name[::-1]
+    if prefix == "blob":  # it begins with its age, which anybody can read
+        return name[:-8] + name[:-9:-1]
     return prefix + mark + digits[:32].translate(str.maketrans("0123456789abcdef", "123456789abcdef0")) + digits[32:]
 
 
@@ -87,12 +91,18 @@ async def test_names_in_bodies_and_queries_are_no_other_way_in(tmp_path: Path) -
         theirs = await fill(callers, "acme")
         admin = await callers.token("admin", tenant="bolt")
         running, dead = theirs["lease_token"][0], theirs["job_id"][1]
+        assert callers.node.node.dispatcher.callbacks.targets.begin("acme", origin_of(f"https://{THEIRS}"))
         calls: list[tuple[str, str, Any, str]] = [
             ("POST", "/v1/attempts:heartbeat", {"heartbeats": [{"token": "NAME", "lease_s": 40_000}]}, running),
             ("POST", "/v1/attempts:complete", {"completions": [{"token": "NAME", "outcome": "succeeded"}]}, running),
             ("POST", "/v1/queues/mail/dead-letters:redrive", {"job_ids": ["NAME"]}, dead),
             ("POST", "/v1/queues/mail/dead-letters:discard", {"job_ids": ["NAME"]}, dead),
             ("POST", "/v1/claims", {"queues": ["NAME"], "max": 100}, THEIRS),
+            ("POST", "/v1/claims", {"queues": ["q"], "completions": [{"token": "NAME", "outcome": "succeeded"}]}, running),
+            *(("POST", f"/v1/jobs:{verb}", {"job_ids": ["NAME"]}, dead) for verb in ("cancel", "run", "redrive", "discard")),
+            ("POST", "/v1/jobs", {"queue": "q", "payload_ref": "NAME"}, theirs["payload_ref"][0]),
+            ("POST", "/v1/targets:reset", {"target": "https://NAME"}, THEIRS),
+            ("GET", "/v1/dead-letters?queue=NAME", None, THEIRS),
             ("GET", "/v1/jobs?queue=NAME", None, THEIRS),
             ("GET", "/v1/jobs?schedule=NAME", None, THEIRS),
             ("GET", "/v1/schedules?queue=NAME", None, THEIRS),
