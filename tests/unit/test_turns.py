@@ -8,6 +8,7 @@ from collections import Counter
 
 import pytest
 
+from wheelsched.api.routes import ROUTES
 from wheelsched.api.turns import Turns
 
 pytestmark = pytest.mark.virtual_time
@@ -87,3 +88,9 @@ async def test_who_gives_up_while_waiting_or_in_the_moment_of_its_turn_keeps_no_
     await asyncio.gather(*waiting, return_exceptions=True)
     assert node.done == {"a": 1_600, "b": 600}
     assert node.turns.waiting_count == 0 and node.turns._under_way == 0
+
+
+def test_a_batch_is_as_large_however_its_members_are_spelled() -> None:
+    route = next(route for route in ROUTES if route.path == "/v1/jobs:batch")
+    for job in (rb'{"queue":"q","payload":"\u00e9"}', rb'{"\u0071ueue":"q"}', rb'{"queu\u0065":"q"}'):
+        assert route.item_count(b'{"jobs":[%b]}' % b",".join([job] * 500)) == 500

@@ -110,7 +110,11 @@ class Route:
 
     def item_count(self, body: bytes) -> int:
         """About how much work a request is: its items."""
-        return min(max(body.count(self.item), 1), limits.BATCH_ITEMS_MAX) if self.item else 1
+        if not self.item:
+            return 1
+        # Nobody escapes a small letter but to hide the member that is counted, and have a thousand items pass as one.
+        hidden = body.count(rb"\u006") + body.count(rb"\u007") if b"\\" in body else 0
+        return min(max(body.count(self.item) + hidden, 1), limits.BATCH_ITEMS_MAX)
 
     @property
     def operation_id(self) -> str:
