@@ -4,7 +4,9 @@ isolation  A creates, leaves due, then drains 1,000,000 jobs over 150 connection
 together   the same with B's queue in tenant A, where no turns protect it; a tenth of the jobs
 weights    two tenants of weights 1 and 3 flood a node with creates: their shares
 cost       creates with tokens, limits and two tenants, and with TLS too, against none of it; medians of five in turns
-callbacks  50,000 due at once, to a receiver that answers after 300 ms, beside B's precise jobs
+callbacks  50,000 due at once, to 20 ports of a receiver that answers after 300 ms, beside B's precise jobs
+hanging    A's callbacks go to one endpoint, 50 hosts and 1,000 names that hang: how late 10 a second of A and of B reach a fast one
+shares     two tenants of weights 1 and 3 have more callbacks due than can be called: their shares
 ways       jobs by own workers, by callbacks, and through three nodes with tokens and TLS: rate, CPU time, lateness
 """
 
@@ -24,6 +26,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
+from standardwebhooks import Webhook
+
 from benchmarks import client
 from benchmarks.client import Claimed, Connection, Worked, a_job, batch_request, now_ms, post, pump, repeated
 from benchmarks.common import BenchmarkFailed, Figure, percentile, process_cpu_s, report, temporary_directory
@@ -32,11 +36,21 @@ from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.process import NodeProcess
 from wheelsched.core.tokens import new_token
 from wheelsched.runtime.process import allow_open_files
-from wheelsched.webhooks import verify
 
 BATCH: Final = 100
 SECONDS_MAX: Final = 900.0
 FLOOD_LINES: Final = 150
+PORTS: Final = 20  # one target gets a third of a node's places, many nearly their tenant's half
+# For the executor, as its `sitecustomize`: a name server that is silent takes root to set up.
+SILENT_NAMES: Final = """
+import socket, time
+def getaddrinfo(host, *others, real=socket.getaddrinfo, **options):
+    if host.endswith(".invalid"):
+        time.sleep(30)
+        raise socket.gaierror(socket.EAI_AGAIN, "no answer")
+    return real(host, *others, **options)
+socket.getaddrinfo = getaddrinfo
+"""
 NEVER_REACHED: Final = {"creates_per_s": 10**6, "max_concurrency": 10**6, "max_pending": 10**9, "max_stored_bytes": 10**12}
 
 
@@ -85,7 +99,8 @@ async def serving(size: int = 1, *, tokens: bool = False, tls: bool = False) -> 
             settings |= {f"{of}.tls.{name}": getattr(own, name) for of in ("http", "cluster") for name in ("cert_file", "key_file")}
             settings["cluster.tls.ca_file"] = authority.ca_file
         if size == 1:
-            service.nodes.append(NodeProcess(folder / "data", settings=settings))
+            (folder / "sitecustomize.py").write_text(SILENT_NAMES)
+            service.nodes.append(NodeProcess(folder / "data", settings=settings, environment={"PYTHONPATH": str(folder)}))
         else:
             service.nodes += ClusterProcesses(folder, size, settings=settings).nodes.values()
         for node in service.nodes:
@@ -107,7 +122,9 @@ class Receiver:
     """Answers callbacks after `delay_s`. It shares the machine, so signatures are checked afterwards."""
 
     delay_s: float
-    url: str = ""
+    host: str = "127.0.0.1"
+    answer: bytes = b"HTTP/1.1 204 No Content\r\n\r\n"
+    url: str = ""  # where it began to listen last
     calls: list[tuple[float, bytes, bytes]] = field(default_factory=list)  # when, head, body
     in_flight: int = 0
     in_flight_max: int = 0
@@ -115,20 +132,21 @@ class Receiver:
     async def listen(self, service: Service) -> Receiver:
         server = await asyncio.get_running_loop().create_server(lambda: _Receiving(self), "127.0.0.1", 0, backlog=4_096)
         service.stack.callback(server.close)
-        self.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
+        self.url = f"http://{self.host}:{server.sockets[0].getsockname()[1]}/"
         return self
 
     def aimed(self, job: bytes) -> bytes:
         return b'%b,"target":{"type":"http","url":"%b"}}' % (job[:-1], self.url.encode())
 
-    async def take_lateness_ms(self, service: Service, count: int) -> list[float]:
+    async def take_lateness_ms(self, service: Service, count: int, tenant: str = "a") -> list[float]:
         """Of the calls so far. Fails unless they are so many, each of another job, signed, and a first attempt."""
-        secret = (await service.call("a", "GET", "/v1/signing-secrets?host=127.0.0.1"))["secrets"][0]["secret"]
+        reference = Webhook((await service.call(tenant, "GET", f"/v1/signing-secrets?host={self.host}"))["secrets"][0]["secret"])
         calls, self.calls, late = self.calls, [], {}
         for at_ms, head, body in calls:
             headers = dict(line.split(": ", 1) for line in head.decode().splitlines()[1:])
-            if (call := verify(body, headers, secret)).attempt == 1:
-                late[call.idempotency_key] = at_ms - client.instant_ms(headers["Wheelsched-Fire-At"])
+            reference.verify(body, headers)
+            if headers["Wheelsched-Attempt"] == "1":
+                late[headers["webhook-id"]] = at_ms - client.instant_ms(headers["Wheelsched-Fire-At"])
         if not len(calls) == len(late) == count:
             raise BenchmarkFailed(f"{len(calls)} calls and {len(late)} first attempts of {count} jobs")
         return list(late.values())
@@ -153,7 +171,7 @@ class _Receiving(asyncio.Protocol):
 
     def _answer(self) -> None:
         self._receiver.in_flight -= 1
-        self._transport.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+        self._transport.write(self._receiver.answer)
 
 
 async def wait_done(service: Service, tenant: str, queue: str) -> None:
@@ -258,9 +276,10 @@ async def callbacks(scale: float) -> list[Figure]:
     batches = round(500 * scale)
     count = batches * BATCH
     async with serving() as service:
-        receiver = await Receiver(0.3).listen(service)
+        receiver = Receiver(0.3)
+        jobs = [(await receiver.listen(service)).aimed(a_job("calls", 0)) for _ in range(PORTS)] * (BATCH // PORTS)
         await service.call("a", "POST", "/v1/queues/calls:pause")
-        await create(await service.lines("a", 4), receiver.aimed(a_job("calls", 0)), batches)
+        await pump(await service.lines("a", 4), repeated([batch_request(jobs)], batches), seconds_max=SECONDS_MAX)
         figures = await precise_beside(service, "b", asyncio.sleep(3), "B alone")  # the executor starts meanwhile
         before_s = service.cpu_s()
         await service.call("a", "POST", "/v1/queues/calls:resume")
@@ -271,7 +290,66 @@ async def callbacks(scale: float) -> list[Figure]:
         for name, before, after in zip(("node, B's jobs included", "executor"), before_s, service.cpu_s(), strict=True):
             figures.append(Figure(f"CPU of the {name}", (after - before) / count * 1e6, "us/call"))
         await receiver.take_lateness_ms(service, count)
-    return figures
+        # To have 1,800 at a receiver that takes 300 ms, 6,000 would have to begin each second.
+        receiver.delay_s = 3
+        await pump(await service.lines("a", 4), repeated([batch_request(jobs)], 30), seconds_max=SECONDS_MAX)
+        await wait_done(service, "a", "calls")
+        await receiver.take_lateness_ms(service, 30 * BATCH)
+    most = receiver.in_flight_max
+    return [*figures, Figure("answers after 3 s: in flight, short of 1,800 by", max(1_800 - most, 0), "calls", 0, f"{most:,} at once")]
+
+
+async def hanging(scale: float) -> list[Figure]:
+    """Each lot falls due at once, and stays. At full scale each is watched for longer than its calls take to time out."""
+    count, job = round(400 * scale), a_job("hung", 0)
+
+    async def fast_ones(tenant: str, name: str, bound_ms: float) -> Figure:
+        from_ms = now_ms() + 500
+        jobs = [a_job("fast", 0, run_at_ms=from_ms + 100 * (number + random.random())) for number in range(count)]
+        await (await service.lines(tenant, 1))[0].ask(batch_request(map(fast[tenant].aimed, jobs)))
+        await wait_done(service, tenant, "fast")
+        late_ms = await fast[tenant].take_lateness_ms(service, count, tenant)
+        return Figure(f"{tenant.upper()} {name}: lateness, p99", percentile(late_ms, 0.99), "ms", bound_ms, f"p50 {median(late_ms):.0f} ms")
+
+    async with serving() as service:
+        # By name, and on a new connection each time: else nothing would be looked up.
+        closes = b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n"
+        fast = {tenant: await Receiver(0, "localhost", closes).listen(service) for tenant in "ab"}
+        for tenant, receiver in fast.items():  # the executor starts
+            await create(await service.lines(tenant, 1), receiver.aimed(a_job("fast", 0)), 1)
+            await wait_done(service, tenant, "fast")
+            receiver.calls.clear()
+        figures, silent = [await fast_ones("b", "alone", 1_000)], Receiver(SECONDS_MAX)
+        ports = [(await silent.listen(service)).aimed(job) for _ in range(51)]
+        names = [Receiver(0, url=f"http://host-{number}.invalid/").aimed(job) for number in range(1_000)]
+        for name, jobs, total in (("one endpoint", ports[:1], 100_000), ("50 hosts", ports[1:], 500_000), ("1,000 names", names, 100_000)):
+            await service.call("a", "POST", "/v1/queues/hung:pause")
+            batches = repeated([batch_request(jobs * (1_000 // len(jobs)))], round(total * scale / 1_000))
+            await pump(await service.lines("a", 2), batches, seconds_max=SECONDS_MAX)
+            await service.call("a", "POST", "/v1/queues/hung:resume")
+            bound_ms = min(1.5 * figures[0].value, 1_000)
+            figures += await asyncio.gather(fast_ones("a", f"beside {name}", 1_000), fast_ones("b", f"beside {name}", bound_ms))
+        return [*figures, Figure("calls that hung at a receiver", len(silent.calls), "calls")]
+
+
+async def shares(scale: float) -> list[Figure]:
+    batches = round(1_000 * scale) + 200
+    async with serving() as service:
+        await service.call("", "PUT", "/v1/tenants/b", {"weight": 3})
+        receivers = {tenant: await Receiver(0).listen(service) for tenant in "ab"}
+        for tenant, receiver in receivers.items():
+            await service.call(tenant, "POST", "/v1/queues/calls:pause")
+            await create(await service.lines(tenant, 4), receiver.aimed(a_job("calls", 0)), batches)
+        for tenant in receivers:
+            await service.call(tenant, "POST", "/v1/queues/calls:resume")
+        await asyncio.sleep(2)  # windows open
+        for receiver in receivers.values():
+            receiver.calls.clear()
+        await asyncio.sleep(10 * scale)
+        light, heavy = (len(receiver.calls) for receiver in receivers.values())
+    return [
+        Figure("share of weight 1, off a quarter by", abs(4 * light / (light + heavy) - 1) * 100, "%", 5, f"{light:,} : {heavy:,} calls")
+    ]
 
 
 async def ways(scale: float) -> list[Figure]:
@@ -292,7 +370,9 @@ async def ways(scale: float) -> list[Figure]:
 
 
 def main() -> int:
-    loads: dict[str, Callable[[float], Any]] = {load.__name__: load for load in (isolation, together, weights, cost, callbacks, ways)}
+    loads: dict[str, Callable[[float], Any]] = {
+        load.__name__: load for load in (isolation, together, weights, cost, callbacks, hanging, shares, ways)
+    }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("what", choices=loads)
     parser.add_argument("--scale", type=float, default=1.0, help="times as many jobs or seconds")
