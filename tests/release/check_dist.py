@@ -50,4 +50,5 @@ def test_the_readme_works_after_an_install_without_a_compiler(package: Path, sai
     run(sys.executable, "-m", "venv", tmp_path)
     run(tmp_path / "bin/pip", "install", "--no-cache-dir", package, CC="no-compiler")
     assert said in run(tmp_path / "bin/wheelsched", "version")
-    run(sys.executable, "-m", "pytest", "tests/e2e/test_pages.py", "-k", "readme", PAGES_VENV=str(tmp_path))
+    # pytest empties its folder, and one inherited by PYTEST_ADDOPTS would hold this installation.
+    run(sys.executable, "-m", "pytest", "tests/e2e/test_pages.py", "-k", "readme", f"--basetemp={tmp_path}/tour", PAGES_VENV=str(tmp_path))
