@@ -2,7 +2,7 @@
 
 Jobs at random milliseconds, created two seconds ahead in small batches; idle workers wait for them by long poll, one job a claim.
 Lateness is the worker's wall clock when it has the answer, minus `fire_at` (the node is on the same machine), beside what the node
-itself reports at /metrics. It holds two fsyncs, one for the fire and one for the claim.
+itself reports at /metrics. It holds one fsync, which fire and claim share.
 """
 
 from __future__ import annotations

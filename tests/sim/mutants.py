@@ -44,7 +44,7 @@ from wheelsched.dispatch.timetable import Timetable
 from wheelsched.engine import streaks
 from wheelsched.engine.context import Context
 from wheelsched.model import keys
-from wheelsched.model.rows import JobState, decode_state, encode_row
+from wheelsched.model.rows import TIMER_BYTES, JobState, decode_state, encode_row
 from wheelsched.model.schedules import Course, Definition
 from wheelsched.model.states import LEASED
 from wheelsched.raft import Configuration, Entry, PreVoteRequest, Raft
@@ -197,7 +197,7 @@ def keeps_timers(self: Timers, group: int) -> None:
 
 def wakes_nobody(self: Dispatcher, group: int, lane: int, records: bytes, *, is_fired: bool = False) -> None:
     for key, batch in split_by_queue(records):
-        self.queues.by_number(key >> 2).make_ready(group, lane, key & 3, batch)
+        self.queues.by_number(key >> 2).make_ready(group, lane, key & 3, batch, len(batch) // TIMER_BYTES)
 
 
 def writes_other_rows(self: Applier, member: Any, txn: Any, entry: Any) -> Any:

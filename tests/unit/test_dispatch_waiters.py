@@ -241,3 +241,34 @@ async def test_a_drained_node_answers_every_waiter(node: DirectNode) -> None:
     assert await node.claim(wait_s=60) == []
     with pytest.raises(Unavailable):
         await node.create()
+
+
+async def test_a_job_whose_worker_waits_is_fired_and_claimed_in_one_entry(node: DirectNode) -> None:
+    await node.create(delay_s=1)
+    first, second = poll(node), poll(node)
+    await turns(3)
+    before = node.node.replicas.entry_count
+    await node.advance(s=1)
+    assert (len(await first), second.done(), node.node.replicas.entry_count - before) == (1, False, 1)
+    second.cancel()
+
+
+@pytest.mark.parametrize("after", range(8))
+@pytest.mark.parametrize("mishap", ["hangs up", "clock is set back"])
+async def test_a_head_start_that_comes_to_nothing_loses_no_job(node: DirectNode, mishap: str, after: int) -> None:
+    job = await node.create(delay_s=1)
+    waiting = poll(node)
+    await turns(3)
+    node.clock.advance(ms=1_000)
+    firing = asyncio.ensure_future(node.node.dispatcher.firing.turn())
+    await turns(after)
+    if mishap == "hangs up":
+        waiting.cancel()
+    else:
+        node.clock.step_wall(ms=-500)
+    await firing
+    await turns(20)
+    await node.advance(s=1)
+    (claimed,) = ([] if waiting.cancelled() else await waiting) + await node.claim(jobs_max=5)
+    assert (claimed.state.attempt, claimed.state.started_at_ms >= job.fire_at_ms) == (1, True)
+    await check_depth(node, "default")

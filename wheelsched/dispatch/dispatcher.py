@@ -15,6 +15,7 @@ from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import PARTITION_COUNT, group_of, schedule_partition
 from wheelsched.core.settings import SchedulerSettings
 from wheelsched.cron import ZoneData
+from wheelsched.dispatch import head_start
 from wheelsched.dispatch.audit import Audit
 from wheelsched.dispatch.backlog import Backlog
 from wheelsched.dispatch.callbacks import Callbacks
@@ -28,7 +29,7 @@ from wheelsched.dispatch.occurrences import Occurrences
 from wheelsched.dispatch.places import Places
 from wheelsched.dispatch.purging import Purging
 from wheelsched.dispatch.queues import QueueMemory, Queues
-from wheelsched.dispatch.timers import Special, Timers, pack
+from wheelsched.dispatch.timers import Due, Special, Timers, pack
 from wheelsched.dispatch.timetable import Timetable
 from wheelsched.model import keys
 from wheelsched.model.access import SYSTEM
@@ -152,6 +153,7 @@ class Dispatcher:
             clock,
             self.timers,
             replicas,
+            on_swept=self._on_swept,
             on_ready=self._on_fired,
             on_step_back=self._reload,
             on_named=self._hold_again,
@@ -486,10 +488,17 @@ class Dispatcher:
         """QUEUED jobs of a group, packed: into their ready queues, and to whoever waits for them."""
         for key, batch in split_by_queue(records):
             queue = self.queues.by_number(key >> 2 & QUEUE_NUMBER_MAX)
-            queue.make_ready(group, lane, shelf_of_word(key << 3), batch)
-            self.claims.serve_soon(queue)
+            waiting = head_start.still_waiting(batch, self._replicas.book) if is_fired else batch
+            queue.make_ready(group, lane, shelf_of_word(key << 3), waiting, len(batch) // TIMER_BYTES)
+            if waiting:
+                self.claims.serve_soon(queue)
             if is_fired and queue.tenant != SYSTEM:
                 self._metrics.jobs_fired += len(batch) // TIMER_BYTES
+
+    def _on_swept(self, swept: Sequence[Due]) -> None:
+        if self.claims.waiter_count and self.claims.is_open:
+            for queue in head_start.lay_out(swept, self._replicas.book, self.queues):
+                self.claims.serve(queue)
 
     def _on_fired(self, group: int, lane: int, records: bytes) -> None:
         self._ready(group, lane, records, is_fired=True)

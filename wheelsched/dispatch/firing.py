@@ -11,7 +11,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.limits import FLOW_TASKS_MAX
 from wheelsched.dispatch.flights import PATIENCE_S, Flights
 from wheelsched.dispatch.occurrences import OUTAGE_MS, Occurrences
-from wheelsched.dispatch.timers import Special, Timers
+from wheelsched.dispatch.timers import Due, Special, Timers
 from wheelsched.dispatch.waking import Waking
 from wheelsched.model.commands import Fire
 from wheelsched.model.rows import TIMER_BYTES, TIMER_KEY
@@ -36,7 +36,7 @@ class Firing:
     """Fires this node's groups. `on_ready(group, lane, packed records)` takes what has become QUEUED; `on_step_back()` is awaited when the
     wall clock was set back, and must load the wheels anew; `on_named(group, held)` is told which held jobs were named, and sets the
     timers again of those that are still held: a Fire whose stamp fell before their time does nothing. What schedules are to decide
-    goes to `occurrences`."""
+    goes to `occurrences`. `on_swept` is told of records just before their Fire is proposed."""
 
     def __init__(
         self,
@@ -44,6 +44,7 @@ class Firing:
         timers: Timers,
         replicas: RaftReplicas,
         *,
+        on_swept: Callable[[Sequence[Due]], None],
         on_ready: Callable[[int, int, bytes], None],
         on_step_back: Callable[[], Awaitable[None]],
         on_named: Callable[[int, Sequence[Special]], None],
@@ -52,6 +53,7 @@ class Firing:
         self._clock = clock
         self._timers = timers
         self._replicas = replicas
+        self._on_swept = on_swept
         self._on_ready = on_ready
         self._on_step_back = on_step_back
         self._on_named = on_named
@@ -145,6 +147,8 @@ class Firing:
                         self._flows.setdefault(due.group, deque()).append(special)
                     else:
                         self._unnamed.setdefault(due.group, []).append(special)
+            if found and not (self._unnamed or self._flows):
+                self._on_swept([due for due in found if due.group not in self._flights and self._pending.get(due.group)])
             self._name_flows()
             self._propose(now_ms)
             await self._flights.wait(patience_s)

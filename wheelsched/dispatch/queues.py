@@ -419,9 +419,8 @@ class QueueMemory:
         if self.settings.rate_per_s >= 0:
             self._tokens += 1  # nothing started
 
-    def make_ready(self, group: int, lane: int, shelf: int, records: bytes) -> None:
-        """Take records of a group's jobs that have become QUEUED."""
-        count = len(records) // TIMER_BYTES
+    def make_ready(self, group: int, lane: int, shelf: int, records: bytes, count: int) -> None:
+        """`count` jobs of a group have become QUEUED; `records` may lack those that the same entry takes on."""
         priority = shelf if shelf < CALLBACK_SHELF else shelf - CALLBACK_SHELF
         self.queued[priority] += count
         self._of_group(group)[priority] += count

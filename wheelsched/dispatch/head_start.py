@@ -1,0 +1,52 @@
+"""A job that falls due while its worker waits is claimed in the very entry that fires it: one wait for the log instead of two.
+
+The worker is served a *copy* of the job's record, just before the `Fire` is proposed. The record itself takes the usual way, and is left
+out only where the job has moved on by then. So a copy may come to nothing in any way (the worker hangs up, the clock is set back, the
+claim is ahead of its `Fire` and the log refuses it) without a job being lost or early.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from wheelsched.dispatch.queues import UNLIMITED, QueueMemory, Queues
+from wheelsched.dispatch.timers import Due
+from wheelsched.engine import Book
+from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, shelf_of
+
+# Records are looked at one by one here. Where more are due at once, the second wait is the least of what they wait for.
+_BYTES_MAX: Final = 16 * TIMER_BYTES
+
+
+def lay_out(swept: Sequence[Due], book: Book, queues: Queues) -> list[QueueMemory]:
+    """Put copies into those ready queues whose waiters take them all; returns these, to be served at once."""
+    if sum([len(due.records) for due in swept]) > _BYTES_MAX:
+        return []
+    by_queue: dict[QueueMemory, list[tuple[JobState, bytes]]] = {}
+    for due in swept:
+        for record in TIMER.iter_unpack(due.records):
+            page = book.by_serial.get(record[1])
+            if page is None or page.state.run is not None:
+                return []  # its schedule may have a cap; and the others must not overtake it
+            if not page.state.callback:
+                by_queue.setdefault(queues.ensure(page.state.tenant, page.state.queue), []).append((page.state, TIMER.pack(*record)))
+    free = [queue for queue, jobs in by_queue.items() if len(jobs) <= queue.places and queue.may_take() == UNLIMITED]
+    for queue in free:
+        for state, copy in by_queue[queue]:
+            queue.let_back(state.lane, shelf_of(state), copy)
+    return free
+
+
+def still_waiting(records: bytes, book: Book) -> bytes:
+    """Records that were fired, without those of jobs that had their head start."""
+    if len(records) > _BYTES_MAX:
+        return records
+    pages = book.by_serial
+    return b"".join(
+        [
+            TIMER.pack(*record)
+            for record in TIMER.iter_unpack(records)
+            if record[1] not in pages or pages[record[1]].state.version == record[2]
+        ]
+    )
