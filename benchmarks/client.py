@@ -14,7 +14,7 @@ import ssl
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final, TypeVar
@@ -497,10 +497,23 @@ async def sample(port: int, rss_bytes: Callable[[], int], watch: Watch, *, inter
 async def watched(port: int, rss_bytes: Callable[[], int], *, interval_s: float = 0.25) -> AsyncIterator[Watch]:
     """`sample` beside the body of a `with`."""
     watch = Watch()
-    task = asyncio.create_task(sample(port, rss_bytes, watch, interval_s=interval_s))
-    try:
+    async with meanwhile(sample(port, rss_bytes, watch, interval_s=interval_s)):
         yield watch
-    finally:
-        task.cancel()
-        with suppress(asyncio.CancelledError):
-            await task
+
+
+@asynccontextmanager
+async def meanwhile(*loops: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
+    """These run beside the body of a `with`."""
+    async with asyncio.TaskGroup() as tasks:
+        running = [tasks.create_task(each) for each in loops]
+        yield
+        for task in running:
+            task.cancel()
+
+
+async def poll(port: int, path: str, every_s: float, *, after_s: float = 0) -> None:
+    """Ask again and again, until cancelled."""
+    async with connections(port, 1) as (line,):
+        await asyncio.sleep(after_s)
+        while True:
+            await asyncio.gather(line.ask(get(path)), asyncio.sleep(every_s))

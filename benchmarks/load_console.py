@@ -12,11 +12,13 @@ import json
 import sys
 import time
 from collections.abc import Coroutine
+from contextlib import AbstractAsyncContextManager
+from statistics import median
 from typing import Any
 
-from benchmarks.client import Connection, connections, get, post, run_loop
-from benchmarks.common import BenchmarkFailed, Figure, Node, percentile, report, running_node
-from benchmarks.load_no_workers import MORE_MS_MAX, Live
+from benchmarks.client import Connection, connections, get, meanwhile, poll, post, run_loop
+from benchmarks.common import BenchmarkFailed, Figure, Node, report, running_node
+from benchmarks.load_lateness import ROUNDS, felt
 
 TABS = 50
 POLLED = ("/v1/overview", "/v1/queues?order=trouble")
@@ -69,23 +71,24 @@ async def cancel(line: Connection, expected: int, *, dry_run: bool) -> None:
         raise BenchmarkFailed(f"{count} jobs, not {expected}")
 
 
-async def tab(line: Connection, number: int) -> None:
-    await asyncio.sleep(2 * number / TABS)
-    while True:
-        await asyncio.gather(line.ask(get(POLLED[number % 2])), asyncio.sleep(2))
+def tabs(node: Node) -> AbstractAsyncContextManager[None]:
+    return meanwhile(*(poll(node.port, POLLED[number % 2], 2, after_s=2 * number / TABS) for number in range(TABS)))
 
 
-async def with_tabs(node: Node, count: int, seconds: float) -> tuple[float, float]:
-    """(per cent of a core of a node that has nothing else to do; then p99 of precise jobs' lateness in ms)."""
-    async with connections(node.port, count) as lines:
-        tabs = [asyncio.ensure_future(tab(line, number)) for number, line in enumerate(lines)]
-        before_s = node.cpu_s()
-        await asyncio.sleep(seconds)
-        used_s = node.cpu_s() - before_s
-        late_ms, _ = await Live(node, 100).phase(seconds / 2)
-        for each in tabs:
-            each.cancel()
-    return 100 * used_s / seconds, percentile(late_ms, 0.99)
+async def core_percent(node: Node, seconds: float) -> float:
+    before_s = node.cpu_s()
+    await asyncio.sleep(seconds)
+    return 100 * (node.cpu_s() - before_s) / seconds
+
+
+async def cost_of_tabs(node: Node, seconds: float) -> Figure:
+    """In turns, for RocksDB compacts now and then."""
+    more = []
+    for _ in range(ROUNDS):
+        idle = await core_percent(node, seconds / ROUNDS)
+        async with tabs(node):
+            more.append(await core_percent(node, seconds / ROUNDS) - idle)
+    return Figure(f"CPU for {TABS} tabs", median(more), "% of a core", 2, f"rounds: {min(more):.1f} to {max(more):.1f}")
 
 
 async def measure(node: Node, jobs: int, queues: int, seconds: float) -> list[Figure]:
@@ -98,20 +101,14 @@ async def measure(node: Node, jobs: int, queues: int, seconds: float) -> list[Fi
         wrong = jobs // 25 // queues * queues
         figures += await timed(f"count {wrong:,} by label", cancel(line, wrong, dry_run=True), probe, None)
         figures += await timed("cancel them", cancel(line, wrong, dry_run=False), probe, None)
-    (idle, idle_p99), (busy, busy_p99) = await with_tabs(node, 0, seconds), await with_tabs(node, TABS, seconds)
-    return [
-        *figures,
-        Figure(f"CPU for {TABS} tabs", busy - idle, "% of a core", 2),
-        Figure("lateness without them, p99", idle_p99, "ms"),
-        Figure("lateness with them, p99", busy_p99, "ms", idle_p99 + MORE_MS_MAX),
-    ]
+    return [*figures, await cost_of_tabs(node, seconds), *await felt(node, f"{TABS} tabs", lambda: tabs(node), seconds)]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="What the console's calls cost a full node.")
     parser.add_argument("--jobs", type=int, default=1_000_000, help="that wait; 50 to 1,000 a queue (1,000,000)")
     parser.add_argument("--queues", type=int, default=1_000, help="(1,000)")
-    parser.add_argument("--seconds", type=float, default=10.0, help="over which CPU is measured, without tabs and with them (10)")
+    parser.add_argument("--seconds", type=float, default=20.0, help="without tabs and with them, for CPU and again for lateness (20)")
     parser.add_argument("--check", action="store_true", help="exit 1 where a bound is broken")
     arguments = parser.parse_args()
     with running_node() as node:

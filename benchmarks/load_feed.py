@@ -11,15 +11,16 @@ import argparse
 import asyncio
 import sys
 import time
-from contextlib import nullcontext
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, nullcontext
 from statistics import median
 from unittest.mock import patch
 
 from benchmarks import load_lateness
 from benchmarks.client import connections, drain, pump, repeated, run_loop, same_batch
-from benchmarks.common import Figure, report, running_node, temporary_directory
+from benchmarks.common import Figure, Node, report, running_node, temporary_directory
 from wheelsched.api import serve
-from wheelsched.client import Client
+from wheelsched.client import AsyncClient
 from wheelsched.core.settings import NodeSettings, Settings
 from wheelsched.node import open_node
 from wheelsched.runtime.logs import setup_logs
@@ -52,12 +53,17 @@ async def cost(jobs: int) -> list[Figure]:
     ]
 
 
-def lateness_p99_ms(sinks: int, seconds: float) -> float:
-    with running_node() as node, Client(node.url) as client:
-        for number in range(sinks):
-            client.sinks.put(f"dead-{number}", "http://127.0.0.1:1/")
-        figures = run_loop(load_lateness.measure(node, rate=200, seconds=seconds, workers=32))
-    return next(figure.value for figure in figures if figure.name.endswith("worker, p99"))
+@asynccontextmanager
+async def dead_sinks(node: Node, count: int) -> AsyncIterator[None]:
+    """Their first seconds, in which they are called most often."""
+    async with AsyncClient(node.url) as client:
+        for number in range(count):
+            await client.sinks.put(f"dead-{number}", "http://127.0.0.1:1/")
+        await load_lateness.lateness_ms(node, 1, ahead_ms=0)  # the node finds out that they are dead
+        yield
+        for number in range(count):
+            await client.sinks.delete(f"dead-{number}")
+        await asyncio.sleep(2)  # their rows go
 
 
 def main() -> int:
@@ -69,8 +75,9 @@ def main() -> int:
     arguments = parser.parse_args()
     setup_logs(level="warning", format="text")
     figures = run_loop(cost(arguments.jobs))
-    alone, beside = (lateness_p99_ms(sinks, arguments.seconds) for sinks in (0, arguments.sinks))
-    figures += [Figure("lateness, p99", alone, "ms"), Figure(f"beside {arguments.sinks} dead sinks", beside, "ms", 1.5 * alone)]
+    with running_node() as node:
+        name = f"{arguments.sinks} dead sinks"
+        figures += run_loop(load_lateness.felt(node, name, lambda: dead_sinks(node, arguments.sinks), arguments.seconds))
     return report("the event feed", figures, check=arguments.check)
 
 

@@ -9,38 +9,38 @@ from __future__ import annotations
 import argparse
 import asyncio
 import sys
-from typing import Any
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 from benchmarks import load_lateness
 from benchmarks.client import now_ms, run_loop
-from benchmarks.common import BenchmarkFailed, Figure, Node, report, running_node
+from benchmarks.common import BenchmarkFailed, Figure, Node, percentile, report, running_node
 from wheelsched.client import AsyncClient, NewJob
 from wheelsched.core.instants import format_instant
 from wheelsched.core.limits import FLOW_TASKS_MAX
 
 
-async def _lateness_ms(node: Node, seconds: float) -> Any:
-    figures = await load_lateness.measure(node, rate=200, seconds=seconds, workers=32)
-    return next(figure.value for figure in figures if figure.name == "lateness at the worker, p99")
+@asynccontextmanager
+async def running_flows(client: AsyncClient, count: int) -> AsyncIterator[None]:
+    flows = await client.jobs.create_many([NewJob("flows", tasks={"first": {}, "second": {"after": ["first"]}})] * count)
+    yield
+    await asyncio.gather(*(client.jobs.cancel(flow.job_id) for flow in flows))
 
 
 async def measure(node: Node, *, running: int, wide: int, seconds: float) -> list[Figure]:
     async with AsyncClient(f"http://127.0.0.1:{node.port}") as client:
-        alone = await _lateness_ms(node, seconds)
-        await client.jobs.create_many([NewJob("flows", tasks={"first": {}, "second": {"after": ["first"]}})] * running)
-        beside = await _lateness_ms(node, seconds)
+        figures = await load_lateness.felt(node, f"{running} running flows", lambda: running_flows(client, running), seconds)
         due_ms = round(now_ms() + load_lateness.AHEAD_MS) + 1_000 + 30 * wide
         tasks = {f"t{number}": {"queue": "wide"} for number in range(FLOW_TASKS_MAX)}
         await client.jobs.create_many([NewJob("wide-flows", tasks=tasks, run_at=format_instant(due_ms))] * wide)
         await asyncio.sleep((due_ms - load_lateness.AHEAD_MS - now_ms()) / 1000)
-        meanwhile = await _lateness_ms(node, 1)
+        meanwhile = percentile(await load_lateness.lateness_ms(node, 1), 0.99)
         await asyncio.sleep(1 + wide / 30)
         starts = [flow.started_at.timestamp() async for flow in client.jobs.iterate(queue="wide-flows") if flow.started_at]
     if len(starts) != wide:
         raise BenchmarkFailed(f"{len(starts)} of {wide} flows have started")
     return [
-        Figure("lateness p99, alone", alone, "ms"),
-        Figure(f"lateness p99, beside {running} running flows", beside, "ms", 50.0),
+        *figures,
         Figure(f"lateness p99, while {wide} flows of {FLOW_TASKS_MAX} tasks start", meanwhile, "ms", 100.0),
         Figure("the last of those started after", max(starts) * 1000 - due_ms, "ms"),
     ]

@@ -10,70 +10,34 @@ import argparse
 import asyncio
 import sys
 
-from benchmarks.client import (
-    Claimed,
-    Connection,
-    Watch,
-    Worked,
-    connections,
-    instant_ms,
-    metric,
-    now_ms,
-    pump,
-    repeated,
-    run_loop,
-    spread_batches,
-    stop_when,
-    watched,
-    work,
-)
+from benchmarks.client import Connection, Watch, connections, metric, now_ms, pump, repeated, run_loop, spread_batches, watched
 from benchmarks.common import BenchmarkFailed, Figure, Node, percentile, report, running_node
-from benchmarks.load_lateness import AHEAD_MS, create_ahead
+from benchmarks.load_lateness import AHEAD_MS, lateness_ms
 
 BATCH = 1_000
 LINES = 8
 WORKERS = 16
-CREATES_PER_S = 9_000  # what a busy machine manages; being early costs only waiting
+CREATES_PER_S = 15_000  # what a busy machine manages; being early costs only waiting
 # "Unchanged" on a machine with two cores: what one more fsync in its slowest per cent costs.
 MORE_MS_MAX = 20.0
 
 
-class Live:
-    """The other queue: jobs at a steady rate and workers for them, for as long as a phase lasts."""
-
-    def __init__(self, node: Node, rate: float) -> None:
-        self._node, self._rate = node, rate
-
-    async def phase(self, seconds: float) -> tuple[list[float], Watch]:
-        """(lateness of each job in ms, what was seen of the node)."""
-        late_ms: list[float] = []
-        worked = Worked()
-
-        def on_jobs(jobs: list[Claimed]) -> None:
-            late_ms.extend(now_ms() - instant_ms(job.fire_at) for job in jobs)
-
-        async with connections(self._node.port, WORKERS + 1) as lines, watched(self._node.port, self._node.rss_bytes) as watch:
-            creating = lines.pop()
-            async with asyncio.timeout(seconds * 4 + 120), asyncio.TaskGroup() as tasks:
-                working = [tasks.create_task(work(line, "live", worked, jobs_max=1, wait_s=20.0, on_jobs=on_jobs)) for line in lines]
-                created = await create_ahead(creating, "live", rate=self._rate, seconds=seconds)
-                await stop_when(working, lambda: worked.jobs >= created)
-        return late_ms, watch
-
-
 async def measure(node: Node, *, jobs: int, rate: float, seconds: float, rss_mib_max: float) -> list[Figure]:
-    live = Live(node, rate)
-    before, _ = await live.phase(seconds)
+    async def phase() -> tuple[list[float], Watch]:
+        async with watched(node.port, node.rss_bytes) as watch:
+            return await lateness_ms(node, seconds, rate=rate, workers=WORKERS), watch
+
+    before, _ = await phase()
     async with connections(node.port, LINES) as lines:
         fired = await metric(lines[0], "wheelsched_jobs_fired_total")
         due_ms = await _neglect(lines, jobs)
     await asyncio.sleep(max(due_ms - AHEAD_MS - 1_000 - now_ms(), 0) / 1000)
     rss_before = node.rss_bytes()
-    during, watch = await live.phase(seconds)
+    during, watch = await phase()
     # A connection of its own: the node closes those that were idle while the jobs came due.
     async with connections(node.port, 1) as (line,):
         fired = await metric(line, "wheelsched_jobs_fired_total") - fired
-    after, watch_after = await live.phase(seconds)
+    after, watch_after = await phase()
     if fired < jobs:
         raise BenchmarkFailed(f"{fired:g} of {jobs} jobs came due within the phase; make it longer with --seconds")
     p99 = percentile(before, 0.99)

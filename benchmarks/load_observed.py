@@ -1,4 +1,4 @@
-"""What being watched costs: `python -m benchmarks.load_observed [--seconds 5] [--rounds 5] [--check]`.
+"""What being watched costs: `python -m benchmarks.load_observed [--seconds 20] [--rounds 25] [--check]`.
 
 Scrapes: lateness of precise jobs beside 1,000 queues, with a scrape every second and with none. Traces: whole lives of jobs (a single
 create, claim, completion) on nodes without the extra, with it switched off, and exporting 1 %; every create has a `traceparent`, one in
@@ -19,33 +19,21 @@ from unittest.mock import patch
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from benchmarks import load_lateness
-from benchmarks.client import Connection, Worked, a_job, batch_request, connections, post, run_loop, stop_when, work
+from benchmarks.client import Connection, Worked, a_job, batch_request, connections, meanwhile, poll, post, run_loop, stop_when, work
 from benchmarks.common import BenchmarkFailed, Figure, Node, report, running_node, temporary_directory
+from benchmarks.load_lateness import felt
 
 
-async def late_ms(node: Node, seconds: float, *, is_scraped: bool) -> float:
-    measuring = asyncio.ensure_future(load_lateness.measure(node, rate=200, seconds=seconds, workers=32))
-    while is_scraped and not measuring.done():
-        await asyncio.gather(asyncio.to_thread(node.get, "/metrics"), asyncio.wait({measuring}, timeout=1))
-    return next(figure.value for figure in await measuring if figure.name.endswith("worker, p99"))
-
-
-async def scrapes(seconds: float, rounds: int) -> list[Figure]:
+async def scrapes(seconds: float) -> list[Figure]:
     with running_node() as node:
         async with connections(node.port, 1) as (line,):
             await line.ask(batch_request(a_job(f"q{number}", number) for number in range(1_000)))
-        found = [[await late_ms(node, seconds, is_scraped=is_scraped) for is_scraped in (False, True)] for _ in range(rounds)]
+        figures = await felt(node, "a scrape a second", lambda: meanwhile(poll(node.port, "/metrics", 1)), seconds)
         began_s = node.cpu_s()
         for _ in range(10):
             node.get("/metrics")
         cpu_ms = (node.cpu_s() - began_s) * 100
-    quiet, scraped = zip(*found, strict=True)
-    return [
-        Figure("p99 of lateness, no scrape", median(quiet), "ms", note=f"{min(quiet):.1f} to {max(quiet):.1f}"),
-        Figure("p99 of lateness, a scrape a second", median(scraped), "ms", max(quiet) + 5, "a slice more than the worst without"),
-        Figure("CPU of a scrape", cpu_ms, "ms"),
-    ]
+    return [*figures, Figure("CPU of a scrape", cpu_ms, "ms")]
 
 
 async def cpu_us(node: Node, count: int) -> float:
@@ -93,12 +81,12 @@ async def traces(count: int, rounds: int) -> list[Figure]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="What scrapes and traces cost.")
-    parser.add_argument("--seconds", type=float, default=5.0, help="of each round with and without scrapes (5)")
-    parser.add_argument("--jobs", type=int, default=8_000, help="of each round with and without traces (8,000)")
-    parser.add_argument("--rounds", type=int, default=5, help="(5)")
+    parser.add_argument("--seconds", type=float, default=20.0, help="with scrapes, and without (20)")
+    parser.add_argument("--jobs", type=int, default=1_500, help="of each round with and without traces (1,500)")
+    parser.add_argument("--rounds", type=int, default=25, help="of these (25)")
     parser.add_argument("--check", action="store_true", help="exit 1 where a bound is broken")
     given = parser.parse_args()
-    figures = run_loop(scrapes(given.seconds, given.rounds)) + run_loop(traces(given.jobs, given.rounds))
+    figures = run_loop(scrapes(given.seconds)) + run_loop(traces(given.jobs, given.rounds))
     return report("scrapes of 1,000 queues, and traces", figures, check=given.check)
 
 

@@ -3,6 +3,7 @@
 isolation  A creates, leaves due, then drains 1,000,000 jobs over 150 connections: how late B's 100 precise jobs a second are
 together   the same with B's queue in tenant A, where no turns protect it; a tenth of the jobs
 weights    two tenants of weights 1 and 3 flood a node with creates: their shares
+turns      what turns cost a tenant that is alone
 cost       creates with tokens, limits and two tenants, and with TLS too, against none of it; medians of five in turns
 callbacks  50,000 due at once, to 20 ports of a receiver that answers after 300 ms, beside B's precise jobs
 hanging    A's callbacks go to one endpoint, 50 hosts and 1,000 names that hang: how late 10 a second of A and of B reach a fast one
@@ -15,6 +16,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import os
 import random
 import ssl
 import sys
@@ -25,12 +27,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
 from typing import Any, Final
+from unittest.mock import patch
 
 from standardwebhooks import Webhook
 
 from benchmarks import client
 from benchmarks.client import Claimed, Connection, Worked, a_job, batch_request, now_ms, post, pump, repeated
-from benchmarks.common import BenchmarkFailed, Figure, percentile, process_cpu_s, report, temporary_directory
+from benchmarks.common import BenchmarkFailed, Figure, percentile, process_cpu_s, report, running_node, temporary_directory
 from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.process import NodeProcess
@@ -58,7 +61,7 @@ NEVER_REACHED: Final = {"creates_per_s": 10**6, "max_concurrency": 10**6, "max_p
 class Service:
     """Nodes, and the header by which each tenant calls them; the operator's has no name."""
 
-    nodes: list[NodeProcess]
+    nodes: list[Any]
     stack: AsyncExitStack
     tls: ssl.SSLContext | None
     headers: dict[str, str]
@@ -253,18 +256,42 @@ async def weights(scale: float) -> list[Figure]:
     return [Figure("share of weight 1, off a quarter by", abs(share * 4 - 1) * 100, "%", 5, f"{done['a']:,} : {done['b']:,} batches")]
 
 
+async def side_by_side(callers: list[tuple[Service, list[Connection]]], request: bytes, count: int) -> list[tuple[float, float]]:
+    """Of each: calls a second, us of CPU a call. They take ten turns, for the machine's speed changes from second to second."""
+    took_s, before_s = [0.0] * len(callers), [service.cpu_s()[0] for service, _ in callers]
+    for place, (_, lines) in [*enumerate(callers)] * 10:
+        took_s[place] += (await pump(lines, repeated([request], count // 10), seconds_max=SECONDS_MAX)).seconds
+    used_s = [service.cpu_s()[0] - before for (service, _), before in zip(callers, before_s, strict=True)]
+    return [(count / took, used / count * 1e6) for took, used in zip(took_s, used_s, strict=True)]
+
+
+async def turns(scale: float) -> list[Figure]:
+    """No setting switches them off: the other node is started with room for everything."""
+    request, figures = client.same_batch("flood", size=BATCH, delay_s=3_600), []
+    async with AsyncExitStack() as stack:
+        folder = stack.enter_context(temporary_directory())
+        (folder / "sitecustomize.py").write_text("from wheelsched.api.turns import Turns; Turns._has_room = lambda *_: True")
+        services = []
+        for variables in ({}, {"PYTHONPATH": str(folder)}):
+            with patch.dict(os.environ, variables):
+                services.append(Service([stack.enter_context(running_node())], stack, None, {"a": ""}))
+        for width in (16, 64):
+            callers = [(service, await service.lines("a", width)) for service in services]
+            runs = [await side_by_side(callers, request, round(width * 20 * scale)) for _ in range(5)]
+            lost = median(1 - rate / free_rate for (rate, _), (free_rate, _) in runs)
+            figures.append(Figure(f"{width} connections: rate lost to turns", lost * 100, "%", 5))
+    return figures
+
+
 async def cost(scale: float) -> list[Figure]:
     job, figures = a_job("q", 0, delay_s=3_600), []
     async with serving() as off, serving(tokens=True) as on, serving(tokens=True, tls=True) as secure:
         for name, request, calls, width in (("single", post("/v1/jobs", job), 10_000, 64), ("batch", batch_request([job] * BATCH), 400, 8)):
-            count = round(calls * scale)
-            runs: list[list[tuple[float, float]]] = [[], [], []]  # calls a second, us a call
-            for _ in range(5):
-                for service, tenants, of_service in zip((off, on, secure), (("", ""), "ab", "ab"), runs, strict=True):
-                    lines = [line for tenant in tenants for line in await service.lines(tenant, width // 2)]
-                    before_s = service.cpu_s()[0]
-                    pumped = await pump(lines, repeated([request], count), seconds_max=SECONDS_MAX)
-                    of_service.append((count / pumped.seconds, (service.cpu_s()[0] - before_s) / count * 1e6))
+            callers = [
+                (service, [line for tenant in tenants for line in await service.lines(tenant, width // 2)])
+                for service, tenants in ((off, ("", "")), (on, "ab"), (secure, "ab"))
+            ]
+            runs = zip(*[await side_by_side(callers, request, round(calls * scale)) for _ in range(5)], strict=True)
             (off_rate, off_us), (on_rate, on_us), (_, secure_us) = (map(median, zip(*each, strict=True)) for each in runs)
             note = f"{on_rate:,.0f} against {off_rate:,.0f} calls/s; {on_us:,.0f} against {off_us:,.0f} us of CPU"
             figures.append(Figure(f"{name}: rate lost to tokens and limits", (1 - on_rate / off_rate) * 100, "%", 5, note))
@@ -371,7 +398,7 @@ async def ways(scale: float) -> list[Figure]:
 
 def main() -> int:
     loads: dict[str, Callable[[float], Any]] = {
-        load.__name__: load for load in (isolation, together, weights, cost, callbacks, hanging, shares, ways)
+        load.__name__: load for load in (isolation, together, weights, turns, cost, callbacks, hanging, shares, ways)
     }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("what", choices=loads)
