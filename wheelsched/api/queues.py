@@ -65,8 +65,8 @@ async def _places(node: Node, request: Request, prefix: str, order: str) -> list
     names = list(filter(request.may_name, await node.queues.names(request.tenant, prefix=prefix)))
     if order == "name":
         return names
-    ranks = {trouble.queue: "%d %020d" % trouble.rank()[:2] for trouble in reversed(await node.queues.trouble(request.tenant))}  # noqa: UP031
-    return sorted(f"{ranks.get(name, 'well')} {name}" for name in names)
+    worst = {trouble.queue: trouble for trouble in reversed(await node.queues.trouble(request.tenant))}
+    return sorted(["%d %020d %s" % worst[name].rank() if name in worst else f"well {name}" for name in names])  # noqa: UP031
 
 
 async def get(node: Node, request: Request) -> Response:

@@ -63,6 +63,7 @@ Ready = tuple[list[tuple[JobState, QueueMemory]], list[tuple[JobState, QueueMemo
 _CANCEL_REQUESTED, _DEAD, _DISCARDED = int(Status.CANCEL_REQUESTED), int(Status.DEAD), int(Status.DISCARDED)
 _LEASED = (int(Status.RUNNING), int(Status.CANCEL_REQUESTED))
 _QUEUED = Status.QUEUED
+_CELLS = {status: slice(status * 3, status * 3 + 3) for status in Status if status < Status.DISCARDED}
 _LEASE_EXPIRED, _SUCCEEDED = int(Outcome.LEASE_EXPIRED), int(Outcome.SUCCEEDED)
 _FAILURES = frozenset({Outcome.RETRYABLE_FAILURE, Outcome.FATAL_FAILURE, Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT})
 
@@ -635,18 +636,16 @@ class Dispatcher:
     def depth(self, queue: QueueMemory) -> dict[Status, tuple[int, int, int]]:
         """Jobs by seen status and priority. QUEUED is what the ready queues hold, the rest of the waiting ones is SCHEDULED."""
         cells = queue.cells
-        rows = {status: [cells[status * 3 + priority] for priority in range(3)] for status in Status if status < Status.DISCARDED}
+        rows = {status: cells[part] for status, part in _CELLS.items()}
+        scheduled, queued, retrying = rows[Status.SCHEDULED], rows[_QUEUED], rows[Status.RETRYING]
         for (status, priority), count in queue.flows.items():
             rows[status][priority] += count
-            rows[Status.SCHEDULED][priority] -= count
-        for priority in range(3):
-            waiting = rows[Status.SCHEDULED][priority] + rows[Status.RETRYING][priority]
-            retrying = queue.retrying[priority]
+            scheduled[priority] -= count
+        for priority, not_due in enumerate(queue.retrying):
+            waiting = scheduled[priority] + retrying[priority] - not_due
             # Between a Fire and its sweep, and while a lane is read anew, fewer are counted than have become due.
-            queued = min(max(queue.queued[priority], 0), waiting - retrying)
-            rows[Status.QUEUED][priority] = queued
-            rows[Status.RETRYING][priority] = retrying
-            rows[Status.SCHEDULED][priority] = waiting - retrying - queued
+            queued[priority] = min(max(queue.queued[priority], 0), waiting)
+            scheduled[priority], retrying[priority] = waiting - queued[priority], not_due
         return {status: (row[0], row[1], row[2]) for status, row in rows.items()}
 
     # The virtual clock.

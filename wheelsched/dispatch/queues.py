@@ -191,14 +191,20 @@ class QueueMemory:
     @property
     def running(self) -> int:
         """Leased jobs, RUNNING or CANCEL_REQUESTED."""
-        return sum(self.cells[6:9]) + sum(self.cells[12:15])
+        cells = self.cells
+        return cells[6] + cells[7] + cells[8] + cells[12] + cells[13] + cells[14]
+
+    @property
+    def cancelling(self) -> int:
+        """Jobs and flows that are seen CANCEL_REQUESTED."""
+        return sum(self.cells[12:15]) + sum([count for (status, _), count in self.flows.items() if status is Status.CANCEL_REQUESTED])
 
     def sums(self) -> tuple[int, int, int, int, int]:
         """Jobs that are seen (SCHEDULED, QUEUED, running, RETRYING, DEAD): `Dispatcher.depth` at a tenth of its cost."""
         cells, retrying, flows = self.cells, sum(self.retrying), sum(self.flows.values())
-        waiting = sum(cells[0:3]) + sum(cells[9:12]) - retrying - flows
+        waiting = cells[0] + cells[1] + cells[2] + cells[9] + cells[10] + cells[11] - retrying - flows
         queued = min(max(sum(self.queued), 0), waiting)
-        return waiting - queued, queued, self.running + flows, retrying, sum(cells[18:21])
+        return waiting - queued, queued, self.running + flows, retrying, cells[18] + cells[19] + cells[20]
 
     def ready_queue(self, lane: int, shelf: int) -> ReadyQueue:
         """`shelf` as of `model.rows.shelf_of`."""

@@ -127,7 +127,7 @@ class Gauges:
 
     def _of_jobs(self, queue: QueueMemory, labels: Labels) -> Iterator[tuple[str, tuple[str, ...], float]]:
         scheduled, queued, running, retrying, dead = queue.sums()
-        cancelling = sum(self._dispatcher.depth(queue)[Status.CANCEL_REQUESTED]) if running else 0
+        cancelling = queue.cancelling if running else 0
         for status, count in zip(_UNFINISHED, (scheduled, queued, running - cancelling, retrying, cancelling), strict=True):
             yield "queue_depth", (*labels, status), count
         yield "dead_letters", labels, dead

@@ -142,8 +142,9 @@ class Access:
         Raises `Unauthenticated`, `Forbidden`, `NotFound`, or `Unavailable` where nobody can say whether a token is one.
         """
         caller = ANYBODY
-        if not self.is_open and route.scope is not None and not (route.level is Level.NODE and self._tells_anybody):
-            caller = await self._caller(self._token(headers))
+        if not self.is_open and route.scope is not None and not (self._tells_anybody and route.level is Level.NODE):
+            token = self._token(headers)
+            caller = self._caller(token) or await self.log_in(token)
         named = headers.get(_TENANT)
         # The same call by the same caller, as nearly all are: what was found right then is.
         admitted = caller.admitted.get(id(route)) if named is None else None
@@ -156,7 +157,11 @@ class Access:
 
     async def log_in(self, token: str) -> Principal:
         """Whose token it is. Raises as `admit` does."""
-        return await self._caller(token)
+        if self._caller(token) is None:
+            await self.catch_up()
+        if (caller := self._caller(token)) is None:
+            raise Unauthenticated(_NO_TOKEN)
+        return caller
 
     def _token(self, headers: Mapping[str, str]) -> str:
         text = headers.get(_AUTHORIZATION, "")
@@ -169,16 +174,10 @@ class Access:
                     return unquote(value)
         raise Unauthenticated(_NO_TOKEN)
 
-    async def _caller(self, token: str) -> Principal:
-        digest = sha256(token.encode("utf-8", "surrogateescape")).digest()
+    def _caller(self, token: str) -> Principal | None:
         now_ms = self._clock.wall_ms()
-        caller = self._find(digest, now_ms)
-        if caller is None:
-            await self.catch_up()
-            caller = self._find(digest, now_ms)
-            if caller is None:
-                raise Unauthenticated(_NO_TOKEN)
-        if now_ms >= caller.used_until_ms:
+        caller = self._find(sha256(token.encode("utf-8", "surrogateescape")).digest(), now_ms)
+        if caller is not None and now_ms >= caller.used_until_ms:
             self._note_use(caller, now_ms)
         return caller
 

@@ -68,12 +68,13 @@ class _Asked:
 
 
 class _Count:
-    """What a tenant had when it was counted last. `asking`: for the next count, since `asked_at_s`."""
+    """What a tenant had when it was counted last. `asking`: for the next count, since `asked_at_s`. `passes_until_s`: it was
+    found under the limits, and is not looked at again before."""
 
-    __slots__ = ("asked_at_s", "asking", "stock")
+    __slots__ = ("asked_at_s", "asking", "passes_until_s", "stock")
 
     def __init__(self) -> None:
-        self.asked_at_s = -COUNT_S
+        self.asked_at_s = self.passes_until_s = -COUNT_S
         self.asking: asyncio.Task[None] | None = None
         self.stock = Stock()
 
@@ -86,6 +87,7 @@ class Quotas:
         self._limits_of = access.settings_of
         self._dispatcher = dispatcher
         self._group_count = leaders.group_count
+        self._now_s = asyncio.get_running_loop().time  # real, also where a node's clock is virtual: these limits are about calls
         self._buckets: dict[str, _Bucket] = {}
         self._counts: dict[str, _Count] = {}
         self._asked: list[_Asked] = []
@@ -131,7 +133,9 @@ class Quotas:
         row = self._limits_of(tenant)
         if row is not None:
             if row.max_pending >= 0 or row.max_stored_bytes >= 0:
-                _check_stock(tenant, row, await self._stock(tenant))
+                counted = self._counts.get(tenant)
+                if counted is None or self._now_s() >= counted.passes_until_s:
+                    await self._check_count(tenant, row)
             if row.creates_per_s == 0:
                 detail = f"tenant {tenant} may create no jobs now (creates_per_s is 0)"
                 raise QuotaExceeded(detail, quota="creates_per_s", retry_after_s=RETRY_AFTER_S)
@@ -158,17 +162,19 @@ class Quotas:
             quota="max_due_per_minute",
         )
 
-    async def _stock(self, tenant: str) -> Stock:
+    async def _check_count(self, tenant: str, row: TenantRow) -> None:
         count = self._counts.get(tenant)
         if count is None:
             count = self._counts[tenant] = _Count()
-        now_s = _now_s()
+        now_s = self._now_s()
         if count.asking is None and now_s >= count.asked_at_s + COUNT_S and self._tasks is not None:
             count.asked_at_s, count.asking = now_s, self._tasks.create_task(self._count(tenant, count), name="count a tenant's jobs")
         # An answer that comes later is still taken: under a flood, when the limit matters, all of them may be slow.
         if count.asking is not None and (left_s := count.asked_at_s + ANSWER_MS / 1_000 - now_s) > 0:
             await asyncio.wait({count.asking}, timeout=left_s)
-        return count.stock
+        _check_stock(tenant, row, count.stock)
+        if count.asking is None:
+            count.passes_until_s = count.asked_at_s + COUNT_S
 
     async def _count(self, tenant: str, count: _Count) -> None:
         with suppress(WheelschedError):
@@ -176,7 +182,7 @@ class Quotas:
         count.asking = None
 
     async def _take(self, tenant: str, count: int) -> float:
-        leader = self._leaders.leader_of(META_GROUP)
+        leader = self._leaders.leader_of(META_GROUP) if self._leaders.peers() else None
         if leader is None or leader == self._leaders.own_id:
             return self._take_from(tenant, count)
         asked = _Asked(tenant, count)
@@ -207,8 +213,8 @@ class Quotas:
             return 0.0  # a setting that came to the other node first, or leaves it last
         bucket = self._buckets.get(tenant)
         if bucket is None:
-            bucket = self._buckets[tenant] = _Bucket(row.creates_per_s, _now_s())
-        return bucket.take(row.creates_per_s, count, _now_s())
+            bucket = self._buckets[tenant] = _Bucket(row.creates_per_s, self._now_s())
+        return bucket.take(row.creates_per_s, count, self._now_s())
 
 
 def _check_stock(tenant: str, row: TenantRow, stock: Stock) -> None:
@@ -220,8 +226,3 @@ def _check_stock(tenant: str, row: TenantRow, stock: Stock) -> None:
             raise QuotaExceeded(
                 f"tenant {tenant} has {used} {what}, and may have {most} ({quota})", quota=quota, retry_after_s=RETRY_AFTER_S
             )
-
-
-def _now_s() -> float:
-    """Real time, also where a node's clock is virtual: these limits are about calls."""
-    return asyncio.get_running_loop().time()

@@ -162,14 +162,14 @@ class QueueAdmin:
         deaths, first_at_ms = activity.deaths.read(now_ms)
         if deaths:
             load.deaths, load.first_death_at_ms = deaths, first_at_ms
-            load.last_death = activity.deaths.last_at_ms, self._last_error(queue)
+            load.last_death = activity.deaths.last_at_ms, self._last_error(queue) if activity.last_dead_id else activity.last_error
         return load
 
     def _last_error(self, queue: QueueMemory) -> str:
         """What the last job died of; read once, when somebody asks. Not of a flow, which quotes a task's, whose queue may be private."""
         activity = queue.activity
         job_id, activity.last_dead_id = activity.last_dead_id, b""
-        if job_id and group_of(job_id, self._group_count) in self._dispatcher.led:
+        if group_of(job_id, self._group_count) in self._dispatcher.led:
             record = self._jobs.read_here(queue.tenant, job_id)
             activity.last_error = "" if record is None or is_flow(record.state) else error_pattern(record.error)
         return activity.last_error

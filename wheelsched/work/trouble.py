@@ -59,10 +59,10 @@ class Load(msgspec.Struct, array_like=True, gc=False):
 
     def note_due(self, at_ms: int, *, is_task: bool, is_precise: bool) -> None:
         self.due_at_ms = min(self.due_at_ms, at_ms)
-        if is_task:
-            self.task_due_at_ms = min(self.task_due_at_ms, at_ms)
-        if is_precise:
-            self.precise_due_at_ms = min(self.precise_due_at_ms, at_ms)
+        if is_task and at_ms < self.task_due_at_ms:
+            self.task_due_at_ms = at_ms
+        if is_precise and at_ms < self.precise_due_at_ms:
+            self.precise_due_at_ms = at_ms
 
     def add(self, part: Load) -> None:
         """What another node knows of the same queue."""
