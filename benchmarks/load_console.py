@@ -21,7 +21,7 @@ from benchmarks.common import BenchmarkFailed, Figure, Node, report, running_nod
 from benchmarks.load_lateness import ROUNDS, felt
 
 TABS = 50
-POLLED = ("/v1/overview", "/v1/queues?order=trouble")
+POLLED = ("/v1/overview", "/v1/queues?order=trouble&limit=50")  # as the pages ask
 LISTED = ("", "&status=RUNNING", "&status=RETRYING", "&status=QUEUED", "&status=DEAD", "&queue=q7", "&label=batch:wrong")
 PAGES = (*POLLED, "/v1/queues?limit=1000", "/v1/dead-letters", *(f"/v1/jobs?order=desc&view=basic&limit=50{more}" for more in LISTED))
 WRONG = {"filter": {"labels": {"batch": "wrong"}}}
@@ -56,7 +56,10 @@ async def timed(name: str, call: Coroutine[Any, Any, Any], probe: Connection, bo
         await probe.ask(get("/livez"))
         longest = max(longest, time.perf_counter() - sent)
     await task
-    return [Figure(name, (time.perf_counter() - began) * 1000, "ms", bound_ms), Figure("  longest wait beside it", longest * 1000, "ms")]
+    return [
+        Figure(name, (time.perf_counter() - began) * 1000, "ms", bound_ms),
+        Figure("  longest wait beside it", longest * 1000, "ms", 10),
+    ]
 
 
 async def cancel(line: Connection, expected: int, *, dry_run: bool) -> None:
@@ -96,7 +99,11 @@ async def measure(node: Node, jobs: int, queues: int, seconds: float) -> list[Fi
         await fill(line, jobs, queues)
     figures = []
     async with connections(node.port, 2) as (line, probe):
-        for path in (*PAGES, "/v1/forecast?top=8"):
+        for status in ("RUNNING", "RETRYING"):
+            page = (await ask(line, f"/v1/jobs?limit=50&status={status}"))["jobs"]
+            if len(page) < min(queues, 50):
+                raise BenchmarkFailed(f"the first page has only {len(page)} jobs that are {status}")
+        for path in (*PAGES, f"/v1/jobs/{page[0]['job_id']}", "/v1/schedules", "/v1/cluster", "/v1/forecast?top=8"):
             figures += await timed(path, line.ask(get(path)), probe, 1_000)
         wrong = jobs // 25 // queues * queues
         figures += await timed(f"count {wrong:,} by label", cancel(line, wrong, dry_run=True), probe, None)
