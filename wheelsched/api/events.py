@@ -39,9 +39,10 @@ async def read(node: Node, request: Request) -> Response:
     pause_s = _LOOK_S_FIRST
     while True:
         events, is_cut = await _page(node, request, positions, wanted, limit)
-        if events or is_cut or loop.time() >= until_s or request.front.draining:
+        left_s = round(until_s - loop.time(), 3)  # a sleep for less than the loop can tell takes no time, and this would spin
+        if events or is_cut or left_s <= 0 or request.front.draining:
             break
-        await asyncio.sleep(min(pause_s, until_s - loop.time()))
+        await asyncio.sleep(min(pause_s, left_s))
         pause_s = min(2 * pause_s, _LOOK_S_MAX)
     cursor = seal.cursor(msgspec.msgpack.encode((await node.feed.identity(), list(positions.values()))))
     page = {"events": list(map(msgspec.Raw, events)), "next_cursor": cursor}
