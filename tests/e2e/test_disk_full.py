@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import os
 import subprocess
 from collections.abc import Iterator
@@ -11,7 +12,7 @@ from typing import Any, Final
 import pytest
 from http_calls import Http, wait_until
 
-from tests.harness.process import NodeFailed, NodeProcess
+from tests.harness.process import NodeFailed, NodeProcess, size
 
 DISK_BYTES: Final = 128 * 1024 * 1024
 # New jobs are refused below a tenth of the disk, the node stops below a fortieth (core/settings.py); half-way between the two.
@@ -19,6 +20,7 @@ LEFT_LOW_BYTES: Final = DISK_BYTES * 3 // 50
 # Small memtables, so that RocksDB sets aside little for its next WAL file.
 SETTINGS: Final = {"store.write_buffer_mib": 8}
 JOBS: Final = 50
+DROPPED_JOBS: Final = size("E2E_DROPPED_JOBS", 0)
 
 
 @pytest.fixture
@@ -50,8 +52,8 @@ def fill(disk: Path, left_bytes: int) -> Path:
     filler = disk / "filler"
     stat = os.statvfs(disk)
     with filler.open("ab") as file:
-        size = stat.f_bavail * stat.f_frsize - left_bytes
-        os.posix_fallocate(file.fileno(), file.tell(), size)
+        more_bytes = stat.f_bavail * stat.f_frsize - left_bytes
+        os.posix_fallocate(file.fileno(), file.tell(), more_bytes)
     return filler
 
 
@@ -121,3 +123,25 @@ def test_a_disk_without_any_room_ends_the_node_and_not_its_word(disk: Path, node
     with Http(node.url) as http:
         assert listed(http).keys() >= made
         assert refused(http) is None
+
+
+@pytest.mark.skipif(not DROPPED_JOBS, reason="waits for compactions: E2E_DROPPED_JOBS=400")
+@pytest.mark.timeout(120)
+def test_a_disk_full_of_jobs_that_the_archive_does_not_take_gets_room_again(disk: Path, node: NodeProcess) -> None:
+    """Nobody makes room but the purge."""
+    node.kill()
+    node.arguments = ("--clock", "virtual")
+    node.settings["archive.url"] = (node.log_path / "no-folder").as_uri()
+    node.settings["store.write_buffer_mib"] = 4  # less than twice this may stay uncompacted
+    with Http(node.start()) as http:
+        for _ in range(DROPPED_JOBS):
+            made = http.create(payload=base64.b64encode(os.urandom(45_000)).decode())
+            http.call("DELETE", f"/v1/jobs/{made['job_id']}")
+        http.post("/v1/clock:advance", {"by_s": 31 * 86_400})
+        assert len(http.get("/v1/jobs?limit=1")["jobs"]) == 1
+        fill(disk, DISK_BYTES * 9 // 100)
+        wait_until(lambda: refused(http))
+        http.post("/v1/clock:advance", {"by_s": 60})
+        assert f"wheelsched_archive_dropped_total {DROPPED_JOBS}" in http.get("/metrics")
+        wait_until(lambda: not refused(http))
+    assert all("archive_dropped" in fault for fault in node.log_faults())

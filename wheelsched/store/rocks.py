@@ -38,6 +38,8 @@ MIB = 1024 * 1024
 BEYOND_ALL_KEYS = b"\xff" * 64
 # Keys that begin alike so far (of jobs: due within 256 ms) may be neighbours. Between others a step could run over a million deleted rows.
 _NEAR_BYTES = 10
+# Three seconds of a purge make one file, where the disk is low.
+_FLUSH_AFTER_CHECKS = 12
 DEFAULT_IDENTITY = DirectoryIdentity()
 _REMEDY = "Restore a backup, or move {} away and let this node join anew"
 
@@ -69,6 +71,7 @@ class RocksStore(WritesBehind):
         self._columns: dict[str, Any] = _Closed()
         self._handles: dict[str, Any] = _Closed()
         self._closed = False
+        self._has_purged, self._purged_checks = False, 0
         self._directory = DataDirectory(Path(data_dir))
         try:
             self._directory.create_database(lambda path: self._create(path, settings, identity))
@@ -191,6 +194,7 @@ class RocksStore(WritesBehind):
             # Not only for tidiness: a range the wrong way round reaches the WAL and makes it unreadable (see above).
             if start < end:
                 batch.delete_range(start, end, self._handles[family])
+                self._has_purged |= family == DONE
         for family, rows in puts.items():
             batch.set_default_column_family(self._handles[family])
             for key, value in rows.items():
@@ -232,6 +236,15 @@ class RocksStore(WritesBehind):
     def check_disk(self) -> None:
         """Look at the free space: a statvfs, every tenth time also the sizes of the files. The node calls it four times a second."""
         self._disk.check()
+        self._purged_checks += self._has_purged
+        if self._purged_checks >= _FLUSH_AFTER_CHECKS and not self._disk.writable:
+            # Purged jobs take room until their deletions are in a file, and without new jobs no memtable fills up. That file weighs as
+            # much as its ranges cover, so RocksDB compacts it by itself.
+            self._has_purged, self._purged_checks = False, 0
+            try:
+                self._columns[DONE].flush(wait=False)
+            except Exception as error:
+                raise self._failure.fail("flush of the store failed", error) from error
 
     def statistics(self) -> StoreStatistics:
         """Counters in memory; reads nothing from disk."""
@@ -425,6 +438,7 @@ def _family_options(family: str, settings: StoreSettings, cache: Any) -> Any:
         options.add_compact_on_deletion_collector_factory(1_000, 500, 0.5)
     # A quarter of the budget each: jobs, state, raft_log and one more can be full at once before the manager flushes the largest.
     options.set_write_buffer_size(max(settings.write_buffer_mib // 4, 1) * MIB)
+    options.set_max_bytes_for_level_base(min(2 * settings.write_buffer_mib, 256) * MIB)  # RocksDB's own, unless the node is small
     # A write that RocksDB slows down or stops holds the GIL meanwhile; let it come to that late.
     options.set_max_write_buffer_number(6)
     options.set_level_zero_slowdown_writes_trigger(40)
