@@ -72,6 +72,12 @@ async def statuses(api: Scheduling, path: str) -> str:
     return f"{flow['status']}: " + " ".join(task["status"] for task in flow["tasks"].values())
 
 
+def large_entries(api: Scheduling) -> list[int]:
+    """How many jobs each of them changed: the feed has a row for each entry."""
+    sizes = [len(feed.decode(row).states) for key, row in api.node.store.scan(keys.META, b"", b"", 1_000) if key[2:3] == feed.EVENTS]
+    return [size for size in sizes if size > 100]
+
+
 def touch(jobs: list[Any]) -> bool:
     stretches = sorted((job["data_interval"]["from"], job["data_interval"]["to"]) for job in jobs if "data_interval" in job)
     return all(one[1] == other[0] for one, other in pairwise(stretches))
@@ -137,7 +143,7 @@ async def test_a_task_that_died_goes_on_under_its_key(api: Scheduling, how: str)
     await check(api.node)
     done = await work(api)
     assert list(done) == ["invoices", "mails"]
-    assert (done["invoices"]["idempotency_key"], done["invoices"]["attempt"]) == (died["idempotency_key"], 2)
+    assert [done["invoices"][name] for name in ("job_id", "idempotency_key", "attempt")] == [died["job_id"], died["idempotency_key"], 2]
     after = await api.good("GET", path)
     assert (after["status"], after["fire_at"]) == ("SUCCEEDED", flow["fire_at"]) and "last_error" not in after
 
@@ -358,7 +364,7 @@ async def test_a_flows_payload_is_no_way_into_other_queues_or_out_of_a_private_o
 
 
 async def test_no_entry_starts_or_ends_the_tasks_of_many_wide_flows(api: Scheduling) -> None:
-    """The runs of a schedule share a group, and the feed has a row for each entry."""
+    """The runs of a schedule share a group."""
     tasks = {"first": {}} | {f"t{number}": {"queue": "wide", "after": ["first"]} for number in range(110)}
     await api.put("s", job_template={"queue": "flows", "tasks": tasks})
     flows = [(await api.good("POST", "/v1/schedules/s/runs"))["job_id"] for _ in range(4)]
@@ -367,8 +373,16 @@ async def test_no_entry_starts_or_ends_the_tasks_of_many_wide_flows(api: Schedul
     await api.good("POST", "/v1/jobs:cancel", {"job_ids": flows})
     callers = Callers(api.node)
     await asyncio.gather(*(callers.ok("POST", f"/v1/jobs/{flow}:clear") for flow in flows))
-    sizes = [len(feed.decode(row).states) for key, row in api.node.store.scan(keys.META, b"", b"", 1_000) if key[2:3] == feed.EVENTS]
-    assert [size for size in sizes if size > 100] == [111] * 12
+    assert large_entries(api) == [111] * 12
+
+
+async def test_many_wide_flows_are_replaced_one_after_the_other(api: Scheduling) -> None:
+    await api.put("s", every_s=60, job_template=TEMPLATE | {"tasks": WIDE})
+    await api.node.advance(s=8 * 60)
+    await api.patch("s", overlap="replace")
+    await api.node.advance(s=60)
+    assert [run["status"] for run in await api.runs("s")] == ["CANCELLED"] * 8 + ["RUNNING", "SCHEDULED"]
+    assert max(large_entries(api)) < 6 * 200
 
 
 async def test_the_client_has_short_names_for_flows(api: Scheduling) -> None:

@@ -34,7 +34,17 @@ from wheelsched.dispatch.timetable import Timetable
 from wheelsched.model import keys
 from wheelsched.model.access import SYSTEM
 from wheelsched.model.commands import AnyCommand
-from wheelsched.model.effects import CaughtUp, Effect, Fired, HoldReleased, JobsChanged, OccurrencesSkipped, QueueChanged, ScheduleChanged
+from wheelsched.model.effects import (
+    CancelLeft,
+    CaughtUp,
+    Effect,
+    Fired,
+    HoldReleased,
+    JobsChanged,
+    OccurrencesSkipped,
+    QueueChanged,
+    ScheduleChanged,
+)
 from wheelsched.model.rows import (
     QUEUE_NUMBER_MAX,
     TIMER_BYTES,
@@ -301,6 +311,8 @@ class Dispatcher:
                     self._metrics.occurrences_skipped[effect.reason] += effect.count
                 case CaughtUp():
                     self._metrics.catch_up_runs += 1
+                case CancelLeft():
+                    self._propose(effect.command.job_id, effect.command)
                 case HoldReleased():
                     self._look_whether_held()
                 case ScheduleChanged():

@@ -24,8 +24,20 @@ from wheelsched.engine.context import CANCEL_REQUESTED, SCHEDULED, SKIPPED, Cont
 from wheelsched.engine.purge import drop_attempts
 from wheelsched.model import keys
 from wheelsched.model.audit import Pause
-from wheelsched.model.commands import Backfill, Create, DropSchedule, Occur, PauseSchedule, PutSchedule, Reply, Rezone, RunNow, StartRun
-from wheelsched.model.effects import CaughtUp, JobsChanged, OccurrencesSkipped, ScheduleChanged
+from wheelsched.model.commands import (
+    Backfill,
+    Cancel,
+    Create,
+    DropSchedule,
+    Occur,
+    PauseSchedule,
+    PutSchedule,
+    Reply,
+    Rezone,
+    RunNow,
+    StartRun,
+)
+from wheelsched.model.effects import CancelLeft, CaughtUp, JobsChanged, OccurrencesSkipped, ScheduleChanged
 from wheelsched.model.flows import is_flow, is_running_flow
 from wheelsched.model.rows import JobState, decode_definition, decode_spec, encode_row, encode_spec, is_final, run_instant_ms, split_job
 from wheelsched.model.schedules import (
@@ -54,6 +66,8 @@ _ALLOW, _FORBID, _REPLACE, _BUFFER_ONE = (int(overlap) for overlap in Overlap)
 _ON_TIME, _CATCH_UP, _MANUAL, _BACKFILL = (int(cause) for cause in Cause)
 # Unfinished runs looked for when a schedule leaves `allow`, which keeps no account of them.
 _ADOPTED_MAX: Final = 1_000
+# Tasks that one `replace` cancels itself: as much work as those runs, were they plain. As flows they may have 200,000.
+_REPLACED_TASKS_MAX: Final = 1_000
 # Occurrences are decided fifty at a time. A flow that begins with more tasks than this is left to its timer, which takes its turn.
 _WIDTH_AMONG_MANY: Final = 8
 _WHY: Final = {
@@ -474,6 +488,7 @@ def _replace_runs(context: Context, definition: Definition, course: Course) -> N
     if course.buffered:
         going.append(course.buffered)
         course.buffered = b""
+    actor, task_count = f"schedule {definition.name}", 0
     for job_id in going:
         before = context.txn.state(job_id)
         if before is None or is_final(before) or context.seen(before) == CANCEL_REQUESTED:
@@ -482,8 +497,10 @@ def _replace_runs(context: Context, definition: Definition, course: Course) -> N
         if waits and (before.held or before.fire_at_ms == context.stamp_ms):
             _skip_job(context, before, int(Reason.REPLACED))
             _count_skipped(context, definition, course, int(Reason.REPLACED), 1, before.fire_at_ms, before.fire_at_ms)
+        elif before.run is not None and is_running_flow(before) and (task_count := task_count + before.run.flow_size) > _REPLACED_TASKS_MAX:
+            context.effects.append(CancelLeft(Cancel(job_id, before.tenant, actor)))
         else:
-            cancel_job(context, before, actor=f"schedule {definition.name}", detail="replaced by a later run")
+            cancel_job(context, before, actor=actor, detail="replaced by a later run")
 
 
 # --- runs by hand ---------------------------------------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ from itertools import zip_longest
 
 import msgspec
 
+from wheelsched.model.commands import Cancel
 from wheelsched.model.rows import JobState
 
 
@@ -66,6 +67,12 @@ class CaughtUp(msgspec.Struct, frozen=True, gc=False):
     """An occurrence that was missed has got its run."""
 
 
+class CancelLeft(msgspec.Struct, frozen=True, gc=False):
+    """A flow was replaced, and the command had cancelled enough: the leader is to propose this one."""
+
+    command: Cancel
+
+
 class HoldReleased(msgspec.Struct, frozen=True, gc=False):
     """The cluster was on hold after a restore and dispatches from now on; of the meta group."""
 
@@ -103,6 +110,7 @@ Effect = (
     | ScheduleChanged
     | OccurrencesSkipped
     | CaughtUp
+    | CancelLeft
     | HoldReleased
     | TenantChanged
     | TokenChanged
