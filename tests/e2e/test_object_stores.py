@@ -1,6 +1,6 @@
 """Blobs and the archive of real processes; against a real store as `tests/harness/objects.py` says.
 
-At full size: `E2E_ARCHIVE_JOBS=100000 E2E_ARCHIVE_KILLS=10 pytest tests/e2e/test_object_stores.py -s`.
+At full size: `E2E_ARCHIVE_JOBS=100000 E2E_ARCHIVE_KILLS=10 pytest tests/e2e/test_object_stores.py -s --timeout 0`.
 """
 
 from __future__ import annotations

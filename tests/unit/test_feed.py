@@ -152,6 +152,25 @@ async def test_only_a_cursor_that_lost_something_is_expired_and_old_events_leave
         assert types((await read(callers, query))[0]) == "created"
 
 
+async def test_a_reader_that_was_away_too_long_closes_the_gap_with_a_listing(callers: Callers) -> None:
+    """A job ends while it is away, one before its listing and one after."""
+
+    async def listed() -> dict[str, str]:
+        return {job["job_id"]: job["status"] for job in (await callers.ok("GET", "/v1/jobs"))["jobs"]}
+
+    away, before, after = await create(callers, 3)
+    _, stopped = await read(callers)
+    await callers.ok("DELETE", f"/v1/jobs/{away}")
+    await callers.node.advance(s=DAY_S + 60)
+    assert (await callers.call("GET", f"/v1/events?cursor={stopped}")).status == 410
+    _, cursor = await read(callers, "from=now")
+    await callers.ok("DELETE", f"/v1/jobs/{before}")
+    known = await listed()
+    await callers.ok("DELETE", f"/v1/jobs/{after}")
+    events, _ = await read(callers, f"cursor={cursor}")
+    assert known | {event["subject"]: event["data"]["to"] for event in events} == await listed() != known
+
+
 async def test_a_restore_keeps_events_and_sinks_but_no_cursor(callers: Callers, tmp_path: Path) -> None:
     await create(callers)
     await callers.ok("PUT", "/v1/sinks/s", {"url": "https://example.org/"})

@@ -79,8 +79,9 @@ async def alone(receiver: Receiver) -> AsyncIterator[Node]:
         serving.cancel()
 
 
-async def create(node: Node, count: int) -> None:
-    await call(node, "POST", "/v1/jobs:batch", {"jobs": [{"queue": "mail", "delay_s": 1e6}] * count})
+async def create(node: Node, count: int) -> list[str]:
+    made = await call(node, "POST", "/v1/jobs:batch", {"jobs": [{"queue": "mail", "delay_s": 1e6}] * count})
+    return [one["job"]["job_id"] for one in made["results"]]
 
 
 def by_job(events: list[Any]) -> dict[str, list[Any]]:
@@ -91,7 +92,7 @@ def by_job(events: list[Any]) -> dict[str, list[Any]]:
 
 
 class Storm:
-    """Jobs of all fates and a reader, each call to any node that is up."""
+    """Jobs and flows of all fates and a reader, each call to any node that is up."""
 
     def __init__(self, cluster: TestCluster) -> None:
         self.cluster = cluster
@@ -111,8 +112,10 @@ class Storm:
 
     async def produce(self, total: int) -> None:
         job = {"queue": "mail", "retry": {"max_attempts": 2, "initial_backoff_s": 0.1}}
+        flow = {"queue": "flows", "tasks": {"a": job, "b": job | {"after": ["a"]}, "c": job | {"after": ["b"], "when": "ended"}}}
+        kinds = [job, job, job | {"delay_s": 1}, job | {"queue": "nobody", "start_deadline_s": 1}] * 5 + [flow]
         while (count := min(total - len(self.acknowledged), 100)) > 0:
-            jobs = [job | self.rng.choice([{}, {}, {"delay_s": 1}, {"queue": "nobody", "start_deadline_s": 1}]) for _ in range(count)]
+            jobs = self.rng.choices(kinds, k=count)
             made = [
                 one["job"]["job_id"]
                 for one in (await self.ask("POST", "/v1/jobs:batch", {"jobs": jobs})).get("results", ())
@@ -129,6 +132,8 @@ class Storm:
             jobs = (await self.ask("POST", "/v1/queues/mail:claim", {"max": 100, "lease_s": 2, "wait_s": 1})).get("jobs", ())
             outcomes = ["succeeded"] * 6 + ["retryable_failure", "fatal_failure"]
             ends = [{"token": job["lease_token"], "outcome": self.rng.choice(outcomes)} for job in jobs[2:]]
+            if len(jobs) > 10:
+                await self.ask("DELETE", f"/v1/jobs/{jobs[2].get('flow_run', jobs[2]['job_id'])}")
             await self.ask("POST", "/v1/attempts:complete", {"completions": ends})
             if jobs:  # the second one's lease runs out
                 await self.ask("POST", f"/v1/attempts/{jobs[0]['lease_token']}:release")
@@ -176,6 +181,7 @@ async def test_under_faults_a_reader_and_a_sink_get_exactly_the_history_of_every
     pushed = {event["id"]: event for event in receiver.events if "job_id" in event["data"]}
     assert by_job(list(pushed.values())) == read
     kinds = Counter(event["type"].rpartition(".")[2] for event in storm.events)
+    assert kinds.keys() >= {"retrying", "released", "cancel_requested", "succeeded", "dead", "cancelled", "skipped"}
     print(f"{FAULTS} faults, {len(read)} jobs, {len(storm.events)} events read, {len(receiver.events)} pushed: {dict(kinds)}")
 
 
@@ -190,6 +196,11 @@ async def test_an_event_is_on_every_node_at_once_and_ends_a_wait_within_a_second
         await asyncio.sleep(2)
         with pytest.raises(Unavailable):
             await cluster.call(1, "GET", "/v1/events")
+
+
+async def test_a_wait_does_not_spin_on_its_last_fraction() -> None:
+    async with alone(Receiver(lambda _: "")) as node:
+        assert (await call(node, "GET", "/v1/events?wait_s=0.05000000001"))["events"] == []
 
 
 async def test_the_cursor_stands_still_for_a_group_without_a_leader_alone(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -231,9 +242,10 @@ async def test_a_receiver_that_is_down_for_ten_minutes_gets_the_same_batches_and
     async with alone(receiver) as node:
         await create(node, 10)  # before its time
         await call(node, "PUT", "/v1/sinks/s", SINK | {"batch_max": 30})
-        for _ in range(2):
-            await create(node, 80)
-            await asyncio.sleep(300)
+        job_ids = await create(node, 80)
+        await asyncio.sleep(300)
+        await call(node, "POST", "/v1/jobs:cancel", {"job_ids": job_ids})
+        await asyncio.sleep(300)
         await node.time_travel.advance(node.clock.wall_ms() + 5_000)
         sink = await call(node, "PUT", "/v1/sinks/s", SINK | {"batch_max": 30})
         assert (sink["lag_s"], sink["last_error"], len(set(receiver.keys))) == (5, "connection: refused", GROUP_COUNT)
@@ -242,7 +254,7 @@ async def test_a_receiver_that_is_down_for_ten_minutes_gets_the_same_batches_and
         receiver.answer = lambda sent: "http-status: answered 500" if receiver.keys.count(sent.idempotency_key) == 1 else ""
         await asyncio.sleep(310)
         sink = await call(node, "GET", "/v1/sinks/s")
-    assert (len(receiver.events), len(by_job(receiver.events))) == (160, 160)
+    assert [[row["version"] for row in rows] for rows in by_job(receiver.events).values()] == [[1, 2]] * 80
     assert (sink["lag_s"], sink["last_error"], sink["missed_until"]) == (0, None, None)
 
 

@@ -6,9 +6,7 @@ At full size: `FLOW_STORIES=1000 FLOW_KILLS=200 pytest tests/unit/test_flows_ran
 from __future__ import annotations
 
 import asyncio
-import os
 import random
-from collections import Counter
 from contextlib import suppress
 from typing import Any
 
@@ -16,7 +14,9 @@ import pytest
 from builders import EngineGroup, a_completion, a_create, must
 from msgspec.structs import astuple
 
+from tests.harness.flows import ENDS_A_KILL, check_one_job_a_task, flows_for
 from tests.harness.http import call
+from tests.harness.process import size
 from tests.harness.socket_cluster import cluster_of, in_memory, is_settled
 from wheelsched.core.errors import WheelschedError
 from wheelsched.model import keys
@@ -25,7 +25,7 @@ from wheelsched.model.flows import BLOCKED, STARTED, UPSTREAM_FAILED, FlowTask, 
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.states import FLOW_MOVES, MOVES, Outcome, Status, status_of
 
-STORIES, KILLS = int(os.environ.get("FLOW_STORIES", "100")), int(os.environ.get("FLOW_KILLS", "4"))
+STORIES, KILLS = size("FLOW_STORIES", 100), size("FLOW_KILLS", 4)
 SPEC = encode_spec(JobSpec())
 LEGAL = {*MOVES, *FLOW_MOVES}
 
@@ -79,10 +79,10 @@ class OneFlow(EngineGroup):
 
 
 def story(rng: random.Random) -> None:
-    size = rng.choice((3, 8, 20, rng.randint(1, 200)))
-    order = rng.sample(range(size), size)
+    count = rng.choice((3, 8, 20, rng.randint(1, 200)))
+    order = rng.sample(range(count), count)
     after = {place: tuple(rng.sample(order[:rank], min(rank, rng.randint(0, 3)))) for rank, place in enumerate(order)}
-    graph = [FlowTask(str(place), "q", SPEC, after[place], rng.random() < 0.2) for place in range(size)]
+    graph = [FlowTask(str(place), "q", SPEC, after[place], rng.random() < 0.2) for place in range(count)]
     model, group = Model(graph, order), OneFlow(graph)
     flow_id, meddlings, cancelled_version = group.flow.job_id, rng.randint(0, 6), 0
     last_ends: dict[int, tuple[bytes, bool]] = {}
@@ -94,7 +94,7 @@ def story(rng: random.Random) -> None:
         assert group.seen(flow) == (Status.RUNNING if started else Status.SUCCEEDED if set(statuses) == {Status.SUCCEEDED} else failed)
         assert len(group.reader.families[keys.JOBS]) == len(started) + bool(started), "one unfinished job for each, and no other"
         group.advance(1)
-        if started and (not meddlings or rng.random() > 2 / size):
+        if started and (not meddlings or rng.random() > 2 / count):
             place, is_good = rng.choice(started), rng.random() < 0.85
             job = group.state_of(tasks[place].job_id)
             assert job is not None
@@ -112,7 +112,7 @@ def story(rng: random.Random) -> None:
             cancelled_version = must(group.do(Cancel(flow_id, "acme"))).version
             model.known |= {place: Status.CANCELLED for place, status in enumerate(statuses) if status in (BLOCKED, STARTED)}
         else:
-            named, following = rng.sample(order, min(size, rng.randint(0, 2))), rng.random() < 0.5
+            named, following = rng.sample(order, min(count, rng.randint(0, 2))), rng.random() < 0.5
             reply = group.do(Clear(flow_id, "acme", list(map(str, named)) or None, following))
             assert reply.refusal == ("" if model.clear(named, following) else "task-running")
     EngineGroup.check(group)
@@ -136,21 +136,19 @@ def test_a_flow_of_which_a_deleted_tenant_has_lost_a_part_ends_no_node(queue: st
 @pytest.mark.virtual_time
 async def test_every_task_has_one_job_though_leaders_are_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Five flows of ten tasks for two kills. A node dies at a random turn of the loop while an end is on its way through the log."""
-    names, rng, flow_count = ("n1", "n2", "n3"), random.Random(1), KILLS * 5 // 2
+    names, rng, flows = ("n1", "n2", "n3"), random.Random(1), flows_for(KILLS)
     in_memory(monkeypatch).kept.update(dict.fromkeys(names))
-    options = {"queue": "tasks", "retry": {"max_attempts": 100, "max_backoff_s": 0}}
-    tasks = {f"t{n}": options | {"after": [f"t{earlier}" for earlier in range(max(n - 3, 0), n - 1)]} for n in range(10)}
     async with cluster_of(*names) as cluster:
 
         async def claim(name: str) -> Any:
-            jobs = (await call(cluster.nodes[name], "POST", "/v1/queues/tasks:claim", {"max": 20, "lease_s": 5, "wait_s": 8}))["jobs"]
-            return [{"token": job["lease_token"], "outcome": "succeeded"} for job in jobs]
+            found = await call(cluster.nodes[name], "POST", "/v1/queues/tasks:claim", {"max": ENDS_A_KILL, "lease_s": 5, "wait_s": 8})
+            return [{"token": job["lease_token"], "outcome": "succeeded"} for job in found["jobs"]]
 
         async def complete(name: str, completions: Any) -> None:
             with suppress(WheelschedError):
                 await call(cluster.nodes[name], "POST", "/v1/attempts:complete", {"completions": completions})
 
-        await call(cluster.nodes["n1"], "POST", "/v1/jobs:batch", {"jobs": [{"queue": "flows", "tasks": tasks}] * flow_count})
+        await call(cluster.nodes["n1"], "POST", "/v1/jobs:batch", {"jobs": flows})
         for _ in range(KILLS):
             victim = max(names, key=lambda name: len(cluster.nodes[name].dispatcher.led))
             other = rng.choice([name for name in names if name != victim])
@@ -170,8 +168,4 @@ async def test_every_task_has_one_job_though_leaders_are_killed(monkeypatch: pyt
             page = await call(cluster.nodes["n3"], "GET", f"/v1/jobs?limit=1000{query}")
             jobs += page["jobs"]
             query = f"&cursor={page['next_cursor']}"
-    assert Counter((job["queue"], job["status"]) for job in jobs) == {
-        ("flows", "SUCCEEDED"): flow_count,
-        ("tasks", "SUCCEEDED"): 10 * flow_count,
-    }
-    assert len({(job["flow_run"], job["flow_task"]) for job in jobs if "flow_run" in job}) == 10 * flow_count
+    check_one_job_a_task(jobs, len(flows))
