@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta, timezone
 from difflib import get_close_matches
+from functools import lru_cache
 from importlib.resources.abc import Traversable
 from itertools import accumulate
 from pathlib import Path
@@ -172,6 +173,7 @@ def _fingerprint(version: str, index: bytes) -> str:
     return f"{version}-{hashlib.blake2b(index, digest_size=16, person=b'ws-zone-data').hexdigest()}"
 
 
+@lru_cache(maxsize=1)  # a test node would spend much of its start here
 def _read_index(text: str) -> tuple[str, frozenset[str]]:
     """(version, names of zones and links) of a `tzdata.zi`."""
     lines = text.splitlines()
