@@ -5,6 +5,8 @@
 SHELL := /bin/bash -eu -o pipefail
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
+# Many images set it; each of the hundreds of processes that tests start would then compile the package anew.
+unexport PYTHONDONTWRITEBYTECODE
 
 VENV := .venv
 PYTHON := $(VENV)/bin/python
@@ -15,8 +17,8 @@ BUILD_INPUTS := pyproject.toml $(wildcard setup.py native/*.pyx native/*.pxd)
 TESTS := $(wildcard tests/unit tests/contract tests/sim tests/e2e)
 # What has a compiled part is tested with it and without in one run. These show that the whole works with the plain ones alone.
 PURE_TESTS := tests/unit/test_dispatch_waiters.py tests/unit/test_dispatch_rebuild.py tests/unit/test_node_testing.py
-# Two lanes: one for tests that start processes and mostly wait, one for all others (tests/e2e/conftest.py).
-LANES := -n 2 --dist loadgroup
+# Four lanes keep two cores busy: tests that start processes mostly wait (tests/e2e/conftest.py).
+LANES := -n 4 --dist loadgroup
 PIP_INSTALL := $(PYTHON) -m pip install --quiet --disable-pip-version-check --no-input
 # Names of package hosts are nobody's business in a build log.
 WITHOUT_HOSTS := 2>&1 | sed -E '/is ignored: it is neither/d; s,(https?|file)://[^ ]*,(index),g' >&2
@@ -53,10 +55,10 @@ test: $(VENV)/.extra-test
 	@echo "== everything"
 	$(PYTHON) -m pytest --maxfail=5 --durations=5 $(LANES) $(TESTS)
 
-# The same at length: an hour or so. ROUNDS of kills; all time zones; thousands of examples; all units without the compiled parts.
+# The same at length: an hour or so. ROUNDS of kills; all seeds and zones; thousands of examples; all units without the compiled parts.
 soak: $(VENV)/.extra-test
 	WHEELSCHED_PURE=1 $(PYTHON) -m pytest -q -x $(LANES) tests/unit tests/contract
-	HYPOTHESIS_PROFILE=thorough WHEELSCHED_TEST_ZONES=1 $(PYTHON) -m pytest --maxfail=5 $(LANES) tests/unit tests/contract tests/sim
+	HYPOTHESIS_PROFILE=thorough WHEELSCHED_TEST_ALL=1 WHEELSCHED_TEST_ZONES=1 $(PYTHON) -m pytest --maxfail=5 $(LANES) tests/unit tests/contract tests/sim
 	E2E_CRASH_ROUNDS=$(or $(ROUNDS),60) E2E_SCHEMA_EXAMPLES=100 E2E_HANGUP_ROUNDS=1000 E2E_WAITERS=1000 E2E_SOCKET_ROUNDS=20000 \
 	  E2E_FLOW_KILLS=20 E2E_DROPPED_JOBS=400 $(PYTHON) -m pytest --maxfail=5 tests/e2e
 

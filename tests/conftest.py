@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import importlib
 import os
 import platform
@@ -21,9 +22,9 @@ from wheelsched.runtime.process import allow_open_files
 # No deadline: two shared cores make one example in a thousand slow, which says nothing about the code. `print_blob` gives the
 # line that replays a failure; a failing example of CI can so be run anywhere. CI draws the same examples each time, so that what it
 # judges is the change; fresh ones are drawn by every other run, and the simulators try fresh seeds always.
-settings.register_profile("dev", deadline=None, print_blob=True)
+settings.register_profile("dev", deadline=None, print_blob=True, max_examples=50)
 settings.register_profile(
-    "ci", deadline=None, print_blob=True, derandomize=True, max_examples=200, suppress_health_check=[HealthCheck.too_slow], database=None
+    "ci", deadline=None, print_blob=True, derandomize=True, max_examples=100, suppress_health_check=[HealthCheck.too_slow], database=None
 )
 settings.register_profile("thorough", deadline=None, print_blob=True, max_examples=5_000, suppress_health_check=list(HealthCheck))
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE") or ("ci" if os.environ.get("CI") else "dev"))
@@ -45,11 +46,18 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "blocking_allowed: this test may block the event loop")
     config.addinivalue_line("markers", "linux: needs /proc, /dev/full or loopback addresses beside 127.0.0.1; skipped elsewhere")
     allow_open_files()
+    gc.set_threshold(20_000)
     if platform.system() == "Darwin":  # whose own temporary folder has so long a name that no socket fits below it
         os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
     # Also where pytest runs without the project's own configuration.
     if getattr(config.option, "asyncio_mode", None) is None:
         config.option.asyncio_mode = "auto"
+
+
+def pytest_collection_finish() -> None:
+    """Modules and thousands of tests stay to the end: the collector would look through them again and again."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

@@ -2,8 +2,8 @@
 
 E2E_CRASH_ROUNDS=200 E2E_HANGUP_ROUNDS=1000 E2E_WAITERS=1000 pytest tests/e2e
 
-`make soak` is such a run. Where tests run in two lanes (`make test`), all that start nodes are in one: they mostly wait, and what they wait
-for comes later the more of them there are.
+`make soak` is such a run. Where tests run side by side (`make test`), those that start nodes keep to three lanes: they mostly wait, and
+what they wait for comes later the more of them there are. Each lane goes on with other tests when it is through.
 """
 
 from __future__ import annotations
@@ -17,11 +17,14 @@ from http_calls import Http
 
 from tests.harness.process import MakeNode, NodeProcess
 
+KILLS = ("test_crash", "test_demo", "test_cluster_processes", "test_callback_processes")
+LANES = {"test_fuzz_schema": "schema"} | dict.fromkeys(KILLS, "kills")
+
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.path.is_relative_to(Path(__file__).parent):
-            item.add_marker(pytest.mark.xdist_group("processes"))
+            item.add_marker(pytest.mark.xdist_group(LANES.get(item.path.stem, "processes")))
 
 
 @pytest.fixture

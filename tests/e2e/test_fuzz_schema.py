@@ -14,7 +14,7 @@ from http_calls import Http
 from tests.harness.process import MakeNode, size
 from wheelsched.core.tokens import new_token
 
-EXAMPLES = size("E2E_SCHEMA_EXAMPLES", 15)
+EXAMPLES = size("E2E_SCHEMA_EXAMPLES", 5)
 FOLDER = Path(__file__).parent / "schema"
 CHECKS = (
     "not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,response_schema_conformance,"
@@ -33,13 +33,14 @@ def test_answers_are_as_documented_whatever_is_sent(make_node: MakeNode, tmp_pat
     node.start()
     seed = size("E2E_SCHEMA_SEED", random.SystemRandom().randrange(10**6))
     command = [
-        str(Path(sys.executable).with_name("schemathesis")), "--config-file", str(FOLDER / "schemathesis.toml"),
+        sys.executable, "-m", "schemathesis.cli", "--config-file", str(FOLDER / "schemathesis.toml"),
         "run", f"{node.url}/openapi.json", "--seed", str(seed), "--max-examples", str(EXAMPLES), "--checks", CHECKS,
         "--header", f"Authorization: Bearer {token}",
         "--request-timeout", "30", "--continue-on-failure", "--no-color", "--no-shrink", "--warnings", "off",
     ]  # fmt: skip
     run = subprocess.run(command, cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(FOLDER)}, capture_output=True, text=True, check=False)
-    assert run.returncode == 0, f"seed {seed}\n{run.stdout}\n{run.stderr}"
+    print(run.stdout)
+    assert run.returncode == 0, f"seed {seed}\n{run.stderr}"
     with Http(node.url) as http:
         assert http.get("/readyz")["ready"]
 

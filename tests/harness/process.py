@@ -50,6 +50,11 @@ def size(name: str, default: int) -> int:
     return int(os.environ.get(name) or default)
 
 
+def share(count: int) -> int:
+    """Of so many seeds or examples `make test` plays a third, and `make soak` all."""
+    return count if os.environ.get("WHEELSCHED_TEST_ALL") else -(-count // 3)
+
+
 _FAULT: Final = re.compile(r'Traceback|audit_repair|"level": ?"(error|critical)"|\[(error|critical) *\]')  # of JSON and of text
 
 

@@ -333,13 +333,13 @@ BUGS: Final = (
 )
 
 
-def hunt(bug: Bug, *, scale: float = 1.0) -> Catch:
-    """What catches the bug first. `scale` of the budgets."""
+def hunt(bug: Bug, *, scale: float = 1.0, first: int = 1) -> Catch:
+    """What catches the bug first. `scale` of the budgets; `first`: the seed to begin with, those below it come last."""
     spent = 0
     with planted(bug):
         for hunter, budget in bug.hunters:
             schedules = max(int(budget * scale), 1)
-            catch = _by_vectors(hunter) if not budget else _by_schedules(hunter, schedules)
+            catch = _by_vectors(hunter) if not budget else _by_schedules(hunter, schedules, first)
             if catch is not None:
                 return catch
             spent += schedules
@@ -358,9 +358,9 @@ def _by_vectors(hunter: str) -> Catch | None:
     return None
 
 
-def _by_schedules(hunter: str, schedules: int) -> Catch | None:
+def _by_schedules(hunter: str, schedules: int, first: int) -> Catch | None:
     run = _runner(hunter)
-    for seed in range(1, schedules + 1):
+    for seed in (*range(first, schedules + 1), *range(1, first)):
         try:
             run(seed)
         except Exception as error:

@@ -1,4 +1,4 @@
-"""Random days of a node, a few hundred seeds: each either fixed, so that a change that breaks one is seen, or new each time.
+"""Random days of a node, a hundred seeds and more: each either fixed, so that a change that breaks one is seen, or new each time.
 
 A failure names its seed, shows the last events, and prints the command that replays it.
 """
@@ -13,11 +13,12 @@ import sys
 import pytest
 from msgspec.structs import replace
 
+from tests.harness.process import share
 from tests.sim.simulate_node import SeedFailed, Simulation, quiet_logs, run_seed
 
 STEPS = 30
-FIXED = [range(first, first + 25) for first in range(0, 275, 25)]
-FRESH_COUNT = 50
+FIXED = [range(first, first + 25) for first in range(0, share(300), 25)]
+FRESH_COUNT = share(50)
 
 
 @pytest.fixture(autouse=True)

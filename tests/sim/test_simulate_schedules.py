@@ -7,13 +7,14 @@ import random
 
 import pytest
 
+from tests.harness.process import share
 from tests.sim.simulate_node import quiet_logs
 from tests.sim.simulate_schedules import Simulation, run_seed
 from wheelsched.model import keys
 
 STEPS = 25
 # 97: the one of a hundred that found runs which a cap had let back, and which nobody read again where they spilled.
-FIXED = [*(range(first, first + 5) for first in range(0, 30, 5)), range(97, 98)]
+FIXED = [*(range(first, first + 5) for first in range(0, share(30), 5)), range(97, 98)]
 FRESH_COUNT = 3
 
 

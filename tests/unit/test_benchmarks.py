@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import subprocess
 import sys
@@ -41,10 +42,11 @@ def test_small_size_runs_and_writes_its_rows(name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", LOADS)
-def test_load_scripts_explain_themselves(name: str) -> None:
-    done = subprocess.run([sys.executable, "-m", f"benchmarks.{name}", "--help"], cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    assert "--check" in done.stdout
+def test_load_scripts_explain_themselves(name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr(sys, "argv", [name, "--help"])
+    with pytest.raises(SystemExit, match=r"^0$"):
+        importlib.import_module(f"benchmarks.{name}").main()
+    assert "--check" in capsys.readouterr().out
 
 
 @pytest.mark.timeout(120)

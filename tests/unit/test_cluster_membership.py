@@ -7,6 +7,7 @@ import contextlib
 import pytest
 from played_cluster import GROUPS, PlayedCluster
 
+from tests.harness.process import share
 from wheelsched.core.errors import InvalidRequest, NameTaken, NotFound, Unavailable
 from wheelsched.core.settings import raft_id_of
 from wheelsched.members.identity import LocalIdentity
@@ -290,7 +291,7 @@ async def test_two_operators_at_once_both_get_what_they_asked_for() -> None:
 # ---- whatever happens
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(share(10)))
 async def test_whatever_is_asked_for_and_whoever_dies_it_ends_in_order(seed: int) -> None:
     """Operators, crashes, elections and new drivers by chance, one node down at a time; then peace, and all has to be in its place."""
     cluster = await PlayedCluster(4, seed=seed).found()

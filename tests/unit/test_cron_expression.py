@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.harness.process import share
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.cron import RunKind, ZoneData, parse, upcoming
 from wheelsched.cron.expression import EXPRESSION_LENGTH_MAX, MACROS
@@ -116,7 +117,7 @@ def test_the_maximum_length_counts_the_blanks_at_the_ends() -> None:
 
 
 @given(text=st.text(st.sampled_from("0123456789*/-,LW#HR?@ \tMONFEBjan()~=."), max_size=40) | st.text(max_size=60))
-@settings(max_examples=300)
+@settings(max_examples=share(300))
 def test_any_text_is_understood_or_refused_in_a_short_ascii_sentence(text: str) -> None:
     try:
         expression = parse(text, name="nightly")

@@ -16,6 +16,7 @@ from cron_reference import DAY_MINUTES, Draw, Reference, Wall, daily_runs, tzif,
 from hypothesis import assume, event, given, settings
 from hypothesis import strategies as st
 
+from tests.harness.process import share
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.cron import (
     CronExpression,
@@ -131,7 +132,7 @@ def check_backwards(expression: CronExpression, zone: Zone, probe_ms: int, expec
 
 
 @given(data=st.data())
-@settings(max_examples=120)
+@settings(max_examples=share(120))
 def test_no_run_is_skipped_or_invented_around_a_clock_change(data: st.DataObject) -> None:
     zone = ZONES.zone(data.draw(st.sampled_from(ZONE_NAMES)))
 
@@ -228,7 +229,7 @@ def test_no_run_is_skipped_or_invented_where_the_clock_changes_several_times_in_
 
 
 @given(data=st.data())
-@settings(max_examples=40)
+@settings(max_examples=share(40))
 def test_years_of_dates_are_those_of_the_calendar(data: st.DataObject) -> None:
     """One time a day, every date of nine years somewhere in 1971 to 2100 looked at."""
 
@@ -275,7 +276,7 @@ def check_years(zone: Zone, text: str, year: int, *, years: int) -> None:
     turns=st.integers(1, 40),
     after_s=st.integers(2_200_000_000, 15_000_000_000),
 )
-@settings(max_examples=60)
+@settings(max_examples=share(60))
 def test_four_hundred_years_later_everything_is_the_same(zone: str, text: str, turns: int, after_s: int) -> None:
     """The calendar repeats, so does the zone's rule; there is no last year. After 2087, when Morocco's list ends."""
     after_ms = after_s * 1000 + 1_600_000_000_000
@@ -294,7 +295,7 @@ def test_four_hundred_years_later_everything_is_the_same(zone: str, text: str, t
 @given(
     zone=st.sampled_from(["UTC", "America/New_York", "Europe/Berlin", "Australia/Lord_Howe"]), text=st.sampled_from(RARE), data=st.data()
 )
-@settings(max_examples=60)
+@settings(max_examples=share(60))
 def test_where_the_tuples_of_a_zone_end_the_search_goes_on_at_their_beginning(zone: str, text: str, data: st.DataObject) -> None:
     """Their rules are as old as 2008. So 2430, where a search runs over the end, must be as 2030, which knows nothing of turns."""
     expression, at = parse(text), ZONES.zone(zone)
@@ -311,7 +312,7 @@ def test_where_the_tuples_of_a_zone_end_the_search_goes_on_at_their_beginning(zo
 
 
 @given(zone=st.sampled_from(["Asia/Almaty", "Africa/Casablanca", *ZONE_NAMES]), text=st.sampled_from(RARE), data=st.data())
-@settings(max_examples=150)
+@settings(max_examples=share(150))
 def test_at_the_end_of_a_turn_a_search_stays_within_the_rule_that_holds_for_ever(zone: str, text: str, data: st.DataObject) -> None:
     """Almaty is an hour behind since 2024: 2430 must not look back through 2030 at how it was in 2004, nor run over the end."""
     expression, at = parse(text), ZONES.zone(zone)
@@ -328,7 +329,7 @@ def test_at_the_end_of_a_turn_a_search_stays_within_the_rule_that_holds_for_ever
 
 
 @given(data=st.data())
-@settings(max_examples=200)
+@settings(max_examples=share(200))
 def test_what_comes_next_is_what_came_last_and_nothing_lies_between(data: st.DataObject) -> None:
     """Any expression, any zone, any instant of 1970 to 2100 and beyond: no reference, so it can go where none can follow."""
     after_ms = data.draw(st.one_of(st.integers(ODD_UNTIL_MS, LAST_MS), st.integers(LAST_MS, 8 * LAST_MS)))
@@ -349,7 +350,7 @@ def test_what_comes_next_is_what_came_last_and_nothing_lies_between(data: st.Dat
 
 
 @given(data=st.data())
-@settings(max_examples=100)
+@settings(max_examples=share(100))
 def test_as_many_are_counted_as_there_are(data: st.DataObject) -> None:
     """Up to 500 of them one by one; and stretches add up, over centuries."""
     from_ms = data.draw(st.integers(ODD_UNTIL_MS, LAST_MS))
@@ -467,7 +468,7 @@ def test_a_start_bound_is_an_instant_and_the_pattern_is_local() -> None:
     text=st.sampled_from(["30 2 * * *", "0 0-23 * * *", "0 0 31 * *"]),
     after_s=st.integers(70_000_000, 4_102_444_800),
 )
-@settings(max_examples=100)
+@settings(max_examples=share(100))
 def test_the_nominal_reading_of_a_run_leads_back_to_it(zone: str, text: str, after_s: int) -> None:
     expression, at = parse(text), ZONES.zone(zone)
     (at_ms,) = upcoming(expression, at, after_s * 1000, 1)
@@ -513,7 +514,7 @@ def test_the_rarest_runs_are_found_in_bounded_steps(text: str) -> None:
 
 
 @given(data=st.data())
-@settings(max_examples=60)
+@settings(max_examples=share(60))
 def test_random_expressions_are_found_in_bounded_steps(data: st.DataObject) -> None:
     expression = drawn(data, datetime(2096, 2, 29))
     zone = ZONES.zone(data.draw(st.sampled_from(ZONE_NAMES)))
@@ -574,7 +575,7 @@ def test_what_no_clock_change_touches_is_not_warned_of(text: str, zone: str) -> 
 
 
 @given(data=st.data())
-@settings(max_examples=40)
+@settings(max_examples=share(40))
 def test_a_fixed_time_is_warned_of_exactly_if_a_change_of_the_coming_year_touches_it(data: st.DataObject) -> None:
     zone = ZONES.zone(data.draw(st.sampled_from(["America/New_York", "Africa/Casablanca", "Australia/Lord_Howe", "Africa/Cairo"])))
     hour, minute = data.draw(st.integers(0, 3)), data.draw(st.integers(1, 59))

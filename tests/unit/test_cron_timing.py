@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.harness.process import share
 from wheelsched.cron import LIST_MAX, Timing, ZoneData, between, count_every, jitter_of, last_every, next_every, nominal_reading, parse
 
 ZONES = ZoneData.of_package()
@@ -46,7 +47,7 @@ def test_an_interval_does_not_run_before_its_anchor() -> None:
 
 
 @given(every=st.integers(1, 40), anchor=st.integers(-50, 300), first=st.integers(-50, 400), second=st.integers(-50, 400))
-@settings(max_examples=300)
+@settings(max_examples=share(300))
 def test_an_interval_is_counted_as_a_list_of_it_is(every: int, anchor: int, first: int, second: int) -> None:
     grid = range(anchor, 1_000, every)
     assert count_every(every, anchor, first, second) == sum(first <= run < second for run in grid)
@@ -91,7 +92,7 @@ def timings(data: st.DataObject, from_ms: int, to_ms: int) -> tuple[Timing, list
 
 
 @given(data=st.data(), from_ms=st.integers(70_000_000_000, FAR_MS))
-@settings(max_examples=150)
+@settings(max_examples=share(150))
 def test_a_timing_answers_as_a_list_of_its_runs_would(data: st.DataObject, from_ms: int) -> None:
     to_ms = from_ms + 4 * DAY_MS
     timing, runs = timings(data, from_ms, to_ms)

@@ -8,10 +8,11 @@ from builders import one_by_one
 from engine_model import MOVES_SEEN, STEPS, Step, merged, play_again, random_stories, told
 from hypothesis import given, settings
 
+from tests.harness.process import share
 from wheelsched.model.states import LEGAL, Status
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=share(400), deadline=None)
 @given(steps=STEPS)
 def test_the_machine_does_what_the_obvious_model_does(steps: list[Step]) -> None:
     """Method: statuses, versions, attempts, tokens, refusals after every entry (`token_grows`, `one_live_lease`, `never_early`);
@@ -21,7 +22,7 @@ def test_the_machine_does_what_the_obvious_model_does(steps: list[Step]) -> None
         assert (before, cause, after) in MOVES_SEEN, (before.name, cause, after.name)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=share(200), deadline=None)
 @given(steps=STEPS)
 def test_two_replicas_hold_the_same_bytes(steps: list[Step]) -> None:
     """`applied_agrees`, whether rows were read ahead or one by one, and however the commands of one stamp fall into entries."""

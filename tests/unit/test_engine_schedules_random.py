@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from schedule_builders import MINUTE_MS, START_MS, TENANT, ScheduleGroup, a_definition
 
+from tests.harness.process import share
 from wheelsched.core.ids import occurrence_id
 from wheelsched.model.commands import (
     COMMAND_VERSION,
@@ -307,14 +308,14 @@ def told(steps: list[Step]) -> Story:
     return story
 
 
-@settings(max_examples=120, deadline=None)
+@settings(max_examples=share(120), deadline=None)
 @given(steps=STEPS)
 def test_the_promises_hold_whatever_is_done_to_schedules(steps: list[Step]) -> None:
     """`one_next_occurrence`, `one_job_per_occurrence`, none lost: see `ScheduleGroup.check` and `Story._check_accounts`."""
     told(steps)
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=share(40), deadline=None)
 @given(steps=STEPS)
 def test_two_replicas_hold_the_same_bytes(steps: list[Step]) -> None:
     """`applied_agrees`: from the same log, with and without rows read ahead."""

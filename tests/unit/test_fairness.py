@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.harness.process import share
 from wheelsched.timers import DeficitRoundRobin, PriorityShares
 
 WEIGHTS = (70, 25, 5)
@@ -25,7 +26,7 @@ def total(parts: list[tuple[int, int, int]]) -> tuple[int, ...]:
 
 
 @given(calls=st.lists(st.tuples(counts, availables), max_size=40))
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=share(200), deadline=None)
 def test_a_split_gives_all_there_is_to_those_who_have_work(calls: list[tuple[int, tuple[int, int, int]]]) -> None:
     shares = PriorityShares(WEIGHTS)
     for n, available in calls:
@@ -36,7 +37,7 @@ def test_a_split_gives_all_there_is_to_those_who_have_work(calls: list[tuple[int
 
 
 @given(before=st.lists(st.tuples(counts, availables), max_size=10))
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=share(40), deadline=None)
 def test_a_hundred_single_claims_are_70_25_5(before: list[tuple[int, tuple[int, int, int]]]) -> None:
     """After any history, within the one claim by which that may have left a class ahead."""
     fresh = PriorityShares(WEIGHTS)
@@ -120,7 +121,7 @@ changes = st.one_of(
 
 
 @given(steps=st.lists(changes, max_size=50))
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=share(150), deadline=None)
 def test_an_allotment_gives_all_there_is(steps: list[tuple[str, object, object]]) -> None:
     shares, known = DeficitRoundRobin(), {}
     for name, first, second in steps:

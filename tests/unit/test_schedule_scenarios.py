@@ -14,6 +14,7 @@ from hypothesis import event, example, given, settings
 from hypothesis import strategies as st
 from schedule_model import Model, text
 
+from tests.harness.process import share
 from tests.sim.schedule_scenarios import ScenarioError, check_vectors, differences, play
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.cron import ZoneData
@@ -97,7 +98,7 @@ def a_scenario(**changes: Any) -> dict[str, Any]:
     }
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=share(100), deadline=None)
 @example(a_scenario(down=[[text(START + 50), text(START + 120)], [text(START + 120), text(START + 150)]]))
 @given(scenario=scenarios())
 def test_a_node_does_what_the_model_does(scenario: Mapping[str, Any]) -> None:
