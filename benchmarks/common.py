@@ -236,9 +236,20 @@ class Node:
         """Begin to start."""
         assert self._process is None, "it runs"
         command = [
-            sys.executable, "-m", "wheelsched.cli", "dev", "--data-dir", str(self.data_dir), "--port", "0", "--json",
-            "--log-format", "json", "--log-level", "warning",
-        ]  # fmt: skip
+            sys.executable,
+            "-m",
+            "wheelsched.cli",
+            "dev",
+            "--data-dir",
+            str(self.data_dir),
+            "--port",
+            "0",
+            "--json",
+            "--log-format",
+            "json",
+            "--log-level",
+            "warning",
+        ]
         environment = {**os.environ, **self._environment}
         environment.pop("PYTHONDONTWRITEBYTECODE", None)  # else each start compiles every module anew, about a second
         with self.log_path.open("ab") as log:

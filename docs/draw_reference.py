@@ -14,8 +14,12 @@ from wheelsched.runtime.config import reference_yaml
 
 Schema = dict[str, Any]
 BOUNDS = {
-    "minimum": "≥ {}", "exclusiveMinimum": "> {}", "maximum": "≤ {}", "maxLength": "up to {} characters", "maxItems": "up to {} items",
-}  # fmt: skip
+    "minimum": "≥ {}",
+    "exclusiveMinimum": "> {}",
+    "maximum": "≤ {}",
+    "maxLength": "up to {} characters",
+    "maxItems": "up to {} items",
+}
 
 
 def pages() -> dict[str, str]:

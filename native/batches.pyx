@@ -763,7 +763,7 @@ cdef Text read_job(_Jobs jobs, Text start) except? NULL:
     jobs.item = (
         jobs.queue, priority, run_at_ms, delay_ms,
         PyBytes_FromStringAndSize(<const char*>payload, payload_size) if payload != NULL else b"null", spec,
-    )  # fmt: skip
+    )
     if idempotency_key != NULL:
         jobs.out.size = 0
         if put_object(jobs.out, start, DEPTH_MAX, True) == NULL:
@@ -1113,7 +1113,7 @@ cdef Text read_end(Text start, int64_t result_max, int64_t error_max, tuple outc
         PyBytes_FromStringAndSize(<const char*>raw, 16), attempt, fencing, outcome,
         PyBytes_FromStringAndSize(<const char*>error, error_size) if error != NULL else b"",
         PyBytes_FromStringAndSize(<const char*>result, result_size) if result != NULL else b"", retry_after_ms,
-    ))  # fmt: skip
+    ))
     return at
 
 

@@ -42,12 +42,31 @@ SETTINGS = settings(max_examples=80, deadline=None)
 def states(draw: st.DrawFn, *statuses: int) -> JobState:
     started_ms = draw(st.sampled_from([0, NOW_MS - 50]))
     return JobState(
-        draw(st.binary(min_size=16, max_size=16)), draw(st.sampled_from(statuses)), draw(st.integers(1, 300)), "acme",
-        draw(st.sampled_from(["mail", "x" * 128])), draw(st.integers(0, 1)), draw(st.integers(0, 2)), draw(TIMES), NOW_MS, NOW_MS - 10,
-        draw(st.booleans()), draw(st.integers(0, 200)), 0, draw(st.integers(0, 2**40)), 45_000, NOW_MS, draw(TIMES), started_ms, started_ms,
-        key_at_ms=draw(st.sampled_from([0, NOW_MS])), worker="w1", run_at_ms=draw(TIMES), serial=draw(st.integers(0, 2**64 - 1)),
+        draw(st.binary(min_size=16, max_size=16)),
+        draw(st.sampled_from(statuses)),
+        draw(st.integers(1, 300)),
+        "acme",
+        draw(st.sampled_from(["mail", "x" * 128])),
+        draw(st.integers(0, 1)),
+        draw(st.integers(0, 2)),
+        draw(TIMES),
+        NOW_MS,
+        NOW_MS - 10,
+        draw(st.booleans()),
+        draw(st.integers(0, 200)),
+        0,
+        draw(st.integers(0, 2**40)),
+        45_000,
+        NOW_MS,
+        draw(TIMES),
+        started_ms,
+        started_ms,
+        key_at_ms=draw(st.sampled_from([0, NOW_MS])),
+        worker="w1",
+        run_at_ms=draw(TIMES),
+        serial=draw(st.integers(0, 2**64 - 1)),
         run=Run(bytes(16), "nightly", NOW_MS, 1) if draw(st.integers(0, 9)) == 0 else None,
-    )  # fmt: skip
+    )
 
 
 async def written_one_by_one(drafts: list[Draft], replies: list[Reply]) -> list[bytes]:
@@ -126,8 +145,9 @@ def written(value: Any, draw: Callable[[st.SearchStrategy[Any]], Any]) -> str:
 LETTERS = st.text(st.characters() | st.sampled_from('"\\/\n\x00\x7f!\u20ac\ud800\udc00\U0001f600'), max_size=6)
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | LETTERS,
-    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(LETTERS | st.just("idempotency_key"), inner, max_size=4), max_leaves=15,
-)  # fmt: skip
+    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(LETTERS | st.just("idempotency_key"), inner, max_size=4),
+    max_leaves=15,
+)
 
 
 @SETTINGS

@@ -65,9 +65,13 @@ if native is None:
 NOW_MS = 1_800_000_000_000
 GROUP = 513
 SPECS = (
-    JobSpec(), JobSpec(60_000, 3, 1, 2, 3, 4, {"a": "é"}, "", "00-x"), JobSpec(max_attempts=1), JobSpec(start_deadline_ms=60_000),
-    JobSpec(payload_ref="blob"), JobSpec(target=b'{"url":"http://a.example/"}'),
-)  # fmt: skip
+    JobSpec(),
+    JobSpec(60_000, 3, 1, 2, 3, 4, {"a": "é"}, "", "00-x"),
+    JobSpec(max_attempts=1),
+    JobSpec(start_deadline_ms=60_000),
+    JobSpec(payload_ref="blob"),
+    JobSpec(target=b'{"url":"http://a.example/"}'),
+)
 NAMES = st.sampled_from([("acme", "mail"), ("acme", "mail2"), ("b", "x" * 128)])
 TIMES = st.sampled_from([NOW_MS - 1, NOW_MS, NOW_MS + 1, NOW_MS + 5, NOW_MS + 86_400_000])
 PAYLOADS = st.sampled_from([b"null", b'{"a":1}', b'"' + b"x" * 70_000 + b'"', b'"' + b"y" * 300 + b'"'])
@@ -81,10 +85,19 @@ def creates(draw: st.DrawFn, *, fingerprints: tuple[bytes, ...] = (b"", b"", b""
     fingerprint = draw(st.sampled_from(fingerprints))
     job_id = bytes((draw(st.integers(0, 3)),)) * 16 if fingerprint else b""
     return Create(
-        job_id, tenant, queue, draw(st.integers(0, 2)), run_at_ms, draw(st.sampled_from([0, 3, 10**9])) if run_at_ms == -1 else 0,
-        draw(st.sampled_from([0, 0, 1, 60_000])), draw(st.sampled_from([0, 0, 7, 600_000])), encode_spec(draw(st.sampled_from(SPECS))),
-        draw(PAYLOADS), fingerprint, draw(st.sampled_from([0, 0, order_at(NOW_MS) + 99])),
-    )  # fmt: skip
+        job_id,
+        tenant,
+        queue,
+        draw(st.integers(0, 2)),
+        run_at_ms,
+        draw(st.sampled_from([0, 3, 10**9])) if run_at_ms == -1 else 0,
+        draw(st.sampled_from([0, 0, 1, 60_000])),
+        draw(st.sampled_from([0, 0, 7, 600_000])),
+        encode_spec(draw(st.sampled_from(SPECS))),
+        draw(PAYLOADS),
+        fingerprint,
+        draw(st.sampled_from([0, 0, order_at(NOW_MS) + 99])),
+    )
 
 
 def with_ids(commands: list[Create], numbers: Iterator[int]) -> list[Create]:
@@ -276,11 +289,16 @@ async def memories(batches: list[list[Create]], *, one_by_one: bool) -> Any:
 def memory_of(dispatcher: Dispatcher) -> Any:
     queues = [
         (
-            queue.tenant, queue.name, list(queue.cells), queue.stored_bytes, list(queue.queued), list(queue.retrying),
+            queue.tenant,
+            queue.name,
+            list(queue.cells),
+            queue.stored_bytes,
+            list(queue.queued),
+            list(queue.retrying),
             [(lane, priority, len(ready), ready.head()) for lane, priority, ready in queue.ready_queues() if len(ready)],
         )
         for queue in dispatcher.queues
-    ]  # fmt: skip
+    ]
     found = dispatcher.statistics()
     return queues, found.timers, found.ready, found.due_backlog, found.in_flight, dispatcher.next_event_ms()
 
@@ -302,9 +320,19 @@ def states(draw: st.DrawFn) -> JobState:
     tenant, queue = draw(NAMES)
     run = Run(bytes(16), "nightly", NOW_MS, 1) if draw(st.integers(0, 9)) == 0 else None
     return JobState(
-        draw(st.binary(min_size=16, max_size=16)), 0, draw(st.integers(1, 300)), tenant, queue, draw(st.integers(0, 1)),
-        draw(st.integers(0, 2)), draw(TIMES), NOW_MS - 100, NOW_MS - 10, run=run, serial=draw(st.integers(0, 2**64 - 1)),
-    )  # fmt: skip
+        draw(st.binary(min_size=16, max_size=16)),
+        0,
+        draw(st.integers(1, 300)),
+        tenant,
+        queue,
+        draw(st.integers(0, 1)),
+        draw(st.integers(0, 2)),
+        draw(TIMES),
+        NOW_MS - 100,
+        NOW_MS - 10,
+        run=run,
+        serial=draw(st.integers(0, 2**64 - 1)),
+    )
 
 
 @SETTINGS

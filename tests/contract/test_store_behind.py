@@ -30,10 +30,13 @@ def test_no_read_can_tell(store: AnyStore) -> None:  # noqa: F811
             store.write_behind(group, puts)
             plain.write(puts)
         calls = {
-            "get": (family, start), "multiget": (family, names), "find": (family, [name[:-3] for name in names]),
-            "scan": (family, start, end, 5), "scan_back": (family, start, end, 5),
+            "get": (family, start),
+            "multiget": (family, names),
+            "find": (family, [name[:-3] for name in names]),
+            "scan": (family, start, end, 5),
+            "scan_back": (family, start, end, 5),
             "write": rng.choice((({family: {start: b"now"}},), ({}, [(family, start, end)]))),
-        }  # fmt: skip
+        }
         name = rng.choice(["get"] * 6 + [*calls])
         assert getattr(store, name)(*calls[name]) == getattr(plain, name)(*calls[name]), (step, name)
         if step % 50 == 0:

@@ -373,11 +373,19 @@ async def test_hostile_text_is_text(node: TestNode, page: Page) -> None:
     await client.schedules.pause("digest", note=HOSTILE)
     await client.queues.pause("evil", note=HOSTILE)
     pages = {
-        "": "need a look", f"jobs/{dead.job_id}": "Last error", f"jobs/{done.job_id}": "Result", f"jobs/{running.job_id}": "Progress",
-        f"jobs?label=x:{HOSTILE}": "All that match", "schedules": "Last runs", "schedules/digest": "Next runs", "queues": "Trouble first",
-        "queues/evil": "Weight of", "dead-letters": "Example", f"search?for={HOSTILE}": "Nothing found",
+        "": "need a look",
+        f"jobs/{dead.job_id}": "Last error",
+        f"jobs/{done.job_id}": "Result",
+        f"jobs/{running.job_id}": "Progress",
+        f"jobs?label=x:{HOSTILE}": "All that match",
+        "schedules": "Last runs",
+        "schedules/digest": "Next runs",
+        "queues": "Trouble first",
+        "queues/evil": "Weight of",
+        "dead-letters": "Example",
+        f"search?for={HOSTILE}": "Nothing found",
         f"jobs?queue={HOSTILE}": "Invalid request",
-    }  # fmt: skip
+    }
     for address, text in pages.items():
         await visit(page, node, address, text, "<script>hit=")
         assert await page.locator("#app :is(script, img, a:not([href^='#/']))").count() == 0

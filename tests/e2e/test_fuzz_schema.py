@@ -33,11 +33,29 @@ def test_answers_are_as_documented_whatever_is_sent(make_node: MakeNode, tmp_pat
     node.start()
     seed = size("E2E_SCHEMA_SEED", random.SystemRandom().randrange(10**6))
     command = [
-        sys.executable, "-m", "schemathesis.cli", "--config-file", str(FOLDER / "schemathesis.toml"),
-        "run", f"{node.url}/openapi.json", "--seed", str(seed), "--max-examples", str(EXAMPLES), "--checks", CHECKS,
-        "--header", f"Authorization: Bearer {token}",
-        "--request-timeout", "30", "--continue-on-failure", "--no-color", "--no-shrink", "--warnings", "off",
-    ]  # fmt: skip
+        sys.executable,
+        "-m",
+        "schemathesis.cli",
+        "--config-file",
+        str(FOLDER / "schemathesis.toml"),
+        "run",
+        f"{node.url}/openapi.json",
+        "--seed",
+        str(seed),
+        "--max-examples",
+        str(EXAMPLES),
+        "--checks",
+        CHECKS,
+        "--header",
+        f"Authorization: Bearer {token}",
+        "--request-timeout",
+        "30",
+        "--continue-on-failure",
+        "--no-color",
+        "--no-shrink",
+        "--warnings",
+        "off",
+    ]
     run = subprocess.run(command, cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(FOLDER)}, capture_output=True, text=True, check=False)
     print(run.stdout)
     assert run.returncode == 0, f"seed {seed}\n{run.stderr}"

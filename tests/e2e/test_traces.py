@@ -104,8 +104,10 @@ def test_each_attempt_days_later_leads_to_its_creator(
     assert (served.parent_span_id, told(served, "http.response.status_code")) == (create.span_id, (201,))
     assert {told(span, "messaging.system", "messaging.message.id") for span in (create, *attempts)} == {("wheelsched", job_id)}
     assert [told(span, "wheelsched.attempt", "wheelsched.outcome", "error.type") for span in attempts] == [
-        (1, "retryable_failure", "ConnectionError"), (2, "retryable_failure", "ConnectionError"), (3, "succeeded", None),
-    ]  # fmt: skip
+        (1, "retryable_failure", "ConnectionError"),
+        (2, "retryable_failure", "ConnectionError"),
+        (3, "succeeded", None),
+    ]
     assert [link.span_id for span in attempts for link in span.links] == [create.span_id] * 3
     assert len({span.trace_id for span in (create, *attempts)}) == (1 if parent == "child" else 4)
     assert [span.parent_span_id for span in inner] == [span.span_id for span in attempts]

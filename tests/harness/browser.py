@@ -18,9 +18,13 @@ PATIENCE_MS: Final = 90_000
 _TABS_MAX: Final = 300
 # What each page says on a node that has nothing yet.
 EMPTY_PAGES: Final = {
-    "": "Create the first one", "jobs": "Jobs of all queues", "schedules": "No schedule here", "queues": "No queue here",
-    "dead-letters": "No dead letters", "forecast": "Nothing is due",
-}  # fmt: skip
+    "": "Create the first one",
+    "jobs": "Jobs of all queues",
+    "schedules": "No schedule here",
+    "queues": "No queue here",
+    "dead-letters": "No dead letters",
+    "forecast": "Nothing is due",
+}
 
 # The morning is Wednesday's, four days before the clocks of Berlin change.
 SATURDAY: Final = "2027-03-20T12:00:00Z"
@@ -111,10 +115,18 @@ async def every_page(node: TestNode) -> dict[str, str]:
     """After `things_go_wrong`: addresses, each with a text that says that its data has come."""
     job = (await node.client.jobs.list(queue="invoices")).items[0]
     return {
-        "": "need a look", "jobs?queue=exports": "exports:2", f"jobs/{job.job_id}": '"order"', "schedules": "digest", "queues": "p99 late",
-        "schedules/nightly-rollup": "Next runs", "queues/mail": "Weight of", "forecast": "Busiest", "cluster": "all led",
-        "search?for=m": "Its jobs", "dead-letters": "vat_id",
-    }  # fmt: skip
+        "": "need a look",
+        "jobs?queue=exports": "exports:2",
+        f"jobs/{job.job_id}": '"order"',
+        "schedules": "digest",
+        "queues": "p99 late",
+        "schedules/nightly-rollup": "Next runs",
+        "queues/mail": "Weight of",
+        "forecast": "Busiest",
+        "cluster": "all led",
+        "search?for=m": "Its jobs",
+        "dead-letters": "vat_id",
+    }
 
 
 async def nights_before(node: TestNode) -> None:

@@ -138,9 +138,17 @@ class Calling:
         self.calls.append(Made(at_s, self.now_s, host, state.job_id, state.attempt, answer))
         retry_after_ms = -1 if answer.retry_after_s < 0 else int(answer.retry_after_s * 1000)
         end = CallEnd(
-            state.job_id, state.attempt, state.fencing, int(answer.outcome), b"" if answer.outcome is Outcome.SUCCEEDED else b'"no"', b"",
-            retry_after_ms, answer.endpoint, "http-status", "no",
-        )  # fmt: skip
+            state.job_id,
+            state.attempt,
+            state.fencing,
+            int(answer.outcome),
+            b"" if answer.outcome is Outcome.SUCCEEDED else b'"no"',
+            b"",
+            retry_after_ms,
+            answer.endpoint,
+            "http-status",
+            "no",
+        )
         await self.service.complete_many([end])
 
     async def job(self, job_id: bytes, tenant: str = TENANT) -> JobRecord:

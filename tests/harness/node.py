@@ -138,10 +138,19 @@ class DirectNode(TestNode):
             labels=dict(labels or {}),
         )
         return Create(
-            keyed_job_id(self.tenant, key) if key else self.node.new_job_id(), self.tenant, queue, Priority[priority.upper()],
-            -1 if run_at_ms is None else run_at_ms, _ms(delay_s), _ms(window_s), _ms(spread_s), encode_spec(spec),
-            msgspec.json.encode(payload), _fingerprint(fields) if key else b"", self._orders.take(),
-        )  # fmt: skip
+            keyed_job_id(self.tenant, key) if key else self.node.new_job_id(),
+            self.tenant,
+            queue,
+            Priority[priority.upper()],
+            -1 if run_at_ms is None else run_at_ms,
+            _ms(delay_s),
+            _ms(window_s),
+            _ms(spread_s),
+            encode_spec(spec),
+            msgspec.json.encode(payload),
+            _fingerprint(fields) if key else b"",
+            self._orders.take(),
+        )
 
     async def create(self, queue: str = "default", **options: Any) -> JobState:
         """A new job, as acknowledged; options as of `command`, seconds as in the API. `key`: its Idempotency-Key."""
@@ -349,14 +358,28 @@ class DirectNode(TestNode):
         )
         every_ms, jitter_ms = _ms(every_s), _ms(jitter_s)
         return Definition(
-            b"", self.tenant, name, queue, cron=cron, zone=zone, every_ms=every_ms,
+            b"",
+            self.tenant,
+            name,
+            queue,
+            cron=cron,
+            zone=zone,
+            every_ms=every_ms,
             anchor_ms=-1 if not every_ms else self.now_ms if anchor_ms is None else anchor_ms,
-            jitter_ms=jitter_ms, offset_ms=jitter_of(name, jitter_ms), start_ms=-1 if start_ms is None else start_ms,
-            end_ms=-1 if end_ms is None else end_ms, missed=Missed[missed.upper()],
-            starting_deadline_ms=-1 if starting_deadline_s is None else _ms(starting_deadline_s), overlap=Overlap[overlap.upper()],
-            max_concurrency=max_concurrency, shadow=shadow, priority=Priority[priority.upper()], window_ms=_ms(window_s),
-            spec=encode_spec(spec), payload=msgspec.json.encode(payload),
-        )  # fmt: skip
+            jitter_ms=jitter_ms,
+            offset_ms=jitter_of(name, jitter_ms),
+            start_ms=-1 if start_ms is None else start_ms,
+            end_ms=-1 if end_ms is None else end_ms,
+            missed=Missed[missed.upper()],
+            starting_deadline_ms=-1 if starting_deadline_s is None else _ms(starting_deadline_s),
+            overlap=Overlap[overlap.upper()],
+            max_concurrency=max_concurrency,
+            shadow=shadow,
+            priority=Priority[priority.upper()],
+            window_ms=_ms(window_s),
+            spec=encode_spec(spec),
+            payload=msgspec.json.encode(payload),
+        )
 
     async def schedule(self, name: str = "schedule") -> ScheduleRecord:
         record = await self.node.schedules.read(self.tenant, name)

@@ -36,10 +36,25 @@ class ReplicaCluster(Simulation):
         super().__init__(seed, replicas_type=replicas_type)
         voters = nodes if voters is None else voters
         self.profile = Profile(
-            nodes=nodes, voters=voters, settings=settings or ReplicaSettings(voters_min=min(voters, 3)), loss=0.0, duplication=0.0,
-            delay_ms=1, in_order=True, partitions=0.0, holds_cut=False, crashes=0.0, torn=False, pauses=0.0, clock_steps=0.0,
-            clock_rates=(1.0,) * nodes, sync_ms=(1,) * nodes, transfers=0.0, churn=0.0, pace_ms=1,
-        )  # fmt: skip
+            nodes=nodes,
+            voters=voters,
+            settings=settings or ReplicaSettings(voters_min=min(voters, 3)),
+            loss=0.0,
+            duplication=0.0,
+            delay_ms=1,
+            in_order=True,
+            partitions=0.0,
+            holds_cut=False,
+            crashes=0.0,
+            torn=False,
+            pauses=0.0,
+            clock_steps=0.0,
+            clock_rates=(1.0,) * nodes,
+            sync_ms=(1,) * nodes,
+            transfers=0.0,
+            churn=0.0,
+            pace_ms=1,
+        )
 
     async def open(self) -> ReplicaCluster:
         self._open()

@@ -238,11 +238,20 @@ class VirtualNode(Machine):
     def _make_replicas(self, clock: SeenClock, rng: random.Random, node: Parts) -> RaftReplicas:
         groups = self.cluster.groups
         return self.cluster.replicas_type(
-            self.store, RaftLog(self.store, groups), clock, rng, self.peers(), self.node_id, groups,
-            first_configuration=self._first_configuration, on_effects=partial(self._on_effects, node),
-            on_lead=partial(self._on_lead, node), on_follow=partial(self._on_follow, node), on_replaced=node.on_replaced,
+            self.store,
+            RaftLog(self.store, groups),
+            clock,
+            rng,
+            self.peers(),
+            self.node_id,
+            groups,
+            first_configuration=self._first_configuration,
+            on_effects=partial(self._on_effects, node),
+            on_lead=partial(self._on_lead, node),
+            on_follow=partial(self._on_follow, node),
+            on_replaced=node.on_replaced,
             settings=self.cluster.replica_settings,
-        )  # fmt: skip
+        )
 
     def _first_configuration(self, group: int) -> Configuration:
         return self.cluster.configurations.get(group) or make_configuration(self.cluster.nodes)

@@ -95,9 +95,20 @@ SECTION: Final = ("<!-- chaos: begin -->", "<!-- chaos: end -->")
 
 # kind -> how often it is drawn.
 WEIGHTS: Final = {
-    "kill": 4, "pause": 2, "cut": 2, "one_way": 2, "term": 2, "clock": 2, "slow": 1, "slow_disk": 2, "stutter": 1, "kill_all": 1,
-    "full": 1, "wipe": 1, "zones": 1,
-}  # fmt: skip
+    "kill": 4,
+    "pause": 2,
+    "cut": 2,
+    "one_way": 2,
+    "term": 2,
+    "clock": 2,
+    "slow": 1,
+    "slow_disk": 2,
+    "stutter": 1,
+    "kill_all": 1,
+    "full": 1,
+    "wipe": 1,
+    "zones": 1,
+}
 KINDS: Final = {
     "kill": "kill -9, restart",
     "pause": "SIGSTOP for 1 to 20 s",

@@ -143,11 +143,20 @@ class SimNode(Machine):
                 simulation.counted("installed again")
         self.memory.clear()
         self.replicas = simulation.replicas_type(
-            self.store, raft_log, self.machine_clock, random.Random(f"chance {simulation.seed} {self.node_id} {self.life + 1}"),
-            self.peers(), self.node_id, GROUPS, first_configuration=self.first_configuration,
-            on_effects=self._on_effects, on_lead=self._on_lead, on_follow=self._on_follow, on_replaced=self._on_replaced,
+            self.store,
+            raft_log,
+            self.machine_clock,
+            random.Random(f"chance {simulation.seed} {self.node_id} {self.life + 1}"),
+            self.peers(),
+            self.node_id,
+            GROUPS,
+            first_configuration=self.first_configuration,
+            on_effects=self._on_effects,
+            on_lead=self._on_lead,
+            on_follow=self._on_follow,
+            on_replaced=self._on_replaced,
             settings=simulation.profile.settings,
-        )  # fmt: skip
+        )
         self.replicas.recover()
         self.running = asyncio.create_task(self.replicas.run(), name=f"node {self.node_id}", context=self.context)
 
@@ -286,15 +295,27 @@ class Simulation(World[SimNode]):
     def _moves(self) -> list[tuple[str, Callable[[], Coroutine[Any, Any, None]], float]]:
         profile = self.profile
         return [
-            ("create", self.create, 1.0), ("create_many", self.create_many, 0.3), ("fire", self.fire, 0.8), ("claim", self.claim, 0.8),
-            ("complete", self.complete, 0.6), ("again", self.again, 0.3), ("read", self.read, 0.4), ("wait", self.wait, 0.4),
-            ("partition", self.partition, profile.partitions), ("heal links", self.heal_links, profile.partitions),
-            ("depose", self.depose, profile.partitions / 2), ("fall behind", self.fall_behind, self._snapshots_rate()),
-            ("crash", self.crash, profile.crashes), ("restart", self.restart, 2 * profile.crashes), ("pause", self.pause, profile.pauses),
-            ("resume", self.resume, profile.pauses), ("step clock", self.step_clock, profile.clock_steps),
-            ("stall", self.stall, 0.05 if max(profile.sync_ms) > 40 else 0.0), ("transfer", self.transfer, profile.transfers),
+            ("create", self.create, 1.0),
+            ("create_many", self.create_many, 0.3),
+            ("fire", self.fire, 0.8),
+            ("claim", self.claim, 0.8),
+            ("complete", self.complete, 0.6),
+            ("again", self.again, 0.3),
+            ("read", self.read, 0.4),
+            ("wait", self.wait, 0.4),
+            ("partition", self.partition, profile.partitions),
+            ("heal links", self.heal_links, profile.partitions),
+            ("depose", self.depose, profile.partitions / 2),
+            ("fall behind", self.fall_behind, self._snapshots_rate()),
+            ("crash", self.crash, profile.crashes),
+            ("restart", self.restart, 2 * profile.crashes),
+            ("pause", self.pause, profile.pauses),
+            ("resume", self.resume, profile.pauses),
+            ("step clock", self.step_clock, profile.clock_steps),
+            ("stall", self.stall, 0.05 if max(profile.sync_ms) > 40 else 0.0),
+            ("transfer", self.transfer, profile.transfers),
             ("change", self.change, profile.churn),
-        ]  # fmt: skip
+        ]
 
     def _snapshots_rate(self) -> float:
         profile = self.profile

@@ -34,9 +34,19 @@ YEAR: Final = 2026
 SCHEDULES: Final = ("0 9 * * *", "30 2 * * *", "30 1 * * *", "*/15 * * * *", "0 0 29 2 *")
 # One hour forward and back at 01:00 UTC, or at 02:00 by their own clocks; at midnight; half an hour; two hours; none, or none any more.
 ZONES: Final = (
-    "UTC", "Europe/London", "Europe/Berlin", "America/New_York", "America/Los_Angeles", "America/Sao_Paulo", "Africa/Cairo",
-    "Africa/Casablanca", "Asia/Kolkata", "Asia/Tehran", "Australia/Lord_Howe", "Antarctica/Troll",
-)  # fmt: skip
+    "UTC",
+    "Europe/London",
+    "Europe/Berlin",
+    "America/New_York",
+    "America/Los_Angeles",
+    "America/Sao_Paulo",
+    "Africa/Cairo",
+    "Africa/Casablanca",
+    "Asia/Kolkata",
+    "Asia/Tehran",
+    "Australia/Lord_Howe",
+    "Antarctica/Troll",
+)
 MINUTE_MS, DAY_MS = 60_000, 86_400_000
 DAY_MINUTES: Final = 1_440
 # Readings that a run of the first days may stand for lie at most so far before.

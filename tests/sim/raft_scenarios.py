@@ -61,9 +61,18 @@ SETTLE_ROUNDS_MAX = 3_000
 
 # The defaults of the vectors, which are not the product's.
 DEFAULT_CONFIG = RaftConfig(
-    election_tick=10, heartbeat_tick=1, pre_vote=False, check_quorum=False, restart_grace=False, read_mode=ReadMode.SAFE,
-    max_inflight=256, max_inflight_bytes=0, max_msg_bytes=0, max_uncommitted=0, max_apply_batch=0,
-)  # fmt: skip
+    election_tick=10,
+    heartbeat_tick=1,
+    pre_vote=False,
+    check_quorum=False,
+    restart_grace=False,
+    read_mode=ReadMode.SAFE,
+    max_inflight=256,
+    max_inflight_bytes=0,
+    max_msg_bytes=0,
+    max_uncommitted=0,
+    max_apply_batch=0,
+)
 
 
 class ScenarioFailed(AssertionError):

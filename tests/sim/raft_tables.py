@@ -198,9 +198,19 @@ def inflight_window(row: Row) -> None:
 
 
 CHECKS: dict[str, Callable[[Row], None]] = {
-    "quorum_commit": quorum_commit, "vote_result": vote_result_row, "conf_change": conf_change, "conf_restore": conf_restore,
-    "commit_rule": commit_rule, "up_to_date": up_to_date, "vote_grant": vote_grant, "find_conflict": find_conflict,
-    "hint_by_term": hint_by_term, "append_result": append_result, "log_append": log_append,
-    "progress_on_refusal": progress_on_refusal, "progress_on_ack": progress_on_ack, "progress_to_probe": progress_to_probe,
+    "quorum_commit": quorum_commit,
+    "vote_result": vote_result_row,
+    "conf_change": conf_change,
+    "conf_restore": conf_restore,
+    "commit_rule": commit_rule,
+    "up_to_date": up_to_date,
+    "vote_grant": vote_grant,
+    "find_conflict": find_conflict,
+    "hint_by_term": hint_by_term,
+    "append_result": append_result,
+    "log_append": log_append,
+    "progress_on_refusal": progress_on_refusal,
+    "progress_on_ack": progress_on_ack,
+    "progress_to_probe": progress_to_probe,
     "inflight_window": inflight_window,
-}  # fmt: skip
+}

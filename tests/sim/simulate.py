@@ -214,9 +214,18 @@ class Known:
 def _seen(state: JobState) -> tuple[Any, ...]:
     """What a version fixes. Leases are lengthened and held jobs fired without a new one."""
     return (
-        state.status, state.tenant, state.queue, state.lane, state.priority, state.attempt, state.fencing,
-        state.next_attempt_at_ms, state.outcome, state.worker, state.finished_at_ms,
-    )  # fmt: skip
+        state.status,
+        state.tenant,
+        state.queue,
+        state.lane,
+        state.priority,
+        state.attempt,
+        state.fencing,
+        state.next_attempt_at_ms,
+        state.outcome,
+        state.worker,
+        state.finished_at_ms,
+    )
 
 
 def schedule_body(every_ms: int, anchor_ms: int, *, missed: Missed, overlap: Overlap, cap: int = -1) -> dict[str, Any]:
@@ -364,16 +373,33 @@ class Simulation(Watcher):
     def _moves(self) -> list[tuple[str, Callable[[], Coroutine[Any, Any, None]], float]]:
         profile = self.profile
         moves = [
-            (self.create, 3.0), (self.create_many, 0.8), (self.create_keyed, 0.8), (self.create_soon, 1.0), (self.cancel, 0.8),
-            (self.run_now, 0.4), (self.read, 1.5), (self.redrive, 0.4), (self.wait, 0.5),
-            (self.list_jobs, 0.4), (self.change_alone, 0.4),
-            (self.put_schedule, profile.schedules), (self.pause_schedule, profile.schedules / 2), (self.backfill, profile.schedules / 3),
-            (self.hold, profile.holds), (self.new_zones, profile.zones),
-            (self.cut, profile.cuts), (self.heal_links, profile.cuts), (self.reset, profile.cuts / 2),
+            (self.create, 3.0),
+            (self.create_many, 0.8),
+            (self.create_keyed, 0.8),
+            (self.create_soon, 1.0),
+            (self.cancel, 0.8),
+            (self.run_now, 0.4),
+            (self.read, 1.5),
+            (self.redrive, 0.4),
+            (self.wait, 0.5),
+            (self.list_jobs, 0.4),
+            (self.change_alone, 0.4),
+            (self.put_schedule, profile.schedules),
+            (self.pause_schedule, profile.schedules / 2),
+            (self.backfill, profile.schedules / 3),
+            (self.hold, profile.holds),
+            (self.new_zones, profile.zones),
+            (self.cut, profile.cuts),
+            (self.heal_links, profile.cuts),
+            (self.reset, profile.cuts / 2),
             (self.crash, profile.crashes),
-            (self.restart, 1.5 * (profile.crashes + profile.stops)), (self.stop, profile.stops), (self.pause, profile.pauses),
-            (self.step_clock, 1.0 if profile.clock_steps else 0.0), (self.stall, profile.stalls), (self.transfer, profile.transfers),
-        ]  # fmt: skip
+            (self.restart, 1.5 * (profile.crashes + profile.stops)),
+            (self.stop, profile.stops),
+            (self.pause, profile.pauses),
+            (self.step_clock, 1.0 if profile.clock_steps else 0.0),
+            (self.stall, profile.stalls),
+            (self.transfer, profile.transfers),
+        ]
         return [(move.__name__, move, weight) for move, weight in moves]
 
     async def sleep(self, ms: float) -> None:
@@ -566,9 +592,18 @@ class Simulation(Watcher):
         self.numbers[number] = job_id
         self.jobs[job_id] = Known(f"j{len(self.jobs) + 1}", self.loop.time_us(), number)
         return Create(
-            job_id, TENANT, rng.choice(QUEUES), rng.randrange(3), -1, delay_ms, window_ms, 0, encode_spec(spec), b"%d" % number,
+            job_id,
+            TENANT,
+            rng.choice(QUEUES),
+            rng.randrange(3),
+            -1,
+            delay_ms,
+            window_ms,
+            0,
+            encode_spec(spec),
+            b"%d" % number,
             b"fingerprint %4d" % number if key else b"",
-        )  # fmt: skip
+        )
 
     async def _create(self, commands: list[Create], tries: int) -> None:
         """Create jobs with one call; those with a key again until they are answered."""

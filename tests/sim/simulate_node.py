@@ -109,14 +109,29 @@ class Simulation:
 
     def _choose_moves(self) -> list[tuple[str, Callable[[], Coroutine[Any, Any, None]], int]]:
         every: list[tuple[str, Callable[[], Coroutine[Any, Any, None]], int]] = [
-            ("create", self.create, 14), ("create_many", self.create_many, 4), ("create_keyed", self.create_keyed, 4),
-            ("update", self.update, 5), ("cancel", self.cancel, 6), ("run_now", self.run_now, 4), ("claim", self.claim, 14),
-            ("complete", self.complete, 12), ("heartbeat", self.heartbeat, 5), ("release", self.release, 4),
-            ("redrive", self.redrive, 4), ("discard", self.discard, 2), ("put_queue", self.put_queue, 2),
-            ("pause", self.pause, 2), ("advance", self.advance, 14), ("step_clock", self.step_clock, 4),
-            ("restart", self.restart, 2), ("crash", self.crash, 3), ("burst", self.burst, 5),
-            ("burst_and_crash", self.burst_and_crash, 2), ("wait", self.wait, 5), ("hang_up", self.hang_up, 3),
-        ]  # fmt: skip
+            ("create", self.create, 14),
+            ("create_many", self.create_many, 4),
+            ("create_keyed", self.create_keyed, 4),
+            ("update", self.update, 5),
+            ("cancel", self.cancel, 6),
+            ("run_now", self.run_now, 4),
+            ("claim", self.claim, 14),
+            ("complete", self.complete, 12),
+            ("heartbeat", self.heartbeat, 5),
+            ("release", self.release, 4),
+            ("redrive", self.redrive, 4),
+            ("discard", self.discard, 2),
+            ("put_queue", self.put_queue, 2),
+            ("pause", self.pause, 2),
+            ("advance", self.advance, 14),
+            ("step_clock", self.step_clock, 4),
+            ("restart", self.restart, 2),
+            ("crash", self.crash, 3),
+            ("burst", self.burst, 5),
+            ("burst_and_crash", self.burst_and_crash, 2),
+            ("wait", self.wait, 5),
+            ("hang_up", self.hang_up, 3),
+        ]
         kept = {"create", "claim", "advance"}
         return [move for move in every if move[0] in kept or self.rng.random() < 0.75]
 

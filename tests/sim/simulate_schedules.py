@@ -110,14 +110,30 @@ class Simulation:
 
     def _choose_moves(self) -> list[tuple[str, Callable[[], Coroutine[Any, Any, object]], int]]:
         every: list[tuple[str, Callable[[], Coroutine[Any, Any, object]], int]] = [
-            ("put", self.put, 8), ("pause", self.pause, 4), ("resume", self.resume, 5), ("drop", self.drop, 2),
-            ("start", self.start, 4), ("touch", self.touch_waiting, 6), ("backfill", self.backfill, 3), ("claim", self.claim, 10),
-            ("complete", self.complete, 10), ("redrive", self.redrive, 2), ("advance", self.advance, 14), ("stall", self.stall, 4),
-            ("step_clock", self.step_clock, 3), ("restart", self.restart, 2), ("outage", self.outage, 4), ("burst", self.burst, 5),
-            ("burst_and_crash", self.burst_and_crash, 4), ("hurry", self.hurry, 4), ("beat", self.beat, 2),
-            ("read", self.read, 2), ("set_cap", self.set_cap, 2),
-            ("new_zones", self.new_zones, 2), ("lose_zones", self.lose_zones, 2),
-        ]  # fmt: skip
+            ("put", self.put, 8),
+            ("pause", self.pause, 4),
+            ("resume", self.resume, 5),
+            ("drop", self.drop, 2),
+            ("start", self.start, 4),
+            ("touch", self.touch_waiting, 6),
+            ("backfill", self.backfill, 3),
+            ("claim", self.claim, 10),
+            ("complete", self.complete, 10),
+            ("redrive", self.redrive, 2),
+            ("advance", self.advance, 14),
+            ("stall", self.stall, 4),
+            ("step_clock", self.step_clock, 3),
+            ("restart", self.restart, 2),
+            ("outage", self.outage, 4),
+            ("burst", self.burst, 5),
+            ("burst_and_crash", self.burst_and_crash, 4),
+            ("hurry", self.hurry, 4),
+            ("beat", self.beat, 2),
+            ("read", self.read, 2),
+            ("set_cap", self.set_cap, 2),
+            ("new_zones", self.new_zones, 2),
+            ("lose_zones", self.lose_zones, 2),
+        ]
         kept = {"put", "claim", "advance"}
         return [move for move in every if move[0] in kept or self.rng.random() < 0.75]
 

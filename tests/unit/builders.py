@@ -251,9 +251,18 @@ def a_create(
 ) -> Create:
     """`spec`: fields of a `JobSpec`."""
     return Create(
-        an_id(name), tenant, queue, priority, run_at_ms, delay_ms, window_ms, spread_ms, encode_spec(JobSpec(window_ms, **spec)), payload,
+        an_id(name),
+        tenant,
+        queue,
+        priority,
+        run_at_ms,
+        delay_ms,
+        window_ms,
+        spread_ms,
+        encode_spec(JobSpec(window_ms, **spec)),
+        payload,
         fingerprint,
-    )  # fmt: skip
+    )
 
 
 def a_completion(leased: JobState, outcome: int = Outcome.SUCCEEDED, *, jitter: int = 0, **options: Any) -> Complete:

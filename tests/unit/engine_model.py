@@ -257,9 +257,26 @@ class Step:
 
 
 KINDS = (
-    "create", "create", "claim", "claim", "claim", "complete", "complete", "complete", "expire", "release", "extend", "cancel",
-    "update", "run", "redrive", "discard", "purge", "nothing", "start_deadline",
-)  # fmt: skip
+    "create",
+    "create",
+    "claim",
+    "claim",
+    "claim",
+    "complete",
+    "complete",
+    "complete",
+    "expire",
+    "release",
+    "extend",
+    "cancel",
+    "update",
+    "run",
+    "redrive",
+    "discard",
+    "purge",
+    "nothing",
+    "start_deadline",
+)
 STEPS = st.lists(
     st.builds(
         Step,

@@ -78,9 +78,18 @@ class PlayedGroup:
         conf = self.configuration
         replicas = tuple(ReplicaReport(node, "replicate", self.matches.get(node, 0), node in self.world.up) for node in conf.members())
         return GroupReport(
-            self.group, self.term, self.last_index, self.last_index, self.last_index, 0, conf.voters, conf.outgoing,
-            conf.learners, self.transferee, replicas,
-        )  # fmt: skip
+            self.group,
+            self.term,
+            self.last_index,
+            self.last_index,
+            self.last_index,
+            0,
+            conf.voters,
+            conf.outgoing,
+            conf.learners,
+            self.transferee,
+            replicas,
+        )
 
     def order(self, order: Order) -> None:
         if order.kind is OrderKind.TRANSFER:

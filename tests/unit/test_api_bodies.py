@@ -35,11 +35,25 @@ def payload_of(body: bytes) -> bytes:
 @pytest.mark.parametrize(
     "payload",
     [
-        b"1e400", b"-0", b"123456789012345678901234567890", b"3889108265204450030", b"0.1", b'"\\u0000"', b'{"a":1,"a":2}', b'"\\ud800"',
-        b'"\\udc00\\ud800"', b'"\\ud83d\\ude00"', b'"\\ud83d"', b'{ "x" :\t[ 1 , 2 ] }', '"\u00fc\u20ac\U0001f600"'.encode(),
-        b'"\\\\ud800"', b'["~ud8", "\\uD8AB", "\x7f"]', b"null", b'"\\u003a:"',
+        b"1e400",
+        b"-0",
+        b"123456789012345678901234567890",
+        b"3889108265204450030",
+        b"0.1",
+        b'"\\u0000"',
+        b'{"a":1,"a":2}',
+        b'"\\ud800"',
+        b'"\\udc00\\ud800"',
+        b'"\\ud83d\\ude00"',
+        b'"\\ud83d"',
+        b'{ "x" :\t[ 1 , 2 ] }',
+        '"\u00fc\u20ac\U0001f600"'.encode(),
+        b'"\\\\ud800"',
+        b'["~ud8", "\\uD8AB", "\x7f"]',
+        b"null",
+        b'"\\u003a:"',
     ],
-)  # fmt: skip
+)
 def test_a_payload_is_kept_byte_for_byte(payload: bytes) -> None:
     assert payload_of(b'{"queue":"a", "payload": %b }' % payload) == payload
 
@@ -47,10 +61,32 @@ def test_a_payload_is_kept_byte_for_byte(payload: bytes) -> None:
 @pytest.mark.parametrize(
     "payload",
     [
-        b"NaN", b"[1,Infinity]", b"-Infinity", b"01", b"+1", b"1.", b".5", b"1e", b"tru", b"'a'", b"[1,]", b'{"a"}', b"{1:2}", b'"\x01"',
-        b'"\xff"', b'"\xc0\x80"', b'"\xed\xa0\x80"', b'"\\x"', b'"\\u12g4"', b"", b"[", b"1 2", b"0x1", b'"\\ud8"',
+        b"NaN",
+        b"[1,Infinity]",
+        b"-Infinity",
+        b"01",
+        b"+1",
+        b"1.",
+        b".5",
+        b"1e",
+        b"tru",
+        b"'a'",
+        b"[1,]",
+        b'{"a"}',
+        b"{1:2}",
+        b'"\x01"',
+        b'"\xff"',
+        b'"\xc0\x80"',
+        b'"\xed\xa0\x80"',
+        b'"\\x"',
+        b'"\\u12g4"',
+        b"",
+        b"[",
+        b"1 2",
+        b"0x1",
+        b'"\\ud8"',
     ],
-)  # fmt: skip
+)
 def test_what_is_no_json_is_refused(payload: bytes) -> None:
     with pytest.raises(InvalidRequest):
         payload_of(b'{"queue":"a","payload":%b}' % payload)

@@ -46,8 +46,11 @@ async def test_every_fault_of_a_target_is_told_with_its_place() -> None:
     async with serving() as api:
         answer = await create(api, status=400, target={"url": "http://u:p@host/", "headers": {"Host": "x"}, "timeout_s": 5}, timeout_s=6)
         assert {fault["pointer"] for fault in answer["errors"]} == {
-            "/target/url", "/target/headers/Host", "/target/timeout_s", "/timeout_s",
-        }  # fmt: skip
+            "/target/url",
+            "/target/headers/Host",
+            "/target/timeout_s",
+            "/timeout_s",
+        }
         for target, pointer in (({"type": "grpc"}, "/target/type"), ({"type": "http"}, "/target/url"), ({"url": URL}, "/target/type")):
             answer = await api.call("POST", "/v1/jobs", {"queue": "q", "target": target})
             assert [fault["pointer"] for fault in answer.json["errors"]] == [pointer]
@@ -160,8 +163,10 @@ async def test_the_status_of_each_answer_is_in_the_attempts() -> None:
         assert (await socket.end(job, "timed_out", endpoint="failure"))["problem"]["code"] == "stale-lease"
         attempts = (await api.call("GET", f"/v1/jobs/{job_id}/attempts")).json["attempts"]
         assert [(one["outcome"], one.get("http_status"), one["worker"]) for one in attempts] == [
-            ("retryable_failure", 503, "executor.n1"), ("timed_out", None, "executor.n1"), ("succeeded", 201, "executor.n1"),
-        ]  # fmt: skip
+            ("retryable_failure", 503, "executor.n1"),
+            ("timed_out", None, "executor.n1"),
+            ("succeeded", 201, "executor.n1"),
+        ]
 
 
 async def test_what_the_executor_gives_back_is_not_counted() -> None:
@@ -206,9 +211,13 @@ async def test_a_target_that_fails_is_listed_and_can_be_called_again() -> None:
         (target,) = (await api.call("GET", "/v1/targets")).json["targets"]
         assert target.pop("next_probe_at") is not None
         assert target == {
-            "target": "https://api.example.com:443", "state": "open", "in_flight": 0, "waiting": 2, "failures": 10,
+            "target": "https://api.example.com:443",
+            "state": "open",
+            "in_flight": 0,
+            "waiting": 2,
+            "failures": 10,
             "last_error": "answered 500",
-        }  # fmt: skip
+        }
         assert (await api.call("GET", "/v1/targets?state=closed")).json == {"targets": [], "next_cursor": None}
         assert (await api.call("GET", "/v1/targets?state=shut")).status == 400
         metrics = (await api.call("GET", "/metrics")).body.decode()

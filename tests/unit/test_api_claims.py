@@ -63,17 +63,27 @@ async def test_claims_take_what_they_ask_for() -> None:
 @pytest.mark.parametrize(
     ("path", "body", "pointer"),
     [
-        ("/v1/queues/mail:claim", {"max": 0}, "/max"), ("/v1/queues/mail:claim", {"max": 101}, "/max"),
-        ("/v1/queues/mail:claim", {"max": True}, "/max"), ("/v1/queues/mail:claim", {"lease_s": 0.5}, "/lease_s"),
+        ("/v1/queues/mail:claim", {"max": 0}, "/max"),
+        ("/v1/queues/mail:claim", {"max": 101}, "/max"),
+        ("/v1/queues/mail:claim", {"max": True}, "/max"),
+        ("/v1/queues/mail:claim", {"lease_s": 0.5}, "/lease_s"),
         ("/v1/queues/mail:claim", {"lease_s": 43_201}, "/lease_s"),
-        ("/v1/queues/mail:claim", {"wait_s": 60.5}, "/wait_s"), ("/v1/queues/mail:claim", {"wait_s": -1}, "/wait_s"),
-        ("/v1/queues/mail:claim", {"worker": ""}, "/worker"), ("/v1/queues/mail:claim", {"worker": "a b"}, "/worker"),
-        ("/v1/queues/mail:claim", {"queues": ["a"]}, "/queues"), ("/v1/queues/a%2Fb:claim", {}, ""), ("/v1/queues/q%3Aclaim:claim", {}, ""),
-        ("/v1/queues/%C3%BC:claim", {}, ""), ("/v1/queues/..:claim", {}, ""), ("/v1/queues/%00:claim", {}, ""),
-        ("/v1/claims", {}, "/queues"), ("/v1/claims", {"queues": []}, "/queues"), ("/v1/claims", {"queues": ["a", "b/c"]}, "/queues/1"),
+        ("/v1/queues/mail:claim", {"wait_s": 60.5}, "/wait_s"),
+        ("/v1/queues/mail:claim", {"wait_s": -1}, "/wait_s"),
+        ("/v1/queues/mail:claim", {"worker": ""}, "/worker"),
+        ("/v1/queues/mail:claim", {"worker": "a b"}, "/worker"),
+        ("/v1/queues/mail:claim", {"queues": ["a"]}, "/queues"),
+        ("/v1/queues/a%2Fb:claim", {}, ""),
+        ("/v1/queues/q%3Aclaim:claim", {}, ""),
+        ("/v1/queues/%C3%BC:claim", {}, ""),
+        ("/v1/queues/..:claim", {}, ""),
+        ("/v1/queues/%00:claim", {}, ""),
+        ("/v1/claims", {}, "/queues"),
+        ("/v1/claims", {"queues": []}, "/queues"),
+        ("/v1/claims", {"queues": ["a", "b/c"]}, "/queues/1"),
         ("/v1/claims", {"queues": ["a", 5]}, "/queues/1"),
     ],
-)  # fmt: skip
+)
 async def test_a_bad_claim_is_told_its_fault(path: str, body: dict[str, Any], pointer: str) -> None:
     async with serving() as api:
         answer = await api.call("POST", path, body)

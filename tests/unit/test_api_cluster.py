@@ -173,12 +173,27 @@ def a_document(**states: tuple[str, int, int]) -> dict[str, Any]:
     """Nodes as (state, leads, holds)."""
     nodes = [
         shapes.ClusterMember(
-            id=name, state=state, http=f"{name}:80", peer=f"{name}:70", up=True, leads=leads, holds=holds, leaves=False, lost=False,  # type: ignore[arg-type]
-            release="1", uptime_s=5.0, clock_offset_s=0.004, clock_off=False, ready=True, reasons=[],
-            disk_free_bytes=1, dispatch_lag_s=0, time_zone_data="2026a",
+            id=name,
+            state=state,  # type: ignore[arg-type]
+            http=f"{name}:80",
+            peer=f"{name}:70",
+            up=True,
+            leads=leads,
+            holds=holds,
+            leaves=False,
+            lost=False,
+            release="1",
+            uptime_s=5.0,
+            clock_offset_s=0.004,
+            clock_off=False,
+            ready=True,
+            reasons=[],
+            disk_free_bytes=1,
+            dispatch_lag_s=0,
+            time_zone_data="2026a",
         )
         for name, (state, leads, holds) in states.items()
-    ]  # fmt: skip
+    ]
     replicas = [shapes.GroupReplica(node="n1", role="voter", state="replicate", up=True, lag=1_234)]
     group = shapes.ClusterGroup(
         group="0", leader="n1", preferred="n1", term=3, commit=77, log_bytes=1, replicas=replicas, change=None, transfer_to=None

@@ -26,9 +26,23 @@ from wheelsched.model.rows import JobSpec, encode_spec
 
 NOW = "2027-01-15T08:00:00Z"
 JOB_FIELDS = [
-    "job_id", "queue", "status", "run_at", "fire_at", "timing", "priority", "target", "payload", "retry", "timeout_s", "labels",
-    "version", "attempt", "created_at", "updated_at",
-]  # fmt: skip
+    "job_id",
+    "queue",
+    "status",
+    "run_at",
+    "fire_at",
+    "timing",
+    "priority",
+    "target",
+    "payload",
+    "retry",
+    "timeout_s",
+    "labels",
+    "version",
+    "attempt",
+    "created_at",
+    "updated_at",
+]
 strict_job = msgspec.json.Decoder(shapes.Job).decode
 
 
@@ -42,24 +56,51 @@ async def test_a_job_comes_back_field_by_field() -> None:
         assert b'"payload":{"n" : 12345678901234567890, "e":1e400}' in answer.body
         del job["job_id"], job["payload"]
         assert job == {
-            "queue": "mail", "status": "QUEUED", "run_at": NOW, "fire_at": NOW, "timing": {"class": "precise"}, "priority": "default",
-            "target": {"type": "task"}, "retry": {"max_attempts": 6, "initial_backoff_s": 10, "max_backoff_s": 600}, "timeout_s": 3600,
-            "labels": {}, "version": 1, "attempt": 0, "created_at": NOW, "updated_at": NOW,
-        }  # fmt: skip
+            "queue": "mail",
+            "status": "QUEUED",
+            "run_at": NOW,
+            "fire_at": NOW,
+            "timing": {"class": "precise"},
+            "priority": "default",
+            "target": {"type": "task"},
+            "retry": {"max_attempts": 6, "initial_backoff_s": 10, "max_backoff_s": 600},
+            "timeout_s": 3600,
+            "labels": {},
+            "version": 1,
+            "attempt": 0,
+            "created_at": NOW,
+            "updated_at": NOW,
+        }
         again = await api.call("GET", answer.headers["location"])
         assert again.body == answer.body and again.headers["etag"] == '"v1"'
 
 
 CREATES: list[dict[str, Any]] = [
-    {}, {"delay_s": 0}, {"delay_s": 0.001}, {"delay_s": 50_004.97147703216}, {"delay_s": 31_622_400},
-    {"run_at": "2027-01-15T09:00:00.25+00:30"}, {"run_at": "2001-01-01T00:00:00Z"}, {"run_at": "2028-01-16T08:00:00Z"},
-    {"timing": {"class": "flexible", "window_s": 3600}}, {"timing": {"class": "flexible", "window_s": 1.5}, "delay_s": 77.5},
-    {"timing": {"class": "flexible", "window_s": 86400}, "run_at": "2027-02-01T00:00:00Z"}, {"timing": {"class": "precise"}},
-    {"priority": "critical"}, {"priority": "bulk"}, {"target": {"type": "task"}}, {"payload": None}, {"payload": "x"},
-    {"retry": {"max_attempts": 1}}, {"retry": {"max_attempts": 100, "initial_backoff_s": 0.5, "max_backoff_s": 0}},
-    {"timeout_s": 0.1}, {"timeout_s": 43_200}, {"start_deadline_s": 60}, {"labels": {str(n): "v" * 255 for n in range(16)}},
+    {},
+    {"delay_s": 0},
+    {"delay_s": 0.001},
+    {"delay_s": 50_004.97147703216},
+    {"delay_s": 31_622_400},
+    {"run_at": "2027-01-15T09:00:00.25+00:30"},
+    {"run_at": "2001-01-01T00:00:00Z"},
+    {"run_at": "2028-01-16T08:00:00Z"},
+    {"timing": {"class": "flexible", "window_s": 3600}},
+    {"timing": {"class": "flexible", "window_s": 1.5}, "delay_s": 77.5},
+    {"timing": {"class": "flexible", "window_s": 86400}, "run_at": "2027-02-01T00:00:00Z"},
+    {"timing": {"class": "precise"}},
+    {"priority": "critical"},
+    {"priority": "bulk"},
+    {"target": {"type": "task"}},
+    {"payload": None},
+    {"payload": "x"},
+    {"retry": {"max_attempts": 1}},
+    {"retry": {"max_attempts": 100, "initial_backoff_s": 0.5, "max_backoff_s": 0}},
+    {"timeout_s": 0.1},
+    {"timeout_s": 43_200},
+    {"start_deadline_s": 60},
+    {"labels": {str(n): "v" * 255 for n in range(16)}},
     {"labels": {"a:b": "c:d", "\u00fc": "\U0001f600"}},
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize("fields", CREATES)
@@ -384,8 +425,19 @@ async def test_cancel_by_state() -> None:
         assert (answer.status, answer.json["code"]) == (409, "job-finished")
 
 
-@pytest.mark.parametrize("call", [("GET", ""), ("PATCH", ""), ("DELETE", ""), ("GET", "/attempts"), ("GET", "/events"), ("POST", ":run"),
-                                  ("POST", ":redrive"), ("POST", ":discard")])  # fmt: skip
+@pytest.mark.parametrize(
+    "call",
+    [
+        ("GET", ""),
+        ("PATCH", ""),
+        ("DELETE", ""),
+        ("GET", "/attempts"),
+        ("GET", "/events"),
+        ("POST", ":run"),
+        ("POST", ":redrive"),
+        ("POST", ":discard"),
+    ],
+)
 async def test_no_such_job_is_a_404(call: tuple[str, str]) -> None:
     method, tail = call
     async with serving() as api:

@@ -42,8 +42,21 @@ FULL = {
     "paused": False,
     "shadow": True,
 }
-WRITTEN = ("cron", "time_zone", "every_s", "anchor_at", "job_template", "jitter_s", "missed_runs", "overlap", "max_concurrency",
-           "start_at", "end_at", "paused", "shadow")  # fmt: skip
+WRITTEN = (
+    "cron",
+    "time_zone",
+    "every_s",
+    "anchor_at",
+    "job_template",
+    "jitter_s",
+    "missed_runs",
+    "overlap",
+    "max_concurrency",
+    "start_at",
+    "end_at",
+    "paused",
+    "shadow",
+)
 
 
 def written(schedule: dict[str, Any]) -> dict[str, Any]:
@@ -62,19 +75,38 @@ async def test_a_schedule_is_made_with_its_defaults_and_tells_its_next_runs() ->
         assert made.pop("schedule_id").startswith("sch_")
         assert made.pop("time_zone_data")
         assert made == {
-            "words": "At 09:00", "pause": None,
-            "name": "report", "cron": "0 9 * * *", "time_zone": "Europe/Berlin",
+            "words": "At 09:00",
+            "pause": None,
+            "name": "report",
+            "cron": "0 9 * * *",
+            "time_zone": "Europe/Berlin",
             "job_template": {
-                "queue": "reports", "timing": {"class": "precise"}, "priority": "default", "target": {"type": "task"}, "payload": None,
-                "retry": {"max_attempts": 6, "initial_backoff_s": 10, "max_backoff_s": 600}, "timeout_s": 3_600, "labels": {},
+                "queue": "reports",
+                "timing": {"class": "precise"},
+                "priority": "default",
+                "target": {"type": "task"},
+                "payload": None,
+                "retry": {"max_attempts": 6, "initial_backoff_s": 10, "max_backoff_s": 600},
+                "timeout_s": 3_600,
+                "labels": {},
             },
-            "jitter_s": 0, "missed_runs": {"policy": "run_latest", "starting_deadline_s": None}, "overlap": "allow",
-            "max_concurrency": None, "start_at": None, "end_at": None, "paused": False, "shadow": False,
+            "jitter_s": 0,
+            "missed_runs": {"policy": "run_latest", "starting_deadline_s": None},
+            "overlap": "allow",
+            "max_concurrency": None,
+            "start_at": None,
+            "end_at": None,
+            "paused": False,
+            "shadow": False,
             "next_runs": [f"2026-01-{day:02}T08:00:00Z" for day in range(6, 11)],
             "next_runs_local": [f"2026-01-{day:02}T09:00:00+01:00" for day in range(6, 11)],
             "warnings": ["minute 0 is when most schedules run; if any minute will do, write H for one that is yours"],
-            "last_run": None, "skipped": {}, "version": 1, "created_at": "2026-01-05T10:00:00Z", "updated_at": "2026-01-05T10:00:00Z",
-        }  # fmt: skip
+            "last_run": None,
+            "skipped": {},
+            "version": 1,
+            "created_at": "2026-01-05T10:00:00Z",
+            "updated_at": "2026-01-05T10:00:00Z",
+        }
         read = await api.call("GET", "/v1/schedules/report")
         assert (read.body, read.headers["etag"]) == (answer.body, '"v1"')
 

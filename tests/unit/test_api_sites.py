@@ -91,14 +91,32 @@ async def test_who_is_no_browser_or_stays_on_its_own_site_may_call(lines: list[s
 @pytest.mark.parametrize(
     ("host", "status"),
     [
-        ("localhost", 200), ("LOCALHOST:8080", 200), ("localhost.", 200), ("scheduler:8080", 200), ("", 200),
-        ("127.0.0.1:8080", 200), ("10.0.0.1", 200), ("[::1]", 200), ("[::1]:8080", 200), ("[::ffff:127.0.0.1]:8080", 200),
-        ("jobs.example.org", 200), ("Jobs.Example.ORG:8443", 200), ("jobs.example.org.", 200), ("jobs.example.org.:80", 200),
-        ("rebound.example", 403), ("rebound.example:8080", 403), ("rebound.example.", 403), ("REBOUND.example", 403),
-        ("127.0.0.1.rebound.example", 403), ("xjobs.example.org", 403), ("a.jobs.example.org", 403), ("x:1@rebound.example", 403),
-        ("1.2.3", 403), ("localhost.rebound.example:8080", 403),
+        ("localhost", 200),
+        ("LOCALHOST:8080", 200),
+        ("localhost.", 200),
+        ("scheduler:8080", 200),
+        ("", 200),
+        ("127.0.0.1:8080", 200),
+        ("10.0.0.1", 200),
+        ("[::1]", 200),
+        ("[::1]:8080", 200),
+        ("[::ffff:127.0.0.1]:8080", 200),
+        ("jobs.example.org", 200),
+        ("Jobs.Example.ORG:8443", 200),
+        ("jobs.example.org.", 200),
+        ("jobs.example.org.:80", 200),
+        ("rebound.example", 403),
+        ("rebound.example:8080", 403),
+        ("rebound.example.", 403),
+        ("REBOUND.example", 403),
+        ("127.0.0.1.rebound.example", 403),
+        ("xjobs.example.org", 403),
+        ("a.jobs.example.org", 403),
+        ("x:1@rebound.example", 403),
+        ("1.2.3", 403),
+        ("localhost.rebound.example:8080", 403),
     ],
-)  # fmt: skip
+)
 async def test_a_name_that_the_node_does_not_know_is_refused(host: str, status: int) -> None:
     async with serving(node_with(host_names=("jobs.example.org",))) as api:
         for method, path in (("GET", "/v1/jobs"), ("HEAD", "/v1/jobs"), ("GET", "/metrics"), ("GET", "/livez")):

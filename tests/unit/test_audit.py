@@ -47,7 +47,7 @@ CALLS: list[tuple[str, str, Any, str]] = [
     ("POST", "/v1/time-zones:reload", None, "ZONES"),
     ("POST", "/v1/clock:advance", {"by_s": 1}, ""),
     ("POST", "/v1/backups", {"path": "FOLDER"}, "BACKUP"),
-]  # fmt: skip
+]
 # The first needs a target that was called, the others a cluster.
 ELSEWHERE = {"callbacks_reset", "cluster_add_node", "cluster_remove_node", "cluster_drain_node", "cluster_transfer", "backups_release_hold"}
 REPEATED = {"PUT", "POST /v1/queues/mail:pause", "POST /v1/queues/mail:resume"}  # once more, they change nothing
@@ -112,8 +112,11 @@ async def test_changes_of_the_cluster_leave_one_each(monkeypatch: pytest.MonkeyP
         await call(n1, "DELETE", "/v1/cluster/nodes/n4")
         found = (await call(cluster.nodes["n3"], "GET", "/v1/audit"))["entries"]
         assert [(entry["action"], entry["object"]) for entry in found] == [
-            ("cluster_remove_node", "n4"), ("cluster_drain_node", "n2"), ("cluster_add_node", "n4"), ("cluster_transfer", "0"),
-        ]  # fmt: skip
+            ("cluster_remove_node", "n4"),
+            ("cluster_drain_node", "n2"),
+            ("cluster_add_node", "n4"),
+            ("cluster_transfer", "0"),
+        ]
         assert all(entry["actor"] is None and entry["tenant"] is None for entry in found)
 
 
@@ -150,8 +153,10 @@ async def test_entries_go_after_ninety_days(tmp_path: Path) -> None:
         await callers.ok("PUT", "/v1/queues/newer", {"max_concurrency": 1})
         assert len(await entries(callers)) == 4
         assert [entry["object"] for entry in (await callers.ok("GET", f"/v1/audit?from={first}&to=2026-02-01T00:00:00Z"))["entries"]] == [
-            "old", "bolt", "acme",
-        ]  # fmt: skip
+            "old",
+            "bolt",
+            "acme",
+        ]
         await callers.node.advance(s=KEPT_MS / 2_000 + 1)
         await callers.ok("PUT", "/v1/queues/newest", {"max_concurrency": 1})
         assert [entry["object"] for entry in await entries(callers)] == ["newest", "newer"]

@@ -95,10 +95,23 @@ async def test_a_schedule_is_made_changed_and_deleted() -> None:
 async def test_a_schedule_says_what_it_was_told() -> None:
     """All fields there and back, flat in both directions."""
     told: dict[str, Any] = {
-        "every_s": 900, "anchor_at": utc(5, 10), "start_at": utc(6), "end_at": utc(7), "jitter_s": 30, "missed_runs": "skip",
-        "starting_deadline_s": 600, "overlap": "forbid", "max_concurrency": 2, "paused": True, "shadow": True, "window_s": 60,
-        "priority": "bulk", "timeout_s": 300, "start_deadline_s": 3_600, "labels": {"a": "b"},
-    }  # fmt: skip
+        "every_s": 900,
+        "anchor_at": utc(5, 10),
+        "start_at": utc(6),
+        "end_at": utc(7),
+        "jitter_s": 30,
+        "missed_runs": "skip",
+        "starting_deadline_s": 600,
+        "overlap": "forbid",
+        "max_concurrency": 2,
+        "paused": True,
+        "shadow": True,
+        "window_s": 60,
+        "priority": "bulk",
+        "timeout_s": 300,
+        "start_deadline_s": 3_600,
+        "labels": {"a": "b"},
+    }
     async with served() as (_, client):
         made = await client.schedules.put("poll", "feeds", {"n": 1}, retry=RetryPolicy(max_attempts=3, initial_backoff_s=1), **told)
         assert {name: getattr(made, name) for name in told} == told
@@ -334,12 +347,50 @@ async def test_commands_make_change_and_show_schedules() -> None:
         with pytest.raises(NameTaken):
             await run(node, "create", "report", "--every", "15m", "--queue", "q")
         put = await document(
-            node, "put", "poll", "--every", "15m", "--queue", "feeds", "--overlap", "forbid", "--missed", "skip",
-            "--starting-deadline", "10m", "--jitter", "30s", "--max-concurrency", "2", "--paused", "--shadow",
-            "--start", "2026-02-01T00:00:00Z", "--end", "2026-03-01T00:00:00Z", "--anchor", START, "--payload", '{"n": 1}',
-            "--priority", "bulk", "--window", "1m",
-            "--max-attempts", "3", "--backoff", "1s", "--max-backoff", "1m", "--timeout", "5m", "--start-deadline", "1h", "--label", "a=b",
-        )  # fmt: skip
+            node,
+            "put",
+            "poll",
+            "--every",
+            "15m",
+            "--queue",
+            "feeds",
+            "--overlap",
+            "forbid",
+            "--missed",
+            "skip",
+            "--starting-deadline",
+            "10m",
+            "--jitter",
+            "30s",
+            "--max-concurrency",
+            "2",
+            "--paused",
+            "--shadow",
+            "--start",
+            "2026-02-01T00:00:00Z",
+            "--end",
+            "2026-03-01T00:00:00Z",
+            "--anchor",
+            START,
+            "--payload",
+            '{"n": 1}',
+            "--priority",
+            "bulk",
+            "--window",
+            "1m",
+            "--max-attempts",
+            "3",
+            "--backoff",
+            "1s",
+            "--max-backoff",
+            "1m",
+            "--timeout",
+            "5m",
+            "--start-deadline",
+            "1h",
+            "--label",
+            "a=b",
+        )
         assert put == json.loads(await client.request("GET", "/v1/schedules/poll"))
         assert (put["every_s"], put["overlap"], put["missed_runs"]) == (900, "forbid", {"policy": "skip", "starting_deadline_s": 600})
         assert (put["jitter_s"], put["max_concurrency"], put["paused"], put["shadow"]) == (30, 2, True, True)

@@ -58,10 +58,36 @@ class Step:
 
 
 KINDS = (
-    "put", "put", "drop", "pause", "resume", "resume", "occur", "occur", "occur", "occur", "recover", "cancel", "run", "move", "start",
-    "start_later", "fire", "claim", "claim", "complete", "complete", "expire", "redrive", "discard", "backfill", "rezone", "purge",
-    "again", "again",
-)  # fmt: skip
+    "put",
+    "put",
+    "drop",
+    "pause",
+    "resume",
+    "resume",
+    "occur",
+    "occur",
+    "occur",
+    "occur",
+    "recover",
+    "cancel",
+    "run",
+    "move",
+    "start",
+    "start_later",
+    "fire",
+    "claim",
+    "claim",
+    "complete",
+    "complete",
+    "expire",
+    "redrive",
+    "discard",
+    "backfill",
+    "rezone",
+    "purge",
+    "again",
+    "again",
+)
 STEPS = st.lists(
     st.builds(
         Step,

@@ -343,10 +343,29 @@ async def test_half_an_answer_on_a_used_connection_is_a_failure(caller: Caller) 
 # Addresses
 
 LOOPBACK = [
-    "127.0.0.1", "127.1", "127.0.1", "2130706433", "0x7f000001", "0x7f.0.0.1", "0177.0.0.1", "017700000001", "0x7f.1", "127.000.000.001",
-    "[::1]", "[::ffff:127.0.0.1]", "[::ffff:7f00:1]", "[0:0:0:0:0:ffff:7f00:0001]", "[::127.0.0.1]",
-    "[64:ff9b::7f00:1]", "[2002:7f00:1::]", "[fe80::1%25lo]", "[::1%25lo]", "0", "0.0.0.0", "[::]",
-]  # fmt: skip
+    "127.0.0.1",
+    "127.1",
+    "127.0.1",
+    "2130706433",
+    "0x7f000001",
+    "0x7f.0.0.1",
+    "0177.0.0.1",
+    "017700000001",
+    "0x7f.1",
+    "127.000.000.001",
+    "[::1]",
+    "[::ffff:127.0.0.1]",
+    "[::ffff:7f00:1]",
+    "[0:0:0:0:0:ffff:7f00:0001]",
+    "[::127.0.0.1]",
+    "[64:ff9b::7f00:1]",
+    "[2002:7f00:1::]",
+    "[fe80::1%25lo]",
+    "[::1%25lo]",
+    "0",
+    "0.0.0.0",
+    "[::]",
+]
 METADATA = ["169.254.169.254", "2852039166", "0xa9fea9fe", "0251.0376.0251.0376", "[::ffff:a9fe:a9fe]", "[fd00:ec2::254]"]
 
 
@@ -408,8 +427,21 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
     def make(name: str, *options: str, days: int = 2) -> None:
         """By the authority; its extensions are those of a request that it only signs."""
-        openssl("req", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", f"{name}.key", "-out", f"{name}.csr",
-                "-subj", f"/CN={name}", *options)  # fmt: skip
+        openssl(
+            "req",
+            "-newkey",
+            "ec",
+            "-pkeyopt",
+            "ec_paramgen_curve:P-256",
+            "-nodes",
+            "-keyout",
+            f"{name}.key",
+            "-out",
+            f"{name}.csr",
+            "-subj",
+            f"/CN={name}",
+            *options,
+        )
         signer = ("-signkey", f"{name}.key") if name in ("ca", "own") else ("-CA", "ca.pem", "-CAkey", "ca.key", "-CAcreateserial")
         openssl("x509", "-req", "-in", f"{name}.csr", "-out", f"{name}.pem", "-days", str(days), "-copy_extensions", "copy", *signer)
 
@@ -472,11 +504,19 @@ async def test_a_secret_goes_to_its_own_host_over_tls_and_nowhere_else(tmp_path:
 @pytest.mark.parametrize(
     ("content", "value"),
     [
-        (b"Bearer a b", "Bearer a b"), (b"a\r\n", "a"), (b"x" * 4_096 + b"\n", "x" * 4_096), (b"x" * 4_097, None), (b"", None),
+        (b"Bearer a b", "Bearer a b"),
+        (b"a\r\n", "a"),
+        (b"x" * 4_096 + b"\n", "x" * 4_096),
+        (b"x" * 4_097, None),
+        (b"", None),
         (b"\n", None),
-        (b"a\nb", None), (b"a\n\n", None), (b"a\0", None), (b"a\x7f", None), (b"\xff", None),
+        (b"a\nb", None),
+        (b"a\n\n", None),
+        (b"a\0", None),
+        (b"a\x7f", None),
+        (b"\xff", None),
     ],
-)  # fmt: skip
+)
 def test_a_secret_is_one_line(tmp_path: Path, content: bytes, value: str | None) -> None:
     (tmp_path / "t" / "h").mkdir(parents=True)
     (tmp_path / "t" / "h" / "name").write_bytes(content)

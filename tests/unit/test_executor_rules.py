@@ -16,9 +16,22 @@ from wheelsched.executor.names import Addresses, Names
 from wheelsched.executor.outcomes import KEPT_BYTES_MAX, HttpAnswer, NoAnswer, end_of, retry_after
 
 REFUSED_V4 = [
-    "0.0.0.0/8", "10.0.0.0/8", "100.64.0.0/10", "127.0.0.0/8", "168.63.129.16/32", "169.254.0.0/16", "172.16.0.0/12", "192.0.0.0/24",
-    "192.0.2.0/24", "192.88.99.0/24", "192.168.0.0/16", "198.18.0.0/15", "198.51.100.0/24", "203.0.113.0/24", "224.0.0.0/3",
-]  # fmt: skip
+    "0.0.0.0/8",
+    "10.0.0.0/8",
+    "100.64.0.0/10",
+    "127.0.0.0/8",
+    "168.63.129.16/32",
+    "169.254.0.0/16",
+    "172.16.0.0/12",
+    "192.0.0.0/24",
+    "192.0.2.0/24",
+    "192.88.99.0/24",
+    "192.168.0.0/16",
+    "198.18.0.0/15",
+    "198.51.100.0/24",
+    "203.0.113.0/24",
+    "224.0.0.0/3",
+]
 EMBEDDINGS = ["{}", "::ffff:{}", "::{}", "64:ff9b::{}"]
 
 
@@ -72,14 +85,30 @@ NOW_S = 1_767_413_106.007  # Sat, 03 Jan 2026 04:05:06 GMT
 @pytest.mark.parametrize(
     ("values", "wait_s"),
     [
-        (["90"], 90), ([" 1 "], 1), (["99999999"], BACKOFF_S_MAX), (["9" * 5_000], BACKOFF_S_MAX), (["Sat, 03 Jan 2026 04:06:36 GMT"], 90),
-        (["Saturday, 03-Jan-26 04:06:36 GMT"], 90), (["Sat Jan  3 04:06:36 2026"], 90),
-        ([], None), (["0"], None), (["-5"], None), (["1.5"], None), ([""], None), (["90", "90"], None), (["soon"], None), (["٣"], None),
-        (["Sat, 03 Jan 2026 04:05:06 GMT"], None), (["Sat, 03 Jan 2026"], None), (["1e3"], None), (["nan"], None),
-        (["Sat, 99 Jan 9999 99:99:99 GMT"], None), ([f"Sat, 03 Jan {'9' * 20} 04:05:06 GMT"], None),
+        (["90"], 90),
+        ([" 1 "], 1),
+        (["99999999"], BACKOFF_S_MAX),
+        (["9" * 5_000], BACKOFF_S_MAX),
+        (["Sat, 03 Jan 2026 04:06:36 GMT"], 90),
+        (["Saturday, 03-Jan-26 04:06:36 GMT"], 90),
+        (["Sat Jan  3 04:06:36 2026"], 90),
+        ([], None),
+        (["0"], None),
+        (["-5"], None),
+        (["1.5"], None),
+        ([""], None),
+        (["90", "90"], None),
+        (["soon"], None),
+        (["٣"], None),
+        (["Sat, 03 Jan 2026 04:05:06 GMT"], None),
+        (["Sat, 03 Jan 2026"], None),
+        (["1e3"], None),
+        (["nan"], None),
+        (["Sat, 99 Jan 9999 99:99:99 GMT"], None),
+        ([f"Sat, 03 Jan {'9' * 20} 04:05:06 GMT"], None),
         ([f"Sat, 03 Jan 2026 04:05:06 +{'9' * 20}"], None),
     ],
-)  # fmt: skip
+)
 def test_retry_after(values: list[str], wait_s: int | None) -> None:
     assert retry_after(values, now_s=NOW_S) == wait_s
 

@@ -272,13 +272,21 @@ async def test_a_batch_leaves_tasks_out(api: Scheduling) -> None:
 
 async def test_what_is_wrong_with_a_graph_is_pointed_at(api: Scheduling) -> None:
     cases: list[tuple[Any, int, str]] = [
-        ({}, 400, ""), (None, 400, ""), (WIDE | {"more": {}}, 400, ""), ({"a b": {}}, 400, "/a b"), ({"a": {}, "b": 1}, 400, "/b"),
-        ({"a": {"after": ["a"]}}, 400, "/a/after/0"), ({"a": {"after": ["x"]}}, 400, "/a/after/0"),
-        ({"a": {}, "b": {"after": ["a", "a"]}}, 400, "/b/after/1"), ({"a": {}, "b": {"tasks": {}}}, 400, "/b/tasks"),
-        ({"a": {"when": "never"}}, 400, "/a/when"), ({"a": {"queue": ""}}, 400, "/a/queue"),
+        ({}, 400, ""),
+        (None, 400, ""),
+        (WIDE | {"more": {}}, 400, ""),
+        ({"a b": {}}, 400, "/a b"),
+        ({"a": {}, "b": 1}, 400, "/b"),
+        ({"a": {"after": ["a"]}}, 400, "/a/after/0"),
+        ({"a": {"after": ["x"]}}, 400, "/a/after/0"),
+        ({"a": {}, "b": {"after": ["a", "a"]}}, 400, "/b/after/1"),
+        ({"a": {}, "b": {"tasks": {}}}, 400, "/b/tasks"),
+        ({"a": {"when": "never"}}, 400, "/a/when"),
+        ({"a": {"queue": ""}}, 400, "/a/queue"),
         ({"a": {"target": {"type": "http", "url": "ftp://x"}}}, 400, "/a/target/url"),
-        ({"a": {"payload": "x" * 70_000}}, 413, "/a/payload"), ({name: {"payload": "x" * 60_000} for name in "abcde"}, 413, ""),
-    ]  # fmt: skip
+        ({"a": {"payload": "x" * 70_000}}, 413, "/a/payload"),
+        ({name: {"payload": "x" * 60_000} for name in "abcde"}, 413, ""),
+    ]
     for tasks, status, pointer in cases:
         body = TEMPLATE | {"tasks": tasks}
         assert (await api.refused("POST", "/v1/jobs", body))[::2] == (status, [f"/tasks{pointer}"])

@@ -73,10 +73,22 @@ def test_a_url_that_others_might_read_otherwise_is_refused(url: str, why: str) -
 @pytest.mark.parametrize(
     "name",
     [
-        "Host", "Content-Length", "Transfer-Encoding", "Connection", "Upgrade", "TE", "Trailer", "Expect", "Idempotency-Key", "traceparent",
-        "tracestate", "webhook-id", "Webhook-Anything", "Wheelsched-Job-Id",
+        "Host",
+        "Content-Length",
+        "Transfer-Encoding",
+        "Connection",
+        "Upgrade",
+        "TE",
+        "Trailer",
+        "Expect",
+        "Idempotency-Key",
+        "traceparent",
+        "tracestate",
+        "webhook-id",
+        "Webhook-Anything",
+        "Wheelsched-Job-Id",
     ],
-)  # fmt: skip
+)
 def test_headers_of_the_call_itself_cannot_be_set(name: str) -> None:
     (fault,) = faults_of(headers={name: "x"})
     assert fault["pointer"] == f"/target/headers/{name}"

@@ -18,21 +18,38 @@ LINES = {
     "cli": 11,
     "api": 10,
     "node": 9,
-    "insight": 8, "feed": 8,
-    "work": 7, "sharing": 7, "tenancy": 7, "callbacks": 7, "blobs": 7, "backup": 7,
-    "leaders": 6, "members": 6,
-    "peers": 5, "dispatch": 5,
+    "insight": 8,
+    "feed": 8,
+    "work": 7,
+    "sharing": 7,
+    "tenancy": 7,
+    "callbacks": 7,
+    "blobs": 7,
+    "backup": 7,
+    "leaders": 6,
+    "members": 6,
+    "peers": 5,
+    "dispatch": 5,
     "replica": 4,
-    "store": 3, "cron": 3, "runtime": 3, "web": 3,
-    "engine": 2, "raft": 2, "timers": 2,
-    "model": 1, "contract": 1,
+    "store": 3,
+    "cron": 3,
+    "runtime": 3,
+    "web": 3,
+    "engine": 2,
+    "raft": 2,
+    "timers": 2,
+    "model": 1,
+    "contract": 1,
     "core": 0,
-}  # fmt: skip
+}
 # Beside the stack. The commands use the SDK and the importers as anybody does; nothing else in the stack knows them.
 BESIDE = {
-    "client": {"core", "contract"}, "worker": {"client", "core"}, "executor": {"client", "contract", "core", "runtime", "worker"},
-    "imports": {"core", "cron"}, "_native": set(),
-}  # fmt: skip
+    "client": {"core", "contract"},
+    "worker": {"client", "core"},
+    "executor": {"client", "contract", "core", "runtime", "worker"},
+    "imports": {"core", "cron"},
+    "_native": set(),
+}
 USERS_OF_SDK = {"cli"}
 # Leaves: compiled code for what these packages can do without.
 USERS_OF_NATIVE = {"timers", "engine", "replica", "dispatch", "api"}

@@ -57,8 +57,25 @@ def test_the_walks_do_something() -> None:
         terms += len(simulation.invariants._leaders)
         commits += max(simulation.invariants.last_committed - 10, 0)
         reads += simulation.read_count
-    assert kinds >= {"tick", "deliver", "turn", "write", "sync", "apply", "propose", "read", "partition", "heal", "crash", "restart",
-                     "pause", "compact", "change", "transfer", "campaign"}  # fmt: skip
+    assert kinds >= {
+        "tick",
+        "deliver",
+        "turn",
+        "write",
+        "sync",
+        "apply",
+        "propose",
+        "read",
+        "partition",
+        "heal",
+        "crash",
+        "restart",
+        "pause",
+        "compact",
+        "change",
+        "transfer",
+        "campaign",
+    }
     assert terms > 30 and commits > 150 and reads > 20
 
 

@@ -55,9 +55,12 @@ async def test_recent_runs_hold_jobs_and_what_was_left_out_newest_first() -> Non
         await schedules.resume("s")
         (found,) = (await schedules.list(recent=20)).items
         assert [(run.scheduled_for.hour, run.status, run.reason, run.job_id is not None) for run in found.recent_runs] == [
-            (5, "SKIPPED", "paused", False), (4, "SKIPPED", "paused", False), (3, "SKIPPED", "paused", False),
-            (2, "SKIPPED", "overlap", True), (1, "QUEUED", None, True),
-        ]  # fmt: skip
+            (5, "SKIPPED", "paused", False),
+            (4, "SKIPPED", "paused", False),
+            (3, "SKIPPED", "paused", False),
+            (2, "SKIPPED", "overlap", True),
+            (1, "QUEUED", None, True),
+        ]
         assert (await schedules.list(recent=2)).items[0].recent_runs == found.recent_runs[:2]
         with pytest.raises(InvalidRequest, match="0 to 20"):
             await schedules.list(recent=21)

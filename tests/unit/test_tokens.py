@@ -144,9 +144,15 @@ async def test_a_token_is_shown_once_and_listed_by_what_it_may(tmp_path: Path) -
         made = await callers.ok("POST", "/v1/tokens", {"name": "shop", "scopes": ["read", "produce"], "tenant": "acme"})
         assert len(made.pop("token")) == 4 + 43
         assert made == {
-            "token_id": made["token_id"], "name": "shop", "tenant": "acme", "scopes": ["produce", "read"], "queues": None,
-            "created_at": made["created_at"], "expires_at": None, "last_used_at": None,
-        }  # fmt: skip
+            "token_id": made["token_id"],
+            "name": "shop",
+            "tenant": "acme",
+            "scopes": ["produce", "read"],
+            "queues": None,
+            "created_at": made["created_at"],
+            "expires_at": None,
+            "last_used_at": None,
+        }
         await callers.token("work", tenant="bolt")
         await callers.token("read", tenant=None)
         admin = await callers.token("admin")
@@ -261,8 +267,10 @@ async def test_the_hour_of_the_last_use_is_told(tmp_path: Path, monkeypatch: pyt
 async def test_a_long_poll_ends_with_its_token_and_its_jobs_go_back_uncounted(tmp_path: Path) -> None:
     async with open_callers(tmp_path) as callers:
         worker = await callers.ok("POST", "/v1/tokens", {"name": "w", "scopes": ["work"], "tenant": "acme"})
-        polls = [asyncio.create_task(callers.call("POST", f"/v1/queues/{queue}:claim", {"wait_s": 60}, token=token))
-                 for queue, token in (("mail", worker["token"]), ("mail", worker["token"]), ("bills", ADMIN))]  # fmt: skip
+        polls = [
+            asyncio.create_task(callers.call("POST", f"/v1/queues/{queue}:claim", {"wait_s": 60}, token=token))
+            for queue, token in (("mail", worker["token"]), ("mail", worker["token"]), ("bills", ADMIN))
+        ]
         while node_status(callers.node.node)["waiters"] < 3:  # noqa: ASYNC110  # each turn of the loop takes the claims further
             await asyncio.sleep(0)
         await callers.ok("DELETE", f"/v1/tokens/{worker['token_id']}")
@@ -339,9 +347,14 @@ async def test_no_token_is_in_a_row_a_log_or_an_answer_but_the_first(
         told = []
         for token in (*secrets, made["token"] + "x"):
             for method, path, body in (
-                ("POST", "/v1/jobs", JOB), ("POST", "/v1/jobs", b"{"), ("GET", "/status", None), ("GET", "/metrics", None),
-                ("GET", "/v1/tokens", None), ("DELETE", "/v1/tokens/nothing", None), ("PUT", "/v1/schedules/nightly", NIGHTLY),
-            ):  # fmt: skip
+                ("POST", "/v1/jobs", JOB),
+                ("POST", "/v1/jobs", b"{"),
+                ("GET", "/status", None),
+                ("GET", "/metrics", None),
+                ("GET", "/v1/tokens", None),
+                ("DELETE", "/v1/tokens/nothing", None),
+                ("PUT", "/v1/schedules/nightly", NIGHTLY),
+            ):
                 told.append(repr(await callers.call(method, path, body, token=token)))
         rows = [row for family in keys.FAMILIES for row in callers.node.store.scan(family, b"", b"", 10_000)]
     seen = "\n".join((*told, capsys.readouterr().out, capsys.readouterr().err, caplog.text, repr(rows)))

@@ -15,9 +15,17 @@ from wheelsched.tenancy.access import Level
 
 # What each name in a path is filled with: nothing that exists, so that a call that is let in does no harm.
 NAMES = {
-    "job_id": "job_" + "0" * 32, "lease_token": "att_" + "0" * 56, "token_id": "tok_" + "0" * 20, "queue": "nowhere", "schedule": "nowhere",
-    "sink": "nowhere", "node": "n9", "payload_ref": "blob_" + "0" * 32, "group": "99", "tenant": "nowhere",
-}  # fmt: skip
+    "job_id": "job_" + "0" * 32,
+    "lease_token": "att_" + "0" * 56,
+    "token_id": "tok_" + "0" * 20,
+    "queue": "nowhere",
+    "schedule": "nowhere",
+    "sink": "nowhere",
+    "node": "n9",
+    "payload_ref": "blob_" + "0" * 32,
+    "group": "99",
+    "tenant": "nowhere",
+}
 # Told by the node itself: no call is behind the token's checks with these.
 REFUSED = (401, 403)
 NO_TOKEN = "this call needs a token that is valid now; send it as `Authorization: Bearer TOKEN`"

@@ -59,13 +59,23 @@ def job(record: JobRecord) -> shapes.Job:
 def job_of(state: JobState, status: StatusName, spec: JobSpec, payload: bytes) -> shapes.Job:
     """The same from its parts, without what its attempts left."""
     return shapes.Job(
-        job_id=format_job_id(state.job_id), queue=state.queue, status=status, run_at=format_instant(state.run_at_ms),
-        fire_at=format_instant(state.fire_at_ms), priority=PRIORITY_NAMES[state.priority], version=state.version, attempt=state.attempt,
-        created_at=format_instant(state.created_at_ms), updated_at=format_instant(state.updated_at_ms),
-        started_at=_instant_if(state.first_started_at_ms), finished_at=_instant_if(state.finished_at_ms),
+        job_id=format_job_id(state.job_id),
+        queue=state.queue,
+        status=status,
+        run_at=format_instant(state.run_at_ms),
+        fire_at=format_instant(state.fire_at_ms),
+        priority=PRIORITY_NAMES[state.priority],
+        version=state.version,
+        attempt=state.attempt,
+        created_at=format_instant(state.created_at_ms),
+        updated_at=format_instant(state.updated_at_ms),
+        started_at=_instant_if(state.first_started_at_ms),
+        finished_at=_instant_if(state.finished_at_ms),
         next_attempt_at=format_instant(state.next_attempt_at_ms) if status == "RETRYING" else UNSET,
-        **_content(spec, payload), **_asked(spec), **_ties(state),
-    )  # fmt: skip
+        **_content(spec, payload),
+        **_asked(spec),
+        **_ties(state),
+    )
 
 
 def tasks(spec: JobSpec, states: Sequence[TaskState]) -> dict[str, shapes.FlowTaskInfo]:
@@ -73,11 +83,14 @@ def tasks(spec: JobSpec, states: Sequence[TaskState]) -> dict[str, shapes.FlowTa
     graph = decode_graph(spec.graph)
     return {
         task.name: shapes.FlowTaskInfo(
-            status=_TASK_STATUS_NAMES[state.status], job_id=format_job_id(state.job_id) if state.job_id else None,
-            started_at=_instant_if(state.started_at_ms), finished_at=_instant_if(state.finished_at_ms), **_in_graph(graph, task),
+            status=_TASK_STATUS_NAMES[state.status],
+            job_id=format_job_id(state.job_id) if state.job_id else None,
+            started_at=_instant_if(state.started_at_ms),
+            finished_at=_instant_if(state.finished_at_ms),
+            **_in_graph(graph, task),
         )
         for task, state in zip(graph.tasks, states, strict=True)
-    }  # fmt: skip
+    }
 
 
 def _in_graph(graph: Graph, task: FlowTask) -> dict[str, Any]:

@@ -72,11 +72,25 @@ def _accepted(member: MemberView) -> Response:
 def _member(view: MemberView) -> shapes.ClusterMember:
     health = view.health
     member = shapes.ClusterMember(
-        id=view.name, state=view.state, http=view.http, peer=view.peer, up=view.is_up, leads=view.leads,  # type: ignore[arg-type]
-        holds=view.holds, leaves=view.leaves, lost=view.is_gone, release=view.release or None, uptime_s=_seconds(view.uptime_ms),
-        clock_offset_s=_seconds(view.clock_offset_ms), clock_off=view.is_clock_off, ready=False, reasons=["the node has not answered"],
-        disk_free_bytes=None, dispatch_lag_s=None, time_zone_data=None,
-    )  # fmt: skip
+        id=view.name,
+        state=view.state,  # type: ignore[arg-type]
+        http=view.http,
+        peer=view.peer,
+        up=view.is_up,
+        leads=view.leads,
+        holds=view.holds,
+        leaves=view.leaves,
+        lost=view.is_gone,
+        release=view.release or None,
+        uptime_s=_seconds(view.uptime_ms),
+        clock_offset_s=_seconds(view.clock_offset_ms),
+        clock_off=view.is_clock_off,
+        ready=False,
+        reasons=["the node has not answered"],
+        disk_free_bytes=None,
+        dispatch_lag_s=None,
+        time_zone_data=None,
+    )
     if health is not None:
         member.ready, member.reasons = not health.reasons, list(health.reasons)
         member.disk_free_bytes, member.time_zone_data = health.disk_free_bytes, health.time_zone_data

@@ -74,9 +74,26 @@ class Connection(BaseProtocol):
     whatever is asked."""
 
     __slots__ = (
-        "_api", "_closing", "_discarding", "_ended", "_error_queued", "_gone", "_handed", "_is_poll", "_is_tls", "_message", "_messages",
-        "_payload", "_room", "_server", "_tenant", "_waiter", "deadline_s", "refusal", "task",
-    )  # fmt: skip
+        "_api",
+        "_closing",
+        "_discarding",
+        "_ended",
+        "_error_queued",
+        "_gone",
+        "_handed",
+        "_is_poll",
+        "_is_tls",
+        "_message",
+        "_messages",
+        "_payload",
+        "_room",
+        "_server",
+        "_tenant",
+        "_waiter",
+        "deadline_s",
+        "refusal",
+        "task",
+    )
 
     def __init__(self, server: Server, loop: asyncio.AbstractEventLoop, refusal: WheelschedError | None = None) -> None:
         parser = HttpRequestParser(

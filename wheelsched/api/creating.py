@@ -257,9 +257,19 @@ def _new_draft(
     tenant = request.tenant
     job_id = ids.keyed_job_id(tenant, key) if key else node.new_job_id()
     command = Create(
-        job_id, tenant, queue, priority, run_at_ms, delay_ms, spec.window_ms, spread_ms, spec.row, payload,
-        fingerprint(body) if key else b"", order,
-    )  # fmt: skip
+        job_id,
+        tenant,
+        queue,
+        priority,
+        run_at_ms,
+        delay_ms,
+        spec.window_ms,
+        spread_ms,
+        spec.row,
+        payload,
+        fingerprint(body) if key else b"",
+        order,
+    )
     if spec.spec.graph:
         command = replace(CreateFlow(*astuple(command)), width=decode_graph(spec.spec.graph).width)
     return Draft(command, spec)

@@ -226,6 +226,12 @@ def _end(end: _End) -> CallEnd:
     error = bytes(end.error)
     said = _decode_message(error) if error else _Message()
     return CallEnd(
-        *_token(end.token), int(Outcome[end.outcome.upper()]), error, bytes(end.result), ms_of(end.retry_after_s, -1),
-        _ENDPOINTS[end.endpoint], said.type, said.message,
-    )  # fmt: skip
+        *_token(end.token),
+        int(Outcome[end.outcome.upper()]),
+        error,
+        bytes(end.result),
+        ms_of(end.retry_after_s, -1),
+        _ENDPOINTS[end.endpoint],
+        said.type,
+        said.message,
+    )

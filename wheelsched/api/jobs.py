@@ -117,9 +117,16 @@ def _filter(request: Request) -> JobFilter:
         labels.append((key, value))
     from_ms, to_ms = bound_of(query, "from", 0), bound_of(query, "to", 2**62)
     return JobFilter(
-        request.tenant, name_in(request, "queue"), frozenset(statuses), tuple(labels), from_ms, to_ms, name_in(request, "schedule"),
-        descending=choice_in(request, "order", "asc", "desc") == "desc", is_basic=choice_in(request, "view", "full", "basic") == "basic",
-    )  # fmt: skip
+        request.tenant,
+        name_in(request, "queue"),
+        frozenset(statuses),
+        tuple(labels),
+        from_ms,
+        to_ms,
+        name_in(request, "schedule"),
+        descending=choice_in(request, "order", "asc", "desc") == "desc",
+        is_basic=choice_in(request, "view", "full", "basic") == "basic",
+    )
 
 
 def name_in(request: Request, parameter: str) -> str:

@@ -36,6 +36,10 @@ async def _make(node: Node, tenant: str) -> bytes:
 
 def _trouble(found: Trouble) -> insight.TroubleInfo:
     return insight.TroubleInfo(
-        code=found.code, severity=found.severity, queue=found.queue or None, count=found.count, since=format_instant(found.since_ms),
+        code=found.code,
+        severity=found.severity,
+        queue=found.queue or None,
+        count=found.count,
+        since=format_instant(found.since_ms),
         detail=found.detail,
-    )  # fmt: skip
+    )

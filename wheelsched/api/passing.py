@@ -96,10 +96,20 @@ class Passing:
         if route is None or route.group is None:
             raise InvalidRequest(f"{passed.method} {passed.path} is no call here: the nodes run different releases")
         request = Request(
-            self._front, passed.method, passed.path, passed.headers, passed.body, passed.request_id, passed.name, passed.query,
-            passed.tenant, Principal(passed.actor, passed.tenant, passed.scopes, passed.queues), passed.traceparent, passed.number,
+            self._front,
+            passed.method,
+            passed.path,
+            passed.headers,
+            passed.body,
+            passed.request_id,
+            passed.name,
+            passed.query,
+            passed.tenant,
+            Principal(passed.actor, passed.tenant, passed.scopes, passed.queues),
+            passed.traceparent,
+            passed.number,
             passed.author,
-        )  # fmt: skip
+        )
         self._node.leaders.require(route.group(self._node, request))
         response = await self._do(route, request)
         return PassedBack(response.status, response.body, response.content_type, response.headers, response.payload_ref)
@@ -108,6 +118,18 @@ class Passing:
 def _passed_on(route: Route, request: Request) -> PassedOn:
     headers = {param.name: value for param in route.headers if (value := request.headers.get(param.name)) is not None}
     return PassedOn(
-        route.method, route.path, request.name, request.query, headers, request.body, request.request_id, request.tenant, request.actor,
-        request.caller.scopes, request.caller.queues, request.traceparent, request.number, request.author,
-    )  # fmt: skip
+        route.method,
+        route.path,
+        request.name,
+        request.query,
+        headers,
+        request.body,
+        request.request_id,
+        request.tenant,
+        request.actor,
+        request.caller.scopes,
+        request.caller.queues,
+        request.traceparent,
+        request.number,
+        request.author,
+    )

@@ -36,11 +36,20 @@ _READ: Final[Mapping[str, Callable[[bytes], Any]]] = {
 _READ_BY_LETTER: Final[Mapping[str, Mapping[bytes, Callable[[bytes], Any]]]] = {
     keys.SCHEDULES: {b"d": decode_definition, b"c": decode_course, b"k": decode_skip, b"f": decode_flow},
     keys.META: {
-        b"q": decode_queue, b"n": access.decode_tenant, b"t": access.decode_token, b"w": decode_signing, b"a": audit.decode,
-        b"v": members.decode_cluster, b"m": members.decode_member, b"g": members.decode_group_row,
-        feed.EVENTS: feed.decode, feed.SINKS: feed.decode_sink, feed.PROGRESS: feed.decode_progress, feed.TROUBLE: feed.decode_trouble,
+        b"q": decode_queue,
+        b"n": access.decode_tenant,
+        b"t": access.decode_token,
+        b"w": decode_signing,
+        b"a": audit.decode,
+        b"v": members.decode_cluster,
+        b"m": members.decode_member,
+        b"g": members.decode_group_row,
+        feed.EVENTS: feed.decode,
+        feed.SINKS: feed.decode_sink,
+        feed.PROGRESS: feed.decode_progress,
+        feed.TROUBLE: feed.decode_trouble,
     },
-}  # fmt: skip
+}
 
 
 def verify(folder: Path, *, on_group: Callable[[GroupEntry], None] = lambda _: None) -> tuple[Manifest, list[str]]:

@@ -102,10 +102,16 @@ class CallbackService:
             if counts:
                 commands.append(
                     Complete(
-                        end.job_id, end.attempt, end.fencing, end.outcome, self._proposing.rng.getrandbits(32), end.error, end.result,
+                        end.job_id,
+                        end.attempt,
+                        end.fencing,
+                        end.outcome,
+                        self._proposing.rng.getrandbits(32),
+                        end.error,
+                        end.result,
                         end.retry_after_ms,
                     )
-                )  # fmt: skip
+                )
             else:
                 commands.append(Release(end.job_id, end.attempt, end.fencing, error=end.error))
         replies = await self._proposing.propose_many(commands)

@@ -266,9 +266,18 @@ class DemoNode:
 def _node(folder: Path, *, port: int) -> Iterator[DemoNode]:
     """A node that is ready; ended at the exit, if it has not been killed before."""
     command = [
-        sys.executable, "-m", "wheelsched.cli", "dev", "--data-dir", str(folder / "node"), "--port", str(port), "--json",
-        "--log-level", "warning",
-    ]  # fmt: skip
+        sys.executable,
+        "-m",
+        "wheelsched.cli",
+        "dev",
+        "--data-dir",
+        str(folder / "node"),
+        "--port",
+        str(port),
+        "--json",
+        "--log-level",
+        "warning",
+    ]
     path = folder / "node.log"
     with log_file(path) as log, running_process(command, subprocess.PIPE, log, {}) as process:
         node = DemoNode(process, first_line(process, path)["url"])

@@ -207,11 +207,20 @@ def _table(account: Account) -> Group:
     groups = [*account.by_kind.items(), ("all", account.finished)]
     for name, jobs in groups:
         late = account.lateness(jobs, during_outage=False)
-        rows.append((
-            name, len(jobs), _count(jobs, "SUCCEEDED"), _count(jobs, "DEAD"), sum(len(one.attempts) for one in jobs),
-            sum(one.lost for one in jobs), sum(one.run_twice for one in jobs),
-            seconds(quantile(late, 0.5)), seconds(quantile(late, 0.99)), seconds(late[-1] if late else None),
-        ))  # fmt: skip
+        rows.append(
+            (
+                name,
+                len(jobs),
+                _count(jobs, "SUCCEEDED"),
+                _count(jobs, "DEAD"),
+                sum(len(one.attempts) for one in jobs),
+                sum(one.lost for one in jobs),
+                sum(one.run_twice for one in jobs),
+                seconds(quantile(late, 0.5)),
+                seconds(quantile(late, 0.99)),
+                seconds(late[-1] if late else None),
+            )
+        )
     columns = ("KIND", ">CREATED", ">SUCCEEDED", ">DEAD", ">ATTEMPTS", ">LOST", ">RUN TWICE", ">LATE P50", ">LATE P99", ">LATE MAX")
     return Group(
         Text("Every job accounted for", style="italic"),

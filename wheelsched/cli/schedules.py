@@ -22,9 +22,22 @@ OVERLAPS: Final = ("allow", "forbid", "replace", "buffer_one")
 COLUMNS: Final = ("SCHEDULE", "WHEN", "ZONE", "QUEUE", "NEXT RUN", "LAST RUN", "STATE")
 # What `set --unset` returns to its default.
 UNSETTABLE: Final = (
-    "cron", "time_zone", "every_s", "anchor_at", "start_at", "end_at", "jitter_s", "missed_runs", "starting_deadline_s", "overlap",
-    "max_concurrency", "shadow", "window_s", "start_deadline_s", "tasks",
-)  # fmt: skip
+    "cron",
+    "time_zone",
+    "every_s",
+    "anchor_at",
+    "start_at",
+    "end_at",
+    "jitter_s",
+    "missed_runs",
+    "starting_deadline_s",
+    "overlap",
+    "max_concurrency",
+    "shadow",
+    "window_s",
+    "start_deadline_s",
+    "tasks",
+)
 
 
 def when(schedule: Mapping[str, Any]) -> str:

@@ -35,12 +35,36 @@ TroubleCode = Literal[
 
 # The last part of an event's `type`.
 EventTypeName = Literal[
-    "created", "changed", "redriven", "running", "retrying", "released", "cancel_requested", "succeeded", "dead", "cancelled", "skipped",
-    "removed", "trouble",
-]  # fmt: skip
+    "created",
+    "changed",
+    "redriven",
+    "running",
+    "retrying",
+    "released",
+    "cancel_requested",
+    "succeeded",
+    "dead",
+    "cancelled",
+    "skipped",
+    "removed",
+    "trouble",
+]
 # Why a job does not run.
 WaitCode = Literal[
-    "not-due", "window", "backoff", "no-worker", "queue-paused", "queue-cap", "queue-rate", "schedule-cap", "overlap", "behind-others",
-    "held", "no-leader", "breaker-open", "quota", "running",
-]  # fmt: skip
+    "not-due",
+    "window",
+    "backoff",
+    "no-worker",
+    "queue-paused",
+    "queue-cap",
+    "queue-rate",
+    "schedule-cap",
+    "overlap",
+    "behind-others",
+    "held",
+    "no-leader",
+    "breaker-open",
+    "quota",
+    "running",
+]
 BulkVerb = Literal["cancel", "run", "redrive", "discard"]

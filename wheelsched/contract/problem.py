@@ -61,9 +61,11 @@ def from_problem(problem: Mapping[str, Any], *, retry_after_s: float | None = No
     cls = BY_CODE.get(str(problem.get("code")), WheelschedError)
     error = cls.__new__(cls)
     WheelschedError.__init__(
-        error, str(problem.get("detail") or problem.get("title") or "unknown error"),
-        errors=problem.get("errors") or (), retry_after_s=retry_after_s,
-    )  # fmt: skip
+        error,
+        str(problem.get("detail") or problem.get("title") or "unknown error"),
+        errors=problem.get("errors") or (),
+        retry_after_s=retry_after_s,
+    )
     if isinstance(error, QuotaExceeded):
         error.quota = str(problem.get("quota", ""))
     return error

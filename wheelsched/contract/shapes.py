@@ -163,11 +163,14 @@ TasksJson = Annotated[
     Meta(
         description="Makes the job a flow: tasks by name, instead of target, retry, timeout_s and start_deadline_s; 256 KiB at most.",
         extra_json_schema={
-            "type": "object", "minProperties": 1, "maxProperties": limits.FLOW_TASKS_MAX, "propertyNames": {"pattern": NAME_PATTERN},
+            "type": "object",
+            "minProperties": 1,
+            "maxProperties": limits.FLOW_TASKS_MAX,
+            "propertyNames": {"pattern": NAME_PATTERN},
             "additionalProperties": {"$ref": "#/components/schemas/FlowTask"},
         },
     ),
-]  # fmt: skip
+]
 
 
 class JobTemplate(JobContent, kw_only=True):

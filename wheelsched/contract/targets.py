@@ -37,10 +37,19 @@ _SECRET: Final = re.compile(limits.NAME_PATTERN + r"\Z")
 # Made by the client that calls, or told by the scheduler.
 _REFUSED: Final = frozenset(
     {
-        "host", "content-length", "transfer-encoding", "connection", "upgrade", "te", "trailer", "expect", "idempotency-key", "traceparent",
+        "host",
+        "content-length",
+        "transfer-encoding",
+        "connection",
+        "upgrade",
+        "te",
+        "trailer",
+        "expect",
+        "idempotency-key",
+        "traceparent",
         "tracestate",
     }
-)  # fmt: skip
+)
 _REFUSED_PREFIXES: Final = ("webhook-", "wheelsched-")
 
 

@@ -143,8 +143,27 @@ class OutcomeUnknown(WheelschedError):
 BY_CODE: dict[str, type[WheelschedError]] = {
     cls.code: cls
     for cls in (
-        InvalidRequest, InvalidSchedule, RunAtTooFar, Unauthenticated, Forbidden, NotFound, MethodNotAllowed, NotAcceptable,
-        JobNotScheduled, JobFinished, NameTaken, StaleLease, ConcurrencyLimit, TaskRunning, VersionMismatch, PayloadTooLarge,
-        UnsupportedMediaType, IdempotencyKeyReused, QuotaExceeded, Unavailable, OutcomeUnknown, CursorExpired,
+        InvalidRequest,
+        InvalidSchedule,
+        RunAtTooFar,
+        Unauthenticated,
+        Forbidden,
+        NotFound,
+        MethodNotAllowed,
+        NotAcceptable,
+        JobNotScheduled,
+        JobFinished,
+        NameTaken,
+        StaleLease,
+        ConcurrencyLimit,
+        TaskRunning,
+        VersionMismatch,
+        PayloadTooLarge,
+        UnsupportedMediaType,
+        IdempotencyKeyReused,
+        QuotaExceeded,
+        Unavailable,
+        OutcomeUnknown,
+        CursorExpired,
     )
-}  # fmt: skip
+}

@@ -77,9 +77,15 @@ def found_in(
 
 
 def hand_over(
-    founds: Sequence[Found], states: Sequence[JobState | None], rank: int, decode_spec: Callable[[bytes], JobSpec],
-    kind: type[ClaimedJob], handed: list[ClaimedJob], order: list[tuple[int, int]], /,
-) -> int:  # fmt: skip
+    founds: Sequence[Found],
+    states: Sequence[JobState | None],
+    rank: int,
+    decode_spec: Callable[[bytes], JobSpec],
+    kind: type[ClaimedJob],
+    handed: list[ClaimedJob],
+    order: list[tuple[int, int]],
+    /,
+) -> int:
     """Add every job that was claimed to `handed`, and by what it is sorted (rank of its queue, lane, priority, fire_at; serial) to
     `order`; returns how many were not. `kind`: ClaimedJob."""
     dropped = 0

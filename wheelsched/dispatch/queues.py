@@ -110,7 +110,7 @@ class QueueMemory:
         "tokens_until_ms",
         "waiters",
         "wanted_elsewhere",
-    )  # fmt: skip
+    )
 
     def __init__(self, tenant: str, name: str, number: int, clock: Clock, ready_max: int, spilling: dict[QueueMemory, None]) -> None:
         """`spilling`: where a queue puts itself down when a ready queue of it spills."""

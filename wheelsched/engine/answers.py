@@ -29,10 +29,21 @@ def keep_answer(context: Context, command: KeepAnswer) -> Reply:
             return Reply(detail=answer.decode(), state=before, replayed=True)
     now_ms = context.time_ms
     state = before or JobState(
-        command.job_id, DISCARDED, 1, command.tenant, command.queue, 0, 1, now_ms, now_ms, now_ms, finished_at_ms=now_ms,
+        command.job_id,
+        DISCARDED,
+        1,
+        command.tenant,
+        command.queue,
+        0,
+        1,
+        now_ms,
+        now_ms,
+        now_ms,
+        finished_at_ms=now_ms,
         serial=context.new_serial(command.job_id),
-        fingerprint=command.fingerprint, keep_until_ms=context.stamp_ms + limits.KEEP_KEYED_MS,
-    )  # fmt: skip
+        fingerprint=command.fingerprint,
+        keep_until_ms=context.stamp_ms + limits.KEEP_KEYED_MS,
+    )
     context.txn.put_state(command.job_id, state)
     context.txn.put(keys.DONE, done_key_of(context.group, state), encode_row(DoneRow(state, b"", result=command.answer)))
     return Reply(state=state)

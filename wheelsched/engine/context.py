@@ -90,12 +90,29 @@ class Context:
         fire_at_ms, held = self.settle_due(fire_at_ms)
         now_ms = self.time_ms
         return JobState(
-            job_id, SCHEDULED, 1, wanted.tenant, wanted.queue, lane, wanted.priority, fire_at_ms, now_ms, now_ms, held,
-            fingerprint=fingerprint, keep_until_ms=now_ms + limits.KEEP_KEYED_MS if fingerprint else 0,
-            max_attempts=spec.max_attempts, initial_backoff_ms=spec.initial_backoff_ms, max_backoff_ms=spec.max_backoff_ms,
-            timeout_ms=spec.timeout_ms, start_deadline_ms=spec.start_deadline_ms, run_at_ms=run_at_ms,
-            serial=self.new_serial(job_id, wanted.order), callback=bool(spec.target), stored_bytes=len(wanted.spec) + len(wanted.payload),
-        )  # fmt: skip
+            job_id,
+            SCHEDULED,
+            1,
+            wanted.tenant,
+            wanted.queue,
+            lane,
+            wanted.priority,
+            fire_at_ms,
+            now_ms,
+            now_ms,
+            held,
+            fingerprint=fingerprint,
+            keep_until_ms=now_ms + limits.KEEP_KEYED_MS if fingerprint else 0,
+            max_attempts=spec.max_attempts,
+            initial_backoff_ms=spec.initial_backoff_ms,
+            max_backoff_ms=spec.max_backoff_ms,
+            timeout_ms=spec.timeout_ms,
+            start_deadline_ms=spec.start_deadline_ms,
+            run_at_ms=run_at_ms,
+            serial=self.new_serial(job_id, wanted.order),
+            callback=bool(spec.target),
+            stored_bytes=len(wanted.spec) + len(wanted.payload),
+        )
 
     def note(self, author: Author, tenant: str, thing: str) -> None:
         """Something was changed, and goes on record where it is to. Old records go with new ones."""
@@ -238,9 +255,17 @@ class Context:
         """A finished job's next state: a new `fire_at`, the idempotency key of its first run, `max_attempts` counted anew."""
         fire_at_ms, held = self.settle_due(due_at_ms)
         return replace(
-            before, status=SCHEDULED, version=before.version + 1, fire_at_ms=fire_at_ms, held=held, updated_at_ms=self.time_ms,
-            finished_at_ms=0, next_attempt_at_ms=0, attempt_base=before.attempt, key_at_ms=idempotency_instant_ms(before),
-        )  # fmt: skip
+            before,
+            status=SCHEDULED,
+            version=before.version + 1,
+            fire_at_ms=fire_at_ms,
+            held=held,
+            updated_at_ms=self.time_ms,
+            finished_at_ms=0,
+            next_attempt_at_ms=0,
+            attempt_base=before.attempt,
+            key_at_ms=idempotency_instant_ms(before),
+        )
 
     def revive(self, before: JobState, after: JobState, *, actor: str) -> JobState:
         """Move a job from `done` back to `jobs` and `index`."""
@@ -257,11 +282,22 @@ class Context:
     ) -> None:
         """Write how the attempt of `before` ended."""
         row = AttemptRow(
-            self.time_ms, cause, before.status, int(seen), before.attempt, outcome, before.worker, before.started_at_ms,
+            self.time_ms,
+            cause,
+            before.status,
+            int(seen),
+            before.attempt,
+            outcome,
+            before.worker,
+            before.started_at_ms,
             # When it was granted, the lease was to end then; heartbeats moved that in memory, up to the end told here.
             self.time_ms if outcome == Outcome.LEASE_EXPIRED else before.lease_expires_at_ms,
-            before.fencing, error, "", detail, after.next_attempt_at_ms,
-        )  # fmt: skip
+            before.fencing,
+            error,
+            "",
+            detail,
+            after.next_attempt_at_ms,
+        )
         self._record(before, after, row)
 
     def record_event(self, cause: str, before: JobState, after: JobState, *, actor: str = "", error: bytes = b"", detail: str = "") -> None:

@@ -379,9 +379,18 @@ def _create_run(
     spec = decode_spec(definition.spec)
     payload = definition.payload if payload is None else payload
     wanted = Create(
-        job_id, definition.tenant, definition.queue, definition.priority, -1, 0, definition.window_ms, 0, definition.spec, payload,
+        job_id,
+        definition.tenant,
+        definition.queue,
+        definition.priority,
+        -1,
+        0,
+        definition.window_ms,
+        0,
+        definition.spec,
+        payload,
         fingerprint,
-    )  # fmt: skip
+    )
     state = replace(context.new_job(wanted, fire_at_ms), fire_at_ms=fire_at_ms, held=run.phase <= _BUFFERED, run=run)
     if spec.graph:
         state = flows.held(state, spec)

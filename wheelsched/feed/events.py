@@ -20,8 +20,17 @@ from wheelsched.model.states import Status
 # By `Status`; a job that is DISCARDED is gone.
 _STATUS_NAMES: Final = (*get_args(StatusName), None)
 _TYPE_BY_STATUS: Final = (
-    "created", "released", "running", "retrying", "cancel_requested", "succeeded", "dead", "cancelled", "skipped", "removed",
-)  # fmt: skip
+    "created",
+    "released",
+    "running",
+    "retrying",
+    "cancel_requested",
+    "succeeded",
+    "dead",
+    "cancelled",
+    "skipped",
+    "removed",
+)
 _TYPE_BY_CAUSE: Final = {"update": "changed", "run": "changed", "redrive": "redriven", "release": "released"}
 # (from, detail) of the types that may have no record.
 _PLAIN: Final[dict[str, tuple[StatusName | None, str | None]]] = {

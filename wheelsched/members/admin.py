@@ -155,12 +155,22 @@ class ClusterAdmin:
             name = self._table.name_of(row.raft_id)
             leads = sum(leader == row.raft_id and group_name(group) != "meta" for group, (leader, _) in picture.leaders.items())
         return MemberView(
-            name, row.raft_id, state_name(row), row.http, row.peer, row.leaves, row.is_gone, report is not None,
-            report.release if report is not None else "", report.uptime_ms if report is not None else None, leads,
+            name,
+            row.raft_id,
+            state_name(row),
+            row.http,
+            row.peer,
+            row.leaves,
+            row.is_gone,
+            report is not None,
+            report.release if report is not None else "",
+            report.uptime_ms if report is not None else None,
+            leads,
             sum(group_name(group) != "meta" for group in self._table.held(row.raft_id)),
-            0 if row.raft_id == self._own_id else self._offset_ms(row.raft_id), report is not None and report.is_clock_off,
+            0 if row.raft_id == self._own_id else self._offset_ms(row.raft_id),
+            report is not None and report.is_clock_off,
             report.health if report is not None else None,
-        )  # fmt: skip
+        )
 
     def _group(self, row: GroupRow, picture: Picture, fault: str) -> GroupView:
         name_of = self._table.name_of

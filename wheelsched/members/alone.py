@@ -39,10 +39,22 @@ class ClusterOfOne:
         name, http = self._settings.node.id, self._settings.http
         held = sum(group != META_GROUP for group in self._groups)
         member = MemberView(
-            name, self._replicas.node_id, "active", f"{http.host}:{http.port}", "", leaves=False, is_gone=False, is_up=True,
-            release=self._release, uptime_ms=self._clock.mono_ms() - self._started_mono_ms, leads=held, holds=held, clock_offset_ms=0,
-            is_clock_off=False, health=self._health(),
-        )  # fmt: skip
+            name,
+            self._replicas.node_id,
+            "active",
+            f"{http.host}:{http.port}",
+            "",
+            leaves=False,
+            is_gone=False,
+            is_up=True,
+            release=self._release,
+            uptime_ms=self._clock.mono_ms() - self._started_mono_ms,
+            leads=held,
+            holds=held,
+            clock_offset_ms=0,
+            is_clock_off=False,
+            health=self._health(),
+        )
         return ClusterView(b"", 1, 1, (member,), tuple(self._group(group, name) for group in sorted(self._groups)))
 
     def _group(self, group: int, name: str) -> GroupView:

@@ -177,9 +177,18 @@ class LocalGroups:
             for node, peer in sorted(status.peers.items())
         )
         return GroupReport(
-            group, status.term, status.commit, status.applied, status.last_index, status.log_bytes,
-            conf.voters, conf.outgoing, tuple(sorted({*conf.learners, *conf.learners_next})), status.transferee, peers,
-        )  # fmt: skip
+            group,
+            status.term,
+            status.commit,
+            status.applied,
+            status.last_index,
+            status.log_bytes,
+            conf.voters,
+            conf.outgoing,
+            tuple(sorted({*conf.learners, *conf.learners_next})),
+            status.transferee,
+            peers,
+        )
 
     def order(self, order: Order) -> None:
         """Start what was ordered. Raises `NotLeader`, `Unavailable`, `InvalidRequest`: nothing was started."""

@@ -445,12 +445,49 @@ class NoteTokensUsed(Command, frozen=True, tag="used"):
 
 
 AnyCommand = (
-    Create | Update | Cancel | Fire | Claim | Complete | Extend | Expire | Release | Redrive | Discard | RunNow | Purge
-    | PutQueue | PauseQueue | PutSchedule | DropSchedule | PauseSchedule | Occur | Rezone | StartRun | Backfill
-    | ChangeMembers | ReleaseHold | KeepAnswer | PutSigningKey | CreateFlow | Clear
-    | TrimFeed | NameFeed | TellTrouble | PutSink | DropSink | NoteSinkProgress
-    | PutTenant | DropTenant | WipeTenant | CreateToken | RotateToken | RevokeToken | NoteTokensUsed | RecordChange
-)  # fmt: skip
+    Create
+    | Update
+    | Cancel
+    | Fire
+    | Claim
+    | Complete
+    | Extend
+    | Expire
+    | Release
+    | Redrive
+    | Discard
+    | RunNow
+    | Purge
+    | PutQueue
+    | PauseQueue
+    | PutSchedule
+    | DropSchedule
+    | PauseSchedule
+    | Occur
+    | Rezone
+    | StartRun
+    | Backfill
+    | ChangeMembers
+    | ReleaseHold
+    | KeepAnswer
+    | PutSigningKey
+    | CreateFlow
+    | Clear
+    | TrimFeed
+    | NameFeed
+    | TellTrouble
+    | PutSink
+    | DropSink
+    | NoteSinkProgress
+    | PutTenant
+    | DropTenant
+    | WipeTenant
+    | CreateToken
+    | RotateToken
+    | RevokeToken
+    | NoteTokensUsed
+    | RecordChange
+)
 
 
 class Reply(msgspec.Struct, frozen=True, gc=False):

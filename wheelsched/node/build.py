@@ -77,11 +77,20 @@ async def open_alone(
 
         def make_replicas(node: Parts) -> RaftReplicas:
             return RaftReplicas(
-                opened, RaftLog(opened, groups), clock, rng, Nobody(), ALONE_ID, groups,
-                first_configuration=lambda _group: make_configuration((ALONE_ID,)), on_effects=node.on_effects, on_lead=node.on_lead,
-                on_follow=node.on_follow, on_replaced=node.on_replaced,
+                opened,
+                RaftLog(opened, groups),
+                clock,
+                rng,
+                Nobody(),
+                ALONE_ID,
+                groups,
+                first_configuration=lambda _group: make_configuration((ALONE_ID,)),
+                on_effects=node.on_effects,
+                on_lead=node.on_lead,
+                on_follow=node.on_follow,
+                on_replaced=node.on_replaced,
                 settings=ReplicaSettings(voters_min=1, log_bytes_max=settings.store.log_bytes_max),
-            )  # fmt: skip
+            )
 
         node = Node(settings, opened, clock, rng, metrics, read_zones or (lambda: read_zone_data(settings)), make_replicas)
         _observe(node)
@@ -137,10 +146,19 @@ async def open_member(settings: Settings, *, without: Collection[str] = ()) -> N
         await node.start()
         node.join(
             MembershipParts(
-                store, identity, transport, node.replicas, _groups(settings), clock, node.leaders.propose_meta, gate.bootstrap,
-                release=__version__, nodes=settings.cluster.nodes, health=node.health,
+                store,
+                identity,
+                transport,
+                node.replicas,
+                _groups(settings),
+                clock,
+                node.leaders.propose_meta,
+                gate.bootstrap,
+                release=__version__,
+                nodes=settings.cluster.nodes,
+                health=node.health,
             )
-        )  # fmt: skip
+        )
         gate.node = node
         return node
     except BaseException:
@@ -166,11 +184,20 @@ def _member(
 
     def make_replicas(node: Parts) -> RaftReplicas:
         return RaftReplicas(
-            store, RaftLog(store, groups, joining=identity.joining(groups)), clock, rng, transport, identity.raft_id, groups,
-            first_configuration=identity.first_configuration, on_effects=node.on_effects, on_lead=node.on_lead,
-            on_follow=node.on_follow, on_replaced=node.on_replaced,
+            store,
+            RaftLog(store, groups, joining=identity.joining(groups)),
+            clock,
+            rng,
+            transport,
+            identity.raft_id,
+            groups,
+            first_configuration=identity.first_configuration,
+            on_effects=node.on_effects,
+            on_lead=node.on_lead,
+            on_follow=node.on_follow,
+            on_replaced=node.on_replaced,
             settings=ReplicaSettings(voters_min=settings.cluster.replication_factor, log_bytes_max=settings.store.log_bytes_max),
-        )  # fmt: skip
+        )
 
     def peers() -> list[int]:
         return [peer.node for peer in transport.statistics().peers]

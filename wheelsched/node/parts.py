@@ -101,9 +101,18 @@ class Parts:
         replicas = self.replicas = make_replicas(self)
         replicas.on_commit_ms = lambda ms: metrics.commit_latency.observe(ms / 1000)
         dispatcher = self.dispatcher = Dispatcher(
-            store, self.heads, replicas, clock, rng, settings.scheduler, metrics, read_zones(), group_count=self.group_count,
-            places=settings.executor.max_concurrency, weight_of=self._weight_of,
-        )  # fmt: skip
+            store,
+            self.heads,
+            replicas,
+            clock,
+            rng,
+            settings.scheduler,
+            metrics,
+            read_zones(),
+            group_count=self.group_count,
+            places=settings.executor.max_concurrency,
+            weight_of=self._weight_of,
+        )
         request, peers = (network.request, network.peers) if network is not None else (nobody, tuple)
         leaders = self.leaders = Leaders(replicas, clock, self.group_count, lambda: dispatcher.led, request, peers)
 

@@ -51,9 +51,18 @@ def _peer_status(peer: PeerStatistics) -> dict[str, Any]:
     """Messages and bytes count from the start of this process; `dropped_messages`: for want of a connection or of room. `settings_differ`:
     a sentence for each setting that all nodes should share and these two do not."""
     return {
-        "node": peer.name, "connected": peer.connected, "accepted": peer.accepted, "connects": peer.connects,
-        "sent_messages": peer.sent_messages, "sent_bytes": peer.sent_bytes, "received_messages": peer.received_messages,
-        "received_bytes": peer.received_bytes, "dropped_messages": peer.dropped_messages, "queued_bytes": peer.queued_bytes,
-        "round_trip_ms": peer.round_trip_ms, "clock_offset_ms": peer.clock_offset_ms, "last_refusal": peer.last_refusal,
+        "node": peer.name,
+        "connected": peer.connected,
+        "accepted": peer.accepted,
+        "connects": peer.connects,
+        "sent_messages": peer.sent_messages,
+        "sent_bytes": peer.sent_bytes,
+        "received_messages": peer.received_messages,
+        "received_bytes": peer.received_bytes,
+        "dropped_messages": peer.dropped_messages,
+        "queued_bytes": peer.queued_bytes,
+        "round_trip_ms": peer.round_trip_ms,
+        "clock_offset_ms": peer.clock_offset_ms,
+        "last_refusal": peer.last_refusal,
         "settings_differ": list(peer.settings_differ),
-    }  # fmt: skip
+    }

@@ -25,6 +25,17 @@ from wheelsched.peers.setup import follow_tls, make_transport
 from wheelsched.peers.transport import Handlers, PeerStatistics, Tls, Transport, TransportOptions, TransportStatistics
 
 __all__ = [
-    "Busy", "ClockOffsets", "Handlers", "Identity", "NotConnected", "PeerAddress", "PeerStatistics", "Tls", "Transport",
-    "TransportOptions", "TransportStatistics", "follow_tls", "make_transport",
-]  # fmt: skip
+    "Busy",
+    "ClockOffsets",
+    "Handlers",
+    "Identity",
+    "NotConnected",
+    "PeerAddress",
+    "PeerStatistics",
+    "Tls",
+    "Transport",
+    "TransportOptions",
+    "TransportStatistics",
+    "follow_tls",
+    "make_transport",
+]

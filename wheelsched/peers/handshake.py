@@ -54,12 +54,23 @@ def make_hello(identity: Identity, *, expects: int, nonce: bytes, bulk: bool) ->
     settings = tuple(identity.settings.items())
     text = "\0".join(f"{key}\0{value}" for key, value in settings)
     return Hello(
-        magic=MAGIC, protocol_min=identity.versions[0], protocol_max=identity.versions[1], cluster_name=identity.cluster_name,
-        cluster_id=identity.cluster_id, name=identity.name, raft_id=identity.raft_id, expects=expects,
-        incarnation=identity.incarnation, release=identity.release, nonce=nonce, group_count=identity.group_count,
-        partition_count=identity.partition_count, settings_hash=hashlib.blake2b(text.encode(), digest_size=16).digest(),
-        settings=settings, bulk=bulk,
-    )  # fmt: skip
+        magic=MAGIC,
+        protocol_min=identity.versions[0],
+        protocol_max=identity.versions[1],
+        cluster_name=identity.cluster_name,
+        cluster_id=identity.cluster_id,
+        name=identity.name,
+        raft_id=identity.raft_id,
+        expects=expects,
+        incarnation=identity.incarnation,
+        release=identity.release,
+        nonce=nonce,
+        group_count=identity.group_count,
+        partition_count=identity.partition_count,
+        settings_hash=hashlib.blake2b(text.encode(), digest_size=16).digest(),
+        settings=settings,
+        bulk=bulk,
+    )
 
 
 def find_refusal(mine: Hello, theirs: Hello) -> Refusal | None:

@@ -276,14 +276,25 @@ class Raft:
                     recent_active=peer.recent_active,
                 )
         return RaftStatus(
-            node_id=self.node_id, role=self.role, term=self.term, vote=self.vote, leader=self.leader, commit=self.commit,
-            applied=self.applied_index, durable=self.log.durable, first_index=self.log.first_index, last_index=self.log.last_index,
-            last_term=self.log.last_term, configuration=self.configuration, progress=progress,
+            node_id=self.node_id,
+            role=self.role,
+            term=self.term,
+            vote=self.vote,
+            leader=self.leader,
+            commit=self.commit,
+            applied=self.applied_index,
+            durable=self.log.durable,
+            first_index=self.log.first_index,
+            last_index=self.log.last_index,
+            last_term=self.log.last_term,
+            configuration=self.configuration,
+            progress=progress,
             transferee=leadership.transferee if leadership is not None else 0,
             waiting_reads=len(leadership.reads) if leadership is not None else 0,
             uncommitted_bytes=leadership.uncommitted_bytes if leadership is not None else 0,
-            lease_void=leadership is None or leadership.lease_void, is_installing=self.is_installing,
-        )  # fmt: skip
+            lease_void=leadership is None or leadership.lease_void,
+            is_installing=self.is_installing,
+        )
 
     # ---- for Leadership
 

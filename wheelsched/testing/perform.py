@@ -63,12 +63,27 @@ async def perform(
     task = handler if isinstance(handler, Task) else Task(queue, handler, kind_of(handler, processes=False))
     now = datetime.now(UTC)
     claimed = ClaimedJob(
-        job_id="job_test", queue=queue, attempt=attempt, lease_token="att_test", lease_expires_at=now + timedelta(seconds=_LEASE_S),
-        idempotency_key="job_test@" + now.strftime("%Y-%m-%dT%H:%M:%SZ"), fencing_token=attempt,
-        payload_raw=msgspec.Raw(encode_json(payload) if blob is None else blob), payload_ref=None if blob is None else "blob_test",
-        run_at=now, fire_at=now, timeout_s=timeout_s, max_attempts=max_attempts, labels=labels or {}, schedule=schedule,
-        scheduled_for=scheduled_for, data_interval=data_interval, trigger=trigger, flow_run=flow_run, flow_task=flow_task,
-    )  # fmt: skip
+        job_id="job_test",
+        queue=queue,
+        attempt=attempt,
+        lease_token="att_test",
+        lease_expires_at=now + timedelta(seconds=_LEASE_S),
+        idempotency_key="job_test@" + now.strftime("%Y-%m-%dT%H:%M:%SZ"),
+        fencing_token=attempt,
+        payload_raw=msgspec.Raw(encode_json(payload) if blob is None else blob),
+        payload_ref=None if blob is None else "blob_test",
+        run_at=now,
+        fire_at=now,
+        timeout_s=timeout_s,
+        max_attempts=max_attempts,
+        labels=labels or {},
+        schedule=schedule,
+        scheduled_for=scheduled_for,
+        data_interval=data_interval,
+        trigger=trigger,
+        flow_run=flow_run,
+        flow_task=flow_task,
+    )
     return await run_attempt(task, claimed, cancel_requested=cancel_requested)
 
 

@@ -218,9 +218,14 @@ class QueueAdmin:
         now_ms = self._clock.wall_ms()
         starts, first_at_ms = queue.activity.starts.read(now_ms)
         return QueueView(
-            queue.name, now_ms, queue.settings, self._dispatcher.depth(queue), await self._load(queue, now_ms),
-            queue.activity.lateness.quantiles(now_ms), starts * 1000 / max(now_ms - first_at_ms, _RATE_SPAN_MS_MIN),
-        )  # fmt: skip
+            queue.name,
+            now_ms,
+            queue.settings,
+            self._dispatcher.depth(queue),
+            await self._load(queue, now_ms),
+            queue.activity.lateness.quantiles(now_ms),
+            starts * 1000 / max(now_ms - first_at_ms, _RATE_SPAN_MS_MIN),
+        )
 
     async def _names_here(self, tenant: str, prefix: str, after: str, limit: int) -> list[str]:
         names = (queue.name for queue in self._dispatcher.queues.of_tenant(tenant) if queue.name > after)
