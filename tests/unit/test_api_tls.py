@@ -121,13 +121,14 @@ async def test_a_client_that_resets_with_the_answer_unread_gets_nothing(authorit
         assert again["attempt"] == 1
 
 
+@pytest.mark.parametrize("seed", range(0, ROUNDS, 50))
 @on_both_loops
-async def test_a_job_that_met_a_client_hanging_up_goes_to_the_next_one(authority: Authority, tls: dict[str, str]) -> None:
+async def test_a_job_that_met_a_client_hanging_up_goes_to_the_next_one(authority: Authority, tls: dict[str, str], seed: int) -> None:
     """By reset within 5 ms of the job becoming ready, so before, during and after the claim, its answer and its way."""
-    loop, rng = asyncio.get_running_loop(), random.Random(7)
+    loop, rng = asyncio.get_running_loop(), random.Random(seed)
     async with serving(node_with(tls), tls=authority.client_context()) as api:
         producer = await api.wire()
-        for _ in range(ROUNDS):
+        for _ in range(50):
             wire = await api.waiting_claim()
             loop.call_later(rng.uniform(0, 0.005), wire.reset)
             producer.request("POST", "/v1/jobs", b'{"queue":"mail"}')
