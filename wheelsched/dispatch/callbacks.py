@@ -28,6 +28,7 @@ from wheelsched.timers import DeficitRoundRobin, PriorityShares
 # Queues that one claim looks at, in turn: a few hundred microseconds.
 QUEUES_LOOKED_AT: Final = 256
 SWEEP_S: Final = 1.0
+_SHORT_LOOK: Final = 16
 
 
 class Claiming(Protocol):
@@ -54,10 +55,12 @@ class _Choice(NamedTuple):
 class Callbacks:
     """The callbacks of all queues of this node, and the calls that are under way."""
 
-    def __init__(self, claims: Claiming, places: int, weight_of: Callable[[str], int]) -> None:
-        """`places`: calls at once; `weight_of(tenant)`: its part of them while others want some, too."""
+    def __init__(self, claims: Claiming, places: int, weight_of: Callable[[str], int], right_of_way_s: Callable[[], float]) -> None:
+        """`places`: calls at once; `weight_of(tenant)`: its part of them while others want some, too; `right_of_way_s` as of
+        `Firing`."""
         self._claims = claims
         self._weight_of = weight_of
+        self._right_of_way_s = right_of_way_s
         self._loop = asyncio.get_running_loop()
         self.targets = Targets(places, self.now_ms)
         # By tenant, queues some of whose callbacks are ready, perhaps. Apart, for one that may begin no more calls may have thousands.
@@ -112,8 +115,9 @@ class Callbacks:
         """Up to `jobs_max` leased callbacks whose targets may be called; waits up to `wait_ms` for the first. Of each job handed out the
         end is to be told (`end`)."""
         deadline = self._loop.time() + wait_ms / 1000
+        look_max = jobs_max
         while True:
-            reserved = self._take(jobs_max)
+            reserved = self._take(look_max)
             if not reserved:
                 if not await self._wait(deadline):
                     return []
@@ -123,6 +127,9 @@ class Callbacks:
             self._in_turn = not self._in_turn and 2 * len(handed) < count
             if handed:
                 return handed
+            # All were put aside, and there may be half a million more. What falls due meanwhile ends the wait, and goes with few of them.
+            is_woken = await self._wait(min(deadline, self._loop.time() + self._right_of_way_s()))
+            look_max = min(jobs_max, _SHORT_LOOK) if is_woken else jobs_max
 
     async def _wait(self, deadline: float) -> bool:
         """Until there may be something to take; False where the time is over."""

@@ -65,7 +65,7 @@ from wheelsched.runtime.metrics import Metrics
 from wheelsched.store import Store
 from wheelsched.store.heads import RangeHeads
 from wheelsched.store.scanning import scan_rows
-from wheelsched.timers import ReadyQueue, split_by_queue
+from wheelsched.timers import split_by_queue
 
 Ready = tuple[list[tuple[JobState, QueueMemory]], list[tuple[JobState, QueueMemory]]]  # by lane
 
@@ -130,7 +130,7 @@ class Dispatcher:
         self.leases = Leases(clock, rng, self._propose, is_virtual=isinstance(clock, VirtualClock))
         self.caps = Caps(self._read_limit, self._count_runs)
         self.claims = Claims(store, replicas, group_count, self.caps, self._on_started)
-        self.callbacks = self.claims.calls = Callbacks(self.claims, places, weight_of)
+        self.callbacks = self.claims.calls = Callbacks(self.claims, places, weight_of, lambda: self.firing.right_of_way_s())
         self.queues.calling = self.callbacks
         self.loader = Loader(
             store,
@@ -581,14 +581,16 @@ class Dispatcher:
         """A slice for each ready queue that runs low; False where none does."""
         busy = False
         for queue in self.queues.spilled():
-            for lane, shelf, ready in list(queue.spilled()):
-                self._refill_slice(queue, lane, shelf, ready)
+            for lane, shelf, _ in list(queue.spilled()):
+                if len(queue.ready_queue(lane, shelf)) > 2 * REFILL_ROWS and (wait_s := self.firing.right_of_way_s()):
+                    await asyncio.sleep(wait_s)
+                self._refill_slice(queue, lane, shelf)
                 busy = True
                 await asyncio.sleep(0)
         return busy
 
-    def _refill_slice(self, queue: QueueMemory, lane: int, shelf: int, ready: ReadyQueue) -> None:
-        mark = ready.spilled_from
+    def _refill_slice(self, queue: QueueMemory, lane: int, shelf: int) -> None:
+        mark = queue.ready_queue(lane, shelf).spilled_from
         if mark is None:
             return  # read by the other caller meanwhile
         records, reached = self.loader.refill(queue, lane, shelf, mark, REFILL_ROWS)

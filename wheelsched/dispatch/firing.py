@@ -17,11 +17,14 @@ from wheelsched.model.commands import Fire
 from wheelsched.model.rows import TIMER_BYTES, TIMER_KEY
 from wheelsched.replica import RaftReplicas
 from wheelsched.runtime.alarm import alarm
+from wheelsched.runtime.clock import VirtualClock
 
 HELD_MAX = 100  # held jobs named by one command
 IDLE_MS = 1_000
 # Between two turns of flows: the claims of what fired with the last one get through the log before the next is in their way.
 FLOWS_PAUSE_S = 0.005
+# About how long a slice of long work takes, and a job from its instant to its worker.
+SLICE_MS, WAY_MS = 6, 5
 
 
 class _Pending(NamedTuple):
@@ -64,6 +67,7 @@ class Firing:
         self._flows: dict[int, deque[Special]] = {}  # the same of flows, which take turns
         self._lock = asyncio.Lock()
         self._next_ms = 0
+        self._found_at_ms = 0
         self.on_hold = False
         self.waking = Waking(clock)
         self._flights: Flights[list[Special]] = Flights(replicas, on_late=self.waking.wake)  # with the held jobs that each names
@@ -109,6 +113,13 @@ class Firing:
                 pending[place] = batch._replace(records=left)
                 return
 
+    def right_of_way_s(self) -> float:
+        """How long the next slice of long work should wait for a job that falls due: 0 mostly, some 10 ms at most. That job takes a dozen
+        turns of the loop to start, and would wait for a slice in each."""
+        now_ms, next_ms = self._clock.wall_ms(), self._timers.next_deadline_ms()
+        at_ms = next_ms if next_ms is not None and next_ms <= now_ms + SLICE_MS else min(self._found_at_ms, now_ms)
+        return 0 if isinstance(self._clock, VirtualClock) else max(at_ms + WAY_MS - now_ms, 0) / 1000
+
     def lag_ms(self) -> int:
         """How far firing is behind the clock: the age of the oldest timer that is due and still in the wheel."""
         deadline_ms = None if self.on_hold else self._timers.next_deadline_ms()
@@ -138,6 +149,7 @@ class Firing:
             self._swept_ms = now_ms
             found, more = self._timers.sweep(now_ms)
             for due in found:
+                self._found_at_ms = now_ms
                 if due.records:
                     self._put_aside(due.group, due.lane, due.records, now_ms)
                 if due.occurrences:
