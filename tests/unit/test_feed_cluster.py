@@ -284,7 +284,7 @@ async def test_a_hundred_dead_sinks_hold_up_no_other(error: str | None) -> None:
             await call(node, "PUT", f"/v1/sinks/{number}", SINK)
         await create(node, 20)
         await asyncio.sleep(5)
-        assert len(receiver.keys) <= 100 + 5 * 100
+        assert len(receiver.keys) <= (300 if error else 100 + 5 * 100)
         await call(node, "PUT", "/v1/sinks/good", {"url": "https://example.org/good"})
         await create(node, 20)
         await asyncio.sleep(2)

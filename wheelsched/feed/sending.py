@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Final
@@ -34,9 +34,30 @@ GATHER_S: Final = 0.2
 BACKOFF_S_FIRST, BACKOFF_S_MAX = 1.0, 300.0
 # All sinks that fail share 100 calls a second: a hundred dead ones have a batch for each group, and would make 6,000 at first.
 _FAILING_GAP_S: Final = 0.01
+# Before that, those of one tenant that are down take turns: the more they are the slower, down to ten calls a second for a hundred.
+_DOWN_GAP_S, _DOWN_GAP_S_MAX = 0.001, 0.1
+_DOWN_AFTER_S: Final = 60.0  # without a success
 # A batch is not filled further beyond this.
 _BATCH_BYTES: Final = 1024 * 1024
 _MEDIA_TYPE: Final = "application/cloudevents-batch+json"
+
+
+class Line:
+    """Where the sinks of a tenant that are down wait for their next call."""
+
+    def __init__(self) -> None:
+        self._turn = asyncio.Lock()
+        self._count = 0
+
+    @asynccontextmanager
+    async def turn(self) -> AsyncIterator[None]:
+        self._count += 1
+        try:
+            async with self._turn:
+                await asyncio.sleep(min(self._count * _DOWN_GAP_S, _DOWN_GAP_S_MAX))
+                yield
+        finally:
+            self._count -= 1
 
 
 @dataclass(slots=True, eq=False)
@@ -49,7 +70,9 @@ class Sink:
     row: SinkRow
     places: Target
     doubted: Target
+    line: Line
     answers: bool | None = None
+    down_from_s: float = 0.0
     streams: dict[int, Stream] = field(default_factory=dict)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -140,7 +163,8 @@ class Sender:
         """One of the places that callbacks have too. Sinks that may hang count as one target, but for a call each that finds out."""
         async with sink.turn:  # so that sinks take turns, not their groups
             if sink.answers is False or (sink.answers is None and sink.places.in_flight):
-                async with self._failing:
+                is_down = sink.answers is False and asyncio.get_running_loop().time() >= sink.down_from_s
+                async with sink.line.turn() if is_down else nullcontext(), self._failing:
                     await asyncio.sleep(_FAILING_GAP_S)
             while True:
                 target = sink.places if sink.answers or not sink.places.in_flight else sink.doubted
@@ -187,6 +211,8 @@ class Sender:
         if error and not any(stream.error for stream in sink.streams.values()):
             log.warning("sink_failing", tenant=sink.tenant, sink=sink.name, error=error)
         sink.answers = not error
+        if not error:
+            sink.down_from_s = asyncio.get_running_loop().time() + _DOWN_AFTER_S
         return error
 
     def _move(self, stream: Stream, position: Position, *, has_sent: bool) -> None:

@@ -14,7 +14,7 @@ from wheelsched.core.clock import Rng
 from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.dispatch.targets import Target
 from wheelsched.feed.reading import Feed
-from wheelsched.feed.sending import GATHER_S, Sender, Sink, Stream
+from wheelsched.feed.sending import GATHER_S, Line, Sender, Sink, Stream
 from wheelsched.leaders.calls import Call
 from wheelsched.leaders.leaders import Leaders
 from wheelsched.model import feed, keys
@@ -121,8 +121,9 @@ class Sinks:
 
     def _add(self, tenant: str, name: str, row: SinkRow) -> None:
         sinks = self._sinks.setdefault(tenant, {})
-        doubted = next(iter(sinks.values())).doubted if sinks else Target(tenant, "", 0, answers=True)
-        sinks[name] = Sink(tenant, name, row, Target(tenant, name, 0, answers=True), doubted)
+        other = next(iter(sinks.values()), None)
+        doubted, line = (other.doubted, other.line) if other else (Target(tenant, "", 0, answers=True), Line())
+        sinks[name] = Sink(tenant, name, row, Target(tenant, name, 0, answers=True), doubted, line)
         for group in self._dispatcher.led:
             self._on_events(tenant, group)
         self._are_there.set()
