@@ -88,7 +88,7 @@ async def cost_of_tabs(node: Node, seconds: float) -> Figure:
     """In turns, for RocksDB compacts now and then."""
     more = []
     for _ in range(ROUNDS):
-        idle = await core_percent(node, seconds / ROUNDS)
+        idle = await core_percent(node, seconds / ROUNDS / 2)
         async with tabs(node):
             more.append(await core_percent(node, seconds / ROUNDS) - idle)
     return Figure(f"CPU for {TABS} tabs", median(more), "% of a core", 2, f"rounds: {min(more):.1f} to {max(more):.1f}")
@@ -115,7 +115,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="What the console's calls cost a full node.")
     parser.add_argument("--jobs", type=int, default=1_000_000, help="that wait; 50 to 1,000 a queue (1,000,000)")
     parser.add_argument("--queues", type=int, default=1_000, help="(1,000)")
-    parser.add_argument("--seconds", type=float, default=20.0, help="without tabs and with them, for CPU and again for lateness (20)")
+    parser.add_argument("--seconds", type=float, default=40.0, help="with tabs, for CPU and again for lateness (40)")
     parser.add_argument("--check", action="store_true", help="exit 1 where a bound is broken")
     arguments = parser.parse_args()
     with running_node() as node:

@@ -13,11 +13,18 @@ from wheelsched.dispatch.activity import STEP_MS
 from wheelsched.node import Node
 from wheelsched.work.trouble import Trouble, age_s
 
-KEEP_S: Final = 2.0
+_KEEP_S_MIN, _KEEP_S_MAX = 2.0, 10.0
+# A look at a queue takes some 30 us: so what looks at all of them again and again costs under half a per cent of a core.
+_KEEP_S_A_QUEUE: Final = 0.008
+
+
+def keep_s(node: Node, tenant: str) -> float:
+    """How long an answer is kept that is made of all of a tenant's queues."""
+    return min(max(len(node.dispatcher.queues.of_tenant(tenant)) * _KEEP_S_A_QUEUE, _KEEP_S_MIN), _KEEP_S_MAX)
 
 
 async def overview(node: Node, request: Request) -> Response:
-    return await privacy.cached(node, request, "overview", KEEP_S, lambda: _make(node, request.tenant))
+    return await privacy.cached(node, request, "overview", keep_s(node, request.tenant), lambda: _make(node, request.tenant))
 
 
 async def _make(node: Node, tenant: str) -> bytes:

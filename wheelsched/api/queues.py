@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from wheelsched.api import answers, cursors, privacy
 from wheelsched.api.idempotency import fingerprint, header_key
 from wheelsched.api.jobs import choice_in, name_in, page_of
-from wheelsched.api.overview import KEEP_S
+from wheelsched.api.overview import keep_s
 from wheelsched.api.request import Request, Response, ok
 from wheelsched.contract import bodies, shapes
 from wheelsched.contract.bodies import encode
@@ -32,7 +32,7 @@ _DEAD: Final = frozenset({Status.DEAD})
 # Dead letters are read and proposed in slices: one is one wait for the disk, and a client that hangs up stops after it.
 _SLICE: Final = 500
 # Written before others get their turn: about a millisecond.
-_VIEWS_AT_ONCE: Final = 50
+_VIEWS_AT_ONCE: Final = 25
 
 
 def _queue(request: Request) -> str:
@@ -57,7 +57,7 @@ async def list_queues(node: Node, request: Request) -> Response:
         return encode(shapes.QueuePage(queues=shown, next_cursor=seal.cursor(None if last is None else last.encode())))
 
     key = ("queues", request.caller.queues, prefix, after, limit)
-    return Response(200, await make()) if order == "name" else await privacy.cached(node, request, key, KEEP_S, make)
+    return Response(200, await make()) if order == "name" else await privacy.cached(node, request, key, keep_s(node, tenant), make)
 
 
 async def _places(node: Node, request: Request, prefix: str, order: str) -> list[str]:

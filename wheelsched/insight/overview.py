@@ -133,7 +133,7 @@ class Overviews:
     async def _take_down(self, tenant: str, from_step: int) -> list[int]:
         """The tenant's sums; they go into its history from a step on. A virtual clock leaps over many steps, in which nothing happened."""
         sums = [0] * 5
-        async for queues in in_slices(list(self._dispatcher.queues.of_tenant(tenant)), 500):
+        async for queues in in_slices(list(self._dispatcher.queues.of_tenant(tenant)), 200):
             sums = [sum(counts) for counts in zip(sums, *(queue.sums() for queue in queues), strict=True)]
         if (hour := self._dispatcher.queues.hours.get(tenant)) is not None:
             step = self._clock.wall_ms() // STEP_MS

@@ -34,8 +34,8 @@ Result = TypeVar("Result")
 # A queue costs memory from its first name on, and names are the clients' to choose.
 QUEUES_MAX: Final = 100_000
 QUEUES_OF_TENANT_MAX: Final = 10_000
-# Two milliseconds or so of each, where all are busy.
-_VIEWS_AT_ONCE, _LOADS_AT_ONCE = 20, 100
+# A millisecond or so of each, where all are busy.
+_VIEWS_AT_ONCE, _LOADS_AT_ONCE = 15, 40
 # The first starts after a quiet minute are not taken for a rate.
 _RATE_SPAN_MS_MIN: Final = 10_000
 # A call whose answer is only good to have.
