@@ -1,4 +1,4 @@
-"""What large uploads cost everybody else: `python -m benchmarks.load_blobs [--seconds 20] [--url s3://bucket/prefix] [--check]`.
+"""What large uploads cost everybody else: `python -m benchmarks.load_blobs [--seconds 50] [--url s3://bucket/prefix] [--check]`.
 
 Lateness of precise jobs as in `load_lateness`, in turns alone and while curl keeps 8 uploads of 64 MiB under way.
 """
@@ -42,7 +42,7 @@ async def uploads(node: Node, file: Path, rate: str) -> AsyncIterator[None]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Lateness and memory while 8 blobs of 64 MiB are uploaded.")
-    parser.add_argument("--seconds", type=float, default=20.0, help="for how long, each of the two (20)")
+    parser.add_argument("--seconds", type=float, default=50.0, help="with uploads, and without; a fifth should see one through (50)")
     parser.add_argument("--rate", default="15M", help="bytes a second of each upload (15M: 1 Gbit/s together)")
     parser.add_argument("--url", default="", help="blobs.url (the node's folder, on the disk of its log)")
     parser.add_argument("--check", action="store_true", help="exit 1 where a bound is broken")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -30,6 +31,8 @@ MEMORY_URL: Final = "memory:///"
 # What a reader holds of an object at a time. Each piece is a request of its own, so a slow reader keeps nothing open.
 PIECE_BYTES: Final = 1024 * 1024
 _LISTED_AT_ONCE: Final = 1_000
+# Into a folder: so much between two fsyncs, and so long a pause at most after each.
+_SYNCED_BYTES, _PAUSE_S_MAX = 512 * 1024, 0.01
 
 log = structlog.get_logger()
 
@@ -142,10 +145,12 @@ def _write_durably(folder: Path, name: Path, file: IO[bytes]) -> None:
     try:
         with partial_path.open("wb") as written:
             # Piece by piece: on the disk of the node's log, its fsyncs would else wait behind all 64 MiB.
-            while piece := file.read(PIECE_BYTES):
+            while piece := file.read(_SYNCED_BYTES):
+                began_s = time.monotonic()
                 written.write(piece)
                 written.flush()
                 os.fsync(written.fileno())
+                time.sleep(min(2 * (time.monotonic() - began_s), _PAUSE_S_MAX))  # the disk is the log's meanwhile
         partial_path.replace(path)
     finally:
         with suppress(OSError):
