@@ -447,7 +447,6 @@ class Claims:
         for part, reply in zip(parts, replies, strict=True):
             queue, of_group = part.queue, part.found
             rank = preference.setdefault(queue, len(preference))
-            first = len(handed)
             dropped = hand_over(of_group, reply.states, rank, decode_spec, ClaimedJob, handed, order)
             for _ in range(dropped):
                 queue.drop_reserved()  # the job moved on between becoming ready and its claim
@@ -456,7 +455,7 @@ class Claims:
             queue.reserved -= len(of_group) - dropped
             if queue.has_callbacks:
                 self._note_calls(of_group, reply.states)
-            self._on_started(queue, [job[0] for job in handed[first:]])
+            self._on_started(queue, [*filter(None, reply.states)])
         return [handed[place] for place in sorted(range(len(handed)), key=order.__getitem__)]
 
     def _note_calls(self, founds: Sequence[Found], states: Sequence[JobState | None]) -> None:

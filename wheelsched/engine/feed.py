@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from operator import attrgetter
+from functools import lru_cache
+from operator import attrgetter, itemgetter
 from typing import Any, Final
 
 import msgspec
@@ -16,6 +17,8 @@ from wheelsched.model.feed import EVENTS, FEED_ID_KEY, POSITION, PROGRESS, TRIMM
 from wheelsched.model.rows import AttemptRow, JobState
 
 _tenant_of: Final = attrgetter("tenant")
+_tenant_of_tally: Final = itemgetter(0)
+_key_of: Final = lru_cache(maxsize=4_096)(key_of)
 
 
 def write_events(context: Context) -> None:
@@ -25,6 +28,7 @@ def write_events(context: Context) -> None:
     compiled streaks write the same.
     """
     states: list[JobState] = []
+    tenants: set[str] = set()
     records: dict[int, AttemptRow] = {}
     recorded = context.records
     for effect in context.effects:
@@ -38,9 +42,10 @@ def write_events(context: Context) -> None:
             if recorded and (record := recorded.get((before.job_id, before.version, effect.cause))) is not None:
                 records[len(states)] = record
         states += afters or befores
+        tenants.update(map(_tenant_of_tally, effect.tallies) if effect.tallies else map(_tenant_of, afters or befores))
     if not states:
         return
-    if len(states) == 1 or len(set(map(_tenant_of, states))) == 1:
+    if len(tenants) == 1:
         told = _array_of(context.encoded) if len(context.encoded) == len(states) > 1 else states
         _append(context, states[0].tenant, FeedRow(told, records), len(states))
         return
@@ -50,8 +55,12 @@ def write_events(context: Context) -> None:
 
 def _array_of(encoded: list[bytes]) -> Any:
     """What is encoded as the list of these would be."""
-    head = msgspec.msgpack.encode([None] * len(encoded))[: -len(encoded)]
-    return msgspec.Raw(b"".join([head, *encoded]))
+    return msgspec.Raw(b"".join([_array_head(len(encoded)), *encoded]))
+
+
+@lru_cache(maxsize=1_024)
+def _array_head(count: int) -> bytes:
+    return msgspec.msgpack.encode([None] * count)[:-count]
 
 
 def _by_tenant(states: list[JobState], records: dict[int, AttemptRow]) -> dict[str, FeedRow]:
@@ -68,7 +77,7 @@ def _append(context: Context, tenant: str, row: FeedRow, event_count: int) -> No
     if tenant != SYSTEM:
         group = context.group_state
         group.event_count += event_count
-        context.txn.put(keys.META, key_of(context.group, EVENTS, tenant) + POSITION.pack(context.time_ms, group.event_count), encode(row))
+        context.txn.put(keys.META, _key_of(context.group, EVENTS, tenant) + POSITION.pack(context.time_ms, group.event_count), encode(row))
 
 
 def tell_trouble(context: Context, command: TellTrouble) -> Reply:
