@@ -30,7 +30,6 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 START_S_MAX: Final = 120.0
 STOP_S_MAX: Final = 30.0
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
-_TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 _WIDTH_PIPED: Final = 140
 
 
@@ -374,8 +373,7 @@ def temporary_directory() -> Iterator[Path]:
 
 def process_cpu_s(pid: int) -> float:
     """User and system time of all threads of a process."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / _TICKS_PER_S
+    return time.clock_gettime(~pid << 3 | 2)  # what clock_getcpuclockid(3) gives on Linux; /proc counts in steps of 10 ms
 
 
 def directory_bytes(path: Path) -> int:

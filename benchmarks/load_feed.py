@@ -1,4 +1,4 @@
-"""What the event feed costs those who do not read it: `python -m benchmarks.load_feed [--jobs 5000] [--seconds 20] [--check]`.
+"""What the event feed costs those who do not read it: `python -m benchmarks.load_feed [--jobs 3000] [--seconds 20] [--check]`.
 
 First the CPU time of a job's whole life with the feed and without, in turns. No setting switches the feed off, so that node runs in this
 process, on RocksDB, and the client's time is in both figures. Then the lateness of precise jobs on a node of its own: alone, and beside
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import random
 import sys
 import time
 from collections.abc import AsyncIterator
@@ -25,7 +26,7 @@ from wheelsched.core.settings import NodeSettings, Settings
 from wheelsched.node import open_node
 from wheelsched.runtime.logs import setup_logs
 
-BATCH, ROUNDS = 100, 15
+BATCH, ROUNDS = 100, 50
 
 
 async def cpu_us(port: int, jobs: int, *, has_feed: bool) -> float:
@@ -44,12 +45,14 @@ async def cost(jobs: int) -> list[Figure]:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(node.run())
             server = await serve(node, host="127.0.0.1", port=0)
-            pairs = [[await cpu_us(server.port, jobs, has_feed=has_feed) for has_feed in (True, False)] for _ in range(ROUNDS)]
+            # In any order: rows are written and flushed in rhythms of their own.
+            orders = [random.sample((True, False), 2) for _ in range(ROUNDS)]
+            pairs = [{has_feed: await cpu_us(server.port, jobs, has_feed=has_feed) for has_feed in order} for order in orders]
             await server.close()
             node.stop()
     return [
-        Figure("CPU of a job without the feed", median(without for _, without in pairs), "us"),
-        Figure("more with it", median(100 * (with_it / without - 1) for with_it, without in pairs), "%", 5.0),
+        Figure("CPU of a job without the feed", median(pair[False] for pair in pairs), "us"),
+        Figure("more with it", median(100 * (pair[True] / pair[False] - 1) for pair in pairs), "%", 5.0),
     ]
 
 
@@ -68,7 +71,7 @@ async def dead_sinks(node: Node, count: int) -> AsyncIterator[None]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="What the event feed and dead sinks cost.")
-    parser.add_argument("--jobs", type=int, default=5_000, help="in each turn, by the hundred (5000)")
+    parser.add_argument("--jobs", type=int, default=3_000, help="in each turn, by the hundred (3000)")
     parser.add_argument("--sinks", type=int, default=100, help="dead ones (100)")
     parser.add_argument("--seconds", type=float, default=20.0, help="of precise jobs, twice (20)")
     parser.add_argument("--check", action="store_true", help="exit 1 where a bound is broken")

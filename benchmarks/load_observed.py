@@ -1,4 +1,4 @@
-"""What being watched costs: `python -m benchmarks.load_observed [--seconds 20] [--rounds 25] [--check]`.
+"""What being watched costs: `python -m benchmarks.load_observed [--seconds 20] [--rounds 80] [--check]`.
 
 Scrapes: lateness of precise jobs beside 1,000 queues, with a scrape every second and with none. Traces: whole lives of jobs (a single
 create, claim, completion) on nodes without the extra, with it switched off, and exporting 1 %; every create has a `traceparent`, one in
@@ -71,19 +71,18 @@ async def traces(count: int, rounds: int) -> list[Figure]:
             found = [[await cpu_us(node, count) for node in nodes] for _ in range(rounds)]
     if not exports:
         raise BenchmarkFailed("no span was exported")
-    missing, off, on = zip(*found, strict=True)
     return [
-        Figure("CPU a job, extra missing", median(missing), "us", note=f"{min(missing):.0f} to {max(missing):.0f}"),
-        Figure("CPU a job, traces off", median(off), "us", median(missing) * 1.03),
-        Figure("CPU a job, 1 % sampled", median(on), "us", median(missing) * 1.03),
+        Figure("CPU a job, extra missing", median(missing for missing, _, _ in found), "us"),
+        Figure("more with traces off", median(100 * (off / missing - 1) for missing, off, _ in found), "%", 3),
+        Figure("more with 1 % sampled", median(100 * (on / missing - 1) for missing, _, on in found), "%", 3),
     ]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="What scrapes and traces cost.")
     parser.add_argument("--seconds", type=float, default=20.0, help="with scrapes, and without (20)")
-    parser.add_argument("--jobs", type=int, default=1_500, help="of each round with and without traces (1,500)")
-    parser.add_argument("--rounds", type=int, default=25, help="of these (25)")
+    parser.add_argument("--jobs", type=int, default=500, help="of each round with and without traces (500)")
+    parser.add_argument("--rounds", type=int, default=80, help="of these (80)")
     parser.add_argument("--check", action="store_true", help="exit 1 where a bound is broken")
     given = parser.parse_args()
     figures = run_loop(scrapes(given.seconds)) + run_loop(traces(given.jobs, given.rounds))

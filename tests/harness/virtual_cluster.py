@@ -269,7 +269,7 @@ class VirtualNode(Machine):
         def watched(item: ToApply) -> None:
             apply(item)
             if self.life == life:
-                if not item.index % CHECK_BOOK_EVERY:
+                if not item.index % (CHECK_BOOK_EVERY << min(len(applier.book.pages) // 500, 6)):  # it reads every page
                     applier.book.check(self.store, lambda job_id: group_of(job_id, self.cluster.settings.cluster.group_count))
                 self.cluster.watcher.on_applied(self, item.member.group, item.index)
 
