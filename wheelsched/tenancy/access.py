@@ -32,6 +32,7 @@ from wheelsched.runtime.config import is_loopback
 from wheelsched.runtime.files import Files
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
+from wheelsched.tenancy.this_turn import ThisTurn
 
 # How long a poll may outlive a token that expired, or left the file; one that is revoked ends it at once.
 LOOK_S: Final = 1.0
@@ -127,6 +128,7 @@ class Access:
         self._takes_cookies = http.console
         self.cookie_name = SECURE_COOKIE if http.tls.cert_file or http.behind_proxy or not is_loopback(http.host) else _LOOPBACK_COOKIE
         self._callers: dict[bytes, Principal] = {}  # by the token's digest
+        self._seen: ThisTurn[Principal] = ThisTurn()  # by the header, which is kept no longer than its request
         self._tenants: dict[str, TenantRow] = {}  # those that have a row
         path = settings.auth.admin_token_file
         self._admins = None if self.is_open else files.follow([path], lambda: _admins(Path(path).read_bytes()))
@@ -143,8 +145,7 @@ class Access:
         """
         caller = ANYBODY
         if not self.is_open and route.scope is not None and not (self._tells_anybody and route.level is Level.NODE):
-            token = self._token(headers)
-            caller = self._caller(token) or await self.log_in(token)
+            caller = self._seen.get(headers.get(_AUTHORIZATION, "")) or await self._identify(headers)
         named = headers.get(_TENANT)
         # The same call by the same caller, as nearly all are: what was found right then is.
         admitted = caller.admitted.get(id(route)) if named is None else None
@@ -155,12 +156,10 @@ class Access:
                 caller.admitted[id(route)] = admitted
         return admitted
 
-    async def log_in(self, token: str) -> Principal:
-        """Whose token it is. Raises as `admit` does."""
-        if self._caller(token) is None:
-            await self.catch_up()
-        if (caller := self._caller(token)) is None:
-            raise Unauthenticated(_NO_TOKEN)
+    async def _identify(self, headers: Mapping[str, str]) -> Principal:
+        caller = await self.log_in(self._token(headers))
+        if text := headers.get(_AUTHORIZATION):
+            self._seen.keep(text, caller)
         return caller
 
     def _token(self, headers: Mapping[str, str]) -> str:
@@ -174,10 +173,17 @@ class Access:
                     return unquote(value)
         raise Unauthenticated(_NO_TOKEN)
 
-    def _caller(self, token: str) -> Principal | None:
+    async def log_in(self, token: str) -> Principal:
+        """Whose token it is. Raises as `admit` does."""
+        digest = sha256(token.encode("utf-8", "surrogateescape")).digest()
         now_ms = self._clock.wall_ms()
-        caller = self._find(sha256(token.encode("utf-8", "surrogateescape")).digest(), now_ms)
-        if caller is not None and now_ms >= caller.used_until_ms:
+        caller = self._find(digest, now_ms)
+        if caller is None:
+            await self.catch_up()
+            caller = self._find(digest, now_ms)
+            if caller is None:
+                raise Unauthenticated(_NO_TOKEN)
+        if now_ms >= caller.used_until_ms:
             self._note_use(caller, now_ms)
         return caller
 
@@ -274,6 +280,7 @@ class Access:
 
     def on_effects(self, effects: Sequence[Effect]) -> None:
         """Of the meta group."""
+        self._seen.clear()
         for effect in effects:
             if isinstance(effect, TokenChanged):
                 row = self._store.get(keys.META, access.token_key(effect.tenant, effect.digest))

@@ -28,6 +28,7 @@ from wheelsched.model.commands import Create
 from wheelsched.model.effects import Effect, TenantChanged
 from wheelsched.model.keys import META_GROUP
 from wheelsched.tenancy.access import Access
+from wheelsched.tenancy.this_turn import ThisTurn
 from wheelsched.tenancy.usage import Stock, Usage
 
 ANSWER_MS: Final = 100
@@ -68,13 +69,12 @@ class _Asked:
 
 
 class _Count:
-    """What a tenant had when it was counted last. `asking`: for the next count, since `asked_at_s`. `passes_until_s`: it was
-    found under the limits, and is not looked at again before."""
+    """What a tenant had when it was counted last. `asking`: for the next count, since `asked_at_s`."""
 
-    __slots__ = ("asked_at_s", "asking", "passes_until_s", "stock")
+    __slots__ = ("asked_at_s", "asking", "stock")
 
     def __init__(self) -> None:
-        self.asked_at_s = self.passes_until_s = -COUNT_S
+        self.asked_at_s = -COUNT_S
         self.asking: asyncio.Task[None] | None = None
         self.stock = Stock()
 
@@ -87,8 +87,8 @@ class Quotas:
         self._limits_of = access.settings_of
         self._dispatcher = dispatcher
         self._group_count = leaders.group_count
-        self._now_s = asyncio.get_running_loop().time  # real, also where a node's clock is virtual: these limits are about calls
         self._buckets: dict[str, _Bucket] = {}
+        self._passed: ThisTurn[_Bucket | None] = ThisTurn()  # buckets kept here, of tenants that were just found under their other limits
         self._counts: dict[str, _Count] = {}
         self._asked: list[_Asked] = []
         self._asking = asyncio.Lock()
@@ -117,6 +117,7 @@ class Quotas:
     def _on_changed(self, tenant: str) -> None:
         row = self._limits_of(tenant) or TenantRow()
         self._counts.pop(tenant, None)
+        self._passed.clear()
         if row.creates_per_s <= 0:
             self._buckets.pop(tenant, None)
         for queue in self._dispatcher.queues.cap_tenant(tenant, row.max_concurrency):
@@ -130,20 +131,23 @@ class Quotas:
 
     async def admit(self, tenant: str, count: int) -> None:
         """Let so many new jobs in, all or none. Raises `QuotaExceeded`."""
-        row = self._limits_of(tenant)
-        if row is not None:
-            if row.max_pending >= 0 or row.max_stored_bytes >= 0:
-                counted = self._counts.get(tenant)
-                if counted is None or self._now_s() >= counted.passes_until_s:
-                    await self._check_count(tenant, row)
-            if row.creates_per_s == 0:
-                detail = f"tenant {tenant} may create no jobs now (creates_per_s is 0)"
-                raise QuotaExceeded(detail, quota="creates_per_s", retry_after_s=RETRY_AFTER_S)
-            if row.creates_per_s > 0 and (wait_s := await self._take(tenant, count)):
-                used = row.creates_per_s - 1 + math.ceil(round(wait_s * row.creates_per_s, 6))
-                detail = f"tenant {tenant} may create {row.creates_per_s} jobs a second (creates_per_s), and has just created {used}"
-                raise QuotaExceeded(detail, quota="creates_per_s", retry_after_s=wait_s)
+        bucket = self._passed.get(tenant)
+        if bucket is not None and bucket.level >= 1:
+            bucket.level -= count
+        elif (row := self._limits_of(tenant)) is not None:
+            await self._check(tenant, row, count)
         self.usage.note_creates(tenant, count)
+
+    async def _check(self, tenant: str, row: TenantRow, count: int) -> None:
+        if row.max_pending >= 0 or row.max_stored_bytes >= 0:
+            _check_stock(tenant, row, await self._stock(tenant))
+        if row.creates_per_s == 0:
+            detail = f"tenant {tenant} may create no jobs now (creates_per_s is 0)"
+            raise QuotaExceeded(detail, quota="creates_per_s", retry_after_s=RETRY_AFTER_S)
+        if row.creates_per_s > 0 and (wait_s := await self._take(tenant, count)):
+            used = row.creates_per_s - 1 + math.ceil(round(wait_s * row.creates_per_s, 6))
+            detail = f"tenant {tenant} may create {row.creates_per_s} jobs a second (creates_per_s), and has just created {used}"
+            raise QuotaExceeded(detail, quota="creates_per_s", retry_after_s=wait_s)
 
     def with_minute_max(self, tenant: str, creates: list[Create]) -> list[Create]:
         """The commands with their group's part of `max_due_per_minute`: a tenth more than an even one, for chance is uneven."""
@@ -162,19 +166,17 @@ class Quotas:
             quota="max_due_per_minute",
         )
 
-    async def _check_count(self, tenant: str, row: TenantRow) -> None:
+    async def _stock(self, tenant: str) -> Stock:
         count = self._counts.get(tenant)
         if count is None:
             count = self._counts[tenant] = _Count()
-        now_s = self._now_s()
+        now_s = _now_s()
         if count.asking is None and now_s >= count.asked_at_s + COUNT_S and self._tasks is not None:
             count.asked_at_s, count.asking = now_s, self._tasks.create_task(self._count(tenant, count), name="count a tenant's jobs")
         # An answer that comes later is still taken: under a flood, when the limit matters, all of them may be slow.
         if count.asking is not None and (left_s := count.asked_at_s + ANSWER_MS / 1_000 - now_s) > 0:
             await asyncio.wait({count.asking}, timeout=left_s)
-        _check_stock(tenant, row, count.stock)
-        if count.asking is None:
-            count.passes_until_s = count.asked_at_s + COUNT_S
+        return count.stock
 
     async def _count(self, tenant: str, count: _Count) -> None:
         with suppress(WheelschedError):
@@ -182,9 +184,11 @@ class Quotas:
         count.asking = None
 
     async def _take(self, tenant: str, count: int) -> float:
-        leader = self._leaders.leader_of(META_GROUP) if self._leaders.peers() else None
+        leader = self._leaders.leader_of(META_GROUP)
         if leader is None or leader == self._leaders.own_id:
-            return self._take_from(tenant, count)
+            wait_s = self._take_from(tenant, count)
+            self._passed.keep(tenant, self._buckets.get(tenant))
+            return wait_s
         asked = _Asked(tenant, count)
         self._asked.append(asked)
         async with self._asking:
@@ -213,8 +217,8 @@ class Quotas:
             return 0.0  # a setting that came to the other node first, or leaves it last
         bucket = self._buckets.get(tenant)
         if bucket is None:
-            bucket = self._buckets[tenant] = _Bucket(row.creates_per_s, self._now_s())
-        return bucket.take(row.creates_per_s, count, self._now_s())
+            bucket = self._buckets[tenant] = _Bucket(row.creates_per_s, _now_s())
+        return bucket.take(row.creates_per_s, count, _now_s())
 
 
 def _check_stock(tenant: str, row: TenantRow, stock: Stock) -> None:
@@ -226,3 +230,8 @@ def _check_stock(tenant: str, row: TenantRow, stock: Stock) -> None:
             raise QuotaExceeded(
                 f"tenant {tenant} has {used} {what}, and may have {most} ({quota})", quota=quota, retry_after_s=RETRY_AFTER_S
             )
+
+
+def _now_s() -> float:
+    """Real time, also where a node's clock is virtual: these limits are about calls."""
+    return asyncio.get_running_loop().time()
