@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 from benchmarks.client import run_loop
@@ -31,13 +32,15 @@ async def upload(node: Node, file: Path, rate: str, stop: asyncio.Event) -> None
 
 
 @asynccontextmanager
-async def uploads(node: Node, file: Path, rate: str) -> AsyncIterator[None]:
-    stop = asyncio.Event()
+async def uploads(node: Node, file: Path, rate: str, more_bytes: list[int]) -> AsyncIterator[None]:
+    stop, before_bytes = asyncio.Event(), node.rss_bytes()
+    node.reset_peak()
     async with asyncio.TaskGroup() as tasks:
         for _ in range(UPLOADS_MAX):
             tasks.create_task(upload(node, file, rate, stop))
         yield
         stop.set()
+    more_bytes.append(node.rss_peak_bytes() - before_bytes)
 
 
 def main() -> int:
@@ -50,9 +53,10 @@ def main() -> int:
     with temporary_directory() as folder, running_node({"blobs.url": arguments.url}) as node:
         (folder / "blob").write_bytes(os.urandom(BLOB_BYTES_MAX))
         os.sync()
-        before_bytes = node.rss_bytes()
-        figures = run_loop(felt(node, "uploads", lambda: uploads(node, folder / "blob", arguments.rate), arguments.seconds, times_max=1.5))
-        figures.append(Figure("memory, more at its peak", (node.rss_peak_bytes() - before_bytes) / 2**20, "MiB", 100.0, "the jobs' too"))
+        more_bytes: list[int] = []
+        uploading = partial(uploads, node, folder / "blob", arguments.rate, more_bytes)
+        figures = run_loop(felt(node, "uploads", uploading, arguments.seconds, times_max=1.5))
+        figures.append(Figure("memory, more at its peak", max(more_bytes) / 2**20, "MiB", 100.0, "the jobs' too"))
     return report("8 uploads of 64 MiB beside 200 precise jobs a second", figures, check=arguments.check)
 
 

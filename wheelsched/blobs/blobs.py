@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import io
-import tempfile
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
@@ -29,7 +28,7 @@ from wheelsched.store.objects import MEMORY_URL, PIECE_BYTES, ObjectStore
 # As many again are kept for tenants that have no upload under way: the slow ones of another must not shut them out.
 UPLOADS_MAX: Final = 8
 # Of all uploads to a node together: receiving is work of the loop that fires jobs.
-UPLOAD_BYTES_PER_S: Final = 64 * 1024 * 1024
+UPLOAD_BYTES_PER_S: Final = 32 * 1024 * 1024
 # Less than a node waits for a call that it has passed on.
 LOOK_UP_S: Final = 5.0
 SWEEP_EVERY_MS: Final = 86_400_000
@@ -93,9 +92,9 @@ class Blobs:
         self._uploading.append(tenant)
         file: IO[bytes] = io.BytesIO()
         try:
-            if self._folder is not None:
-                # It has no name, so a crash leaves nothing behind.
-                file = await asyncio.to_thread(lambda: tempfile.TemporaryFile(dir=self._folder))  # noqa: SIM115
+            # Named as a blob of now, so that the sweep takes what a crash leaves.
+            began_ms = self._clock.wall_ms()
+            file = await objects.draft(f"{_day(began_ms)}/{tenant}/{make_ref(began_ms, bytes(10))}", self._folder)
             size = await _receive(body, file, self._writing)
             tail = await asyncio.to_thread(_digest, file) if by_content else self._rng.getrandbits(80).to_bytes(10, "big")
             now_ms = self._clock.wall_ms()
@@ -190,8 +189,7 @@ def _day(at_ms: int) -> str:
 async def _receive(body: AsyncIterator[bytes], file: IO[bytes], writing: asyncio.Lock) -> int:
     async for piece in body:
         async with writing:  # one piece of all uploads at a time: they take one core at most, and little of each turn of the loop
-            await asyncio.to_thread(file.write, piece)
-            await asyncio.sleep(len(piece) / UPLOAD_BYTES_PER_S)
+            await asyncio.gather(asyncio.to_thread(file.write, piece), asyncio.sleep(len(piece) / UPLOAD_BYTES_PER_S))
     if not file.tell():
         raise InvalidRequest("the body is empty; a blob has 1 byte to 64 MiB")
     return file.tell()

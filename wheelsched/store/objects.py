@@ -7,15 +7,16 @@ first use: most nodes never need it.
 from __future__ import annotations
 
 import asyncio
+import io
 import os
-import time
+import shutil
 from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Final, TypeVar
+from typing import IO, TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import unquote, urlsplit
 
 import structlog
@@ -31,10 +32,34 @@ MEMORY_URL: Final = "memory:///"
 # What a reader holds of an object at a time. Each piece is a request of its own, so a slow reader keeps nothing open.
 PIECE_BYTES: Final = 1024 * 1024
 _LISTED_AT_ONCE: Final = 1_000
-# Into a folder: so much between two fsyncs, and so long a pause at most after each.
-_SYNCED_BYTES, _PAUSE_S_MAX = 512 * 1024, 0.01
+_SYNCED_BYTES: Final = 512 * 1024
 
 log = structlog.get_logger()
+
+
+class Draft(io.BufferedRandom):
+    """A file that is gone when it is closed, unless it was moved. It is synced as it grows: the kernel would write hundreds of MiB back at
+    once, and an fsync of the node's log waited 400 ms behind that."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path.with_name(f"{path.name}.{os.urandom(4).hex()}.part")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        super().__init__(io.FileIO(self.path, "x+"))
+
+    def write(self, piece: Any) -> int:
+        size = super().write(piece)
+        if self.tell() % _SYNCED_BYTES < size:
+            self.sync()
+        return size
+
+    def sync(self) -> None:
+        self.flush()
+        os.fsync(self.fileno())
+
+    def close(self) -> None:
+        with suppress(OSError):
+            self.path.unlink()
+        super().close()
 
 
 class ObjectStore:
@@ -49,6 +74,21 @@ class ObjectStore:
         # A large upload takes seconds and some 20 MiB: there are few at once, and nothing else waits for them.
         self._large = ThreadPoolExecutor(2, "objects-large")
         self._small = ThreadPoolExecutor(8, "objects")
+
+    async def draft(self, name: str, scratch: Path | None) -> IO[bytes]:
+        """An empty file for `put`, to be written and closed on a thread. In a folder it lies beside `name`, where a crash may leave it, and
+        is moved, not copied; for a bucket it is in `scratch` (None: in memory)."""
+
+        def draft(_backend: Backend) -> IO[bytes]:
+            if self._folder is not None:
+                return Draft(self._folder / name)
+            if scratch is None:
+                return io.BytesIO()
+            file = Draft(scratch / "upload")
+            file.path.unlink()  # a crash leaves nothing behind
+            return file
+
+        return await self._call(draft)
 
     async def put(self, name: str, file: IO[bytes]) -> None:
         """Store all of a file. The object is there whole or not at all, and durable when this returns."""
@@ -140,21 +180,12 @@ def _backend_of(url: str, folder: Path | None) -> Backend:
 
 def _write_durably(folder: Path, name: Path, file: IO[bytes]) -> None:
     """obstore syncs nothing in a folder."""
-    path, partial_path = folder / name, folder / f"{name}.{os.urandom(4).hex()}.part"
-    path.parent.mkdir(parents=True, exist_ok=True)
-    try:
-        with partial_path.open("wb") as written:
-            # Piece by piece: on the disk of the node's log, its fsyncs would else wait behind all 64 MiB.
-            while piece := file.read(_SYNCED_BYTES):
-                began_s = time.monotonic()
-                written.write(piece)
-                written.flush()
-                os.fsync(written.fileno())
-                time.sleep(min(2 * (time.monotonic() - began_s), _PAUSE_S_MAX))  # the disk is the log's meanwhile
-        partial_path.replace(path)
-    finally:
-        with suppress(OSError):
-            partial_path.unlink()
+    with file if isinstance(file, Draft) else Draft(folder / name) as draft:
+        if draft is not file:
+            shutil.copyfileobj(file, draft, _SYNCED_BYTES)
+        draft.sync()
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        draft.path.replace(folder / name)
     for parent in name.parents:
         _sync_folder(folder / parent)
 
