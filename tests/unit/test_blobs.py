@@ -265,8 +265,8 @@ async def test_bodies_on_the_wire(tmp_path: Path) -> None:
             wire.request(method, made.headers["location"], Accept="application/octet-stream")
             got = await wire.answer(is_head=method == "HEAD")
             assert (got.body, got.headers["content-type"]) == (body, "application/octet-stream")
-        are_drafts = [name.endswith(".part") for name in names_in(served.node.settings.blobs.url)]
-        assert (are_drafts.count(False), are_drafts.count(True)) == (2, 6), "six are still under way; the broken one left nothing"
+        are_parts = [name.endswith(".part") for name in names_in(served.node.settings.blobs.url)]
+        assert (are_parts.count(False), are_parts.count(True)) == (2, 6), "six are still under way; the broken one left nothing"
 
 
 @pytest.mark.parametrize("url", ["s3://key:hush@bucket/x", "s3://key:hush/1@bucket", "az://c?sig=hush", "/hush", "https://hush", "s3://"])

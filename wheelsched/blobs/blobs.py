@@ -94,7 +94,7 @@ class Blobs:
         try:
             # Named as a blob of now, so that the sweep takes what a crash leaves.
             began_ms = self._clock.wall_ms()
-            file = await objects.draft(f"{_day(began_ms)}/{tenant}/{make_ref(began_ms, bytes(10))}", self._folder)
+            file = await objects.new_file(f"{_day(began_ms)}/{tenant}/{make_ref(began_ms, bytes(10))}", self._folder)
             size = await _receive(body, file, self._writing)
             tail = await asyncio.to_thread(_digest, file) if by_content else self._rng.getrandbits(80).to_bytes(10, "big")
             now_ms = self._clock.wall_ms()

@@ -37,7 +37,7 @@ _SYNCED_BYTES: Final = 512 * 1024
 log = structlog.get_logger()
 
 
-class Draft(io.BufferedRandom):
+class PartFile(io.BufferedRandom):
     """A file that is gone when it is closed, unless it was moved. It is synced as it grows: the kernel would write hundreds of MiB back at
     once, and an fsync of the node's log waited 400 ms behind that."""
 
@@ -75,20 +75,20 @@ class ObjectStore:
         self._large = ThreadPoolExecutor(2, "objects-large")
         self._small = ThreadPoolExecutor(8, "objects")
 
-    async def draft(self, name: str, scratch: Path | None) -> IO[bytes]:
+    async def new_file(self, name: str, scratch: Path | None) -> IO[bytes]:
         """An empty file for `put`, to be written and closed on a thread. In a folder it lies beside `name`, where a crash may leave it, and
         is moved, not copied; for a bucket it is in `scratch` (None: in memory)."""
 
-        def draft(_backend: Backend) -> IO[bytes]:
+        def new_file(_backend: Backend) -> IO[bytes]:
             if self._folder is not None:
-                return Draft(self._folder / name)
+                return PartFile(self._folder / name)
             if scratch is None:
                 return io.BytesIO()
-            file = Draft(scratch / "upload")
+            file = PartFile(scratch / "upload")
             file.path.unlink()  # a crash leaves nothing behind
             return file
 
-        return await self._call(draft)
+        return await self._call(new_file)
 
     async def put(self, name: str, file: IO[bytes]) -> None:
         """Store all of a file. The object is there whole or not at all, and durable when this returns."""
@@ -180,12 +180,12 @@ def _backend_of(url: str, folder: Path | None) -> Backend:
 
 def _write_durably(folder: Path, name: Path, file: IO[bytes]) -> None:
     """obstore syncs nothing in a folder."""
-    with file if isinstance(file, Draft) else Draft(folder / name) as draft:
-        if draft is not file:
-            shutil.copyfileobj(file, draft, _SYNCED_BYTES)
-        draft.sync()
+    with file if isinstance(file, PartFile) else PartFile(folder / name) as part:
+        if part is not file:
+            shutil.copyfileobj(file, part, _SYNCED_BYTES)
+        part.sync()
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        draft.path.replace(folder / name)
+        part.path.replace(folder / name)
     for parent in name.parents:
         _sync_folder(folder / parent)
 
