@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
@@ -11,6 +12,7 @@ import msgspec
 import pytest
 from structlog.testing import capture_logs
 
+from tests.harness.process import size
 from tests.harness.socket_cluster import GROUPS, Disks, SocketCluster, all_there, cluster_of, create, in_memory, is_settled, member
 from tests.harness.virtual_loop import LoopClock
 from wheelsched.core.settings import ClusterSettings
@@ -62,10 +64,11 @@ async def test_a_cluster_is_made_and_takes_in_a_node_and_lets_one_go() -> None:
 
 
 @pytest.mark.slow
-async def test_a_node_that_was_alone_takes_in_others_with_its_data(disks: Disks) -> None:
-    """And is killed while they join."""
-    names = ("n1", "n2", "n3")
-    disks.kept["n1"] = None
+@pytest.mark.parametrize("seed", range(size("JOIN_STORIES", 2)))
+async def test_a_node_that_was_alone_takes_in_others_with_its_data(disks: Disks, seed: int) -> None:
+    """Any of them is killed while each joins, at any moment."""
+    names, rng = ("n1", "n2", "n3"), random.Random(seed)
+    disks.kept = dict.fromkeys(names)
     cluster = SocketCluster(names)
     settings = msgspec.structs.replace(cluster.settings("n1", names), cluster=ClusterSettings(group_count=GROUPS))
     alone = await open_alone(settings, store=disks.open(settings), clock=LoopClock())
@@ -84,8 +87,12 @@ async def test_a_node_that_was_alone_takes_in_others_with_its_data(disks: Disks)
             await admin.add(name, address, address)
             joining = asyncio.ensure_future(cluster.start(name, names))
             jobs += await create(cluster.nodes["n1"], 50)
-            await cluster.kill("n1")
-            await cluster.start("n1", names)
+            await asyncio.sleep(rng.randrange(40) * 0.05 if seed else 0)
+            for _ in range(rng.randrange(30)):
+                await asyncio.sleep(0)  # in the midst of what was begun
+            victim = rng.choice(sorted(cluster.running)) if seed else "n1"
+            await cluster.kill(victim)
+            await cluster.start(victim, names)
             await joining
             await cluster.wait(
                 lambda view, name=name: (
