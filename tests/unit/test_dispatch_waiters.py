@@ -268,7 +268,9 @@ async def test_a_head_start_that_comes_to_nothing_loses_no_job(node: DirectNode,
         node.clock.step_wall(ms=-500)
     await firing
     await turns(20)
+    node.clock.advance(ms=500)  # before firing sees the step, and reads all rows anew
     await node.advance(s=1)
+    assert waiting.done()
     (claimed,) = ([] if waiting.cancelled() else await waiting) + await node.claim(jobs_max=5)
     assert (claimed.state.attempt, claimed.state.started_at_ms >= job.fire_at_ms) == (1, True)
     await check_depth(node, "default")

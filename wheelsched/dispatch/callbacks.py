@@ -28,7 +28,7 @@ from wheelsched.timers import DeficitRoundRobin, PriorityShares
 # Queues that one claim looks at, in turn: a few hundred microseconds.
 QUEUES_LOOKED_AT: Final = 256
 SWEEP_S: Final = 1.0
-_SHORT_LOOK: Final = 16
+_SHORT_LOOK: Final = 16  # jobs: a quarter of a millisecond
 
 
 class Claiming(Protocol):

@@ -76,7 +76,6 @@ def attempt_version(key: bytes) -> int:
 
 
 @lru_cache(maxsize=8_192)
-@lru_cache(maxsize=4_096)
 def queue_prefix(group: int, tenant: str, queue: str) -> bytes:
     """Names hold no NUL, so the terminators keep `a` and `ab` apart."""
     return b"%b%b\0%b\0" % (_GROUP.pack(group), tenant.encode(), queue.encode())
