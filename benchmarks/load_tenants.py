@@ -267,7 +267,7 @@ async def side_by_side(callers: list[tuple[Service, list[Connection]]], request:
 
 async def turns(scale: float) -> list[Figure]:
     """No setting switches them off: the other node is started with room for everything."""
-    request, figures = client.same_batch("flood", size=BATCH, delay_s=3_600), []
+    request = client.same_batch("flood", size=BATCH, delay_s=3_600)
     async with AsyncExitStack() as stack:
         folder = stack.enter_context(temporary_directory())
         (folder / "sitecustomize.py").write_text("from wheelsched.api.turns import Turns; Turns._has_room = lambda *_: True")
@@ -275,12 +275,10 @@ async def turns(scale: float) -> list[Figure]:
         for variables in ({}, {"PYTHONPATH": str(folder)}):
             with patch.dict(os.environ, variables):
                 services.append(Service([stack.enter_context(running_node())], stack, None, {"a": ""}))
-        for width in (16, 64):
-            callers = [(service, await service.lines("a", width)) for service in services]
-            runs = [await side_by_side(callers, request, round(width * 20 * scale)) for _ in range(5)]
-            lost = median(1 - rate / free_rate for (rate, _), (free_rate, _) in runs)
-            figures.append(Figure(f"{width} connections: rate lost to turns", lost * 100, "%", 5))
-    return figures
+        callers = [(service, await service.lines("a", 32)) for service in services]
+        runs = [await side_by_side(callers, request, round(1_600 * scale)) for _ in range(5)]
+    lost = [100 * (1 - rate / free_rate) for (rate, _), (free_rate, _) in runs]
+    return [Figure("rate lost to turns", median(lost), "%", 5, f"rounds: {min(lost):.1f} to {max(lost):.1f}")]
 
 
 async def cost(scale: float) -> list[Figure]:

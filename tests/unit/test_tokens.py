@@ -302,13 +302,13 @@ async def test_a_call_that_waits_for_its_turn_has_none_without_its_token(tmp_pat
     async with open_callers(tmp_path) as callers:
         token = await callers.ok("POST", "/v1/tokens", {"name": "t", "scopes": ["produce"], "tenant": "acme"})
         turns = callers.api.front.turns
-        assert turns.enter("bolt", ITEMS_MAX)
+        assert turns.enter("bolt", 2 * ITEMS_MAX)
         waiting = asyncio.create_task(callers.call("POST", "/v1/jobs", JOB, token=token["token"]))
         while not turns.waiting_count:  # noqa: ASYNC110  # as above
             await asyncio.sleep(0)
         await callers.node.while_running(callers.node.node.tenants.revoke_token("", token["token_id"]))
         assert not waiting.done()
-        turns.leave(ITEMS_MAX)
+        turns.leave(2 * ITEMS_MAX)
         assert (await waiting).status == 401
 
 

@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from wheelsched.api.routes import ROUTES
-from wheelsched.api.turns import Turns
+from wheelsched.api.turns import ALONE_AFTER_S, Turns
 
 pytestmark = pytest.mark.virtual_time
 
@@ -94,3 +94,12 @@ def test_a_batch_is_as_large_however_its_members_are_spelled() -> None:
     route = next(route for route in ROUTES if route.path == "/v1/jobs:batch")
     for job in (rb'{"queue":"q","payload":"\u00e9"}', rb'{"\u0071ueue":"q"}', rb'{"queu\u0065":"q"}'):
         assert route.item_count(b'{"jobs":[%b]}' % b",".join([job] * 500)) == 500
+
+
+async def test_a_tenant_that_is_alone_has_twice_the_room_until_another_calls() -> None:
+    turns = Turns(lambda _: 1, items_max=1_000)
+    assert [turns.enter("a", 1_000) for _ in range(2)] == [True, False]
+    await asyncio.sleep(ALONE_AFTER_S)
+    assert [turns.enter("a", 1_000) for _ in range(2)] == [True, False]
+    turns.leave(1_000)
+    assert [turns.enter(tenant, 1) for tenant in "ba"] == [False, False]

@@ -16,6 +16,8 @@ from typing import Final
 
 # Enough that an fsync is shared by many jobs: half as many cost a tenth of the throughput, a quarter up to half.
 ITEMS_MAX: Final = 1_000
+# A tenant that has been the only caller for so long may have twice as many: entries are full then, which is an eighth more throughput.
+ALONE_AFTER_S: Final = 1.0
 # Items that a tenant of weight 1 may have done in its turn.
 QUANTUM: Final = 100
 
@@ -32,12 +34,15 @@ class Turns:
         self._on_waited_s = on_waited_s
         self._items_max = items_max
         self._under_way = 0
+        self._last_tenant, self._alone_from_s = "", 0.0
         # In the order of their turns, which the first one has. A tenant is here while a call of it waits.
         self._waiting: dict[str, deque[_Waiting]] = {}
         self._credit: dict[str, int] = {}  # items that may be done before the next tenant's turn
 
     def enter(self, tenant: str, size: int) -> bool:
         """Begin a call of `size` items; False where it has to `wait` first. Each call that began is to `leave`."""
+        if tenant != self._last_tenant:
+            self._last_tenant, self._alone_from_s = tenant, asyncio.get_running_loop().time() + ALONE_AFTER_S
         if self._waiting or not self._has_room(size):
             return False
         self._under_way += size
@@ -60,7 +65,10 @@ class Turns:
 
     def _has_room(self, size: int) -> bool:
         """One that is larger than all that may be under way goes when it is alone."""
-        return not self._under_way or self._under_way + size <= self._items_max
+        total = self._under_way + size
+        if not self._under_way or total <= self._items_max:
+            return True
+        return total <= 2 * self._items_max and len(self._waiting) < 2 and asyncio.get_running_loop().time() >= self._alone_from_s
 
     async def wait(self, tenant: str, size: int) -> None:
         """Return when it is the call's turn, and it has begun."""
