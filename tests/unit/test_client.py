@@ -379,6 +379,18 @@ async def test_a_node_nobody_can_reach_is_unavailable_and_the_next_one_is_asked(
     assert len(server.jobs) == 1
 
 
+@pytest.mark.parametrize(("refusals", "waits"), [(1, 0), (3, 2)])
+async def test_after_a_first_503_the_next_node_is_asked_at_once(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch, refusals: int, waits: int
+) -> None:
+    asked_s: list[float] = []
+    monkeypatch.setattr(Backoff, "wait_s", lambda *_, retry_after_s: asked_s.append(retry_after_s) or 0)
+    server.script("/v1/jobs", *[Fault(503, code="unavailable", headers={"Retry-After": "1"})] * refusals)
+    async with AsyncClient([server.url, server.url]) as client:
+        await client.jobs.create("mail")
+    assert asked_s == [1] * waits
+
+
 async def test_a_cancelled_claim_hangs_up_and_the_connection_is_reset() -> None:
     """The server has to learn that an answer it just sent was not read: a reset says so, a clean close does not."""
     asked = asyncio.Event()

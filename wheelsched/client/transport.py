@@ -211,6 +211,8 @@ class Transport(ABC):
                     raise
                 if isinstance(error, Unreachable) and tries < len(self._addresses):
                     continue  # the next one is not known to be away
+                if isinstance(error, Unavailable) and tries == 1 < len(self._addresses):
+                    continue  # a node that stops says so, and its Retry-After is not the others'; a second refusal is the cluster's
                 wait_s = self.wait_s(tries, retry_after_s=error.retry_after_s)
             await self.pause(wait_s)
 
