@@ -17,8 +17,8 @@ BUILD_INPUTS := pyproject.toml $(wildcard setup.py native/*.pyx native/*.pxd)
 TESTS := $(wildcard tests/unit tests/contract tests/sim tests/e2e)
 # What has a compiled part is tested with it and without in one run. These show that the whole works with the plain ones alone.
 PURE_TESTS := tests/unit/test_dispatch_waiters.py tests/unit/test_dispatch_rebuild.py tests/unit/test_node_testing.py
-# Five lanes keep two cores busy: tests that start processes mostly wait (tests/e2e/conftest.py).
-LANES := -n 5 --dist loadgroup
+# Four lanes keep two cores busy: tests that start processes mostly wait (tests/e2e/conftest.py).
+LANES := -n 4 --dist loadgroup
 PIP_INSTALL := $(PYTHON) -m pip install --quiet --disable-pip-version-check --no-input
 # Names of package hosts are nobody's business in a build log.
 WITHOUT_HOSTS := 2>&1 | sed -E '/is ignored: it is neither/d; s,(https?|file)://[^ ]*,(index),g' >&2
