@@ -376,6 +376,11 @@ def process_cpu_s(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2)  # what clock_getcpuclockid(3) gives on Linux; /proc counts in steps of 10 ms
 
 
+def stolen_s() -> float:
+    """For how long the host has kept this virtual machine's cores waiting: from a hundredth of the time on, a p99 tells of that."""
+    return int(Path("/proc/stat").read_text().split()[8]) / os.sysconf("SC_CLK_TCK")
+
+
 def directory_bytes(path: Path) -> int:
     """What its files hold; space that RocksDB has only reserved for a log does not count."""
     total = 0

@@ -33,7 +33,7 @@ from standardwebhooks import Webhook
 
 from benchmarks import client
 from benchmarks.client import Claimed, Connection, Worked, a_job, batch_request, now_ms, post, pump, repeated
-from benchmarks.common import BenchmarkFailed, Figure, percentile, process_cpu_s, report, running_node, temporary_directory
+from benchmarks.common import BenchmarkFailed, Figure, percentile, process_cpu_s, report, running_node, stolen_s, temporary_directory
 from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.process import NodeProcess
@@ -329,12 +329,13 @@ async def hanging(scale: float) -> list[Figure]:
     count, job = round(400 * scale), a_job("hung", 0)
 
     async def fast_ones(tenant: str, name: str, bound_ms: float) -> Figure:
-        from_ms = now_ms() + 500
+        from_ms, stolen_before_s = now_ms() + 500, stolen_s()
         jobs = [a_job("fast", 0, run_at_ms=from_ms + 100 * (number + random.random())) for number in range(count)]
         await (await service.lines(tenant, 1))[0].ask(batch_request(map(fast[tenant].aimed, jobs)))
         await wait_done(service, tenant, "fast")
         late_ms = await fast[tenant].take_lateness_ms(service, count, tenant)
-        return Figure(f"{tenant.upper()} {name}: lateness, p99", percentile(late_ms, 0.99), "ms", bound_ms, f"p50 {median(late_ms):.0f} ms")
+        note = f"p50 {median(late_ms):.0f} ms; the host took {stolen_s() - stolen_before_s:.1f} s"
+        return Figure(f"{tenant.upper()} {name}: lateness, p99", percentile(late_ms, 0.99), "ms", bound_ms, note)
 
     async with serving() as service:
         # By name, and on a new connection each time: else nothing would be looked up.

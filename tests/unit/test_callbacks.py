@@ -290,6 +290,37 @@ def test_hundreds_of_hosts_that_hang_leave_places_to_those_that_answer() -> None
     on_virtual_loop(story())
 
 
+@pytest.mark.parametrize(("answer", "has_company", "is_paced"), [(HANGS, True, True), (HANGS, False, False), (OK, True, False)])
+def test_calls_that_nobody_answers_begin_at_a_pace_while_others_call_too(answer: Answer, has_company: bool, is_paced: bool) -> None:
+    async def story() -> None:
+        async with open_calling(lambda host, job, now: answer) as calling:
+            await calling.create(tenant="b" if has_company else "a")
+            await asyncio.gather(*(calling.create(f"{number}.example", tenant="a") for number in range(600)))
+            await asyncio.sleep(35)
+            last_s = sorted(call.at_s for call in calling.calls)[600]
+            assert 1.5 < last_s < 2.5 if is_paced else last_s < 0.5
+
+    on_virtual_loop(story())
+
+
+def test_a_dead_endpoint_s_jobs_are_put_aside_after_one_that_is_about_to_start() -> None:
+    async def story() -> None:
+        waiting = {}
+
+        def answer(host: str, _job: bytes, _now: float) -> Answer:
+            waiting[host] = calling.node.dispatcher.callbacks.targets.statistics()[0]
+            return HANGS
+
+        async with open_calling(answer) as calling:
+            await calling.create("fast.example", tenant="b", delay_s=0.01)
+            await calling.create("dead.example", tenant="a", count=2_000)
+            await asyncio.sleep(0.1)
+            assert waiting["fast.example"] < 200
+            assert calling.target("dead.example", "a").parked.count == 1_990
+
+    on_virtual_loop(story())
+
+
 def test_thousands_of_queues_that_may_have_nothing_called_hold_up_no_other_tenant() -> None:
     async def story() -> None:
         slow = Answer(1_000, Endpoint.SUCCESS, Outcome.SUCCEEDED)

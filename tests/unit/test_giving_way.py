@@ -8,21 +8,26 @@ import pytest
 
 from tests.harness.http import call
 from tests.harness.socket_cluster import cluster_of, in_memory
-from wheelsched.dispatch.firing import SLICE_MS, WAY_MS
+from wheelsched.dispatch.firing import GIVE_WAY_CROWDED_MS, GIVE_WAY_MS, SLICE_MS, WAY_MS
 
 pytestmark = pytest.mark.virtual_time
 
 
-async def test_a_job_has_right_of_way_around_its_instant_and_no_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("due_ms", "waits_ms"),
+    [([SLICE_MS + 5], [0, 0]), ([8, 25], [25 + WAY_MS, 0]), (range(5, 500, 5), [GIVE_WAY_MS, GIVE_WAY_CROWDED_MS])],
+    ids=["in time", "until there is a gap", "not for long where there is none"],
+)
+async def test_long_work_gives_way_to_jobs(monkeypatch: pytest.MonkeyPatch, due_ms: list[int], waits_ms: list[int]) -> None:
     in_memory(monkeypatch)
     async with cluster_of("n1") as cluster:
-        node, waits_ms = cluster.nodes["n1"], []
-        await asyncio.sleep(1)
-        await call(node, "POST", "/v1/jobs", {"queue": "mail", "delay_s": 0.05})
-        for _ in range(100):
-            waits_ms.append(round(node.dispatcher.firing.right_of_way_s() * 1000))
-            await asyncio.sleep(0.001)
-    assert all(waits_ms[46:53]) and not any(waits_ms[60:]) and max(waits_ms) <= SLICE_MS + WAY_MS
+        node = cluster.nodes["n1"]
+        await asyncio.sleep(1.2)
+        await call(node, "POST", "/v1/jobs:batch", {"jobs": [{"queue": "mail", "delay_s": ms / 1000} for ms in due_ms]})
+        for wait_ms in waits_ms:
+            began_ms = node.clock.mono_ms()
+            await node.dispatcher.firing.give_way()
+            assert node.clock.mono_ms() - began_ms == pytest.approx(wait_ms, abs=2)
 
 
 @pytest.mark.parametrize(("queue_count", "is_kept"), [(250, False), (1_000, True)])

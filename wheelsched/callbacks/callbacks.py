@@ -96,6 +96,8 @@ class CallbackService:
 
     async def complete_many(self, ends: Sequence[CallEnd]) -> list[Reply]:
         """Replies in order, as of `Node.complete_many`. A probe that failed is no attempt: its job goes back."""
+        if all(end.endpoint is Endpoint.FAILURE for end in ends):
+            await self._callbacks.give_way()  # they come by the thousand, and what follows is a backoff
         commands: list[AnyCommand] = []
         for end in ends:
             counts = self._end(end)

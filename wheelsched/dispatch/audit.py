@@ -8,7 +8,7 @@ and held jobs are in tables that can be asked.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
 
@@ -55,6 +55,7 @@ class Audit:
         led: Sequence[int],
         interval_s: float,
         repair: Callable[[int, JobState], None],
+        give_way: Callable[[], Awaitable[None]],
     ) -> None:
         """`repair(group, state)` puts a job back that memory had lost."""
         self._store = store
@@ -70,6 +71,7 @@ class Audit:
         self._led = led
         self._interval_s = interval_s
         self.repair = repair
+        self._give_way = give_way
         self.sweep_count = 0
 
     async def run(self) -> None:
@@ -100,6 +102,7 @@ class Audit:
                 return repairs
             start = rows[-1][0] + b"\0"
             await asyncio.sleep(pause_s)
+            await self._give_way()
         return repairs  # led no more, or being read
 
     def _settled_ms(self, group: int) -> int:

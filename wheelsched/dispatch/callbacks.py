@@ -2,15 +2,18 @@
 
 The executor asks for jobs of all queues at once. Precise ones come before flexible ones; within a lane tenants take turns by weight
 (deficit round robin, one job costs one); within a tenant priorities are served as in a queue, and of one priority whatever was due first.
-Only where that was mostly put aside the next look takes from each queue in turn: a dead endpoint may have half a million jobs due at once.
 Whether a job's target may be called is seen when its row is read: `targets.py` lets it through or puts it aside.
+
+A dead endpoint may have half a million jobs due at once, and it takes seconds to put them aside. So a tenant whose jobs were mostly put
+aside rests until no other job is about to start, and every other look then takes from each of its queues in turn.
 """
 
 from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Final, NamedTuple, Protocol
@@ -20,7 +23,7 @@ from wheelsched.dispatch.breaker import BreakerState, Endpoint
 from wheelsched.dispatch.found import ClaimedJob, Found
 from wheelsched.dispatch.parked import Place
 from wheelsched.dispatch.queues import PRIORITY_COUNT, QueueMemory, Taken, TakenCallbacks
-from wheelsched.dispatch.targets import HeldPlace, Target, Targets
+from wheelsched.dispatch.targets import PACE_MS, HeldPlace, Target, Targets
 from wheelsched.model.rows import CALLBACK_SHELF, TIMER, TIMER_BYTES, JobState, decode_spec, shelf_of_word, split_job
 from wheelsched.model.states import Lane
 from wheelsched.timers import DeficitRoundRobin, PriorityShares
@@ -28,7 +31,7 @@ from wheelsched.timers import DeficitRoundRobin, PriorityShares
 # Queues that one claim looks at, in turn: a few hundred microseconds.
 QUEUES_LOOKED_AT: Final = 256
 SWEEP_S: Final = 1.0
-_SHORT_LOOK: Final = 16  # jobs: a quarter of a millisecond
+_FEW: Final = 16  # jobs that are put aside in a quarter of a millisecond
 
 
 class Claiming(Protocol):
@@ -55,12 +58,11 @@ class _Choice(NamedTuple):
 class Callbacks:
     """The callbacks of all queues of this node, and the calls that are under way."""
 
-    def __init__(self, claims: Claiming, places: int, weight_of: Callable[[str], int], right_of_way_s: Callable[[], float]) -> None:
-        """`places`: calls at once; `weight_of(tenant)`: its part of them while others want some, too; `right_of_way_s` as of
-        `Firing`."""
+    def __init__(self, claims: Claiming, places: int, weight_of: Callable[[str], int], give_way: Callable[[], Awaitable[None]]) -> None:
+        """`places`: calls at once; `weight_of(tenant)`: its part of them while others want some, too; `give_way` as of `Firing`."""
         self._claims = claims
         self._weight_of = weight_of
-        self._right_of_way_s = right_of_way_s
+        self.give_way = give_way
         self._loop = asyncio.get_running_loop()
         self.targets = Targets(places, self.now_ms)
         # By tenant, queues some of whose callbacks are ready, perhaps. Apart, for one that may begin no more calls may have thousands.
@@ -70,7 +72,9 @@ class Callbacks:
         self._waiters: dict[asyncio.Future[None], None] = {}
         self._chosen: dict[bytes, HeldPlace] = {}  # by job: their claims are on their way through the log
         self._calls: dict[tuple[bytes, int], HeldPlace] = {}  # by job and fencing token: handed out
-        self._in_turn = False  # the next look takes from each queue in turn
+        self._in_turn: set[str] = set()  # tenants whose next look takes from each queue in turn
+        self._resting: set[str] = set()
+        self._rest_began, self._step_began = asyncio.Event(), asyncio.Event()
         self._is_let_back_soon = False
         self._is_draining = False
         self.are_there = asyncio.Event()  # this node leads a callback, or has led one
@@ -81,8 +85,23 @@ class Callbacks:
         return int(self._loop.time() * 1000)
 
     async def run(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._end_pauses(self._rest_began, 0, self._resting.clear), name="callbacks rest")
+            tasks.create_task(self._end_pauses(self._step_began, PACE_MS, self.targets.next_step), name="callbacks pace")
+            await self._sweep()
+
+    async def _end_pauses(self, began: asyncio.Event, pause_ms: int, end: Callable[[], None]) -> None:
+        while await began.wait():
+            await asyncio.sleep(pause_ms / 1000)
+            await self.give_way()
+            began.clear()
+            end()
+            self._let_back()
+
+    async def _sweep(self) -> None:
         while True:
             await asyncio.sleep(SWEEP_S)
+            await self.give_way()
             self.targets.sweep()
             self._let_back()
             # Of room that tasks and callbacks share in turn: whoever did not take its turn lets the other go on.
@@ -115,21 +134,27 @@ class Callbacks:
         """Up to `jobs_max` leased callbacks whose targets may be called; waits up to `wait_ms` for the first. Of each job handed out the
         end is to be told (`end`)."""
         deadline = self._loop.time() + wait_ms / 1000
-        look_max = jobs_max
         while True:
-            reserved = self._take(look_max)
+            reserved = self._take(jobs_max)
             if not reserved:
                 if not await self._wait(deadline):
                     return []
                 continue
-            count = sum(len(part) for _, taken in reserved for _, part in taken) // TIMER_BYTES
             handed = await self._claims.claim_callbacks(reserved, worker)
-            self._in_turn = not self._in_turn and 2 * len(handed) < count
+            self._judge_look(reserved, handed)
             if handed:
                 return handed
-            # All were put aside, and there may be half a million more. What falls due meanwhile ends the wait, and goes with few of them.
-            is_woken = await self._wait(min(deadline, self._loop.time() + self._right_of_way_s()))
-            look_max = min(jobs_max, _SHORT_LOOK) if is_woken else jobs_max
+
+    def _judge_look(self, reserved: list[tuple[QueueMemory, Taken]], handed: list[ClaimedJob]) -> None:
+        looked_at: Counter[str] = Counter()
+        for queue, taken in reserved:
+            looked_at[queue.tenant] += sum(len(part) for _, part in taken) // TIMER_BYTES
+        called = Counter([job.state.tenant for job in handed])
+        in_vain = {tenant for tenant, count in looked_at.items() if count > 2 * called[tenant]}
+        self._in_turn = (self._in_turn - looked_at.keys()) | (in_vain - self._in_turn)
+        self._resting.update(tenant for tenant in in_vain if looked_at[tenant] > _FEW)
+        if self._resting:
+            self._rest_began.set()
 
     async def _wait(self, deadline: float) -> bool:
         """Until there may be something to take; False where the time is over."""
@@ -169,7 +194,9 @@ class Callbacks:
     def _choices(self) -> dict[str, list[_Choice]]:
         """By tenant, what may be taken of queues that have callbacks ready."""
         by_tenant: dict[str, list[_Choice]] = {}
-        for queue in self._next_queues(tenant for tenant in self._ready if self.targets.tenant_room(tenant) > 0):
+        for queue in self._next_queues(
+            tenant for tenant in self._ready if tenant not in self._resting and self.targets.tenant_room(tenant) > 0
+        ):
             if not queue.callback_count:
                 self._forget(queue)
                 continue
@@ -204,7 +231,7 @@ class Callbacks:
         critical, default, bulk = (sum(of_queue[priority] for of_queue in ready) for priority in range(PRIORITY_COUNT))
         taken = 0
         for priority, share in enumerate(shares.split(min(count, critical + default + bulk), (critical, default, bulk))):
-            taken += _take_first(choices, lane, priority, share, in_turn=self._in_turn)
+            taken += _take_first(choices, lane, priority, share, in_turn=choices[0].queue.tenant in self._in_turn)
         return taken
 
     # Whether a target may be called: asked by `claims.py` for each job whose row was found.
@@ -219,6 +246,8 @@ class Callbacks:
             self.targets.park(queue.tenant, origin, Place(queue, found.lane, shelf_of_word(TIMER.unpack(found.record)[3])), found.record)
             return False
         self._chosen[found.job_id] = call
+        if self.targets.is_pacing:
+            self._step_began.set()
         return True
 
     def on_stale(self) -> None:

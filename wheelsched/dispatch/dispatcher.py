@@ -46,6 +46,7 @@ from wheelsched.model.effects import (
     ScheduleChanged,
 )
 from wheelsched.model.rows import (
+    CALLBACK_SHELF,
     QUEUE_NUMBER_MAX,
     TIMER_BYTES,
     JobState,
@@ -130,7 +131,7 @@ class Dispatcher:
         self.leases = Leases(clock, rng, self._propose, is_virtual=isinstance(clock, VirtualClock))
         self.caps = Caps(self._read_limit, self._count_runs)
         self.claims = Claims(store, replicas, group_count, self.caps, self._on_started)
-        self.callbacks = self.claims.calls = Callbacks(self.claims, places, weight_of, lambda: self.firing.right_of_way_s())
+        self.callbacks = self.claims.calls = Callbacks(self.claims, places, weight_of, lambda: self.firing.give_way())
         self.queues.calling = self.callbacks
         self.loader = Loader(
             store,
@@ -184,6 +185,7 @@ class Dispatcher:
             led=self.led,
             interval_s=settings.audit_interval_s,
             repair=self._repair,
+            give_way=self.firing.give_way,
         )
         self.purging = Purging(self.queues, store, replicas, clock, led=self.led, interval_s=settings.purge_interval_s)
         self._lane_prefixes = [[keys.job_range(group, lane, 0)[:3] for group in range(group_count)] for lane in Lane]
@@ -582,8 +584,8 @@ class Dispatcher:
         busy = False
         for queue in self.queues.spilled():
             for lane, shelf, _ in list(queue.spilled()):
-                if len(queue.ready_queue(lane, shelf)) > 2 * REFILL_ROWS and (wait_s := self.firing.right_of_way_s()):
-                    await asyncio.sleep(wait_s)
+                if shelf >= CALLBACK_SHELF or len(queue.ready_queue(lane, shelf)) > 2 * REFILL_ROWS:  # else workers would run dry
+                    await self.firing.give_way()
                 self._refill_slice(queue, lane, shelf)
                 busy = True
                 await asyncio.sleep(0)

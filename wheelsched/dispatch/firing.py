@@ -23,8 +23,10 @@ HELD_MAX = 100  # held jobs named by one command
 IDLE_MS = 1_000
 # Between two turns of flows: the claims of what fired with the last one get through the log before the next is in their way.
 FLOWS_PAUSE_S = 0.005
-# About how long a slice of long work takes, and a job from its instant to its worker.
-SLICE_MS, WAY_MS = 6, 5
+# How long a slice of long work may take on a busy machine, and a job from its instant to its worker or receiver.
+SLICE_MS, WAY_MS = 15, 10
+# How long such work waits for a gap between jobs; and how long where it found none the last time, for they fall due all the time.
+GIVE_WAY_MS, GIVE_WAY_CROWDED_MS = 120, 5
 
 
 class _Pending(NamedTuple):
@@ -68,6 +70,7 @@ class Firing:
         self._lock = asyncio.Lock()
         self._next_ms = 0
         self._found_at_ms = 0
+        self._gives_way_ms = GIVE_WAY_MS
         self.on_hold = False
         self.waking = Waking(clock)
         self._flights: Flights[list[Special]] = Flights(replicas, on_late=self.waking.wake)  # with the held jobs that each names
@@ -113,12 +116,19 @@ class Firing:
                 pending[place] = batch._replace(records=left)
                 return
 
-    def right_of_way_s(self) -> float:
-        """How long the next slice of long work should wait for a job that falls due: 0 mostly, some 10 ms at most. That job takes a dozen
-        turns of the loop to start, and would wait for a slice in each."""
+    async def give_way(self) -> None:
+        """Before a slice of long work: wait for jobs that would fall due during it, or are on their way. Such a job takes a dozen turns of
+        the loop to start, and would wait for a slice in each."""
+        left_ms = 0 if isinstance(self._clock, VirtualClock) else self._gives_way_ms
+        while (wait_ms := min(self._way_ms(), left_ms)) > 0:
+            await asyncio.sleep(wait_ms / 1000)
+            left_ms -= wait_ms
+        self._gives_way_ms = GIVE_WAY_MS if left_ms else GIVE_WAY_CROWDED_MS
+
+    def _way_ms(self) -> int:
         now_ms, next_ms = self._clock.wall_ms(), self._timers.next_deadline_ms()
         at_ms = next_ms if next_ms is not None and next_ms <= now_ms + SLICE_MS else min(self._found_at_ms, now_ms)
-        return 0 if isinstance(self._clock, VirtualClock) else max(at_ms + WAY_MS - now_ms, 0) / 1000
+        return at_ms + WAY_MS - now_ms
 
     def lag_ms(self) -> int:
         """How far firing is behind the clock: the age of the oldest timer that is due and still in the wheel."""

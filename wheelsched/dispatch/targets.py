@@ -4,7 +4,8 @@ A target is a tenant's `scheme://host:port`. Two bounds hold for it. Its breaker
 only while its tenant holds fewer places than are free, and its target fewer than are free less its tenant's: so one tenant alone gets half
 of them, one target alone a third, and whoever comes next finds as much free, however many endpoints hang.
 Targets that nobody has had an answer from yet, or lately, count as one: a thousand hosts that hang have ten calls each before they are
-known to, and would else fill their tenant's half.
+known to, and would else fill their tenant's half. While another tenant has calls made, too, these begin at a pace: what begins at once
+also times out at once, and each time the executor would be busy with nothing else for tenths of a second.
 
 A job whose target has no room is put aside by target and comes back when a call to it ends. What is known here is this node's alone, of
 the calls that it handed out, wherever the groups of their jobs have gone since. Time is real, in monotonic milliseconds.
@@ -41,6 +42,12 @@ DROPPED: Final = 100
 ERROR_LENGTH_MAX: Final = 200
 # Failures in a row: such a target is one of those that do not answer.
 DOUBTED_AFTER: Final = 3
+# The pace of a tenant's calls to those. Each needs a new connection, of which an executor makes some 600 a second with TLS. Each one
+# that is answered adds to the calls of a step, for up to a second: a thousand hosts that are well are all called within a few round trips.
+PACE_MS, PACE_CALLS = 10, 3
+# It is kept while so many are under way, two new targets' worth, and for so long after a call of another tenant.
+UNPACED: Final = 20
+COMPANY_MS: Final = 10_000
 
 
 class Target:
@@ -95,6 +102,9 @@ class Targets:
         self._oldest: dict[QueueMemory, tuple[int, Target, Place]] = {}
         self._next_oldest: dict[QueueMemory, tuple[int, Target, Place]] = {}
         self._left_in_round = 0
+        self._last_tenant, self._alone_from_ms = "", 0
+        self._paced: Counter[str] = Counter()  # calls by tenant since `next_step`
+        self._answered: Counter[str] = Counter()  # targets that began to answer since `sweep`, by tenant
         self.in_flight = 0
 
     def __iter__(self) -> Iterator[Target]:
@@ -131,7 +141,23 @@ class Targets:
             return None
         now_ms = target.called_at_ms = self._now_ms()
         self._hold(target, 1)
+        if self._last_tenant not in ("", tenant):
+            self._alone_from_ms = now_ms + COMPANY_MS
+        self._last_tenant = tenant
+        if self._is_paced(target):
+            self._paced[tenant] += 1
         return HeldPlace(target, target.breaker.begin(), now_ms)
+
+    def _is_paced(self, target: Target) -> bool:
+        return not target.answers and self._now_ms() < self._alone_from_ms
+
+    @property
+    def is_pacing(self) -> bool:
+        """Whether `next_step` is to be called, `PACE_MS` after this became so."""
+        return bool(self._paced)
+
+    def next_step(self) -> None:
+        self._paced.clear()
 
     def take_place(self, target: Target) -> bool:
         """A place without a breaker, until `leave_place`, if there is one: for sinks, which have targets and a backoff of their own."""
@@ -166,7 +192,10 @@ class Targets:
         """How many places the others leave to a target."""
         held = target.in_flight if target.answers else self._unanswered[target.tenant]
         # Each call that begins takes from what is free, and adds to what its tenant and its target hold.
-        return (self.free - self._held[target.tenant] - held + 2) // 3
+        left = (self.free - self._held[target.tenant] - held + 2) // 3
+        if not self._is_paced(target):
+            return left
+        return min(left, max(UNPACED - held, PACE_CALLS + self._answered[target.tenant] - self._paced[target.tenant]))
 
     def end(self, call: HeldPlace, endpoint: Endpoint, *, retry_after_ms: int = -1, error: str = "") -> bool:
         """The call is over; False where its attempt is not to count (`Breaker.end`)."""
@@ -194,6 +223,7 @@ class Targets:
             under_way = target.in_flight
             self._hold(target, -under_way)
             target.answers = answers
+            self._answered[target.tenant] += answers
             self._hold(target, under_way)
 
     def touch(self, target: Target) -> None:
@@ -357,6 +387,7 @@ class Targets:
     def sweep(self) -> None:
         """Look again at those for whom jobs wait, whatever was missed, so many in turn; forget who was not called for long."""
         self._returning.clear()
+        self._answered.clear()
         for target in self._find_oldest(SWEPT):
             target.returning = 0
             self._touched[target] = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import re
 import socket
@@ -117,7 +118,8 @@ class Caller:
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
             skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
-            timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_S),
+            # aiohttp would round it up to a whole second, so that hundreds run out in one turn of the loop.
+            timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_S, ceil_threshold=math.inf),
             max_line_size=_HEADER_BYTES_MAX,
             max_field_size=_HEADER_BYTES_MAX,
         )
