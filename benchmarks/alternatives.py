@@ -1,7 +1,7 @@
-"""Three job queues behind two calls: ours, and the two that a team would write by hand. Each fsyncs before it answers.
+"""Three job queues behind two calls: ours, and the two that a team would write by hand. Each is called over TCP, and fsyncs first.
 
-The hand-made ones do less: no idempotency keys, fencing, retries or events, and Redis keeps no finished job. Their workers sleep until the
-next job that they know of is due, `POLL_S` at most.
+The hand-made ones do less: no fencing, retries or events, a key is not compared with its body, and Redis keeps no finished job.
+Their workers sleep until the next job that they know of is due, `POLL_S` at most.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from functools import lru_cache, partial
+from secrets import token_hex
 from typing import Any, Final, NamedTuple, Protocol
 
 import asyncpg
@@ -21,6 +22,7 @@ import hiredis
 from benchmarks.client import PAYLOAD_BYTES, Connection, a_job, batch_request, connections, decode_claims, instant_ms, now_ms, post
 from benchmarks.common import BenchmarkFailed, end_group, running_node, temporary_directory
 from benchmarks.postgres import postgres
+from tests.harness.links import free_ports
 
 POLL_S: Final = 0.02
 PAYLOAD: Final = "x" * PAYLOAD_BYTES
@@ -29,7 +31,7 @@ PAYLOAD: Final = "x" * PAYLOAD_BYTES
 class Caller(Protocol):
     """One connection."""
 
-    async def create(self, queue: str, count: int, at_ms: int) -> None: ...
+    async def create(self, queue: str, count: int, at_ms: int, has_keys: bool) -> None: ...
 
     async def work(self, queue: str, count: int) -> tuple[int, float]:
         """End the jobs taken last and take up to `count`: (how many, when the first was due). With none due it waits a while."""
@@ -53,8 +55,8 @@ class NodeCaller:
     def __init__(self, line: Connection) -> None:
         self._line, self._ends = line, ""
 
-    async def create(self, queue: str, count: int, at_ms: int) -> None:
-        answer = await self._line.ask(_creating(queue, count, at_ms))
+    async def create(self, queue: str, count: int, at_ms: int, has_keys: bool) -> None:
+        answer = await self._line.ask(_creating(queue, count, at_ms, has_keys))
         if count > 1 and answer.count(b'{"status":201,') != count:
             raise BenchmarkFailed(f"a job was refused: {answer[:500]!r}")
 
@@ -66,9 +68,11 @@ class NodeCaller:
 
 
 @lru_cache(maxsize=1)
-def _creating(queue: str, count: int, at_ms: int) -> bytes:
+def _creating(queue: str, count: int, at_ms: int, has_keys: bool) -> bytes:
     job = a_job(queue, 0, run_at_ms=at_ms)
-    return post("/v1/jobs", job) if count == 1 else batch_request([job] * count)
+    if count == 1:
+        return post("/v1/jobs", job, has_key=has_keys)
+    return batch_request([job] * count) if has_keys else post("/v1/jobs:batch", b'{"jobs":[%b]}' % b",".join([job] * count))
 
 
 @contextmanager
@@ -85,6 +89,10 @@ def node() -> Iterator[Server]:
 # --- a PostgreSQL table ---------------------------------------------------------------------------------------------------------
 
 _INSERT: Final = "INSERT INTO jobs (queue, run_at, payload) SELECT $1, to_timestamp($2), unnest($3::text[])"
+_INSERT_ONCE: Final = """
+INSERT INTO jobs (queue, run_at, payload, key) SELECT $1, to_timestamp($2), payload, $4::text || number
+FROM unnest($3::text[]) WITH ORDINALITY AS given (payload, number) ON CONFLICT DO NOTHING
+"""
 _NEXT: Final = "SELECT date_part('epoch', min(run_at)) * 1000 FROM jobs WHERE queue = $1 AND state = 0"
 # Counting what has ended makes that come first; the other way round, two workers lock each other.
 _WORK: Final = """
@@ -100,8 +108,9 @@ class TableCaller:
     def __init__(self, connection: Any) -> None:
         self._connection, self._taken = connection, []
 
-    async def create(self, queue: str, count: int, at_ms: int) -> None:
-        await self._connection.execute(_INSERT, queue, at_ms / 1_000, [PAYLOAD] * count)
+    async def create(self, queue: str, count: int, at_ms: int, has_keys: bool) -> None:
+        statement, *key = (_INSERT_ONCE, token_hex(16)) if has_keys else (_INSERT,)
+        await self._connection.execute(statement, queue, at_ms / 1_000, [PAYLOAD] * count, *key)
 
     async def work(self, queue: str, count: int) -> tuple[int, float]:
         rows = self._taken = await self._connection.fetch(_WORK, queue, count, [row[0] for row in self._taken])
@@ -111,24 +120,28 @@ class TableCaller:
 @contextmanager
 def table() -> Iterator[Server | None]:
     @asynccontextmanager
-    async def connect(folder: str) -> AsyncIterator[Caller]:
+    async def connect(port: int, password: str) -> AsyncIterator[Caller]:
         # A table this young has no statistics: the plans are those that it would get with them.
         plans = {"enable_seqscan": "off", "enable_bitmapscan": "off", "plan_cache_mode": "force_generic_plan", "jit": "off"}
-        connection = await asyncpg.connect(host=folder, user="bench", database="postgres", server_settings=plans)
+        connection = await asyncpg.connect(f"postgres://bench:{password}@127.0.0.1:{port}/postgres", server_settings=plans)
         try:
             yield TableCaller(connection)
         finally:
             await connection.close()
 
     with postgres() as server:
-        yield server and Server(server.pid, partial(connect, str(server.directory)))
+        yield server and Server(server.pid, partial(connect, server.port, server.password))
 
 
 # --- a Redis sorted set ---------------------------------------------------------------------------------------------------------
 
 _ADD: Final = """
 local last = redis.call('INCRBY', 'ids', #ARGV)
-for i = 2, #ARGV do redis.call('HSET', 'jobs', last - i, ARGV[i]); redis.call('ZADD', KEYS[1], ARGV[1], last - i) end
+for i = 3, #ARGV do
+  if ARGV[2] == '' or redis.call('HSETNX', 'keys', ARGV[2] .. i, last - i) == 1 then
+    redis.call('HSET', 'jobs', last - i, ARGV[i]); redis.call('ZADD', KEYS[1], ARGV[1], last - i)
+  end
+end
 """
 _TAKE: Final = """
 if #ARGV > 2 then redis.call('ZREM', 'leased', unpack(ARGV, 3)); redis.call('HDEL', 'jobs', unpack(ARGV, 3)) end
@@ -145,8 +158,8 @@ class SetCaller:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer, self._parser, self._taken = reader, writer, hiredis.Reader(), []
 
-    async def create(self, queue: str, count: int, at_ms: int) -> None:
-        await self._run(_ADD, queue, at_ms, *[PAYLOAD] * count)
+    async def create(self, queue: str, count: int, at_ms: int, has_keys: bool) -> None:
+        await self._run(_ADD, queue, at_ms, token_hex(16) if has_keys else "", *[PAYLOAD] * count)
 
     async def work(self, queue: str, count: int) -> tuple[int, float]:
         first, self._taken, _ = await self._run(_TAKE, queue, int(now_ms()), count, *self._taken)
@@ -164,9 +177,11 @@ class SetCaller:
 @contextmanager
 def sorted_set() -> Iterator[Server | None]:
     @asynccontextmanager
-    async def connect(socket: str) -> AsyncIterator[Caller]:
-        reader, writer = await asyncio.open_unix_connection(socket)
+    async def connect() -> AsyncIterator[Caller]:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
         try:
+            writer.write(hiredis.pack_command(("AUTH", password)))
+            await reader.readline()
             yield SetCaller(reader, writer)
         finally:
             writer.close()
@@ -175,13 +190,13 @@ def sorted_set() -> Iterator[Server | None]:
         yield None
         return
     with temporary_directory() as folder:
-        command = ["redis-server", "--port", "0", "--unixsocket", "socket", "--appendonly", "yes", "--appendfsync", "always", "--save", ""]
+        port, password = free_ports(1)[0], token_hex()
+        (folder / "conf").write_text(f"bind 127.0.0.1\nport {port}\nrequirepass {password}\n")
+        command = ["redis-server", "conf", "--appendonly", "yes", "--appendfsync", "always", "--save", ""]
         process = subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL, start_new_session=True)
         try:
-            while (
-                process.poll() is None and subprocess.run(["redis-cli", "-s", "socket", "ping"], cwd=folder, capture_output=True).returncode
-            ):
+            while process.poll() is None and subprocess.run(["redis-cli", "-p", str(port), "ping"], capture_output=True).returncode:
                 time.sleep(0.02)
-            yield Server(process.pid, partial(connect, str(folder / "socket")))
+            yield Server(process.pid, connect)
         finally:
             end_group(process)

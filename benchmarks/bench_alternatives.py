@@ -1,7 +1,7 @@
 """A node beside a hand-made PostgreSQL table and Redis sorted set: `python -m benchmarks.bench_alternatives [small|large]`.
 
 The same loads from the same Python process, one server after the other; medians of the rounds. A server that is not
-installed is left out, and its rows say so.
+installed is left out, and its rows say so. Rows called `keyed` have an idempotency key on every job, at all three.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, suppress
+from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import Final
@@ -56,10 +57,10 @@ async def _connected(load: Callable[[Server, list[Caller], int], Awaitable[Figur
 
 async def _creates(_server: Server, callers: list[Caller], n: int) -> Figures:
     figures: Figures = {}
-    for size, count, lines in ((1, n // 10, CALLERS), (100, n, 8), (1_000, n, 4)):
+    for keyed, (size, count, lines) in product(("", "_keyed"), ((1, n // 10, CALLERS), (100, n, 8), (1_000, n, 4))):
         began = time.perf_counter()
-        await _create(callers[:lines], "later", size, [int(now_ms()) + DAY_MS] * (count // size))
-        figures[f"create_by_{size}", "jobs/s"] = count / (time.perf_counter() - began)
+        await _create(callers[:lines], "later", size, [int(now_ms()) + DAY_MS] * (count // size), has_keys=bool(keyed))
+        figures[f"create_by_{size}{keyed}", "jobs/s"] = count / (time.perf_counter() - began)
     return figures
 
 
@@ -67,11 +68,11 @@ async def _lives(server: Server, callers: list[Caller], n: int) -> Figures:
     figures = await _steady(server, callers, n // 50)
     await _create(callers[:8], "burst", 100, [int(now_ms()) + 200 + n // 50] * (n // 1_000))
     figures["burst_last_start", "ms"] = max(at_ms - due_ms for at_ms, due_ms in await _work(callers[:8], "burst", 100, n // 10))
-    for size, count, lines in ((1, n // 10, CALLERS // 2), (100, n, 4)):
+    for keyed, (size, count, lines) in product(("", "_keyed"), ((1, n // 10, CALLERS // 2), (100, n, 4))):
         began_ms = int(now_ms())
-        creating = _create(callers[:lines], f"life{size}", size, [began_ms] * (count // size))
-        _, starts = await asyncio.gather(creating, _work(callers[-lines:], f"life{size}", size, count))
-        figures[f"whole_life_by_{size}", "jobs/s"] = count / (starts[-1][0] - began_ms) * 1_000
+        creating = _create(callers[:lines], f"life{size}{keyed}", size, [began_ms] * (count // size), has_keys=bool(keyed))
+        _, starts = await asyncio.gather(creating, _work(callers[-lines:], f"life{size}{keyed}", size, count))
+        figures[f"whole_life_by_{size}{keyed}", "jobs/s"] = count / (starts[-1][0] - began_ms) * 1_000
     return figures
 
 
@@ -89,12 +90,12 @@ async def _steady(server: Server, callers: list[Caller], count: int) -> Figures:
     }
 
 
-async def _create(callers: Sequence[Caller], queue: str, size: int, instants_ms: Iterable[int]) -> None:
+async def _create(callers: Sequence[Caller], queue: str, size: int, instants_ms: Iterable[int], *, has_keys: bool = False) -> None:
     left = iter(instants_ms)
 
     async def create(caller: Caller) -> None:
         for at_ms in left:
-            await caller.create(queue, size, at_ms)
+            await caller.create(queue, size, at_ms, has_keys)
 
     await asyncio.gather(*map(create, callers))
 

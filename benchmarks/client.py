@@ -47,9 +47,9 @@ _SERIAL: Final = b"@" * 28
 _serials = itertools.count(random.getrandbits(64))
 
 
-def post(path: str, body: bytes) -> bytes:
+def post(path: str, body: bytes, *, has_key: bool = True) -> bytes:
     """A whole request."""
-    key = b"Idempotency-Key: %b%08x\r\n" % (_SERIAL, 0) if path == "/v1/jobs" else b""
+    key = b"Idempotency-Key: %b%08x\r\n" % (_SERIAL, 0) if has_key and path == "/v1/jobs" else b""
     return b"POST %b HTTP/1.1\r\nHost: node\r\nContent-Type: application/json\r\n%bContent-Length: %d\r\n\r\n%b" % (
         path.encode(),
         key,

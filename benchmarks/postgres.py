@@ -1,6 +1,6 @@
 """The baseline that a user would build by hand: a PostgreSQL table and SKIP LOCKED, on a server of our own.
 
-The server lives on a temporary directory, on a unix socket only, with fsync and synchronous commits on. It is driven by `pgbench`,
+The server lives on a temporary directory, with fsync and synchronous commits on. Here it is driven over its unix socket by `pgbench`,
 which is C and costs less than our client does; a batch of jobs travels as one array of payloads in a prepared statement, a batch of
 claims as one UPDATE with LIMIT ... FOR UPDATE SKIP LOCKED, its completions as one UPDATE by id.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import pwd
 import re
+import secrets
 import shutil
 import subprocess
 import tempfile
@@ -21,14 +22,16 @@ from typing import Any, Final
 
 from benchmarks.client import PAYLOAD_BYTES
 from benchmarks.common import BenchmarkFailed, end_group
+from tests.harness.links import free_ports
 
 MISSING: Final = "none (no PostgreSQL server)"
 START_S_MAX: Final = 60.0
 _TABLE: Final = """
 CREATE TABLE jobs (
   id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, queue text NOT NULL, run_at timestamptz NOT NULL, state smallint NOT NULL DEFAULT 0,
-  attempt int NOT NULL DEFAULT 0, lease_until timestamptz, finished_at timestamptz, payload text NOT NULL
+  attempt int NOT NULL DEFAULT 0, lease_until timestamptz, finished_at timestamptz, payload text NOT NULL, key text
 );
+CREATE UNIQUE INDEX jobs_keyed ON jobs (key) WHERE key IS NOT NULL;
 CREATE INDEX jobs_waiting ON jobs (queue, run_at) WHERE state = 0;
 CREATE INDEX jobs_leased ON jobs (lease_until) WHERE state = 1;
 """
@@ -71,7 +74,8 @@ class Postgres:
     def __init__(self, tools: Path, directory: Path, environment: Mapping[str, Any]) -> None:
         self._tools = tools
         self.directory = directory
-        self.pid = 0
+        self.pid, self.port = 0, free_ports(1)[0]
+        self.password = secrets.token_hex()  # for TCP, which every user of the machine can reach
         self._as_user = environment  # keywords of subprocess: the server refuses to run as root
         self.name = "PostgreSQL " + self._run("postgres", "--version").split()[-1].split(".")[0]
         if not self.name[-1].isdigit():
@@ -86,6 +90,7 @@ class Postgres:
             text=True,
             timeout=seconds_max,
             check=False,
+            env=os.environ | {"PGPORT": str(self.port)},
             cwd=self.directory,
             **self._as_user,
         )
@@ -98,11 +103,14 @@ class Postgres:
 
     def initdb(self) -> None:
         data = self.directory / "data"
-        self._run("initdb", "-D", str(data), "-U", "bench", "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync")
+        self._run(
+            "initdb", "-D", str(data), "-U", "bench", "--auth-local=trust", "--auth-host=md5", "-E", "UTF8", "--locale=C", "--no-sync"
+        )
 
     def server_command(self) -> list[str]:
         settings = {
-            "listen_addresses": "",
+            "listen_addresses": "127.0.0.1",
+            "port": str(self.port),
             "fsync": "on",
             "synchronous_commit": "on",
             "full_page_writes": "on",
@@ -118,7 +126,7 @@ class Postgres:
         give_up = time.monotonic() + START_S_MAX
         while True:
             try:
-                self.sql("SELECT 1")
+                self.sql(f"SET password_encryption = md5; ALTER ROLE bench PASSWORD '{self.password}'")
                 return
             except BenchmarkFailed:
                 if time.monotonic() > give_up:
