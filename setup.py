@@ -20,7 +20,7 @@ def native_modules() -> list[Extension]:
         return []
     sources = [
         Extension(f"wheelsched._native.{name}", [f"native/{name}.pyx"], extra_compile_args=OPTIMISATION)
-        for name in ("wheel", "ready", "batches", "rows")
+        for name in ("wheel", "ready", "batches", "rows", "heads")
     ]
     modules = cythonize(sources, include_path=["native"], build_dir="build/cython", language_level=3)
     for module in modules:

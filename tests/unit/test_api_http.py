@@ -214,6 +214,20 @@ async def test_pipelined_requests_are_answered_in_order() -> None:
         assert await wire.end() == b""
 
 
+@pytest.mark.parametrize("other", [b"", b"X-Odd: 1\r\n"], ids=["plain", "not plain"])
+async def test_a_body_that_comes_later_and_looks_like_a_request_is_none(other: bytes) -> None:
+    inner = b'POST /v1/jobs HTTP/1.1\r\nHost: test\r\nContent-Length: 16\r\n\r\n{"queue":"mail"}'
+    head = b"POST /v1/jobs HTTP/1.1\r\nHost: test\r\n%bContent-Length: %d\r\n\r\n" % (other, len(inner))
+    async with serving() as api:
+        wire = await api.wire()
+        for pieces, status in (([inner], 201), ([head, inner], 400), ([inner], 201), ([head[:10], inner], 400)):
+            for piece in pieces:
+                wire.send(piece)
+                await api.call("GET", "/healthz")  # by then it has been read
+            assert (await wire.answer()).status == status
+        assert len((await api.call("GET", "/v1/jobs")).json["jobs"]) == 2
+
+
 async def test_a_half_closed_connection_is_answered() -> None:
     async with serving() as api:
         wire = await api.wire()

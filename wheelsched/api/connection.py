@@ -3,6 +3,9 @@
 All that is known of aiohttp's internals stands here: `BaseProtocol` (flow control that its parser and `StreamReader` call),
 `HttpRequestParser` (llhttp) and its protocol of `message_consumed` and `max_msg_queue_size`. What its `RequestHandler` would add (a
 task, a request, a writer, a response and a multidict per call) is what costs most of its 100 us a request.
+
+A plain POST that arrives whole while nothing else goes on passes the parser by (`native/heads.pyx`). That needs to know where a request
+begins, which the parser does not tell: after anything but plain POSTs, one at a time, all that a connection brings is the parser's.
 """
 
 from __future__ import annotations
@@ -16,12 +19,15 @@ from http import HTTPStatus
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 import structlog
 from aiohttp.base_protocol import BaseProtocol
 from aiohttp.http_exceptions import HttpProcessingError, LineTooLong
 from aiohttp.http_parser import HttpRequestParser, RawRequestMessage
 from aiohttp.streams import EMPTY_PAYLOAD, StreamReader
+from multidict import CIMultiDict, MultiMapping
 
+from wheelsched._native import compiled
 from wheelsched.api.hangup import JUDGE_AFTER_S, HandedOut, was_reset
 from wheelsched.api.request import Response
 from wheelsched.core import limits
@@ -65,6 +71,20 @@ _WITHOUT_CONTENT: Final = frozenset({204, 304})
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
+_HEADS: Final = compiled("heads")
+
+
+class _Message(msgspec.Struct, gc=False):
+    """A request. Its body is there, or comes by `payload`."""
+
+    method: str
+    target: str
+    headers: MultiMapping[str]
+    body: bytes = b""
+    payload: StreamReader = EMPTY_PAYLOAD
+    parsed: RawRequestMessage | None = None  # None: it passed the parser by
+
+
 class BodyError(Exception):
     """What the parser gives to a reader of a body that is malformed."""
 
@@ -86,6 +106,7 @@ class Connection(BaseProtocol):
         "_message",
         "_messages",
         "_payload",
+        "_rest_bytes",
         "_room",
         "_server",
         "_tenant",
@@ -110,8 +131,8 @@ class Connection(BaseProtocol):
         super().__init__(loop, parser)
         self._server = server
         self._api = server.api
-        self._messages: deque[tuple[RawRequestMessage, StreamReader] | WheelschedError] = deque()
-        self._message: RawRequestMessage | None = None
+        self._messages: deque[_Message | WheelschedError] = deque()
+        self._message: _Message | None = None
         self._payload: StreamReader = EMPTY_PAYLOAD
         self._waiter: asyncio.Future[None] | None = None
         self._gone: asyncio.Future[None] | None = None
@@ -122,6 +143,7 @@ class Connection(BaseProtocol):
         self._discarding = False
         self._is_poll = False
         self._is_tls = False
+        self._rest_bytes = 0  # of the request that the parser is reading; below 0: nobody knows
         self._room = 0  # taken of BODIES_BYTES_MAX by the request being answered
         self._tenant = ""  # whose that is
         self.refusal = refusal
@@ -142,13 +164,16 @@ class Connection(BaseProtocol):
             return
         if data:
             self._handed.arrived()
+            if not self._rest_bytes and self._take_plain(data):
+                return
+            self._rest_bytes -= len(data)
         try:
             messages, upgraded, _ = self._parser.feed_data(data)
         except HttpProcessingError as error:
             self._on_unreadable(error)
             return
         if messages:
-            self._messages.extend(messages)
+            self._messages.extend([_Message(head.method, head.path, head.headers, b"", payload, head) for head, payload in messages])
             if upgraded:
                 # To nothing we speak: answered as the plain request that it also is (RFC 9110, 7.8), then closed.
                 self._closing = True
@@ -158,6 +183,18 @@ class Connection(BaseProtocol):
         elif self._waiter is not None and data:
             # The first bytes of a request: from now on it has to arrive.
             self.deadline_s = min(self.deadline_s, self._loop.time() + self._server.arrive_s)
+
+    def _take_plain(self, data: bytes) -> bool:
+        """A request begins here: take it if that is all of a plain one."""
+        if _HEADS is None or self._messages or self._message is not None or (found := _HEADS.read_post(data)) is None:
+            return False
+        path, headers, start, end = found
+        if end != len(data) or end > _READ_BUFFER_BYTES:
+            self._rest_bytes = end
+            return False
+        self._messages.append(_Message("POST", path, CIMultiDict(headers), data[start:]))
+        self._wake()
+        return True
 
     def eof_received(self) -> bool | None:
         """True keeps the writing half open."""
@@ -244,19 +281,22 @@ class Connection(BaseProtocol):
             await self._write(response, request_id, is_last=True)
             await self._linger(is_read=False)
             return False
-        self._message, self._payload = message, payload = item
-        if self._parser is not None:
-            self._parser.message_consumed()
-        if self._buffer_paused and len(self._messages) <= _PIPELINED_MAX // 2:
-            # Parse what the parser kept back before it reads on.
-            self.data_received(b"")
-            if len(self._messages) < _PIPELINED_MAX:
-                self._resume_reading_for_buffer()
+        self._message, self._payload = _, payload = item, item.payload
         self.deadline_s = 0.0
-        # A refused connection is answered and ended, as is one whose client asks for it.
-        if message.should_close or self.refusal is not None:
+        refusal = self.refusal
+        if item.parsed is not None:
+            self._take_parsed(item.parsed)
+            refusal = _headers_too_large(item.parsed) or refusal
+        if refusal is not None:
             self._closing = True
-        response, request_id = await self._answer(message)
+            response, request_id = self._api.unreadable(refusal)
+        else:
+            try:
+                response, request_id = await self._api.handle(item.method, item.target, item.headers, self)
+            finally:
+                if self._room:
+                    self._server.body_bytes -= Counter({self._tenant: self._room})
+                    self._room = 0
         self._is_poll = False
         is_last = self._closing or self._server.draining or not payload.is_eof()
         await self._write(response, request_id, is_last=is_last)
@@ -284,20 +324,15 @@ class Connection(BaseProtocol):
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
 
-    async def _answer(self, message: RawRequestMessage) -> tuple[Response, str]:
-        # Each line as received: a name, a colon and a space, a value, CRLF.
-        size = sum(map(len, chain.from_iterable(message.raw_headers))) + 4 * len(message.raw_headers)
-        if size > limits.HEADER_BYTES_MAX:
-            self._closing = True
-            return self._api.unreadable(PayloadTooLarge(f"the headers have {size} bytes, above {limits.HEADER_BYTES_MAX}"))
-        if self.refusal is not None:
-            return self._api.unreadable(self.refusal)
-        try:
-            return await self._api.handle(message.method, message.path, message.headers, self)
-        finally:
-            if self._room:
-                self._server.body_bytes -= Counter({self._tenant: self._room})
-                self._room = 0
+    def _take_parsed(self, message: RawRequestMessage) -> None:
+        if self._parser is not None:
+            self._parser.message_consumed()
+        if self._buffer_paused and len(self._messages) <= _PIPELINED_MAX // 2:
+            # Parse what the parser kept back before it reads on.
+            self.data_received(b"")
+            if len(self._messages) < _PIPELINED_MAX:
+                self._resume_reading_for_buffer()
+        self._closing |= message.should_close
 
     def _on_unreadable(self, error: HttpProcessingError) -> None:
         """Lines that are no request, or a body that is none: 400 and close, after what came before."""
@@ -312,7 +347,7 @@ class Connection(BaseProtocol):
 
     def _fail_bodies(self, why: str) -> None:
         """No more will arrive of the body that was on its way, if one was."""
-        for payload in (self._payload, *(item[1] for item in self._messages if not isinstance(item, WheelschedError))):
+        for payload in (self._payload, *(item.payload for item in self._messages if not isinstance(item, WheelschedError))):
             if not payload.is_eof():
                 payload.set_exception(BodyError(why))
 
@@ -325,9 +360,10 @@ class Connection(BaseProtocol):
         self._tenant = tenant
         payload = self._payload
         if payload is EMPTY_PAYLOAD:
-            return b""
-        if payload.is_eof() and payload.exception() is None:
-            body: bytes = payload.read_nowait(-1)
+            assert self._message is not None
+            body = self._message.body
+        elif payload.is_eof() and payload.exception() is None:
+            body = payload.read_nowait(-1)
             self._take_room(len(body))
         else:
             self._check_room(self._announced(bytes_max))
@@ -384,6 +420,9 @@ class Connection(BaseProtocol):
 
     async def _next_piece(self, began_s: float, within_s: float) -> bytes:
         """Empty at the end of the body."""
+        if self._message is not None and (body := self._message.body):
+            self._message.body = b""
+            return body
         if self._payload.at_eof() and self._payload.exception() is None:
             return b""
         try:
@@ -412,7 +451,7 @@ class Connection(BaseProtocol):
         if is_last:
             ending = b"Connection: close\r\n\r\n"
         else:
-            is_old = message is not None and message.version.minor == 0
+            is_old = message is not None and message.parsed is not None and message.parsed.version.minor == 0
             ending = b"Connection: keep-alive\r\n\r\n" if is_old else b"\r\n"
         common = _COMMON_OF_FILES if response.may_be_stored else _COMMON
         if response.status in _WITHOUT_CONTENT:
@@ -498,6 +537,12 @@ class Connection(BaseProtocol):
             self._handed.arrived()
         if not self._messages and self._message is None:
             self.transport.close()
+
+
+def _headers_too_large(message: RawRequestMessage) -> PayloadTooLarge | None:
+    # Each line as received: a name, a colon and a space, a value, CRLF.
+    size = sum(map(len, chain.from_iterable(message.raw_headers))) + 4 * len(message.raw_headers)
+    return PayloadTooLarge(f"the headers have {size} bytes, above {limits.HEADER_BYTES_MAX}") if size > limits.HEADER_BYTES_MAX else None
 
 
 def _body_too_large(size: str, bytes_max: int) -> PayloadTooLarge:

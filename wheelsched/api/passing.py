@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from typing import Final
 
 import msgspec
@@ -56,10 +57,13 @@ class Passing:
         front.ask = self.ask
         node.leaders.serve(REQUEST, self._take)
 
-    async def answer(self, route: Route, request: Request) -> Response:
+    def answer(self, route: Route, request: Request) -> Awaitable[Response]:
+        if route.group is not None:
+            return self._at_leader(route.group(self._node, request), route, request)
+        return route.handler(self._node, request) if request.caller.queues is None else self._do(route, request)
+
+    async def _at_leader(self, group: int, route: Route, request: Request) -> Response:
         node = self._node
-        if route.group is None:
-            return await self._do(route, request)
         if route.method != "GET":
             request.number = self._number()
 
@@ -68,7 +72,6 @@ class Passing:
             answered = REQUEST.decode_result(await node.leaders.request(leader, REQUEST.name, body, int(route.patience_s * 1_000)))
             return Response(answered.status, answered.body, answered.content_type, answered.headers, payload_ref=answered.payload_ref)
 
-        group = route.group(node, request)
         return await node.leaders.at_leader(group, lambda: self._do(route, request), there, is_safe=route.is_safe)
 
     def _number(self) -> int:

@@ -1,0 +1,78 @@
+# cython: language_level=3, boundscheck=False, wraparound=False
+"""The head of an HTTP request that is as plain as nearly all are, in a tenth of the time that a parser of all of them takes.
+
+It takes far less than aiohttp's parser and never more, and refuses nothing: where it is not sure it says so, and the parser reads the same
+bytes. `tests/contract/test_native_heads.py` holds it to that. A bytes object ends in a NUL, at which every loop here stops.
+"""
+
+from cpython.bytes cimport PyBytes_AS_STRING
+from cpython.unicode cimport PyUnicode_DecodeASCII
+from libc.string cimport strncasecmp, strncmp
+
+cdef enum:
+    HEAD_BYTES_MAX = 4096
+    LENGTH_DIGITS_MAX = 8
+    HOST = 0
+    CONTENT_LENGTH = 1
+    CONNECTION = 2
+
+# Each may come once. But for the second, none has a say in where a request ends.
+cdef tuple NAMES = (
+    "Host", "Content-Length", "Connection", "Content-Type", "Authorization", "Idempotency-Key", "Accept", "Accept-Encoding", "User-Agent",
+    "Wheelsched-Tenant", "traceparent", "X-Request-Id", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-IP",
+)
+cdef tuple BEGINNINGS = tuple([f"{name}: ".encode() for name in NAMES])
+
+
+cdef inline bint is_of_path(char byte) noexcept:
+    return b"a" <= byte <= b"z" or b"A" <= byte <= b"Z" or b"-" <= byte <= b":" or byte == b"_"
+
+
+cdef int number_of(const char* line) noexcept:
+    """Of a header's name; -1: none of those."""
+    cdef int number
+    for number in range(len(BEGINNINGS)):
+        beginning = <bytes>BEGINNINGS[number]
+        if line[0] | 32 == PyBytes_AS_STRING(beginning)[0] | 32 and strncasecmp(line, beginning, len(beginning)) == 0:
+            return number
+    return -1
+
+
+def read_post(bytes data not None):
+    """(path, [(name, value)], where the body begins, where it ends) of the POST whose head `data` begins with; None for anything else."""
+    cdef const char* start = PyBytes_AS_STRING(data)
+    cdef const char* at = start + 5
+    cdef const char* value
+    cdef int number, seen = 0
+    cdef Py_ssize_t length = 0
+    cdef list headers = []
+    if strncmp(start, "POST /v1/", 9):
+        return None
+    while is_of_path(at[0]):
+        at += 1
+    if strncmp(at, " HTTP/1.1\r\n", 11):
+        return None
+    path = PyUnicode_DecodeASCII(start + 5, at - start - 5, NULL)
+    at += 11
+    while at[0] != b"\r":
+        number = number_of(at)
+        if number < 0 or seen & 1 << number:
+            return None
+        seen |= 1 << number
+        value = at = at + len(<bytes>BEGINNINGS[number])
+        if number == CONTENT_LENGTH:
+            while b"0" <= at[0] <= b"9" and at - value < LENGTH_DIGITS_MAX:
+                length = length * 10 + (at[0] & 15)
+                at += 1
+        elif number != CONNECTION:
+            while b" " <= at[0] <= b"~":
+                at += 1
+        elif strncasecmp(at, "keep-alive", 10) == 0:
+            at += 10
+        if at[0] != b"\r" or at[1] != b"\n" or value[0] == b" " or (at - 1)[0] == b" ":
+            return None
+        headers.append((NAMES[number], PyUnicode_DecodeASCII(value, at - value, NULL)))
+        at += 2
+    if at[1] != b"\n" or not seen & 1 << HOST or at - start > HEAD_BYTES_MAX:
+        return None
+    return path, headers, at + 2 - start, at + 2 - start + length
