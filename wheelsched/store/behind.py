@@ -19,9 +19,10 @@ from typing import Final
 from wheelsched.model.keys import RAFT_META, STATE_FAMILIES, group_prefix
 from wheelsched.store import Cursor, Rows
 
-# A write holds the GIL for some 2 us a row, and as long for each KiB: of one group 2 ms at a time, of all 10.
+# A write holds the GIL for some 2 us a row, and as long for each KiB: of one group 2 ms at a time, of all 30. A third of the
+# latter leaves each of 32 groups so little that most states are written, which costs a job a tenth more.
 GROUP_ROWS_MAX: Final = 1_200
-ROWS_MAX: Final = 5_000
+ROWS_MAX: Final = 15_000
 ROW_BYTES: Final = 1_024
 # Where little happens a write stays short, and so does the start after a crash.
 ENTRIES_MAX: Final = 32

@@ -7,13 +7,13 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
+from queue import SimpleQueue
 
 from wheelsched.store.errors import StoreFailed
 from wheelsched.store.failure import Failure
 
 SYNCS_REMEMBERED = 256
-
-_Waiters = list[asyncio.Future[None]]
 
 
 class Syncer:
@@ -23,8 +23,7 @@ class Syncer:
         """`on_sync_s` is told how long each flush took, on the syncer's thread."""
         self._flush, self._failure = flush, failure
         self._on_sync_s = on_sync_s
-        self._wake = threading.Condition()
-        self._waiting: _Waiters = []
+        self._waiting: SimpleQueue[asyncio.Future[None] | None] = SimpleQueue()  # None: the end
         self._stopping = False
         self._started_at = 0.0  # of the flush under way; 0: none
         self.count = 0
@@ -36,11 +35,9 @@ class Syncer:
     async def sync(self) -> None:
         """Return when a flush that began after this call has ended. Raises `StoreFailed`."""
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        with self._wake:
-            if self._stopping:
-                raise StoreFailed("the store is closed")
-            self._waiting.append(waiter)
-            self._wake.notify()
+        if self._stopping:
+            raise StoreFailed("the store is closed")
+        self._waiting.put(waiter)
         await waiter
 
     def pending_ms(self) -> float:
@@ -50,28 +47,19 @@ class Syncer:
 
     def stop(self) -> None:
         """Serve who waits, then end the thread and return."""
-        with self._wake:
-            self._stopping = True
-            self._wake.notify()
+        self._stopping = True
+        self._waiting.put(None)
         self._thread.join()
 
     def _run(self) -> None:
-        while waiters := self._take_waiters():
+        while (first := self._waiting.get()) is not None:
+            others = [self._waiting.get() for _ in range(self._waiting.qsize())]
             error = self._flush_once()
-            for loop in {waiter.get_loop() for waiter in waiters}:
-                mine = [waiter for waiter in waiters if waiter.get_loop() is loop]
-                try:
-                    loop.call_soon_threadsafe(_settle, mine, error)
-                except RuntimeError:  # that loop is closed: nobody waits any more
-                    continue
-
-    def _take_waiters(self) -> _Waiters:
-        """Block until somebody waits; empty: the end."""
-        with self._wake:
-            while not self._waiting and not self._stopping:
-                self._wake.wait()
-            waiters, self._waiting = self._waiting, []
-            return waiters
+            for waiter in (first, *others):
+                if waiter is None:
+                    return
+                with suppress(RuntimeError):  # that loop is closed: nobody waits any more
+                    waiter.get_loop().call_soon_threadsafe(_settle, waiter, error)
 
     def _flush_once(self) -> BaseException | None:
         """One fsync; what went wrong, if anything did."""
@@ -97,11 +85,10 @@ class Syncer:
             self._started_at = 0.0
 
 
-def _settle(waiters: _Waiters, error: BaseException | None) -> None:
-    for waiter in waiters:
-        if waiter.done():  # cancelled meanwhile
-            continue
-        if error is None:
-            waiter.set_result(None)
-        else:
-            waiter.set_exception(error)
+def _settle(waiter: asyncio.Future[None], error: BaseException | None) -> None:
+    if waiter.done():  # cancelled meanwhile
+        return
+    if error is None:
+        waiter.set_result(None)
+    else:
+        waiter.set_exception(error)
