@@ -6,12 +6,16 @@ expect stops there at the latest, so nothing here compares positions with an end
 where it is not sure it says so, and the decoder reads the same bytes.
 """
 
+cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.mem cimport PyMem_Free, PyMem_Malloc, PyMem_Realloc
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeASCII
 from libc.math cimport ceil, fmax
 from libc.stdint cimport int64_t, uint32_t, uint64_t
+from libc.stdlib cimport qsort
 from libc.string cimport memcmp, memcpy
+
+from fields cimport field
 
 cdef extern from "Python.h":
     double PyOS_string_to_double(const char* text, char** end, void* overflow) except? -1.0
@@ -26,7 +30,6 @@ cdef enum:
     SPEC_KEY_BYTES_MAX = 512
     DEPTH_MAX = 126  # of an item: two levels of the body are around it
     SPREAD_MS_MAX = 86400000
-    ID_BYTES = 16
     ZERO = 48  # the digit
 
 cdef int64_t DELAY_MS_MAX = 31622400000
@@ -60,11 +63,19 @@ cdef inline Text skip_space(Text at) noexcept nogil:
     return at
 
 
+cdef inline Text skip_letters(Text at) noexcept nogil:
+    """Over the ordinary bytes of a string."""
+    while IN_STRING[at[0]] and IN_STRING[at[1]] and IN_STRING[at[2]] and IN_STRING[at[3]]:
+        at += 4
+    while IN_STRING[at[0]]:
+        at += 1
+    return at
+
+
 cdef Text skip_string(Text at) noexcept nogil:
     """From behind the opening quote to behind the closing one; NULL for no string, and for half a surrogate pair or a whole one."""
     while True:
-        while IN_STRING[at[0]]:
-            at += 1
+        at = skip_letters(at)
         if at[0] == b'"':
             return at + 1
         if at[0] != b"\\":
@@ -311,6 +322,7 @@ cdef inline bint is_word(Text at, Text end, const char* word, Py_ssize_t size) n
 # --- bytes that grow ------------------------------------------------------------------------------------------------------------
 
 
+@cython.final
 cdef class Out:
     """Bytes that grow."""
 
@@ -478,8 +490,7 @@ cdef Text put_string(Out out, Text at) except? NULL:
     at += 1
     while True:
         start = at
-        while IN_STRING[at[0]]:
-            at += 1
+        at = skip_letters(at)
         out.add(<const char*>start, at - start)
         if at[0] == b'"':
             out.add('"', 1)
@@ -544,23 +555,38 @@ cdef Text put_value(Out out, Text at, int depth) except? NULL:
     return at + 1
 
 
+cdef struct Member:
+    char** data  # of the `Out` that it was written to, which moves as it grows
+    Py_ssize_t start, name_size, size
+
+
+cdef int by_name(const void* left, const void* right) noexcept nogil:
+    """No name begins another, for each has its closing quote. Members of one name, which only a client's own value may have, stay as
+    they came."""
+    cdef const Member* one = <const Member*>left
+    cdef const Member* other = <const Member*>right
+    cdef int order = memcmp(one.data[0] + one.start, other.data[0] + other.start, min(one.name_size, other.name_size))
+    return order if order else (one.start > other.start) - (one.start < other.start)
+
+
 cdef Text put_object(Out out, Text at, int depth, bint is_envelope) except? NULL:
     """As `put_value`, its members in the order of their names."""
-    cdef Py_ssize_t start = out.size
-    cdef list members = []
-    cdef bytes name
-    cdef Py_ssize_t place
+    cdef Out members = Out.__new__(Out, 8 * sizeof(Member))
+    cdef Member member
     if not depth:
         return NULL
+    member.data = &out.data
+    out.add("{", 1)
     at = skip_space(at + 1)
     if at[0] != b"}":
         while True:
             if at[0] != b'"':
                 return NULL
+            member.start = out.size
             at = put_string(out, at)
             if at == NULL:
                 return NULL
-            name = PyBytes_FromStringAndSize(out.data + start, out.size - start)
+            member.name_size = out.size - member.start
             at = skip_space(at)
             if at[0] != b":":
                 return NULL
@@ -568,24 +594,35 @@ cdef Text put_object(Out out, Text at, int depth, bint is_envelope) except? NULL
             at = put_value(out, skip_space(at + 1), depth - 1)
             if at == NULL:
                 return NULL
-            if not is_envelope or name != b'"idempotency_key"':
-                # The place keeps members of one name, which only a client's own value may have, as they came.
-                members.append((name, len(members), PyBytes_FromStringAndSize(out.data + start, out.size - start)))
-            out.size = start
+            out.add(",", 1)
+            member.size = out.size - member.start
+            if is_envelope and member.name_size == 17 and memcmp(out.data + member.start, '"idempotency_key"', 17) == 0:
+                out.size = member.start
+            else:
+                members.add(<const char*>&member, sizeof(Member))
             at = skip_space(at)
             if at[0] == b"}":
                 break
             if at[0] != b",":
                 return NULL
             at = skip_space(at + 1)
-        members.sort()
-    out.add("{", 1)
-    for place in range(len(members)):
-        if place:
-            out.add(",", 1)
-        out.add_bytes(<bytes>(<tuple>members[place])[2])
+    if members.size:
+        sort_members(out, <Member*>members.data, members.size // sizeof(Member))
+        out.size -= 1  # the last comma
     out.add("}", 1)
     return at + 1
+
+
+cdef int sort_members(Out out, Member* members, Py_ssize_t count) except -1:
+    """They are the end of `out`."""
+    cdef Py_ssize_t place, start = members[0].start, end = out.size
+    qsort(members, count, sizeof(Member), by_name)
+    out.need(end - start)  # so that it does not move while it is copied from
+    for place in range(count):
+        out.add(out.data + members[place].start, members[place].size)
+    memcpy(out.data + start, out.data + end, end - start)
+    out.size = end
+    return 0
 
 
 def canonical(bytes body not None):
@@ -760,16 +797,16 @@ cdef Text read_job(_Jobs jobs, Text start) except? NULL:
     if queue_size != jobs.queue_size or memcmp(queue, jobs.queue_at, queue_size) != 0:
         jobs.queue = PyUnicode_DecodeASCII(<const char*>queue, queue_size, NULL)
         jobs.queue_at, jobs.queue_size = queue, queue_size
-    jobs.item = (
-        jobs.queue, priority, run_at_ms, delay_ms,
-        PyBytes_FromStringAndSize(<const char*>payload, payload_size) if payload != NULL else b"null", spec,
-    )
-    if idempotency_key != NULL:
+    content = PyBytes_FromStringAndSize(<const char*>payload, payload_size) if payload != NULL else b"null"
+    if idempotency_key == NULL:
+        jobs.item = (jobs.queue, priority, run_at_ms, delay_ms, content, spec)
+    else:
         jobs.out.size = 0
         if put_object(jobs.out, start, DEPTH_MAX, True) == NULL:
             return NULL
         key_text = PyUnicode_DecodeASCII(<const char*>idempotency_key, key_size, NULL)
-        jobs.item = (*jobs.item, key_text, PyBytes_FromStringAndSize(jobs.out.data, jobs.out.size))
+        form = PyBytes_FromStringAndSize(jobs.out.data, jobs.out.size)
+        jobs.item = (jobs.queue, priority, run_at_ms, delay_ms, content, spec, key_text, form)
     return at
 
 
@@ -858,13 +895,12 @@ def scan_jobs(bytes body not None, int64_t payload_max, int64_t run_at_max_ms, d
 
 
 def draft_many(
-    list items not None, bytes ids not None, str tenant not None, int64_t spread_ms, int64_t order, create, draft, id_of_key, digest
+    list items not None, list ids not None, str tenant not None, int64_t spread_ms, int64_t order, create, draft, id_of_key, digest
 ):
-    """Turn every item that `scan_jobs` has read into `draft(create(...), spec)`, with the ids of 16 bytes each one after the other; one
+    """Turn every item that `scan_jobs` has read into `draft(create(...), spec)`, with one of `ids` after the other; one
     with a key has the id `id_of_key(tenant, key)`, and the fingerprint `digest(canonical form)`. `order`: of the first item; the others
     follow."""
     cdef Py_ssize_t place, used = 0
-    cdef const char* at = PyBytes_AS_STRING(ids)
     cdef tuple item, spec
     spread = spread_ms
     for place in range(len(items)):
@@ -875,8 +911,8 @@ def draft_many(
         if len(item) == 8:
             job_id, fingerprint = id_of_key(tenant, item[6]), digest(item[7])
         else:
-            assert (used + 1) * ID_BYTES <= PyBytes_GET_SIZE(ids)
-            job_id, fingerprint = PyBytes_FromStringAndSize(at + used * ID_BYTES, ID_BYTES), b""
+            assert used < len(ids)
+            job_id, fingerprint = ids[used], b""
             used += 1
         items[place] = draft(
             create(
@@ -926,21 +962,21 @@ def created_json(list drafts not None, list replies not None, list others):
             out.add_bytes(<bytes?>other)
             continue
         reply = replies[place]
-        if others is None and (reply is None or reply.refusal or reply.replayed):
+        if others is None and (reply is None or field(reply, "refusal") or field(reply, "replayed")):
             return None
-        state = reply.state
-        command = draft.command
-        if not command.payload:
+        state = field(reply, "state")
+        command = field(draft, "command")
+        if not field(command, "payload"):
             return None  # it names a blob
-        spec = tuple_of(draft.spec)
-        fire_at_ms, run_at_ms, created_at_ms = state.fire_at_ms, state.run_at_ms, state.created_at_ms
-        updated_at_ms = state.updated_at_ms
-        job_id = <bytes?>state.job_id
+        spec = tuple_of(field(draft, "spec"))
+        fire_at_ms, run_at_ms, created_at_ms = field(state, "fire_at_ms"), field(state, "run_at_ms"), field(state, "created_at_ms")
+        updated_at_ms = field(state, "updated_at_ms")
+        job_id = <bytes?>field(state, "job_id")
         out.add('{"status":201,"job":{"job_id":"job_', 35)
         out.add_hex(PyBytes_AS_STRING(job_id), PyBytes_GET_SIZE(job_id))
         out.add('","queue":"', 11)
-        out.add_text(<str?>state.queue)
-        if fire_at_ms <= created_at_ms and not state.held:
+        out.add_text(<str?>field(state, "queue"))
+        if fire_at_ms <= created_at_ms and not field(state, "held"):
             out.add('","status":"QUEUED","run_at":"', 30)
         else:
             out.add('","status":"SCHEDULED","run_at":"', 33)
@@ -950,16 +986,16 @@ def created_json(list drafts not None, list replies not None, list others):
         out.add('","timing":', 11)
         out.add_bytes(<bytes?>spec[3])
         out.add(',"priority":', 12)
-        out.add_bytes(<bytes>PRIORITIES[<int>state.priority])
+        out.add_bytes(<bytes>PRIORITIES[<int>field(state, "priority")])
         out.add(',"target":', 10)
         out.add_bytes(<bytes?>spec[5])
         out.add(',"payload":', 11)
-        out.add_bytes(<bytes?>command.payload)
+        out.add_bytes(<bytes?>field(command, "payload"))
         out.add_bytes(<bytes?>spec[4])
         out.add(',"version":', 11)
-        out.add_int(state.version)
+        out.add_int(field(state, "version"))
         out.add(',"attempt":', 11)
-        out.add_int(state.attempt)
+        out.add_int(field(state, "attempt"))
         out.add(',"created_at":"', 15)
         out.add_instant(created_at_ms)
         out.add('","updated_at":"', 16)
@@ -1185,19 +1221,19 @@ def ended_json(list replies not None, other, tuple status_names not None, int re
         if place:
             out.add(",", 1)
         reply = replies[place]
-        if isinstance(reply, Exception) or reply.refusal or reply.replayed:
+        if isinstance(reply, Exception) or field(reply, "refusal") or field(reply, "replayed"):
             out.add_bytes(<bytes?>other(reply))
             continue
-        state = reply.state
-        status = state.status
-        job_id = <bytes?>state.job_id
+        state = field(reply, "state")
+        status = field(state, "status")
+        job_id = <bytes?>field(state, "job_id")
         out.add('{"status":200,"job_id":"job_', 28)
         out.add_hex(PyBytes_AS_STRING(job_id), PyBytes_GET_SIZE(job_id))
         out.add('","job_status":"', 16)
         out.add_text(<str?>status_names[status])
         if status == retrying:
             out.add('","next_attempt_at":"', 21)
-            out.add_instant(state.next_attempt_at_ms)
+            out.add_instant(field(state, "next_attempt_at_ms"))
         out.add('"}', 2)
     out.add("]}", 2)
     return PyBytes_FromStringAndSize(out.data, out.size)
@@ -1224,22 +1260,23 @@ def claimed_json(list jobs not None, words, others):
     for place in range(len(jobs)):
         if place:
             out.add(",", 1)
-        state, spec, content = jobs[place]
-        if state.run is not None:
-            out.add_bytes(<bytes?>others(jobs[place]))
+        job = jobs[place]
+        state, spec = field(job, "state"), field(job, "spec")
+        if field(state, "run") is not None:
+            out.add_bytes(<bytes?>others(job))
             continue
         if spec is not last:
             head, tail = words(spec)
             last = spec
-        payload = <bytes?>content
-        job_id = <bytes?>state.job_id
+        payload = <bytes?>field(job, "payload")
+        job_id = <bytes?>field(state, "job_id")
         raw_id = PyBytes_AS_STRING(job_id)
-        attempt, fencing = state.attempt, state.fencing
-        fire_at_ms, key_at_ms = state.fire_at_ms, state.key_at_ms
+        attempt, fencing = field(state, "attempt"), field(state, "fencing")
+        fire_at_ms, key_at_ms = field(state, "fire_at_ms"), field(state, "key_at_ms")
         out.add('{"job_id":"job_', 15)
         out.add_hex(raw_id, PyBytes_GET_SIZE(job_id))
         out.add('","queue":"', 11)
-        out.add_text(<str?>state.queue)
+        out.add_text(<str?>field(state, "queue"))
         out.add('","attempt":', 12)
         out.add_int(attempt)
         out.add(',"lease_token":"att_', 20)
@@ -1250,7 +1287,7 @@ def claimed_json(list jobs not None, words, others):
             number[4 + shift] = <unsigned char>(fencing >> (56 - 8 * shift))
         out.add_hex(<const char*>number, 12)
         out.add('","lease_expires_at":"', 22)
-        out.add_instant(state.lease_expires_at_ms)
+        out.add_instant(field(state, "lease_expires_at_ms"))
         out.add('","idempotency_key":"job_', 25)
         out.add_hex(raw_id, PyBytes_GET_SIZE(job_id))
         out.add("@", 1)
@@ -1264,7 +1301,7 @@ def claimed_json(list jobs not None, words, others):
             out.add('"payload":', 10)
             out.add_bytes(payload)
         out.add(',"run_at":"', 11)
-        out.add_instant(state.run_at_ms)
+        out.add_instant(field(state, "run_at_ms"))
         out.add('","fire_at":"', 13)
         out.add_instant(fire_at_ms)
         out.add('",', 2)

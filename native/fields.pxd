@@ -1,42 +1,41 @@
-# Fields of a slotted object by their place in it: 1 ns where an attribute look-up is 25.
+# Fields of a slotted object by their place in it: 1 ns where an attribute look-up is 25 to 80.
 #
 # A class with slots tells each slot's place in its member descriptor, `PyMemberDef.offset` of CPython's C API; every msgspec.Struct
-# has them. `place_of` finds it once, at the first use of a class, and refuses whatever is not such a slot, so that a struct made
-# in another way is an error there and not a wrong read later. A frozen struct may be written only while nobody else knows it: to a
-# copy that was made in the same function.
-
-from cpython.object cimport PyObject
+# has them. Each line that asks for a field remembers the class that it saw last and the place in that, as the interpreter does: so the
+# name has to be a literal. Whatever is not such a slot is a TypeError, not a wrong read. A frozen struct may be written only while nobody
+# else knows it: to a copy that was made in the same function.
 
 cdef extern from *:
     """
     #include <structmember.h>
-    static Py_ssize_t field_place(PyObject *descriptor) {
-        if (!Py_IS_TYPE(descriptor, &PyMemberDescr_Type)) return -1;
-        PyMemberDef *member = ((PyMemberDescrObject *)descriptor)->d_member;
-        return member->type == T_OBJECT_EX ? member->offset : -1;
+    typedef struct { PyObject *kind; Py_ssize_t place; } FieldSite;
+
+    static int field_learn(FieldSite *site, PyTypeObject *kind, const char *name) {
+        PyObject *found = PyObject_GetAttrString((PyObject *)kind, name);
+        PyMemberDef *member = found && Py_IS_TYPE(found, &PyMemberDescr_Type) ? ((PyMemberDescrObject *)found)->d_member : NULL;
+        Py_XDECREF(found);
+        if (!member || member->type != T_OBJECT_EX) {
+            PyErr_Format(PyExc_TypeError, "%s.%s is no slot", kind->tp_name, name);
+            return 0;
+        }
+        site->place = member->offset;
+        Py_XSETREF(site->kind, Py_NewRef((PyObject *)kind));
+        return 1;
     }
-    static inline PyObject *field_get(PyObject *object, Py_ssize_t place) {
-        return *(PyObject **)((char *)object + place);
+    static inline PyObject **field_slot(FieldSite *site, PyObject *made, const char *name) {
+        if ((PyObject *)Py_TYPE(made) != site->kind && !field_learn(site, Py_TYPE(made), name)) return NULL;
+        return (PyObject **)((char *)made + site->place);
     }
-    static inline void field_set(PyObject *object, Py_ssize_t place, PyObject *value) {
-        PyObject **slot = (PyObject **)((char *)object + place), *before = *slot;
-        Py_INCREF(value);
-        *slot = value;
-        Py_XDECREF(before);
+    static inline PyObject *field_read(PyObject **slot) {
+        return !slot ? NULL : *slot ? Py_NewRef(*slot) : PyErr_Format(PyExc_AttributeError, "a field is not set");
     }
+    static inline int field_write(PyObject **slot, PyObject *value) {
+        if (!slot) return -1;
+        Py_XSETREF(*slot, Py_NewRef(value));
+        return 0;
+    }
+    #define FIELD_GET(made, name) ({ static FieldSite site; field_read(field_slot(&site, made, name)); })
+    #define FIELD_SET(made, name, value) ({ static FieldSite site; field_write(field_slot(&site, made, name), value); })
     """
-    Py_ssize_t field_place(object descriptor)
-    PyObject* field_get(object made, Py_ssize_t place) noexcept
-    void field_set(object made, Py_ssize_t place, object value)
-
-
-cdef inline Py_ssize_t place_of(kind, str name) except -1:
-    cdef Py_ssize_t place = field_place(getattr(kind, name))
-    if place < 0:
-        raise TypeError(f"{kind.__name__}.{name} is no slot")
-    return place
-
-
-cdef inline object field(object made, Py_ssize_t place):
-    """A field; AttributeError-free, for fields of a struct are always set."""
-    return <object>field_get(made, place)
+    object field "FIELD_GET"(object made, const char* name)
+    int field_set "FIELD_SET"(object made, const char* name, object value) except -1

@@ -5,12 +5,14 @@ Types and functions of ours come in as arguments. Keys are big-endian, rows are 
 `model/keys.py`; `tests/contract/test_native_rows.py` holds them to it.
 """
 
+cimport cython
+from cpython.bytearray cimport PyByteArray_AS_STRING
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.string cimport memcmp, memcpy
 
-from fields cimport field, field_set, place_of
+from fields cimport field, field_set
 from record cimport TIMER_BYTES, Timer
 
 cdef enum:
@@ -24,8 +26,6 @@ cdef enum:
     SEEK_BYTES = 19         # group, lane, fire_at, serial: what a job row's key begins with
 
 cdef int64_t ORDER_MS_MAX = (<int64_t>1 << 44) - 1      # as in core/ids.py
-
-cdef bytes FORMAT = b"\x01"
 
 ctypedef unsigned char* Bytes
 
@@ -41,6 +41,10 @@ cdef inline void put_u32(Bytes at, uint32_t value) noexcept nogil:
 cdef inline void put_u64(Bytes at, uint64_t value) noexcept nogil:
     put_u32(at, <uint32_t>(value >> 32))
     put_u32(at + 4, <uint32_t>value)
+
+
+cdef inline bint same(one, other) except -1:
+    return one is other or one == other
 
 
 cdef inline Bytes new_bytes(object made) noexcept:
@@ -109,6 +113,9 @@ cdef bytes index_row(int lane, int priority):
     return row
 
 
+cdef list INDEX_ROWS = [index_row(lane, priority) for lane in range(2) for priority in range(PRIORITIES)]
+
+
 cdef inline int partition_of(const char* job_id) noexcept nogil:
     return (<uint8_t>job_id[14] << 8 | <uint8_t>job_id[15]) & (PARTITIONS - 1)
 
@@ -150,17 +157,13 @@ def sort_created(list states not None, int64_t watermark_ms, int64_t loaded_prec
     cdef int priority, lane, place, counted_priority = -1
     cdef str tenant = None, queue = None
     cdef Timer* record
-    cdef _Places at
     for place in range(4):
         used[place] = 0
     earliest[0] = earliest[1] = -1
     loaded[0], loaded[1] = loaded_precise_ms, loaded_flexible_ms
-    at = places_of(type(states[0])) if count else None
     for state in states:
-        if type(state) is not at.kind:
-            raise TypeError("states of one kind")
-        fire_at_ms, lane, priority = field(state, at.fire_at_ms), field(state, at.lane), field(state, at.priority)
-        new_tenant, new_queue = field(state, at.tenant), field(state, at.queue)
+        fire_at_ms, lane, priority = field(state, "fire_at_ms"), field(state, "lane"), field(state, "priority")
+        new_tenant, new_queue = field(state, "tenant"), field(state, "queue")
         if new_tenant is not tenant or new_queue is not queue or priority != counted_priority:
             if new_tenant != tenant or new_queue != queue or priority != counted_priority:
                 if made:
@@ -172,10 +175,10 @@ def sort_created(list states not None, int64_t watermark_ms, int64_t loaded_prec
         if not made or fire_at_ms < first_ms:
             first_ms = fire_at_ms
         made += 1
-        made_bytes += <int64_t>field(state, at.stored_bytes)
+        made_bytes += <int64_t>field(state, "stored_bytes")
         if earliest[lane] < 0 or fire_at_ms < earliest[lane]:
             earliest[lane] = fire_at_ms
-        if field(state, at.held) is not False or <int64_t>field(state, at.start_deadline_ms) >= 0:
+        if field(state, "held") is not False or <int64_t>field(state, "start_deadline_ms") >= 0:
             odd.append(state)
             continue
         if fire_at_ms <= watermark_ms:
@@ -187,9 +190,9 @@ def sort_created(list states not None, int64_t watermark_ms, int64_t loaded_prec
         if rooms[place] is None:
             rooms[place] = PyBytes_FromStringAndSize(NULL, count * TIMER_BYTES)
         record = <Timer*>(PyBytes_AS_STRING(<bytes>rooms[place]) + used[place])
-        record.at_ms, record.serial = fire_at_ms, field(state, at.serial)
-        record.version, record.word = field(state, at.version), number << 5 | <uint32_t>priority << 3 | KIND_JOB
-        if field(state, at.callback) is True:
+        record.at_ms, record.serial = fire_at_ms, field(state, "serial")
+        record.version, record.word = field(state, "version"), number << 5 | <uint32_t>priority << 3 | KIND_JOB
+        if field(state, "callback") is True:
             record.word |= CALLBACK_BIT
             has_callbacks = True
         used[place] += TIMER_BYTES
@@ -208,45 +211,6 @@ cdef enum:
     SUCCEEDED = 5
     OUTCOME_RUNNING = 1
     OUTCOME_SUCCEEDED = 2
-
-
-cdef class _Places:
-    """Where the fields of a job's state are."""
-
-    cdef object kind
-    cdef Py_ssize_t job_id, status, version, tenant, queue, lane, priority, fire_at_ms, updated_at_ms, held, attempt, fencing, lease_ms
-    cdef Py_ssize_t lease_expires_at_ms, next_attempt_at_ms, first_started_at_ms, started_at_ms, finished_at_ms, outcome, worker
-    cdef Py_ssize_t fingerprint, keep_until_ms, start_deadline_ms, run, serial, callback, stored_bytes, created_at_ms, run_at_ms
-    cdef Py_ssize_t max_attempts, initial_backoff_ms, max_backoff_ms, timeout_ms
-
-    def __cinit__(self, kind):
-        self.kind = kind
-        self.job_id, self.status, self.version = place_of(kind, "job_id"), place_of(kind, "status"), place_of(kind, "version")
-        self.tenant, self.queue, self.lane = place_of(kind, "tenant"), place_of(kind, "queue"), place_of(kind, "lane")
-        self.priority, self.fire_at_ms = place_of(kind, "priority"), place_of(kind, "fire_at_ms")
-        self.updated_at_ms, self.held, self.attempt = place_of(kind, "updated_at_ms"), place_of(kind, "held"), place_of(kind, "attempt")
-        self.fencing, self.lease_ms = place_of(kind, "fencing"), place_of(kind, "lease_ms")
-        self.lease_expires_at_ms = place_of(kind, "lease_expires_at_ms")
-        self.next_attempt_at_ms = place_of(kind, "next_attempt_at_ms")
-        self.first_started_at_ms = place_of(kind, "first_started_at_ms")
-        self.started_at_ms, self.finished_at_ms = place_of(kind, "started_at_ms"), place_of(kind, "finished_at_ms")
-        self.outcome, self.worker = place_of(kind, "outcome"), place_of(kind, "worker")
-        self.fingerprint, self.keep_until_ms = place_of(kind, "fingerprint"), place_of(kind, "keep_until_ms")
-        self.start_deadline_ms, self.stored_bytes = place_of(kind, "start_deadline_ms"), place_of(kind, "stored_bytes")
-        self.run, self.serial, self.callback = place_of(kind, "run"), place_of(kind, "serial"), place_of(kind, "callback")
-        self.created_at_ms, self.run_at_ms = place_of(kind, "created_at_ms"), place_of(kind, "run_at_ms")
-        self.max_attempts, self.timeout_ms = place_of(kind, "max_attempts"), place_of(kind, "timeout_ms")
-        self.initial_backoff_ms, self.max_backoff_ms = place_of(kind, "initial_backoff_ms"), place_of(kind, "max_backoff_ms")
-
-
-cdef _Places _places = None
-
-
-cdef _Places places_of(kind):
-    global _places
-    if _places is None or _places.kind is not kind:
-        _places = _Places(kind)
-    return _places
 
 
 cdef Bytes put_bin(Bytes at, bytes value) noexcept:
@@ -272,33 +236,32 @@ cdef inline Py_ssize_t bin_size(bytes value) noexcept:
     return size + (2 if size < 256 else 3 if size < 65536 else 5)
 
 
-cdef bytes done_row(bytes packed, bytes job, bytes result):
+cdef bytes done_row(bytes state_row, bytes job, bytes result):
     """Format 1, an array of four: the state, the job row, no error, the result."""
-    cdef Py_ssize_t packed_size = PyBytes_GET_SIZE(packed)
+    cdef Py_ssize_t packed_size = PyBytes_GET_SIZE(state_row) - 1
     cdef bytes row = PyBytes_FromStringAndSize(NULL, 2 + packed_size + bin_size(job) + bin_size(b"") + bin_size(result))
     cdef Bytes at = new_bytes(row)
     at[0], at[1] = 1, 0x94
-    memcpy(at + 2, PyBytes_AS_STRING(packed), packed_size)
+    memcpy(at + 2, PyBytes_AS_STRING(state_row) + 1, packed_size)
     put_bin(put_bin(put_bin(at + 2 + packed_size, job), b""), result)
     return row
 
 
+@cython.final
 cdef class Streaks:
     """Each method applies what stands at `start` and behind it, up to the first with which anything is unusual, and does all that the rule
     would: rows, book, counts, effects. `context`: as the handlers get it; see `engine/streaks.py` for the arguments."""
 
-    cdef _Places at
     cdef object page_kind, create_kind, complete_kind, reply_kind, effect_kind, blank, copy
-    cdef object encode, decode_spec, queue_prefix, spread_hash
+    cdef object encode_into, decode_spec, queue_prefix, spread_hash
     cdef str jobs, states, index, done
     cdef int64_t keep_keyed_ms, near_ms, page_bytes
 
     def __cinit__(self, *, kinds, calls, families, bounds):
         state_kind, self.page_kind, self.create_kind, self.complete_kind, self.reply_kind, self.effect_kind = kinds
-        self.encode, self.decode_spec, self.queue_prefix, self.spread_hash = calls
+        self.encode_into, self.decode_spec, self.queue_prefix, self.spread_hash = calls
         self.jobs, self.states, self.index, self.done = families
         self.keep_keyed_ms, self.near_ms, self.page_bytes = bounds
-        self.at = places_of(state_kind)
         self.blank = state_kind(b"", SCHEDULED, 1, "", "", 0, 0, 0, 0, 0)
         self.copy = state_kind.__copy__
 
@@ -306,7 +269,6 @@ cdef class Streaks:
         """As `jobs.create`; the replies. Unusual: a key that may have made a job, a blob, a limit for its minute."""
         txn, group_state = context.txn, context.group_state
         book, writes = txn.book, txn.writes
-        cdef _Places at = self.at
         cdef dict pages = book.pages, by_serial = book.by_serial
         cdef dict job_rows = writes[self.jobs], index_rows = writes[self.index], state_rows = writes[self.states]
         cdef set absent = txn.absent
@@ -318,25 +280,27 @@ cdef class Streaks:
         cdef const char* raw_id
         cdef bytes spec = None, prefix = None, job_id, payload, row
         cdef str tenant = None, queue = None
-        cdef list states = [], job_keys = [], index_keys = [], encoded = context.encoded
+        cdef list states = [], job_keys = [], index_keys = []
+        cdef bytearray encoded = context.encoded
         keep_until = now_ms + self.keep_keyed_ms
         for start in range(start, len(commands)):
             command = commands[start]
-            if type(command) is not self.create_kind or command.minute_max:
+            if type(command) is not self.create_kind or field(command, "minute_max"):
                 break
-            job_id, payload, fingerprint, priority = <bytes?>command.job_id, <bytes?>command.payload, command.fingerprint, command.priority
+            job_id, payload = <bytes?>field(command, "job_id"), <bytes?>field(command, "payload")
+            fingerprint, priority = field(command, "fingerprint"), field(command, "priority")
             if not payload or not 0 <= priority < PRIORITIES or (job_id not in absent if fingerprint else job_id in pages):
                 break
             absent.discard(job_id)
             raw_id = id_of(job_id)
-            if command.queue != queue or command.tenant != tenant or command.spec != spec:
-                tenant, queue, spec = <str?>command.tenant, <str?>command.queue, <bytes?>command.spec
+            if not (same(field(command, "queue"), queue) and same(field(command, "tenant"), tenant) and same(field(command, "spec"), spec)):
+                tenant, queue, spec = <str?>field(command, "tenant"), <str?>field(command, "queue"), <bytes?>field(command, "spec")
                 prefix = <bytes?>self.queue_prefix(group, tenant, queue)
                 shared = self.shared_state(tenant, queue, self.decode_spec(spec), context.time_ms)
                 flags = (START_DEADLINE if shared.start_deadline_ms >= 0 else 0) | (CALLBACK if shared.callback else 0)
-            base_ms, spread_ms, window_ms = command.run_at_ms, command.spread_ms, command.window_ms
+            base_ms, spread_ms, window_ms = field(command, "run_at_ms"), field(command, "spread_ms"), field(command, "window_ms")
             if base_ms == -1:
-                base_ms = stamp_ms + <int64_t>command.delay_ms
+                base_ms = stamp_ms + <int64_t>field(command, "delay_ms")
             if spread_ms > 0 or window_ms > 0:
                 spread = self.spread_hash(job_id)
             if spread_ms > 0:
@@ -347,29 +311,29 @@ cdef class Streaks:
                 lane, fire_at_ms = 1, base_ms + <int64_t>((spread >> 32) % <uint64_t>max(1, window_ms * 9 // 10))
             fire_at_ms = max(fire_at_ms, stamp_ms)
             held = stamp_ms < fire_at_ms <= watermark_ms
-            order = max(order + 1, <uint64_t>command.order or now_order)
+            order = max(order + 1, <uint64_t>field(command, "order") or now_order)
             serial = order << 10 | partition_of(raw_id)
             state = self.copy(shared)
-            field_set(state, at.job_id, job_id)
-            field_set(state, at.lane, lane)
-            field_set(state, at.priority, priority)
-            field_set(state, at.fire_at_ms, fire_at_ms)
-            field_set(state, at.run_at_ms, base_ms)
-            field_set(state, at.held, held)
-            field_set(state, at.serial, serial)
-            field_set(state, at.stored_bytes, len(spec) + len(payload))
+            field_set(state, "job_id", job_id)
+            field_set(state, "lane", lane)
+            field_set(state, "priority", priority)
+            field_set(state, "fire_at_ms", fire_at_ms)
+            field_set(state, "run_at_ms", field(state, "fire_at_ms") if base_ms == fire_at_ms else base_ms)
+            field_set(state, "held", held)
+            field_set(state, "serial", serial)
+            field_set(state, "stored_bytes", len(spec) + len(payload))
             if fingerprint:
-                field_set(state, at.fingerprint, fingerprint)
-                field_set(state, at.keep_until_ms, keep_until)
+                field_set(state, "fingerprint", fingerprint)
+                field_set(state, "keep_until_ms", keep_until)
             states.append(state)
             row = job_row(tenant, queue, 1, priority, flags | (HELD if held else 0), spec, payload)
             key = job_key(group, lane, fire_at_ms, serial, raw_id)
             index_key = place_key(prefix, fire_at_ms, serial, raw_id)
             job_rows[key] = row
-            index_rows[index_key] = index_row(lane, priority)
-            state_rows[state_key(group, raw_id)] = FORMAT + self.pack(state, encoded)
+            index_rows[index_key] = INDEX_ROWS[lane * PRIORITIES + priority]
+            state_rows[state_key(group, raw_id)] = self.state_row(state, encoded)
             if fire_at_ms <= now_ms + self.near_ms and room_bytes > 0:
-                pages[job_id] = by_serial[field(state, at.serial)] = self.page_kind(state, row)
+                pages[job_id] = by_serial[field(state, "serial")] = self.page_kind(state, row)
                 room_bytes -= self.page_bytes + len(row)
                 job_keys.append(key)  # no serial comes twice
                 index_keys.append(index_key)
@@ -381,59 +345,59 @@ cdef class Streaks:
 
     cdef shared_state(self, str tenant, str queue, spec, now):
         """What the new jobs of one queue and spec have in common."""
-        cdef _Places at = self.at
         state = self.copy(self.blank)
-        field_set(state, at.tenant, tenant)
-        field_set(state, at.queue, queue)
-        field_set(state, at.created_at_ms, now)
-        field_set(state, at.updated_at_ms, now)
-        field_set(state, at.max_attempts, spec.max_attempts)
-        field_set(state, at.initial_backoff_ms, spec.initial_backoff_ms)
-        field_set(state, at.max_backoff_ms, spec.max_backoff_ms)
-        field_set(state, at.timeout_ms, spec.timeout_ms)
-        field_set(state, at.start_deadline_ms, spec.start_deadline_ms)
-        field_set(state, at.callback, bool(spec.target))
+        field_set(state, "tenant", tenant)
+        field_set(state, "queue", queue)
+        field_set(state, "created_at_ms", now)
+        field_set(state, "updated_at_ms", now)
+        field_set(state, "max_attempts", spec.max_attempts)
+        field_set(state, "initial_backoff_ms", spec.initial_backoff_ms)
+        field_set(state, "max_backoff_ms", spec.max_backoff_ms)
+        field_set(state, "timeout_ms", spec.timeout_ms)
+        field_set(state, "start_deadline_ms", spec.start_deadline_ms)
+        field_set(state, "callback", bool(spec.target))
         return state
 
     def claim(self, context, command, Py_ssize_t start):
         """As `attempts.claim`; the states. Unusual: anything but plainly QUEUED at its version, a start deadline, a schedule or flow."""
         txn, group_state = context.txn, context.group_state
-        cdef _Places at = self.at
         cdef dict pages = txn.book.pages, state_rows = txn.writes[self.states]
         cdef int group = context.group, status
         cdef int64_t watermark_ms = group_state.watermark_ms, fencing = group_state.fencing, due_at_ms, version, named
-        cdef list jobs = command.jobs, befores = [], afters = [], encoded = context.encoded
-        now, lease_ms, worker = context.time_ms, command.lease_ms, command.worker
+        cdef list jobs = field(command, "jobs"), befores = [], afters = []
+        cdef bytearray encoded = context.encoded
+        now, lease_ms, worker = context.time_ms, field(command, "lease_ms"), field(command, "worker")
         expires = context.stamp_ms + lease_ms
         for start in range(start, len(jobs)):
             job_id, named = <tuple?>jobs[start]
             page = pages.get(job_id)
-            if page is None or type(before := page.state) is not at.kind:
+            if page is None:
                 break
-            status, version = field(before, at.status), field(before, at.version)
-            due_at_ms = field(before, at.fire_at_ms if status == SCHEDULED else at.next_attempt_at_ms)
+            before = field(page, "state")
+            status, version = field(before, "status"), field(before, "version")
+            due_at_ms = field(before, "fire_at_ms") if status == SCHEDULED else field(before, "next_attempt_at_ms")
             if (
-                (status != SCHEDULED and status != RETRYING) or due_at_ms > watermark_ms or field(before, at.held) is not False
-                or (named and named != version) or <int64_t>field(before, at.start_deadline_ms) >= 0 or field(before, at.run) is not None
+                (status != SCHEDULED and status != RETRYING) or due_at_ms > watermark_ms or field(before, "held") is not False
+                or (named and named != version) or <int64_t>field(before, "start_deadline_ms") >= 0 or field(before, "run") is not None
             ):
                 break
             fencing += 1
             after = self.copy(before)
-            field_set(after, at.status, <int>RUNNING)
-            field_set(after, at.version, version + 1)
-            field_set(after, at.attempt, field(before, at.attempt) + 1)
-            field_set(after, at.fencing, fencing)
-            field_set(after, at.lease_ms, lease_ms)
-            field_set(after, at.lease_expires_at_ms, expires)
-            field_set(after, at.next_attempt_at_ms, 0)
-            field_set(after, at.started_at_ms, now)
-            if not field(before, at.first_started_at_ms):
-                field_set(after, at.first_started_at_ms, now)
-            field_set(after, at.outcome, <int>OUTCOME_RUNNING)
-            field_set(after, at.worker, worker)
-            field_set(after, at.updated_at_ms, now)
-            page.state = after
-            state_rows[state_key(group, id_of(<bytes?>job_id))] = FORMAT + self.pack(after, encoded)
+            field_set(after, "status", <int>RUNNING)
+            field_set(after, "version", version + 1)
+            field_set(after, "attempt", field(before, "attempt") + 1)
+            field_set(after, "fencing", fencing)
+            field_set(after, "lease_ms", lease_ms)
+            field_set(after, "lease_expires_at_ms", expires)
+            field_set(after, "next_attempt_at_ms", 0)
+            field_set(after, "started_at_ms", now)
+            if not field(before, "first_started_at_ms"):
+                field_set(after, "first_started_at_ms", now)
+            field_set(after, "outcome", <int>OUTCOME_RUNNING)
+            field_set(after, "worker", worker)
+            field_set(after, "updated_at_ms", now)
+            field_set(page, "state", after)
+            state_rows[state_key(group, id_of(<bytes?>job_id))] = self.state_row(after, encoded)
             befores.append(before)
             afters.append(after)
         group_state.fencing = fencing
@@ -443,55 +407,56 @@ cdef class Streaks:
     def succeed(self, context, list commands not None, Py_ssize_t start):
         """As `attempts.complete`; the replies. Unusual: anything but the success of a RUNNING job's attempt, a schedule or flow."""
         book, writes = context.txn.book, context.txn.writes
-        cdef _Places at = self.at
         cdef dict pages = book.pages, by_serial = book.by_serial, job_rows = writes[self.jobs], index_rows = writes[self.index]
         cdef dict state_rows = writes[self.states], done_rows = writes[self.done]
         cdef int group = context.group
         cdef int64_t fire_at_ms, room_bytes = book.room_bytes
         cdef uint64_t serial
         cdef const char* raw_id
-        cdef bytes job_id, prefix = None, done_prefix = None, packed, row, result
-        cdef list befores = [], afters = [], encoded = context.encoded
+        cdef bytes job_id, prefix = None, done_prefix = None, state_row, row, result
+        cdef list befores = [], afters = []
+        cdef bytearray encoded = context.encoded
         tenant = queue = None
         now = context.time_ms
         keep_until = now + self.keep_keyed_ms
         for start in range(start, len(commands)):
             command = commands[start]
-            if type(command) is not self.complete_kind or <int>command.outcome != OUTCOME_SUCCEEDED:
+            if type(command) is not self.complete_kind or <int>field(command, "outcome") != OUTCOME_SUCCEEDED:
                 break
-            job_id, result = <bytes?>command.job_id, <bytes?>command.result
+            job_id, result = <bytes?>field(command, "job_id"), <bytes?>field(command, "result")
             page = pages.get(job_id)
-            if page is None or type(before := page.state) is not at.kind:
+            if page is None:
                 break
+            before = field(page, "state")
             if (
-                <int>field(before, at.status) != RUNNING or field(before, at.fencing) != command.fencing
-                or field(before, at.attempt) != command.attempt or field(before, at.run) is not None
-                or (command.tenant != field(before, at.tenant) and command.tenant)
+                <int>field(before, "status") != RUNNING or field(before, "fencing") != field(command, "fencing")
+                or field(before, "attempt") != field(command, "attempt") or field(before, "run") is not None
+                or (field(command, "tenant") != field(before, "tenant") and field(command, "tenant"))
             ):
                 break
             after = self.copy(before)
-            field_set(after, at.status, <int>SUCCEEDED)
-            field_set(after, at.version, field(before, at.version) + 1)
-            field_set(after, at.outcome, <int>OUTCOME_SUCCEEDED)
-            field_set(after, at.updated_at_ms, now)
-            field_set(after, at.finished_at_ms, now)
+            field_set(after, "status", <int>SUCCEEDED)
+            field_set(after, "version", field(before, "version") + 1)
+            field_set(after, "outcome", <int>OUTCOME_SUCCEEDED)
+            field_set(after, "updated_at_ms", now)
+            field_set(after, "finished_at_ms", now)
             if result:
-                field_set(after, at.stored_bytes, field(before, at.stored_bytes) + len(result))
-            if field(before, at.fingerprint) and field(before, at.keep_until_ms) < keep_until:
-                field_set(after, at.keep_until_ms, keep_until)
-            if field(before, at.queue) != queue or field(before, at.tenant) != tenant:
-                tenant, queue = field(before, at.tenant), field(before, at.queue)
+                field_set(after, "stored_bytes", field(before, "stored_bytes") + len(result))
+            if field(before, "fingerprint") and field(before, "keep_until_ms") < keep_until:
+                field_set(after, "keep_until_ms", keep_until)
+            if not (same(field(before, "queue"), queue) and same(field(before, "tenant"), tenant)):
+                tenant, queue = field(before, "tenant"), field(before, "queue")
                 prefix = <bytes?>self.queue_prefix(group, tenant, queue)
                 done_prefix = prefix + bytes((SUCCEEDED,))
             raw_id = id_of(job_id)
-            fire_at_ms, serial = field(before, at.fire_at_ms), field(before, at.serial)
-            packed, row = self.pack(after, encoded), <bytes?>page.row
-            job_rows[job_key(group, field(before, at.lane), fire_at_ms, serial, raw_id)] = None
+            fire_at_ms, serial = field(before, "fire_at_ms"), field(before, "serial")
+            state_row, row = self.state_row(after, encoded), <bytes?>field(page, "row")
+            job_rows[job_key(group, field(before, "lane"), fire_at_ms, serial, raw_id)] = None
             index_rows[place_key(prefix, fire_at_ms, serial, raw_id)] = None
-            done_rows[place_key(done_prefix, fire_at_ms, serial, raw_id)] = done_row(packed, row, result)
-            state_rows[state_key(group, raw_id)] = FORMAT + packed
+            done_rows[place_key(done_prefix, fire_at_ms, serial, raw_id)] = done_row(state_row, row, result)
+            state_rows[state_key(group, raw_id)] = state_row
             del pages[job_id]
-            by_serial.pop(field(before, at.serial), None)
+            by_serial.pop(field(before, "serial"), None)
             room_bytes += self.page_bytes + len(row)
             befores.append(before)
             afters.append(after)
@@ -499,20 +464,23 @@ cdef class Streaks:
         self.tell(context, "succeeded", befores, afters)
         return [self.reply_kind("", "", after) for after in afters]
 
-    cdef bytes pack(self, state, list encoded):
-        cdef bytes packed = <bytes?>self.encode(state)
-        encoded.append(packed)
-        return packed
+    cdef bytes state_row(self, state, bytearray encoded):
+        """It is added to `encoded`, too, without the format byte."""
+        cdef Py_ssize_t start = len(encoded)
+        self.encode_into(state, encoded, -1)
+        cdef bytes row = PyBytes_FromStringAndSize(NULL, 1 + len(encoded) - start)
+        new_bytes(row)[0] = 1
+        memcpy(new_bytes(row) + 1, PyByteArray_AS_STRING(encoded) + start, len(encoded) - start)
+        return row
 
     cdef tell(self, context, str cause, list befores, list afters):
         """What `Context.change` does beside storing the row, once for all that moved alike. No `befores`: they were made."""
-        cdef _Places at = self.at
         cdef Py_ssize_t place, first = 0
         cdef int64_t grown_bytes = 0
         cdef list tallies = []
         for place in range(len(afters)):
             after = afters[place]
-            grown_bytes += <int64_t>field(after, at.stored_bytes) - (<int64_t>field(befores[place], at.stored_bytes) if befores else 0)
+            grown_bytes += <int64_t>field(after, "stored_bytes") - (<int64_t>field(befores[place], "stored_bytes") if befores else 0)
             if place + 1 < len(afters) and self.are_alike((befores or afters)[place], (befores or afters)[place + 1]):
                 continue
             count, priority = place + 1 - first, after.priority
@@ -524,14 +492,14 @@ cdef class Streaks:
                 tallies.append((after.tenant, after.queue, befores[place].status, after.status, priority, after.lane, count, grown_bytes))
             first, grown_bytes = place + 1, 0
         if afters:
+            context.encoded_count += len(afters)
             context.effects.append(self.effect_kind(cause, befores, afters, tallies or ()))
 
     cdef bint are_alike(self, one, other) except -1:
-        cdef _Places at = self.at
         return (
-            field(one, at.status) == field(other, at.status) and field(one, at.priority) == field(other, at.priority)
-            and field(one, at.lane) == field(other, at.lane) and field(one, at.queue) == field(other, at.queue)
-            and field(one, at.tenant) == field(other, at.tenant)
+            same(field(one, "status"), field(other, "status")) and same(field(one, "priority"), field(other, "priority"))
+            and same(field(one, "lane"), field(other, "lane")) and same(field(one, "queue"), field(other, "queue"))
+            and same(field(one, "tenant"), field(other, "tenant"))
         )
 
 
@@ -578,11 +546,13 @@ def found_in(taken, dict pages not None, int group_count, kind):
         for place in range(size_of(<bytes?>records) // TIMER_BYTES):
             memcpy(&record, PyBytes_AS_STRING(records) + place * TIMER_BYTES, TIMER_BYTES)
             page = pages.get(record.serial)
-            if page is None or <int64_t>(state := page.state).fire_at_ms != record.at_ms or state.lane != lane:
+            state = None if page is None else field(page, "state")
+            if state is None or <int64_t>field(state, "fire_at_ms") != record.at_ms or not same(field(state, "lane"), lane):
                 stale += 1
                 continue
-            found = kind(state.job_id, record.version, lane, PyBytes_FromStringAndSize(<const char*>&record, TIMER_BYTES), page.row)
-            (<list>by_group.setdefault(group_of_serial(record.serial, group_count), []) if state.run is None else runs).append(found)
+            packed = PyBytes_FromStringAndSize(<const char*>&record, TIMER_BYTES)
+            among = by_group.setdefault(group_of_serial(record.serial, group_count), []) if field(state, "run") is None else runs
+            (<list>among).append(kind(field(state, "job_id"), record.version, lane, packed, field(page, "row")))
     return by_group, runs, stale
 
 
@@ -602,7 +572,7 @@ def hand_over(list founds not None, tuple states not None, int rank, decode_spec
         if state is None:
             dropped += 1
             continue
-        row = <bytes?>founds[place].row
+        row = <bytes?>field(founds[place], "row")
         size = PyBytes_GET_SIZE(row)
         at = new_bytes(row)
         if size < JOB_HEADER_BYTES or at[0] != 1:
@@ -617,9 +587,9 @@ def hand_over(list founds not None, tuple states not None, int rank, decode_spec
             spec = decode_spec(spec_bytes)
         start += spec_size
         # rank (7 bits), lane, priority (2), fire_at (48); then as they were made.
-        order_key = (<int64_t>rank << 3 | <int64_t>state.lane << 2 | <int64_t>state.priority) << 48 | <int64_t>state.fire_at_ms
-        order.append((order_key, state.serial))
-        handed.append(tuple.__new__(kind, (state, spec, PyBytes_FromStringAndSize(<const char*>(at + start), size - start))))
+        order_key = <int64_t>rank << 3 | <int64_t>field(state, "lane") << 2 | <int64_t>field(state, "priority")
+        order.append((order_key << 48 | <int64_t>field(state, "fire_at_ms"), field(state, "serial")))
+        handed.append(kind(state, spec, PyBytes_FromStringAndSize(<const char*>(at + start), size - start)))
     return dropped
 
 
@@ -630,6 +600,10 @@ cdef enum:
     COMPLETE_BYTES = 64
 
 cdef int64_t NEVER_MS = 9223372036854775807
+
+
+def with_groups(commands not None, int group_count):
+    return [(partition_of(id_of(<bytes?>field(command, "job_id"))) * group_count // PARTITIONS, command) for command in commands]
 
 
 def by_group(commands not None, create_kind, complete_kind):
@@ -643,11 +617,11 @@ def by_group(commands not None, create_kind, complete_kind):
         kind = type(command)
         due_from_ms = NEVER_MS
         if kind is create_kind:
-            size = CREATE_BYTES + PyBytes_GET_SIZE(<bytes?>command.payload) + PyBytes_GET_SIZE(<bytes?>command.spec)
-            if <int64_t>command.delay_ms <= 0:
-                due_from_ms = command.run_at_ms
+            size = CREATE_BYTES + PyBytes_GET_SIZE(<bytes?>field(command, "payload")) + PyBytes_GET_SIZE(<bytes?>field(command, "spec"))
+            if <int64_t>field(command, "delay_ms") <= 0:
+                due_from_ms = field(command, "run_at_ms")
         elif kind is complete_kind:
-            size = COMPLETE_BYTES + PyBytes_GET_SIZE(<bytes?>command.error) + PyBytes_GET_SIZE(<bytes?>command.result)
+            size = COMPLETE_BYTES + PyBytes_GET_SIZE(<bytes?>field(command, "error")) + PyBytes_GET_SIZE(<bytes?>field(command, "result"))
         else:
             return None
         of_group = <list>groups.get(group)

@@ -115,6 +115,12 @@ def logs_as_they_were() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
+def jobs_in_all_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A test's few jobs would share one group, and what brings several together would go untried. Real processes keep their ways."""
+    monkeypatch.setattr("wheelsched.core.ids.Neighbours.MOST", 1)
+
+
+@pytest.fixture(autouse=True)
 def no_blocking_on_the_loop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """A sleep or an fsync on an event loop's thread fails the test: what waits must be awaited or run on a thread."""
     if request.node.get_closest_marker("blocking_allowed"):

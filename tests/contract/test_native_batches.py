@@ -122,7 +122,7 @@ def test_drafts_with_keys_and_without() -> None:
         "an error",
         ("x", 2, -1, 9, b"3", spec),
     ]
-    native.draft_many(items, b"a" * 16 + b"b" * 16, "acme", 60_000, 7, Create, Draft, keyed_job_id, digest)
+    native.draft_many(items, [b"a" * 16, b"b" * 16], "acme", 60_000, 7, Create, Draft, keyed_job_id, digest)
     assert items == [
         Draft(Create(b"a" * 16, "acme", "mail", 1, -1, 0, 0, 60_000, spec.row, b"1", b"", 7), spec),
         Draft(Create(keyed_job_id("acme", "key"), "acme", "mail", 0, 5, 0, 0, 60_000, spec.row, b"2", digest(b"{}"), 8), spec),

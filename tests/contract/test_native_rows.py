@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from tests.harness.checks import check_audit
 from tests.harness.node import open_test_node
 from wheelsched._native import compiled
-from wheelsched.core.ids import order_at
+from wheelsched.core.ids import group_of, order_at
 from wheelsched.dispatch import found as finding
 from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.dispatch.found import ClaimedJob, Found
@@ -44,8 +44,8 @@ from wheelsched.model.rows import (
     JobState,
     decode_spec,
     decode_state,
-    encode_body,
     encode_job,
+    encode_row,
     encode_spec,
     timer_word,
 )
@@ -151,7 +151,7 @@ class Group:
         """Everything that came of it."""
         book = self.applier.book
         states = {job_id: page.state for job_id, page in book.pages.items()}
-        before = {job_id: encode_body(state) for job_id, state in states.items()}
+        before = {job_id: encode_row(state) for job_id, state in states.items()}
         self._effects.clear()
         told = Told()
         index = self.log.last_index(GROUP) + 1
@@ -162,7 +162,7 @@ class Group:
             if self._one_by_one:
                 patch.setattr(streaks, "STREAKS", None)
             self.applier.apply(ToApply(self.member, index, 1, entry, (told,)))
-        assert before == {job_id: encode_body(state) for job_id, state in states.items()}, "a state that others hold was written to"
+        assert before == {job_id: encode_row(state) for job_id, state in states.items()}, "a state that others hold was written to"
         book.check(self.store, lambda _job_id: GROUP)
         if not self._keeps_book:
             book.clear()
@@ -362,6 +362,12 @@ def test_from_ready_records_to_jobs_handed_over(made: list[JobState], rank: int,
             return dropped, handed, order
 
         assert run(native.hand_over) == run(hand_over)
+
+
+@given(job_id=st.binary(min_size=16, max_size=16), group_count=st.sampled_from([1, 8, 128]))
+def test_the_groups_of_commands_of_any_kind(job_id: bytes, group_count: int) -> None:
+    commands = [Cancel(job_id, "acme"), a_create(job_id[0]), Complete(job_id, 1, 1, 2, 0)]
+    assert native.with_groups(commands, group_count) == [(group_of(command.job_id, group_count), command) for command in commands]
 
 
 def test_what_is_no_job_id_or_row_is_refused() -> None:

@@ -99,7 +99,7 @@ def test_the_model_sees_a_lost_job_and_a_job_run_early() -> None:
             simulation.node.clock.step_wall(ms=-60_000)
             for job in simulation.jobs.values():
                 job.wall_max_ms = 0
-            simulation.learn_claim(claimed._replace(state=replace(claimed.state, lease_expires_at_ms=1)), ("a",))
+            simulation.learn_claim(replace(claimed, state=replace(claimed.state, lease_expires_at_ms=1)), ("a",))
         await simulation.node.crash()
 
     asyncio.run(early())

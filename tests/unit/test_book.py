@@ -13,8 +13,9 @@ from wheelsched.core.invariants import InvariantBroken
 from wheelsched.dispatch.found import find
 from wheelsched.engine import book
 from wheelsched.model import keys
-from wheelsched.model.commands import COMMAND_VERSION, Claim, EntryPayload, Fire, decode_entry, encode_entry
+from wheelsched.model.commands import COMMAND_VERSION, Claim, Complete, EntryPayload, Fire, decode_entry, encode_entry
 from wheelsched.model.rows import TIMER
+from wheelsched.model.states import Outcome
 from wheelsched.raft import EntryKind, HardState, make_entry
 from wheelsched.replica.applying import Applier, Member, ToApply
 from wheelsched.store.memory import MemoryStore
@@ -55,6 +56,14 @@ def test_any_story_leaves_the_book_as_the_store_has_it(seed: int) -> None:
                 reading.apply(decode_entry(payload))
                 reading.applier.book.clear()
             assert keeping.rows() == reading.rows()
+
+
+def test_a_job_that_has_ended_is_not_read_in_again_by_the_same_entry() -> None:
+    group = Group()
+    group.apply(EntryPayload(COMMAND_VERSION, NOW_MS, [a_create(), Fire(NOW_MS), Claim([(an_id(), 0)], 60_000, "w")]))
+    ends = [Complete(an_id(), 1, 1, int(outcome), 0) for outcome in (Outcome.SUCCEEDED, Outcome.FATAL_FAILURE)]
+    group.apply(EntryPayload(COMMAND_VERSION, NOW_MS, [*ends]))
+    assert len(group.rows()[keys.DONE]) == 1
 
 
 def test_the_check_finds_what_does_not_agree() -> None:

@@ -64,6 +64,17 @@ async def test_a_batch_is_cut_into_entries_and_answered_in_its_order() -> None:
         assert waiting(replicas) == (0, 0, [0, 0])
 
 
+async def test_what_keeps_coming_shares_an_entry_but_not_for_ever() -> None:
+    async with ReplicaCluster(1) as cluster:
+        replicas, before = cluster.replicas, cluster.replicas.entry_count
+        cut = []
+        for number in range(0, 90, 3):
+            replicas.propose_many([(GROUP, a_create(number + more)) for more in range(3)])
+            await asyncio.sleep(0)
+            cut.append(replicas.entry_count - before)
+        assert not cut[5] and cut[-1]
+
+
 async def test_large_payloads_part_a_batch_and_one_too_large_for_an_entry_has_one_of_its_own() -> None:
     async with ReplicaCluster(1) as cluster:
         replicas = cluster.replicas

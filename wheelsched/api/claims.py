@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -104,9 +104,9 @@ def _are_independent(node: Node, tenant: str, queues: Sequence[str], jobs_max: i
     return True
 
 
-async def _claim_beside(node: Node, claim: Claim, completing: Awaitable[bytes]) -> tuple[list[ClaimedJob], bytes]:
+async def _claim_beside(node: Node, claim: Claim, completing: Coroutine[None, None, bytes]) -> tuple[list[ClaimedJob], bytes]:
     """Both share an fsync, so a busy worker waits for the disk once a job."""
-    results = asyncio.ensure_future(completing)
+    results = asyncio.Task(completing)
     jobs: list[ClaimedJob] = []
     try:
         with suppress(Unavailable):

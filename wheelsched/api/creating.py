@@ -149,7 +149,8 @@ async def _scanned(node: Node, request: Request) -> list[Draft | WheelschedError
     if request.traceparent:
         _trace(items, request.traceparent)
     order = request.front.orders.take(len(items))
-    odd = [(place, item) for place, item in enumerate(items) if len(item) == 2]
+    sizes = [*map(len, items)]
+    odd = [(place, item) for place, item in enumerate(items) if len(item) == 2] if 2 in sizes else []
     for count, (place, (body, key)) in enumerate(odd):
         if count % _ITEMS_AT_ONCE == _ITEMS_AT_ONCE - 1:
             await asyncio.sleep(0)
@@ -159,7 +160,7 @@ async def _scanned(node: Node, request: Request) -> list[Draft | WheelschedError
         elif key and isinstance(draft, Draft) and not request.traceparent:
             _keep_spec(key, draft.spec)
     await _check_blobs(node, request, items, [place for place, _ in odd])
-    new_ids = ids.new_job_ids(sum(type(item) is tuple and len(item) == 6 for item in items), now_ms, node.rng)
+    new_ids = node.new_job_ids(request.tenant, sizes.count(6))
     BATCHES.draft_many(items, new_ids, request.tenant, spread_ms, order, Create, Draft, ids.keyed_job_id, digest)
     return items
 
@@ -255,7 +256,7 @@ def _new_draft(
     queue, priority, run_at_ms, delay_ms, payload, spec = item
     check_queues(request, queue, spec.row)
     tenant = request.tenant
-    job_id = ids.keyed_job_id(tenant, key) if key else node.new_job_id()
+    job_id = ids.keyed_job_id(tenant, key) if key else node.new_job_ids(tenant, 1)[0]
     command = Create(
         job_id,
         tenant,

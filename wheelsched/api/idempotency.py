@@ -37,6 +37,6 @@ def fingerprint(body: bytes) -> bytes:
 
 def digest(form: bytes) -> bytes:
     """The fingerprint of a body in canonical form."""
-    if form.find(b'"payload_ref"') >= 0:  # `in` first fails to take it for a number, which costs as much as the hash
+    if form.find(b"blob_") >= 0:  # with `in`, or a longer word, the search costs as much as the hash
         form = _UPLOADED_AT.sub(b"", form)
     return hashlib.sha256(form).digest()[:16]  # which processors do by themselves

@@ -1,6 +1,6 @@
 """Job ids, partitions, groups and lease tokens.
 
-A job id is 16 bytes. Its low 10 bits are the partition, always hashed or random, so that load spreads whatever clients do.
+A job id is 16 bytes. Its low 10 bits are the partition, hashed, random or taken in turn, so that load spreads whatever clients do.
 A group is a run of neighbouring partitions and the unit of ownership. Text form: a prefix and lower-case hexadecimal, URL-safe and of
 fixed length (base32 would be six letters shorter and, written in Python, fifteen times as slow: every answer writes several).
 """
@@ -11,6 +11,7 @@ import hashlib
 import struct
 
 from wheelsched.core.clock import Clock, Rng
+from wheelsched.core.limits import ENTRY_COMMANDS_MAX
 
 ID_BYTES = 16
 PARTITION_COUNT = 1024
@@ -20,6 +21,7 @@ _TOKEN = struct.Struct(">16sIQ")
 _JOB, _ATTEMPT, _SCHEDULE = "job_", "att_", "sch_"
 _KEYED = hashlib.blake2b(digest_size=ID_BYTES, person=b"ws-idem-key")
 _PARTITION_MASK = PARTITION_COUNT - 1
+_STRIDE = 633  # the golden section of all partitions: even a few steps fall evenly into the groups
 _ORDER_MS_MAX = (1 << 44) - 1  # the year 2527
 
 
@@ -28,11 +30,26 @@ def new_job_id(now_ms: int, rng: Rng) -> bytes:
     return ((now_ms & 0xFFFF_FFFF_FFFF) << 80 | rng.getrandbits(80)).to_bytes(ID_BYTES, "big")
 
 
-def new_job_ids(count: int, now_ms: int, rng: Rng) -> bytes:
-    """`count` of those, one after the other, with one draw."""
-    moment = (now_ms & 0xFFFF_FFFF_FFFF).to_bytes(6, "big")
-    chance = rng.getrandbits(80 * count).to_bytes(10 * count, "big") if count else b""
-    return b"".join([moment + chance[start : start + 10] for start in range(0, 10 * count, 10)])
+class Neighbours:
+    """Such ids for jobs that are made together: they share a partition, and so one entry of one log when they are made, and mostly
+    when they are claimed and end. An entry costs as much as ten jobs in it. Kafka's producers do the same (KIP-480)."""
+
+    MOST = ENTRY_COMMANDS_MAX
+
+    def __init__(self, rng: Rng) -> None:
+        self._rng = rng
+        self._left = self._partition = self._round = 0
+
+    def take(self, count: int, now_ms: int, round_number: int) -> list[bytes]:
+        """Together are those of one `round_number`, `MOST` at most."""
+        if count > (most := self.MOST):
+            return [job_id for left in range(count, 0, -most) for job_id in self.take(min(left, most), now_ms, round_number)]
+        if count > self._left or (count and round_number != self._round):
+            self._left, self._round, self._partition = most, round_number, (self._partition + _STRIDE) & _PARTITION_MASK
+        self._left -= count
+        moment, partition = (now_ms & 0xFFFF_FFFF_FFFF).to_bytes(6), self._partition.to_bytes(2)
+        chances = struct.unpack(count * "8s", self._rng.getrandbits(64 * count).to_bytes(8 * count))
+        return [moment + chance + partition for chance in chances]
 
 
 def keyed_job_id(tenant: str, key: str) -> bytes:

@@ -91,6 +91,7 @@ class Claims:
     def __init__(
         self, store: Store, replicas: RaftReplicas, group_count: int, caps: Caps, on_started: Callable[[QueueMemory, list[JobState]], None]
     ) -> None:
+        self._loop = asyncio.get_running_loop()
         self._store = store
         self._replicas = replicas
         self._group_count = group_count
@@ -134,7 +135,7 @@ class Claims:
         self, queues: Sequence[QueueMemory], *, jobs_max: int, lease_ms: int | None, wait_ms: int, worker: str
     ) -> list[ClaimedJob]:
         """Up to `jobs_max` jobs, in order of preference of the queues; waits up to `wait_ms` for the first."""
-        deadline = asyncio.get_running_loop().time() + wait_ms / 1000
+        deadline = self._loop.time() + wait_ms / 1000
         while True:
             reserved = self._reserve(queues, jobs_max)
             if not reserved:
@@ -167,14 +168,13 @@ class Claims:
     async def _wait(
         self, queues: Sequence[QueueMemory], jobs_max: int, lease_ms: int | None, worker: str, deadline: float
     ) -> tuple[QueueMemory, Taken] | list[ClaimedJob] | None:
-        loop = asyncio.get_running_loop()
-        if deadline <= loop.time():
+        if deadline <= self._loop.time():
             return None
         waiter = Waiter(queues, jobs_max, lease_ms, worker)
         self.waiter_count += 1
         for queue in queues:
             self.arm_rate(queue)
-        handle = loop.call_at(deadline, self._time_out, waiter)
+        handle = self._loop.call_at(deadline, self._time_out, waiter)
         if self.elsewhere is not None:
             self.elsewhere.on_wait(waiter)
         try:
@@ -262,7 +262,7 @@ class Claims:
         """`serve`, when this turn of the loop is over: jobs of one instant become ready group by group, and who waits for one is to get
         the first of all."""
         if not self._fresh:
-            asyncio.get_running_loop().call_soon(self._serve_fresh)
+            self._loop.call_soon(self._serve_fresh)
         self._fresh[queue] = None
 
     def _serve_fresh(self) -> None:
@@ -317,7 +317,7 @@ class Claims:
         wait_ms = queue.rate_wait_ms()
         if wait_ms is None or queue in self._rate_timers or not (queue.ready_count or queue.callback_count):
             return
-        self._rate_timers[queue] = asyncio.get_running_loop().call_later(wait_ms / 1000, self._rate_allows, queue)
+        self._rate_timers[queue] = self._loop.call_later(wait_ms / 1000, self._rate_allows, queue)
 
     def _rate_allows(self, queue: QueueMemory) -> None:
         self._rate_timers.pop(queue, None)
@@ -443,11 +443,11 @@ class Claims:
         self._end_reservations(parts)
         handed: list[ClaimedJob] = []
         order: list[tuple[int, int]] = []
-        preference: dict[QueueMemory, int] = {}
+        started: dict[QueueMemory, list[JobState]] = {}  # in order of preference, as the parts are
         for part, reply in zip(parts, replies, strict=True):
             queue, of_group = part.queue, part.found
-            rank = preference.setdefault(queue, len(preference))
-            dropped = hand_over(of_group, reply.states, rank, decode_spec, ClaimedJob, handed, order)
+            started.setdefault(queue, []).extend(filter(None, reply.states))
+            dropped = hand_over(of_group, reply.states, len(started), decode_spec, ClaimedJob, handed, order)
             for _ in range(dropped):
                 queue.drop_reserved()  # the job moved on between becoming ready and its claim
             # Not with the effect of the claim: whoever leads no more at that instant, be it for a moment, hears of none. So for part of
@@ -455,8 +455,9 @@ class Claims:
             queue.reserved -= len(of_group) - dropped
             if queue.has_callbacks:
                 self._note_calls(of_group, reply.states)
-            self._on_started(queue, [*filter(None, reply.states)])
-        return [handed[place] for place in sorted(range(len(handed)), key=order.__getitem__)]
+        for queue, states in started.items():
+            self._on_started(queue, states)
+        return handed if len(handed) < 2 else [handed[place] for place in sorted(range(len(handed)), key=order.__getitem__)]
 
     def _note_calls(self, founds: Sequence[Found], states: Sequence[JobState | None]) -> None:
         assert self.calls is not None

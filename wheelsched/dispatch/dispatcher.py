@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from bisect import insort
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import TypeVar
 
 from wheelsched._native import compiled
 from wheelsched.core.clock import Clock, Rng
@@ -68,6 +69,7 @@ from wheelsched.store.heads import RangeHeads
 from wheelsched.store.scanning import scan_rows
 from wheelsched.timers import split_by_queue
 
+T = TypeVar("T")
 Ready = tuple[list[tuple[JobState, QueueMemory]], list[tuple[JobState, QueueMemory]]]  # by lane
 
 # Looked up once, for every command passes here: an enum member costs 0.1 us a time.
@@ -415,10 +417,7 @@ class Dispatcher:
             self.leases.grant_many(change.afters)
             return
         self.leases.end_many(change.befores)
-        pairs = zip(change.befores, change.afters, strict=True)
-        for ran_ms, count in Counter(
-            [after.updated_at_ms - before.started_at_ms for before, after in pairs if after.tenant != SYSTEM]
-        ).items():
+        for ran_ms, count in _counted([after.finished_at_ms - after.started_at_ms for after in change.afters if after.tenant != SYSTEM]):
             self._metrics.attempts[_SUCCEEDED] += count
             self._metrics.run_duration.observe_many(max(ran_ms, 0) / 1000, count)
 
@@ -608,8 +607,8 @@ class Dispatcher:
         hour = self.queues.hours[queue.tenant]
         hour.add("started", states[0].started_at_ms, len(states))
         queue.activity.starts.add(states[0].started_at_ms, len(states))
-        starts = Counter([(state.lane, state.started_at_ms, state.fire_at_ms) for state in states if state.attempt == 1])
-        for (lane, started_at_ms, fire_at_ms), count in starts.items():
+        starts = _counted([(state.lane, state.started_at_ms, state.fire_at_ms) for state in states if state.attempt == 1])
+        for (lane, started_at_ms, fire_at_ms), count in starts:
             late_ms = max(started_at_ms - fire_at_ms, 0)
             if queue.tenant != SYSTEM:
                 self._metrics.lateness.observe(lane, late_ms / 1000, count)
@@ -686,3 +685,8 @@ class Dispatcher:
         await self._replicas.wait_idle()
         while await self._refill_once():
             pass
+
+
+def _counted(values: list[T]) -> Iterable[tuple[T, int]]:
+    """Each with how often it is there. Mostly all are alike, and a `Counter` costs 3 us before it has counted anything."""
+    return ((values[0], len(values)),) if values and values.count(values[0]) == len(values) else Counter(values).items()

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -18,7 +18,7 @@ from wheelsched.model.rows import TIMER, JobSpec, JobState, split_job
 from wheelsched.store import Store
 
 
-class ClaimedJob(NamedTuple):
+class ClaimedJob(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A leased job on its way to a worker."""
 
     state: JobState

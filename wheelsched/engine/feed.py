@@ -46,16 +46,11 @@ def write_events(context: Context) -> None:
     if not states:
         return
     if len(tenants) == 1:
-        told = _array_of(context.encoded) if len(context.encoded) == len(states) > 1 else states
+        told: Any = msgspec.Raw(_array_head(len(states)) + context.encoded) if context.encoded_count == len(states) > 1 else states
         _append(context, states[0].tenant, FeedRow(told, records), len(states))
         return
     for tenant, row in _by_tenant(states, records).items():
         _append(context, tenant, row, len(row.states))
-
-
-def _array_of(encoded: list[bytes]) -> Any:
-    """What is encoded as the list of these would be."""
-    return msgspec.Raw(b"".join([_array_head(len(encoded)), *encoded]))
 
 
 @lru_cache(maxsize=1_024)

@@ -95,13 +95,14 @@ class GroupMachine:
         invariant(entry.version == COMMAND_VERSION, "entry_version_known", version=entry.version)
         context = Context(self._group, state, txn, entry.stamp_ms, _run_ended)
         commands = entry.commands
-        if unread := _unread(commands, txn.book.pages):
-            txn.read_ahead(unread)
         replies: list[Reply] = []
-        while len(replies) < len(commands):
-            start = len(replies)
+        is_read = False
+        while (start := len(replies)) < len(commands):
             if made := streaks.apply_streak(context, commands, start):
                 replies += made
+            elif not is_read:  # the book has all that most entries need
+                is_read = True
+                txn.read_ahead(_unread(commands[start:], txn.book.pages))
             else:
                 command = commands[start]
                 replies.append(_HANDLERS[type(command)](context, command))
@@ -125,10 +126,11 @@ def _unread(commands: Sequence[Any], pages: Container[bytes]) -> list[bytes]:
     for command in commands:
         kind = type(command)
         if kind is c.Create:
-            if command.fingerprint:
+            if command.fingerprint and command.job_id not in pages:
                 ids.append(command.job_id)
         elif kind in _OF_ONE_JOB:
-            ids.append(command.job_id)
+            if command.job_id not in pages:
+                ids.append(command.job_id)
         elif kind is c.Claim or kind is c.Fire:
-            ids += [job_id for job_id, _ in (command.jobs if kind is c.Claim else command.held)]
-    return [job_id for job_id in ids if job_id not in pages]
+            ids += [job_id for job_id, _ in (command.jobs if kind is c.Claim else command.held) if job_id not in pages]
+    return ids

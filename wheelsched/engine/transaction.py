@@ -64,8 +64,12 @@ class Transaction:
         self.ranges: list[tuple[str, bytes, bytes]] = []
 
     def read_ahead(self, job_ids: Sequence[bytes]) -> None:
-        """Bring these jobs into the book by two reads instead of two each; before anything is written."""
-        prefix = keys.group_prefix(self.group)
+        """Bring these jobs into the book by two reads instead of two each; before anything but a streak has written."""
+        if not job_ids:
+            return
+        prefix, own = keys.group_prefix(self.group), self.writes[keys.STATE]
+        if own:
+            job_ids = [job_id for job_id in job_ids if prefix + job_id not in own]
         rows = self._reader.multiget(keys.STATE, [prefix + job_id for job_id in job_ids])
         self.absent.update(job_ids)
         if not any(rows):

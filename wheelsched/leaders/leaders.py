@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from itertools import islice
+from operator import itemgetter
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -398,6 +399,7 @@ _UNKNOWN: Final = Answer(None, OutcomeUnknown.code, "no node answered in time; i
 _MAYBE: Final = Answer(None, NOT_LEADER, "not answered")
 NO_LEADER: Final = "no node leads the job's group at the moment; try again in a second"
 _NO_LEADER: Final = Answer(None, NOT_LEADER, NO_LEADER)
+_command_of: Final = itemgetter(1)
 _NEW_WORK: Final = frozenset({Create, CreateFlow, PutSchedule})
 
 
@@ -424,7 +426,7 @@ def _refused(answer: Answer) -> Reply:
 
 def _is_urgent(pairs: Sequence[tuple[int, AnyCommand]]) -> bool:
     """Whether it is taken beyond the bound for new work."""
-    return _NEW_WORK.isdisjoint([type(command) for _, command in pairs])
+    return _NEW_WORK.isdisjoint(map(type, map(_command_of, pairs)))
 
 
 def _is_safe(command: AnyCommand) -> bool:

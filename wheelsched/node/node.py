@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from wheelsched import __version__
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import Unavailable
-from wheelsched.core.ids import group_of, new_job_id
+from wheelsched.core.ids import Neighbours, new_job_id
 from wheelsched.core.settings import LimitSettings, Settings
 from wheelsched.cron import ZoneData
 from wheelsched.insight.overview import HELD
@@ -30,6 +30,7 @@ from wheelsched.model.commands import AnyCommand, ReleaseHold, Reply
 from wheelsched.node.fitness import stay_fit, watch_disk
 from wheelsched.node.parts import Network, Parts
 from wheelsched.replica import RaftReplicas
+from wheelsched.replica.batches import with_groups
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.store import Store
 from wheelsched.work.views import Readiness
@@ -65,6 +66,7 @@ class Node(Parts):
             settings, self.replicas, (*range(self.group_count), keys.META_GROUP), clock, release=__version__, health=self.health
         )
         self._draining = False
+        self._neighbours = Neighbours(rng)
         self._stop = asyncio.Event()
         self.removed = ""  # why the node is no member any more, and ended by itself
         self.started_at_s = time.time()
@@ -169,6 +171,14 @@ class Node(Parts):
     def new_job_id(self) -> bytes:
         return new_job_id(self.clock.wall_ms(), self.rng)
 
+    def new_job_ids(self, tenant: str, count: int) -> list[bytes]:
+        """For jobs that a caller makes without keys. Spread one by one where something counts on that: other nodes, which are to have
+        their part of any batch, and `max_due_per_minute`, of which each group has its part."""
+        now_ms = self.clock.wall_ms()
+        if self.replicas.groups_share_fate and not self.quotas.has_minute_max(tenant):
+            return self._neighbours.take(count, now_ms, self.replicas.entry_count)
+        return [new_job_id(now_ms, self.rng) for _ in range(count)]
+
     def check_admission(self, *, new_jobs: bool = True) -> None:
         """Raise `Unavailable` where a call cannot be taken now: draining, not ready, loop lagging. The disk being low refuses only what
         makes `new_jobs`: claiming and ending the jobs there are is what frees it."""
@@ -190,8 +200,7 @@ class Node(Parts):
     async def propose_many(self, commands: Sequence[AnyCommand]) -> list[Reply]:
         """The same for many, in order, with one wait."""
         self.queues.note_all(commands)
-        group_count = self.group_count
-        return await self.leaders.propose([(group_of(command.job_id, group_count), command) for command in commands])  # type: ignore[union-attr]  # of one job
+        return await self.leaders.propose(with_groups(commands, self.group_count))
 
     async def release_hold(self, author: Author = NOBODY) -> bool:
         """Let a cluster that was restored on hold dispatch from now on; False where it was not on hold."""

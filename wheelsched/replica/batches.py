@@ -6,10 +6,19 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from wheelsched._native import compiled
+from wheelsched.core.ids import group_of
 
 _ROWS: Final = compiled("rows")
 
 Groups = dict[int, tuple[list[Any], list[int], int, int]]
+
+
+def with_groups(commands: Sequence[Any], group_count: int) -> list[tuple[int, Any]]:
+    """(group, command) of each; they name a job."""
+    if _ROWS is None:
+        return [(group_of(command.job_id, group_count), command) for command in commands]
+    pairs: list[tuple[int, Any]] = _ROWS.with_groups(commands, group_count)
+    return pairs
 
 
 def by_group(commands: Sequence[tuple[int, Any]], create_kind: type[Any], complete_kind: type[Any]) -> Groups | None:

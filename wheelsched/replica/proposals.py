@@ -52,10 +52,13 @@ class Batch:
             self.future.set_result(self.replies)  # type: ignore[arg-type]  # none is missing
 
     def settle_many(self, positions: Sequence[int], replies: Sequence[Reply]) -> None:
-        """`settle` for each of these."""
+        """`settle` for each of these; the positions ascend."""
         own = self.replies
-        for position, reply in zip(positions, replies, strict=True):
-            own[position] = reply
+        if positions[-1] - positions[0] + 1 == len(replies):
+            own[positions[0] : positions[-1] + 1] = replies
+        else:
+            for position, reply in zip(positions, replies, strict=True):
+                own[position] = reply
         self.missing -= len(positions)
         if not self.missing and not self.future.done():
             self.future.set_result(own)  # type: ignore[arg-type]  # none is missing

@@ -149,6 +149,9 @@ class Quotas:
             detail = f"tenant {tenant} may create {row.creates_per_s} jobs a second (creates_per_s), and has just created {used}"
             raise QuotaExceeded(detail, quota="creates_per_s", retry_after_s=wait_s)
 
+    def has_minute_max(self, tenant: str) -> bool:
+        return (row := self._limits_of(tenant)) is not None and row.max_due_per_minute >= 0
+
     def with_minute_max(self, tenant: str, creates: list[Create]) -> list[Create]:
         """The commands with their group's part of `max_due_per_minute`: a tenth more than an even one, for chance is uneven."""
         row = self._limits_of(tenant)

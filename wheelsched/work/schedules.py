@@ -118,7 +118,7 @@ class Schedules:
         return Preview(tuple(runs), local, advice)
 
     def _crowd(self, definition: Definition, at_ms: int) -> tuple[str, ...]:
-        """A warning where the next run joins many others; estimated from one group, which holds a fair sample of all."""
+        """A warning where the next run joins many others; estimated from one group, which has its part of all, give or take an entry."""
         at_ms += definition.offset_ms
         group = self._group(definition.tenant, definition.name)
         place = (group, at_ms // MINUTE_MS)
