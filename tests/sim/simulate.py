@@ -64,6 +64,7 @@ from wheelsched.core.errors import InvalidRequest, JobNotScheduled, NotFound, Ou
 from wheelsched.core.ids import format_job_id, group_of, keyed_job_id, parse_job_id
 from wheelsched.core.instants import format_instant, parse_instant
 from wheelsched.dispatch.found import ClaimedJob
+from wheelsched.dispatch.timers import LANE_OF_RANK
 from wheelsched.model import keys
 from wheelsched.model.commands import Create, Release
 from wheelsched.model.effects import Effect, JobsChanged
@@ -1394,8 +1395,9 @@ class Simulation(Watcher):
                         continue
                     elif due_at_ms(state) < loaded_ms and not (state.run is not None and state.run.phase == Phase.BUFFERED and state.held):
                         wanted[due_at_ms(state), state.serial, state.version] += 1
-                wheel = timers._wheels.wheel(lane * self.profile.group_count + group)
-                records = wheel.advance(max(loaded_ms, wheel.hand_ms) + 100 * 86_400_000, 1 << 20)
+                ranks = [rank for rank, of_lane in enumerate(LANE_OF_RANK) if of_lane == lane]
+                wheels = [timers._wheels.wheel(rank * self.profile.group_count + group) for rank in ranks]
+                records = b"".join(wheel.advance(max(loaded_ms, wheel.hand_ms) + 100 * 86_400_000, 1 << 20) for wheel in wheels)
                 held = Counter(TIMER.unpack_from(records, at)[:3] for at in range(0, len(records), TIMER.size))
                 ensure(
                     held == wanted,

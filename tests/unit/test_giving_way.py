@@ -30,6 +30,18 @@ async def test_long_work_gives_way_to_jobs(monkeypatch: pytest.MonkeyPatch, due_
             assert node.clock.mono_ms() - began_ms == pytest.approx(wait_ms, abs=2)
 
 
+async def test_but_not_to_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    in_memory(monkeypatch)
+    async with cluster_of("n1") as cluster:
+        node = cluster.nodes["n1"]
+        await call(node, "POST", "/v1/jobs", {"queue": "mail"})
+        await asyncio.sleep(1.2)
+        (job,) = (await call(node, "POST", "/v1/queues/mail:claim", {}))["jobs"]
+        await call(node, "POST", f"/v1/attempts/{job['lease_token']}:complete", {"outcome": "retryable_failure", "retry_after_s": 0.008})
+        await node.dispatcher.firing.give_way()
+        assert (await call(node, "GET", f"/v1/jobs/{job['job_id']}"))["status"] == "RETRYING"
+
+
 @pytest.mark.parametrize(("queue_count", "is_kept"), [(250, False), (1_000, True)])
 async def test_the_overview_of_many_queues_is_kept_longer(monkeypatch: pytest.MonkeyPatch, queue_count: int, is_kept: bool) -> None:
     in_memory(monkeypatch)

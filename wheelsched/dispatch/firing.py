@@ -69,7 +69,6 @@ class Firing:
         self._flows: dict[int, deque[Special]] = {}  # the same of flows, which take turns
         self._lock = asyncio.Lock()
         self._next_ms = 0
-        self._found_at_ms = 0
         self._gives_way_ms = GIVE_WAY_MS
         self.on_hold = False
         self.waking = Waking(clock)
@@ -117,8 +116,8 @@ class Firing:
                 return
 
     async def give_way(self) -> None:
-        """Before a slice of long work: wait for jobs that would fall due during it, or are on their way. Such a job takes a dozen turns of
-        the loop to start, and would wait for a slice in each."""
+        """Before a slice of long work: wait for precise jobs that would fall due during it, or are on their way. One takes a dozen turns
+        of the loop to start, and would wait for a slice in each."""
         left_ms = 0 if isinstance(self._clock, VirtualClock) else self._gives_way_ms
         while (wait_ms := min(self._way_ms(), left_ms)) > 0:
             await asyncio.sleep(wait_ms / 1000)
@@ -126,8 +125,8 @@ class Firing:
         self._gives_way_ms = GIVE_WAY_MS if left_ms else GIVE_WAY_CROWDED_MS
 
     def _way_ms(self) -> int:
-        now_ms, next_ms = self._clock.wall_ms(), self._timers.next_deadline_ms()
-        at_ms = next_ms if next_ms is not None and next_ms <= now_ms + SLICE_MS else min(self._found_at_ms, now_ms)
+        now_ms, next_ms = self._clock.wall_ms(), self._timers.next_precise_ms()
+        at_ms = next_ms if next_ms is not None and next_ms <= now_ms + SLICE_MS else min(self._timers.precise_swept_ms, now_ms)
         return at_ms + WAY_MS - now_ms
 
     def lag_ms(self) -> int:
@@ -159,7 +158,6 @@ class Firing:
             self._swept_ms = now_ms
             found, more = self._timers.sweep(now_ms)
             for due in found:
-                self._found_at_ms = now_ms
                 if due.records:
                     self._put_aside(due.group, due.lane, due.records, now_ms)
                 if due.occurrences:

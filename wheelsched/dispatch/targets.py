@@ -390,7 +390,8 @@ class Targets:
         self._answered.clear()
         for target in self._find_oldest(SWEPT):
             target.returning = 0
-            self._touched[target] = None
+            if target not in self._behind[target.answers]:  # which are looked at in turn
+                self._touched[target] = None
         self._forget_unused()
 
     def _forget_unused(self) -> None:

@@ -1,4 +1,4 @@
-"""What waits: one wheel per group and lane, and a table for the timers that need more than their record holds.
+"""What waits: wheels for each group, and a table for the timers that need more than their record holds.
 
 A job's record leads to its row by (fire_at, serial). A retry is due at another time than its row's, and a held job
 must be fired by name: both are few, and have an entry in `special` keyed by the serial. The next occurrences of schedules are
@@ -17,7 +17,7 @@ from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, JobState, timer_word
 from wheelsched.model.schedules import Phase
 from wheelsched.model.states import Status, due_at_ms
-from wheelsched.timers import WheelSet
+from wheelsched.timers import TimingWheel, WheelSet
 
 # What one sweep may give at most; about 64 wheels share it, precise ones first.
 SWEEP_RECORDS_MAX = 32_768
@@ -27,6 +27,12 @@ _NEXT, _BUFFERED = int(Phase.NEXT), int(Phase.BUFFERED)
 _WORD_AT = 20
 _KINDS = bytes(byte & 7 for byte in range(256))
 _RUNS_OF_KIND = re.compile(rb"(?s)(.)\1*")
+
+
+# A group has three wheels, swept in this order. Retries have one of their own so that it is known when the next job is due whose time
+# somebody chose: theirs is drawn by lot, and endpoints that are down make hundreds a second.
+_PRECISE, _RETRIES, _FLEXIBLE = range(3)
+LANE_OF_RANK = (0, 0, 1)
 
 
 class Special(NamedTuple):
@@ -61,7 +67,9 @@ class Timers:
 
     def __init__(self, group_count: int, now_ms: int) -> None:
         self._group_count = group_count
-        self._wheels = WheelSet(2 * group_count, now_ms)
+        self._wheels = WheelSet(len(LANE_OF_RANK) * group_count, now_ms)
+        self._precise = [self._wheels.wheel(group) for group in range(group_count)]
+        self.precise_swept_ms = 0  # when one of those was due last
         self._special: list[dict[int, Special]] = [{} for _ in range(group_count)]
         self._next: list[dict[int, Special]] = [{} for _ in range(group_count)]
         self.loaded_ms: list[list[int]] = [[0] * group_count, [0] * group_count]
@@ -95,9 +103,9 @@ class Timers:
         self._special[group].clear()
         self._next[group].clear()
         self.flows.clear_group(group)
-        for lane in (0, 1):
+        for rank, lane in enumerate(LANE_OF_RANK):
             self.loaded_ms[lane][group] = 0
-            wheel = self._wheels.wheel(lane * self._group_count + group)
+            wheel = self._wheels.wheel(rank * self._group_count + group)
             wheel.clear(wheel.hand_ms)
 
     @property
@@ -130,12 +138,16 @@ class Timers:
                 queue.retrying[state.priority] += 1
             if state.held and run is not None and run.phase == _BUFFERED:
                 return  # what it waits for is no instant
-        wheel = self._wheels.wheel(state.lane * self._group_count + group)
+        wheel = self._wheel_of(group, state)
         wheel.add(due_ms, state.serial, state.version, timer_word(queue.number, state.priority, kind, state.callback))
 
     def add_records(self, group: int, lane: int, records: bytes) -> None:
         """Plain jobs' timers, packed, as the loader reads them."""
-        self._wheels.wheel(lane * self._group_count + group).add_batch(records)
+        self._wheels.wheel((_FLEXIBLE if lane else _PRECISE) * self._group_count + group).add_batch(records)
+
+    def _wheel_of(self, group: int, state: JobState) -> TimingWheel:
+        rank = _FLEXIBLE if state.lane else _RETRIES if state.status == Status.RETRYING else _PRECISE
+        return self._wheels.wheel(rank * self._group_count + group)
 
     def cancel(self, group: int, state: JobState) -> None:
         """Remove the timer that `add` set for this very state, if it did."""
@@ -147,7 +159,7 @@ class Timers:
             return
         if state.status == Status.RETRYING or state.held:
             self._forget_special(group, state.serial)
-        self._wheels.wheel(state.lane * self._group_count + group).cancel(due_ms, state.serial, state.version)
+        self._wheel_of(group, state).cancel(due_ms, state.serial, state.version)
 
     def on_named(self, group: int, state: JobState) -> None:
         """A held job was fired: its timer is out of the wheel, or it never had one."""
@@ -180,18 +192,25 @@ class Timers:
         deadline = self._wheels.next_deadline()
         return None if deadline < 0 else deadline
 
+    def next_precise_ms(self) -> int | None:
+        """The same without retries and flexible jobs."""
+        return min([deadline for wheel in self._precise if (deadline := wheel.next_deadline()) >= 0], default=None)
+
     def sweep(self, now_ms: int) -> tuple[list[Due], bool]:
         """Everything due by `now_ms` within the budget, and whether there is more."""
         # Special ones are looked up one by one, some 5 us each: a sweep of 32,768 of them held the loop for a third of a second.
         are_few = sum(map(len, self._special)) <= SWEEP_SPECIALS_MAX
         records_max = SWEEP_RECORDS_MAX if are_few else SWEEP_SPECIALS_MAX
-        found = [self._resolve(index, records) for index, records in self._wheels.sweep(now_ms, records_max)]
+        swept = self._wheels.sweep(now_ms, records_max)
+        if swept and swept[0][0] < self._group_count:
+            self.precise_swept_ms = now_ms
+        found = [self._resolve(index, records) for index, records in swept]
         return found, self._wheels.hand_ms < now_ms
 
     def _resolve(self, index: int, records: bytes) -> Due:
         """Turn records of retries into records of their rows, and set held jobs apart."""
-        lane, group = divmod(index, self._group_count)
-        table = self._special[group]
+        rank, group = divmod(index, self._group_count)
+        lane, table = LANE_OF_RANK[rank], self._special[group]
         if not table and not self._next[group]:
             return Due(group, lane, records, [], b"")
         plain: list[bytes] = []
