@@ -332,6 +332,7 @@ async def hanging(scale: float) -> list[Figure]:
         from_ms, stolen_before_s = now_ms() + 500, stolen_s()
         jobs = [a_job("fast", 0, run_at_ms=from_ms + 100 * (number + random.random())) for number in range(count)]
         await (await service.lines(tenant, 1))[0].ask(batch_request(map(fast[tenant].aimed, jobs)))
+        await asyncio.sleep(count / 10)  # asking whether they are done is a load of its own
         await wait_done(service, tenant, "fast")
         late_ms = await fast[tenant].take_lateness_ms(service, count, tenant)
         note = f"p50 {median(late_ms):.0f} ms; the host took {stolen_s() - stolen_before_s:.1f} s"

@@ -172,12 +172,12 @@ class Calling:
 
 
 @asynccontextmanager
-async def open_calling(answers: Callable[[str, bytes, float], Answer], *, places: int = 1 << 30) -> AsyncIterator[Calling]:
-    """A node that runs, with an executor."""
+async def open_calling(answers: Callable[[str, bytes, float], Answer], *, places: int = 1 << 30, claims: int = 1) -> AsyncIterator[Calling]:
+    """A node that runs, with an executor that has so many `claims` open."""
     node = await open_alone(make_settings({"cluster": {"group_count": 2}}), store=MemoryStore(), clock=LoopClock(), rng=random.Random(1))
     running = asyncio.create_task(node.run())
     calling = Calling(node, answers)
-    executor = asyncio.create_task(calling.run(places=places))
+    executor = asyncio.gather(*(calling.run(places=places) for _ in range(claims)))
     try:
         yield calling
     finally:

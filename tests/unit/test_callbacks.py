@@ -339,7 +339,8 @@ def test_thousands_of_queues_that_may_have_nothing_called_hold_up_no_other_tenan
     on_virtual_loop(story())
 
 
-def test_a_dead_endpoint_s_jobs_are_not_all_looked_at_before_those_of_another_queue() -> None:
+@pytest.mark.parametrize("claims", [1, 2])
+def test_a_dead_endpoint_s_jobs_are_not_all_looked_at_before_those_of_another_queue(claims: int) -> None:
     async def story() -> None:
         waiting = []
 
@@ -348,7 +349,7 @@ def test_a_dead_endpoint_s_jobs_are_not_all_looked_at_before_those_of_another_qu
                 waiting.append(calling.node.dispatcher.callbacks.targets.statistics()[0])
             return OK if host == "fast.example" else HANGS
 
-        async with open_calling(answer) as calling:
+        async with open_calling(answer, claims=claims) as calling:
             for queue in ("q", "fast"):
                 await calling.node.queues.pause("default", queue, True)
             await calling.create("dead.example", count=5_000)

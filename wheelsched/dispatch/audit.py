@@ -85,6 +85,7 @@ class Audit:
         repairs = 0
         for lane in (Lane.PRECISE, Lane.FLEXIBLE):
             for group in list(self._led):
+                await self._give_way()
                 repairs += await self._sweep_group(group, lane, pause_s)
         self.sweep_count += 1
         return repairs

@@ -73,6 +73,7 @@ class Callbacks:
         self._chosen: dict[bytes, HeldPlace] = {}  # by job: their claims are on their way through the log
         self._calls: dict[tuple[bytes, int], HeldPlace] = {}  # by job and fencing token: handed out
         self._in_turn: set[str] = set()  # tenants whose next look takes from each queue in turn
+        self._in_vain: Counter[str] = Counter()  # of the last look, by tenant: how many more jobs were not let through than were
         self._resting: set[str] = set()
         self._rest_began, self._step_began = asyncio.Event(), asyncio.Event()
         self._is_let_back_soon = False
@@ -140,21 +141,8 @@ class Callbacks:
                 if not await self._wait(deadline):
                     return []
                 continue
-            handed = await self._claims.claim_callbacks(reserved, worker)
-            self._judge_look(reserved, handed)
-            if handed:
+            if handed := await self._claims.claim_callbacks(reserved, worker):
                 return handed
-
-    def _judge_look(self, reserved: list[tuple[QueueMemory, Taken]], handed: list[ClaimedJob]) -> None:
-        looked_at: Counter[str] = Counter()
-        for queue, taken in reserved:
-            looked_at[queue.tenant] += sum(len(part) for _, part in taken) // TIMER_BYTES
-        called = Counter([job.state.tenant for job in handed])
-        in_vain = {tenant for tenant, count in looked_at.items() if count > 2 * called[tenant]}
-        self._in_turn = (self._in_turn - looked_at.keys()) | (in_vain - self._in_turn)
-        self._resting.update(tenant for tenant in in_vain if looked_at[tenant] > _FEW)
-        if self._resting:
-            self._rest_began.set()
 
     async def _wait(self, deadline: float) -> bool:
         """Until there may be something to take; False where the time is over."""
@@ -175,6 +163,7 @@ class Callbacks:
     def _take(self, jobs_max: int) -> list[tuple[QueueMemory, Taken]]:
         if not self._claims.is_open or not self._ready or self._is_draining:
             return []
+        self._judge_look()
         by_tenant = self._choices()
         left = jobs_max
         for lane in Lane:
@@ -188,8 +177,22 @@ class Callbacks:
                     available[tenant] = count
                     turns.add(tenant, self._weight_of(tenant))
             for tenant, count in turns.allot(left, available).items() if left else ():
-                left -= self._take_of(by_tenant[tenant], self._shares.setdefault(tenant, PriorityShares()), lane, count)
+                taken = self._take_of(by_tenant[tenant], self._shares.setdefault(tenant, PriorityShares()), lane, count)
+                self._in_vain[tenant] += taken
+                left -= taken
         return [(choice.queue, choice.taken) for choices in by_tenant.values() for choice in choices if choice.taken]
+
+    def _judge_look(self) -> None:
+        """Before the next one, not when its claim has landed: there are several claims at once."""
+        for tenant, surplus in self._in_vain.items():
+            if surplus > 0 and tenant not in self._in_turn:
+                self._in_turn.add(tenant)
+            else:
+                self._in_turn.discard(tenant)
+            if surplus > _FEW:
+                self._resting.add(tenant)
+                self._rest_began.set()
+        self._in_vain.clear()
 
     def _choices(self) -> dict[str, list[_Choice]]:
         """By tenant, what may be taken of queues that have callbacks ready."""
@@ -246,6 +249,7 @@ class Callbacks:
             self.targets.park(queue.tenant, origin, Place(queue, found.lane, shelf_of_word(TIMER.unpack(found.record)[3])), found.record)
             return False
         self._chosen[found.job_id] = call
+        self._in_vain[queue.tenant] -= 2  # from the one side to the other
         if self.targets.is_pacing:
             self._step_began.set()
         return True

@@ -28,9 +28,9 @@ log = structlog.get_logger("wheelsched.executor")
 _LOOK_S: Final = LEASE_S_MIN / 4
 # An answer without jobs that comes sooner than this was no wait.
 _EMPTY_ANSWER_S_MIN: Final = 0.1
-# One claim at a time, so that no more is begun than this loop gets done. Each waits for an fsync and for turns of two loops, and with a
-# worker's 100 that wait bounded the rate.
-_CLAIMED_MAX: Final = 300
+# So few at a time that no more is begun than this loop gets done; each claim waits for an fsync and for turns of two loops, and with a
+# worker's 100 that wait bounded the rate. Two claims, so that a job does not wait for the round trip of one that fell due just before it.
+_CLAIMS, _CLAIMED_MAX = 2, 150
 _REPORTED_S: Final = 5.0
 
 
@@ -57,6 +57,7 @@ class Executor:
         self._rng = Random()
         # By lease token, until the node has taken the report.
         self._calls: dict[str, _Call] = {}
+        self._asked_count = 0  # by the claims under way
         self._changed = asyncio.Event()
         self._stopping = asyncio.Event()
         self._drained_at_s = 0.0
@@ -71,7 +72,7 @@ class Executor:
         async with self._caller, self._client, asyncio.TaskGroup() as work:
             beside = [work.create_task(self._reporter.run(), name="reports"), work.create_task(self._keep_leases(), name="leases")]
             beside.append(work.create_task(send_batches(self._client, self._caller), name="batches"))
-            await self._claim(work)
+            await asyncio.wait([work.create_task(self._claim(work), name="claims") for _ in range(_CLAIMS)])
             await self._drain()
             for task in beside:
                 task.cancel()
@@ -81,16 +82,18 @@ class Executor:
     async def _claim(self, work: asyncio.TaskGroup) -> None:
         failures = 0
         while not self._stopping.is_set():
-            room = self._settings.max_concurrency - len(self._calls)
+            room = min(self._settings.max_concurrency - len(self._calls) - self._asked_count, _CLAIMED_MAX)
             if room <= 0:
                 await self._wait_change()
                 continue
             asked_at_s = time.monotonic()
+            self._asked_count += room
             try:
-                jobs = await claim_callbacks(self._client, worker=self._worker, jobs_max=min(room, _CLAIMED_MAX))
+                jobs = await claim_callbacks(self._client, worker=self._worker, jobs_max=room)
             except WheelschedError as error:
                 log.warning("claim_failed", error=str(error), code=error.code)
                 jobs = ()
+            self._asked_count -= room
             if self._stopping.is_set():
                 await self._release(jobs)
                 return
