@@ -249,9 +249,9 @@ async def node_rows(n: int) -> list[Row]:
     with temporary_directory() as directory:
         recorded = Recorded()
         async with _running(directory / "node", recorded) as node:
-            create_s, create_cpu = await _timed(recorded, lambda: _create(node, n))
+            create_s, create_cpu = await _timed(recorded, node, lambda: _create(node, n))
             creates, created, recorded.calls = recorded.calls, recorded.puts(keys.JOBS), []
-            work_s, work_cpu = await _timed(recorded, lambda: _work(node, n))
+            work_s, work_cpu = await _timed(recorded, node, lambda: _work(node, n))
             ends, ended = recorded.calls, recorded.puts(keys.DONE)
         again = Replay(directory / "again")
         create_again_s, create_ops = await again.run(creates)
@@ -279,12 +279,13 @@ async def _running(directory: Path, recorded: Recorded) -> AsyncIterator[Node]:
         await running
 
 
-async def _timed(recorded: Recorded, work: Callable[[], Awaitable[None]]) -> tuple[float, float]:
+async def _timed(recorded: Recorded, node: Node, work: Callable[[], Awaitable[None]]) -> tuple[float, float]:
     """(seconds, seconds of CPU of the process). Recording ends with `RECORDED_JOBS_MAX` jobs."""
     recorded.on = True
     cpu, began = time.process_time(), time.perf_counter()
     async with asyncio.timeout(SECONDS_MAX):
         await work()
+    node.store.flush()  # rows that wait are part of it
     took = time.perf_counter() - began, time.process_time() - cpu
     recorded.on = False
     return took
