@@ -15,13 +15,11 @@ from wheelsched.dispatch.leases import Beat, HeartbeatReply, Lease
 from wheelsched.leaders.calls import Call
 from wheelsched.leaders.leaders import AGAIN, NO_LEADER, Leaders
 from wheelsched.model.commands import AnyCommand, Complete, Extend, Release, Reply
-from wheelsched.model.states import Outcome
 from wheelsched.replica import RaftReplicas, propose_each
 from wheelsched.replica.batches import with_groups
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.work.queues import QueueAdmin
 
-_SUCCEEDED: Final = int(Outcome.SUCCEEDED)
 HEARTBEAT: Final[Call[list[HeartbeatReply]]] = Call("heartbeat", tuple[list[Beat], str], list[HeartbeatReply], is_safe=True)
 
 
@@ -120,7 +118,7 @@ class Attempts:
         """End attempts, each (job id, attempt, fencing, outcome, error, result, retry_after_ms)."""
         draw = self._rng.getrandbits
         commands = [
-            Complete(job_id, attempt, fencing, outcome, 0 if outcome == _SUCCEEDED else draw(32), error, result, retry_after_ms, tenant)
+            Complete(job_id, attempt, fencing, outcome, draw(32), error, result, retry_after_ms, tenant)
             for job_id, attempt, fencing, outcome, error, result, retry_after_ms in completions
         ]
         replies = await self._leaders.propose(with_groups(commands, self._group_count))
