@@ -329,7 +329,7 @@ BUGS: Final = (
     Bug("lost entries told one by one", ((raft_member_module, "_has_lost", loses_by_its_place),), (("plan lost_entries", 5),)),
     Bug("spilled and forgotten", ((QueueMemory, "let_back", lets_back_unnoted),), (("schedules", 100),)),
     Bug("new zone data for groups of others", ((Zones, "_follow", follows_for_all_groups),), (("simulate zones", 20),)),
-    Bug("end of a stale attempt accepted", ((attempts_module, "_leased", takes_any_token),), (("simulate", 10),)),
+    Bug("end of a stale attempt accepted", ((attempts_module, "_leased", takes_any_token),), (("simulate", 20),)),
 )
 
 
