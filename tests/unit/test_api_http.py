@@ -214,6 +214,44 @@ async def test_pipelined_requests_are_answered_in_order() -> None:
         assert await wire.end() == b""
 
 
+@pytest.mark.parametrize(
+    ("begun", "status"),
+    [
+        (b"GET /livez HTTP/1.1\r\nHost: test\r\n", 413),
+        (b"POST /v1/jobs HTTP/1.1\r\nHost: test\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n", 400),
+    ],
+    ids=["headers", "trailers"],
+)
+async def test_lines_without_an_end_are_not_collected(begun: bytes, status: int) -> None:
+    async with serving() as api, asyncio.timeout(10):
+        wire = await api.wire()
+        wire.send(begun + b"X: %b\r\n" % (b"x" * 8_000) * 100)
+        answer = await wire.answer()
+        assert answer.status == status and "more than 16384 bytes" in answer.json["detail"]
+
+
+async def test_little_is_read_of_what_waits_behind_a_long_poll() -> None:
+    job = b'{"queue":"mail"%b}' % (b" " * 200_000)
+    async with serving() as api, asyncio.timeout(20):
+        wire = await api.wire()
+        wire.request("POST", "/v1/queues/other:claim", b'{"wait_s":20}')
+        for _ in range(20):
+            wire.request("POST", "/v1/jobs", job)
+        for _ in range(50):  # as many turns of the loop, in which it could read on
+            await api.call("GET", "/livez")
+        assert max(len(each._messages) for each in api.server._connections) <= 4
+        await api.call("POST", "/v1/jobs", {"queue": "other"})
+        assert [(await wire.answer()).status for _ in range(21)] == [200] + [201] * 20
+
+
+@pytest.mark.parametrize("name", [b"Authorization", b"Wheelsched-Tenant"])
+async def test_who_calls_is_said_once(name: bytes) -> None:
+    async with serving() as api:
+        wire = await api.wire()
+        wire.send(b'POST /v1/jobs HTTP/1.1\r\nHost: test\r\n%bContent-Length: 13\r\n\r\n{"queue":"q"}' % ((name + b": default\r\n") * 2))
+        assert (await wire.answer()).status == 400
+
+
 @pytest.mark.parametrize("other", [b"", b"X-Odd: 1\r\n"], ids=["plain", "not plain"])
 async def test_a_body_that_comes_later_and_looks_like_a_request_is_none(other: bytes) -> None:
     inner = b'POST /v1/jobs HTTP/1.1\r\nHost: test\r\nContent-Length: 16\r\n\r\n{"queue":"mail"}'

@@ -62,6 +62,10 @@ _PIPELINED_MAX: Final = 32
 _HEADERS_MAX: Final = 200
 # Room for the request line and for one header that is all of the 16 KiB, and a little: what is over is counted exactly below.
 _LINE_BYTES_MAX: Final = limits.HEADER_BYTES_MAX + 64
+# Of a head, or trailers, without an end. The parser alone would keep 200 such lines, 7 MiB, for whoever can connect.
+_UNFINISHED_BYTES_MAX: Final = 2 * _LINE_BYTES_MAX
+# A proxy that adds its own must not be overruled by its client's.
+_SENT_ONCE: Final = ("Authorization", "Wheelsched-Tenant")
 
 _STATUS_LINES: Final = {int(status): f"HTTP/1.1 {int(status)} {status.phrase}\r\n".encode() for status in HTTPStatus}
 # Answers are data: never sniffed, never cached.
@@ -110,7 +114,9 @@ class Connection(BaseProtocol):
         "_room",
         "_server",
         "_tenant",
+        "_unfinished_bytes",
         "_waiter",
+        "_waiting_bytes",
         "deadline_s",
         "refusal",
         "task",
@@ -144,6 +150,8 @@ class Connection(BaseProtocol):
         self._is_poll = False
         self._is_tls = False
         self._rest_bytes = 0  # of the request that the parser is reading; below 0: nobody knows
+        self._unfinished_bytes = 0  # since the parser last gave a request or some of a body
+        self._waiting_bytes = 0  # that came behind a request which waits for its turn
         self._room = 0  # taken of BODIES_BYTES_MAX by the request being answered
         self._tenant = ""  # whose that is
         self.refusal = refusal
@@ -167,11 +175,13 @@ class Connection(BaseProtocol):
             if not self._rest_bytes and self._take_plain(data):
                 return
             self._rest_bytes -= len(data)
+        body_bytes = self._payload.total_bytes
         try:
             messages, upgraded, _ = self._parser.feed_data(data)
         except HttpProcessingError as error:
-            self._on_unreadable(error)
+            self._on_unreadable(_unreadable(error))
             return
+        self._bound_unread(len(data), has_moved=bool(messages) or self._payload.total_bytes > body_bytes)
         if messages:
             self._messages.extend([_Message(head.method, head.path, head.headers, b"", payload, head) for head, payload in messages])
             if upgraded:
@@ -183,6 +193,19 @@ class Connection(BaseProtocol):
         elif self._waiter is not None and data:
             # The first bytes of a request: from now on it has to arrive.
             self.deadline_s = min(self.deadline_s, self._loop.time() + self._server.arrive_s)
+
+    def _bound_unread(self, size: int, *, has_moved: bool) -> None:
+        """So many bytes went to the parser: what is held for a client stays small, whatever it sends."""
+        if has_moved:
+            self._unfinished_bytes = 0
+        if self._messages:
+            self._waiting_bytes += size
+            if self._waiting_bytes > _READ_BUFFER_BYTES:
+                self._pause_reading_for_buffer()
+        elif not has_moved:
+            self._unfinished_bytes += size
+            if self._unfinished_bytes > _UNFINISHED_BYTES_MAX:
+                self._on_unreadable(PayloadTooLarge(f"the headers have more than {limits.HEADER_BYTES_MAX} bytes"))
 
     def _take_plain(self, data: bytes) -> bool:
         """A request begins here: take it if that is all of a plain one."""
@@ -286,7 +309,11 @@ class Connection(BaseProtocol):
         refusal = self.refusal
         if item.parsed is not None:
             self._take_parsed(item.parsed)
-            refusal = _headers_too_large(item.parsed) or refusal
+            refusal = _fault_of_headers(item.parsed) or refusal
+        if not self._messages:
+            self._waiting_bytes = 0
+        if self._buffer_paused:
+            self._read_on()
         if refusal is not None:
             self._closing = True
             response, request_id = self._api.unreadable(refusal)
@@ -327,22 +354,21 @@ class Connection(BaseProtocol):
     def _take_parsed(self, message: RawRequestMessage) -> None:
         if self._parser is not None:
             self._parser.message_consumed()
-        if self._buffer_paused and len(self._messages) <= _PIPELINED_MAX // 2:
-            # Parse what the parser kept back before it reads on.
-            self.data_received(b"")
-            if len(self._messages) < _PIPELINED_MAX:
-                self._resume_reading_for_buffer()
         self._closing |= message.should_close
 
-    def _on_unreadable(self, error: HttpProcessingError) -> None:
-        """Lines that are no request, or a body that is none: 400 and close, after what came before."""
-        self._fail_bodies(error.message)
+    def _read_on(self) -> None:
+        """If few enough requests wait."""
+        if len(self._messages) <= _PIPELINED_MAX // 2:
+            # Parse what the parser kept back before it reads on.
+            self.data_received(b"")
+            if len(self._messages) < _PIPELINED_MAX and self._waiting_bytes <= _READ_BUFFER_BYTES:
+                self._resume_reading_for_buffer()
+
+    def _on_unreadable(self, refusal: WheelschedError) -> None:
+        """Lines that are no request, or a body that is none: refuse and close, after what came before."""
+        self._fail_bodies(refusal.detail)
         self._error_queued = True
-        if isinstance(error, LineTooLong):
-            self._messages.append(PayloadTooLarge(f"a line of the headers is above {limits.HEADER_BYTES_MAX} bytes"))
-        else:
-            what = error.message.strip().splitlines()[0].rstrip(":") if error.message.strip() else "malformed"
-            self._messages.append(InvalidRequest(f"this is no HTTP request: {what}"))
+        self._messages.append(refusal)
         self._wake()
 
     def _fail_bodies(self, why: str) -> None:
@@ -539,7 +565,17 @@ class Connection(BaseProtocol):
             self.transport.close()
 
 
-def _headers_too_large(message: RawRequestMessage) -> PayloadTooLarge | None:
+def _unreadable(error: HttpProcessingError) -> WheelschedError:
+    if isinstance(error, LineTooLong):
+        return PayloadTooLarge(f"a line of the headers is above {limits.HEADER_BYTES_MAX} bytes")
+    what = error.message.strip().splitlines()[0].rstrip(":") if error.message.strip() else "malformed"
+    return InvalidRequest(f"this is no HTTP request: {what}")
+
+
+def _fault_of_headers(message: RawRequestMessage) -> WheelschedError | None:
+    for name in _SENT_ONCE:
+        if len(message.headers.getall(name, ())) > 1:
+            return InvalidRequest(f"the header {name} is given more than once; give it once")
     # Each line as received: a name, a colon and a space, a value, CRLF.
     size = sum(map(len, chain.from_iterable(message.raw_headers))) + 4 * len(message.raw_headers)
     return PayloadTooLarge(f"the headers have {size} bytes, above {limits.HEADER_BYTES_MAX}") if size > limits.HEADER_BYTES_MAX else None
