@@ -13,6 +13,7 @@ import subprocess
 import time
 import tracemalloc
 from collections.abc import AsyncIterator, Iterable
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -331,6 +332,36 @@ async def test_an_answer_that_nobody_asked_for_is_not_the_next_calls(caller: Cal
             await asyncio.sleep(0)
         assert (await called(caller, a_callback(receiver.url))).http_status == 500
         assert receiver.connections == 2
+
+
+@pytest.mark.parametrize(
+    ("head", "again"),
+    [
+        (b"HTTP/1.1 200 OK\r\n", b"X: %b\r\n" % (b"x" * 1_000)),
+        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n", b"X: %b\r\n" % (b"x" * 1_000)),
+        (b"", b"HTTP/1.1 103 Early Hints\r\nX: %b\r\n\r\n" % (b"x" * 1_000)),
+        (answer(200), answer(200, b"x" * 1_000)),
+    ],
+    ids=["headers", "trailers", "hints", "answers"],
+)
+async def test_a_receiver_that_goes_on_and_on_is_hung_up_on(caller: Caller, head: bytes, again: bytes) -> None:
+    """What it sends would be kept until the deadline, or for as long as the connection is."""
+    is_idle, ended = asyncio.Event(), asyncio.Event()
+
+    async def flood(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1)
+        with closing(writer), suppress(ConnectionError):
+            writer.write(head)
+            if head == answer(200):
+                await is_idle.wait()
+            writer.write(again * 100)
+            await reader.read()
+        ended.set()
+
+    async with await asyncio.start_server(flood, "127.0.0.1") as server, asyncio.timeout(10):
+        await caller.call(a_callback(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"))
+        is_idle.set()
+        await ended.wait()
 
 
 async def test_half_an_answer_on_a_used_connection_is_a_failure(caller: Caller) -> None:

@@ -19,6 +19,7 @@ import aiohttp
 import structlog
 from aiohttp.abc import AbstractResolver, ResolveResult
 from aiohttp.client_proto import ResponseHandler
+from aiohttp.http_exceptions import HttpProcessingError
 from multidict import CIMultiDict
 from yarl import URL
 
@@ -40,6 +41,11 @@ log = structlog.get_logger("wheelsched.executor")
 CONNECT_S: Final = 10.0
 # Of one header of an answer. aiohttp's own bound of 8 KiB is less than some content security policies have.
 _HEADER_BYTES_MAX: Final = 32 * 1024
+# Of all that comes for one call and is not its body.
+_HEADS_BYTES_MAX: Final = 2 * _HEADER_BYTES_MAX
+# Heads that nobody has read yet: an answer's, and a few of 1xx before it.
+_HEADS_MAX: Final = 8
+_PARSED_AT_ONCE: Final = 8 * 1024
 # New connections, after which all are counted: fewer than the files that are open beside them.
 _LOOK_AFTER: Final = 50
 _WITHOUT_BODY: Final = frozenset({"GET", "DELETE"})
@@ -234,9 +240,39 @@ def _job_headers(job: ClaimedCallback) -> dict[str, str]:
     return {name: value for name, value in told.items() if value is not None}
 
 
+class _Bounded(ResponseHandler):
+    """A connection on which a receiver cannot fill the executor's memory. aiohttp keeps 128 headers of any size that one may have, and any
+    number of answers that nobody asked for, also while the connection is idle."""
+
+    _heads_bytes = 0
+
+    def set_response_params(self, **params: Any) -> None:
+        """Before each call."""
+        self._heads_bytes = 0
+        super().set_response_params(**params)
+
+    def data_received(self, data: bytes) -> None:
+        for start in range(0, len(data) or 1, _PARSED_AT_ONCE):  # empty: the parser is to go on
+            piece, body_bytes = data[start : start + _PARSED_AT_ONCE], self._body_bytes()
+            super().data_received(piece)
+            if self.transport is None or self.transport.is_closing():
+                return
+            if self._body_bytes() == body_bytes and not self._reading_paused:
+                self._heads_bytes += len(piece)
+            if self._heads_bytes > _HEADS_BYTES_MAX or len(self._buffer) > _HEADS_MAX:
+                self._buffer.clear()
+                self.set_exception(HttpProcessingError(message=f"headers of more than {_HEADS_BYTES_MAX} bytes, or many answers"))
+                self.transport.abort()
+                return
+
+    def _body_bytes(self) -> int:
+        return 0 if self._payload is None else self._payload.total_bytes
+
+
 class _Connector(aiohttp.TCPConnector):
     def __init__(self, open_max: int, **options: Any) -> None:
         super().__init__(**options)
+        self._factory = partial[ResponseHandler](_Bounded, loop=self._loop)
         self._open_max = open_max
         self._made = 0
 
