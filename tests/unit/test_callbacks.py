@@ -303,6 +303,18 @@ def test_calls_that_nobody_answers_begin_at_a_pace_while_others_call_too(answer:
     on_virtual_loop(story())
 
 
+def test_new_hosts_do_not_wait_behind_another_tenant_s_that_hang() -> None:
+    async def story() -> None:
+        async with open_calling(lambda host, job, now: OK if host.startswith("good") else HANGS) as calling:
+            await asyncio.gather(*(calling.create(f"{number}.example", tenant="a") for number in range(3_000)))
+            await asyncio.sleep(4)
+            made = await asyncio.gather(*(calling.create(f"good{number}.example", tenant="b") for number in range(60)))
+            await asyncio.sleep(1)
+            assert await calling.statuses([job for (job,) in made], "b") == {"SUCCEEDED": 60}
+
+    on_virtual_loop(story())
+
+
 def test_a_dead_endpoint_s_jobs_are_put_aside_after_one_that_is_about_to_start() -> None:
     async def story() -> None:
         waiting = {}

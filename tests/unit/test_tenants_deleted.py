@@ -6,8 +6,10 @@ from pathlib import Path
 
 from tests.harness.callers import Callers, open_callers
 from tests.harness.checks import check_audit
+from wheelsched.contract.targets import origin_of
+from wheelsched.dispatch.breaker import Endpoint
 from wheelsched.model import keys
-from wheelsched.tenancy.tenants import PASSES_ALONE, WIPED_AT_ONCE
+from wheelsched.tenancy.tenants import PASSES_ALONE, UNDER_WAY_MS, WIPED_AT_ONCE
 
 JOBS = 6 * WIPED_AT_ONCE  # more than goes at once, in each of the four groups
 
@@ -77,6 +79,27 @@ async def test_nothing_of_a_deleted_tenant_is_left(tmp_path: Path) -> None:
         again = Callers(callers.node)
         (after,) = (await again.ok("GET", "/v1/queues", tenant="acme"))["queues"]
         assert after["name"] == "mail"
+
+
+async def test_whoever_gets_the_name_of_a_deleted_tenant_sees_neither_its_record_nor_its_targets(tmp_path: Path) -> None:
+    async with open_callers(tmp_path) as callers:
+        await callers.ok("PUT", "/v1/sinks/all", {"url": "https://hooks.example/secret"}, tenant="acme")
+        targets = callers.node.node.dispatcher.callbacks.targets
+        under_way = [targets.begin(tenant, origin_of("https://api.example.org/")) for tenant in ("acme", "bolt")]
+        await callers.ok("DELETE", "/v1/tenants/acme")
+        await callers.node.advance(ms=UNDER_WAY_MS)
+        for _ in range(2):
+            await callers.node.node.tenants.wipe()
+        await callers.ok("PUT", "/v1/tenants/acme")
+        token = await callers.token("admin", tenant="acme")
+        await callers.node.advance(s=60)
+        await callers.ok("PUT", "/v1/tenants/acme", {"weight": 2})
+        for call in filter(None, under_way):
+            targets.end(call, Endpoint.FAILURE, error="told late")
+        assert ([target.tenant for target in targets], targets.in_flight) == (["bolt"], 0)
+        own, operators = [await callers.ok("GET", "/v1/audit", **caller) for caller in ({"token": token}, {"tenant": "acme"})]
+        assert [entry["action"] for entry in own["entries"]] == ["tokens_create"]
+        assert "hooks.example" in operators["entries"][-1]["detail"]
 
 
 async def test_a_tenants_weight_counts_where_calls_and_callbacks_take_turns(tmp_path: Path) -> None:

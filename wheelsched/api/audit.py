@@ -21,6 +21,8 @@ _DETAIL_BYTES_MAX: Final = 2_048
 _BODY_BYTES_MAX: Final = 64 * 1_024
 _HIDDEN: Final = frozenset({"payload", "headers"})
 _WORD_LENGTH_MAX: Final = 255
+# More than clocks of nodes differ by, and less than it takes until the name of a deleted tenant is free.
+_SKEW_MS: Final = 2_000
 
 
 def author_of(node: Node, request: Request, action: str) -> Author:
@@ -56,13 +58,19 @@ async def list_entries(node: Node, request: Request) -> Response:
         request.tenant or None,
         _word(query, "actor"),
         _word(query, "action"),
-        jobs.bound_of(query, "from", 0),
+        max(jobs.bound_of(query, "from", 0), _own_since_ms(node, request)),
         jobs.bound_of(query, "to", 1 << 62),
     )
     limit = cursors.limit_of(query)
     seal = cursors.Seal(node.settings.cluster.name, "audit", repr(wanted))
     rows, after = await node.audit.page(wanted, after=cursors.position_of(query, seal) or b"", limit=limit)
     return ok(AuditPage(entries=[_entry(row) for row in rows], next_cursor=seal.cursor(after)))
+
+
+def _own_since_ms(node: Node, request: Request) -> int:
+    """The record outlives a tenant. Whoever gets its name does not see it; a cluster token does."""
+    row = node.access.settings_of(request.caller.tenant)
+    return 0 if row is None else max(row.created_at_ms - _SKEW_MS, 0)
 
 
 def _word(query: dict[str, list[str]], name: str) -> str:

@@ -68,8 +68,8 @@ async def delete(node: Node, request: Request) -> Response:
 
 def _told(name: str, row: TenantRow) -> TenantInfo:
     settings: dict[str, Any] = {field: None if value < 0 else value for field, value in asdict(row).items()}
-    is_deleted = settings.pop("deleted_at_ms") > 0
-    return TenantInfo(name=name, settings=TenantSettings(**settings), deleting=is_deleted)
+    del settings["created_at_ms"], settings["deleted_at_ms"]
+    return TenantInfo(name=name, settings=TenantSettings(**settings), deleting=row.deleted_at_ms > 0)
 
 
 async def _changed(node: Node, status: int, told: TenantInfo) -> Response:

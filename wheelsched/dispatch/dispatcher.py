@@ -33,7 +33,7 @@ from wheelsched.dispatch.queues import QueueMemory, Queues
 from wheelsched.dispatch.timers import Due, Special, Timers, pack
 from wheelsched.dispatch.timetable import Timetable
 from wheelsched.model import keys
-from wheelsched.model.access import SYSTEM
+from wheelsched.model.access import SYSTEM, tenant_key
 from wheelsched.model.commands import AnyCommand
 from wheelsched.model.effects import (
     CancelLeft,
@@ -45,6 +45,7 @@ from wheelsched.model.effects import (
     OccurrencesSkipped,
     QueueChanged,
     ScheduleChanged,
+    TenantChanged,
 )
 from wheelsched.model.rows import (
     CALLBACK_SHELF,
@@ -319,6 +320,8 @@ class Dispatcher:
                     self._propose(effect.command.job_id, effect.command)
                 case HoldReleased():
                     self._look_whether_held()
+                case TenantChanged() if self._store.get(keys.META, tenant_key(effect.tenant)) is None:
+                    self.callbacks.targets.forget_tenant(effect.tenant)
                 case ScheduleChanged():
                     for queue in self.caps.on_definition(effect.tenant, effect.name):
                         touched[queue] = None

@@ -32,8 +32,8 @@ KNOWN_MS: Final = 600_000
 FAILED_KNOWN_MS: Final = FAILING_AFTER_MS
 # Of more than this, those called longest ago are forgotten before: each has a kilobyte, and a tenant may have each job go elsewhere.
 KNOWN_MAX: Final = 100_000
-# Targets whose jobs wait for places that others hold: so many are looked at when a call ends, in turn.
-LOOKS: Final = 8
+# Targets whose jobs wait for places that others hold stand in lines. When a call ends so many are looked at in each of so many, in turn.
+LOOKS, LINES = 8, 32
 # Looked at once a second: a few milliseconds.
 SWEPT: Final = 1_000
 JUDGED: Final = 5 * SWEPT  # whether they are still to be known: more than can be called for the first time
@@ -69,6 +69,10 @@ class Target:
         self.called_at_ms = called_at_ms
         self.last_error = ""
 
+    @property
+    def line(self) -> tuple[str, bool]:
+        return self.tenant, self.answers
+
 
 class HeldPlace:
     """A place that is held, from the moment in which a job is chosen to the report of how its call ended."""
@@ -92,8 +96,8 @@ class Targets:
         self._unanswered: Counter[str] = Counter()  # those among them of targets that do not answer
         self._touched: dict[Target, None] = {}  # there may be room again
         self._returning: Counter[str] = Counter()  # the sum of `Target.returning`, by tenant
-        # Their jobs wait for places that others hold: of targets that do not answer, and of the others.
-        self._behind: tuple[dict[Target, None], dict[Target, None]] = ({}, {})
+        # Their jobs wait for places that others hold. By `Target.line`: behind another tenant's thousands one would wait for minutes.
+        self._behind: dict[tuple[str, bool], dict[Target, None]] = {}
         self._expected: dict[Target, None] = {}  # those whose `returning` may be more than 0
         self._parked: dict[Target, None] = {}  # there are any
         self._parked_count = 0
@@ -185,7 +189,7 @@ class Targets:
             return 0
         left = self._left(target)
         if left <= 0:
-            self._behind[target.answers][target] = None
+            self._behind.setdefault(target.line, {})[target] = None
         return min(room, left)
 
     def _left(self, target: Target) -> int:
@@ -205,7 +209,8 @@ class Targets:
             target.last_error = error[:ERROR_LENGTH_MAX]
         # Those called last stand last.
         name = (target.tenant, target.name)
-        self._by_name[name] = self._by_name.pop(name)
+        if self._by_name.get(name) is target:  # else its tenant is gone
+            self._by_name[name] = self._by_name.pop(name)
         target.called_at_ms = self._now_ms()
         counts = target.breaker.end(call.epoch, endpoint, self._now_ms(), retry_after_ms)
         self._judge(target, endpoint)
@@ -238,6 +243,14 @@ class Targets:
             self._touched[target] = None
         return target
 
+    def forget_tenant(self, tenant: str) -> None:
+        """It is gone with all its jobs, and whoever gets its name is not to see whom it called."""
+        for target in [target for target in self._by_name.values() if target.tenant == tenant]:
+            del self._by_name[tenant, target.name]
+            self._parked.pop(target, None)
+            self._parked_count -= target.parked.count
+            target.parked = Parked()
+
     # Jobs that wait.
 
     def park(self, tenant: str, origin: Origin, place: Place, record: bytes) -> None:
@@ -252,19 +265,21 @@ class Targets:
 
     def let_back(self) -> list[QueueMemory]:
         """Let jobs return to their queues whose targets have room again; the queues that got some."""
-        if not self._touched and not any(self._behind):
+        if not self._touched and not self._behind:
             return []
         touched, self._touched = self._touched, {}
         queues: dict[QueueMemory, None] = {}
         for target in touched:
             self._let_back(target, queues)
-        for behind in self._behind:
-            vain = 0
+        for line in list(islice(self._behind, LINES)):
+            behind, vain = self._behind[line], 0
             for target in list(islice(behind, SWEPT)):
                 if vain >= LOOKS:
                     break
                 del behind[target]  # noted again, at the end, where it still waits
                 vain = 0 if self._let_back(target, queues) else vain + 1
+            if self._behind.pop(line):
+                self._behind[line] = behind
         return list(queues)
 
     def _let_back(self, target: Target, queues: dict[QueueMemory, None]) -> bool:
@@ -274,7 +289,7 @@ class Targets:
         if not target.answers:
             left = self._left(target) - self._returning[target.tenant]
             if left <= 0:
-                self._behind[target.answers][target] = None
+                self._behind.setdefault(target.line, {})[target] = None
             room = min(room, left)
         if room <= 0:
             return False
@@ -390,7 +405,7 @@ class Targets:
         self._answered.clear()
         for target in self._find_oldest(SWEPT):
             target.returning = 0
-            if target not in self._behind[target.answers]:  # which are looked at in turn
+            if target not in self._behind.get(target.line, ()):  # which are looked at in turn
                 self._touched[target] = None
         self._forget_unused()
 

@@ -22,12 +22,14 @@ def put_tenant(context: Context, command: PutTenant) -> Reply:
     existing = _tenant(context, tenant)
     if existing is not None and existing.deleted_at_ms:
         return Reply("name-taken", f"tenant {tenant} is being deleted; make it again once it is gone")
-    row = command.settings
-    if row == (existing or (TenantRow() if tenant == access.DEFAULT else None)):
+    if existing is None and tenant == access.DEFAULT:
+        existing = TenantRow()
+    row = replace(command.settings, created_at_ms=context.time_ms if existing is None else existing.created_at_ms)
+    if row == existing:
         return Reply(replayed=True)
     _put_tenant(context, tenant, row)
     context.note(command.author, "", tenant)
-    return Reply(count=int(existing is None and tenant != access.DEFAULT))
+    return Reply(count=int(existing is None))
 
 
 def drop_tenant(context: Context, command: DropTenant) -> Reply:

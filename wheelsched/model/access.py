@@ -55,6 +55,7 @@ class TenantRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     max_concurrency: int = -1
     max_stored_bytes: int = -1
     max_due_per_minute: int = -1
+    created_at_ms: int = 0  # what is on record from before is another's, which had this name
 
 
 class TokenRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
