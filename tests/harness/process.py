@@ -55,7 +55,8 @@ def share(count: int) -> int:
     return count if os.environ.get("WHEELSCHED_TEST_ALL") else -(-count // 3)
 
 
-_FAULT: Final = re.compile(r'Traceback|audit_repair|"level": ?"(error|critical)"|\[(error|critical) *\]')  # of JSON and of text
+# Errors in JSON and in text; tokens and signing secrets.
+_FAULT: Final = re.compile(r'Traceback|audit_repair|"level": ?"(error|critical)"|\[(error|critical) *\]|(wst|whsec)_[\w+/-]{20}')
 
 
 class NodeProcess:
@@ -171,7 +172,7 @@ class NodeProcess:
         return "\n".join(self.log().splitlines()[-lines:])
 
     def log_faults(self) -> list[str]:
-        """Lines that no node should ever write: tracebacks, errors, repairs."""
+        """Lines that no node should ever write: tracebacks, errors, repairs, secrets."""
         return [line for line in self.log().splitlines() if _FAULT.search(line)]
 
 
