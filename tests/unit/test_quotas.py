@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import Counter
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -230,6 +231,45 @@ async def test_results_count_as_stored_until_they_are_purged() -> None:
         await asyncio.sleep(61 + one.settings.scheduler.purge_interval_s)
         assert set((await usage(three)).values()) == {0}
         await create(three)
+
+
+async def test_a_tenant_that_stores_all_it_may_gets_no_larger_payload_and_no_new_schedule() -> None:
+    schedule = {"every_s": 3_600, "job_template": JOB}
+    async with cluster_of(*NAMES) as cluster:
+        await limit(cluster, max_stored_bytes=1_000)
+        acme = partial(call, cluster.nodes["n2"], Wheelsched_Tenant="acme")
+        await acme("PUT", "/v1/schedules/old", schedule)
+        job = "/v1/jobs/" + (await acme("POST", "/v1/jobs", JOB | {"delay_s": 600}))["job_id"]
+        await acme("PATCH", job, {"payload": "x" * 2_000})
+        await asyncio.sleep(1)
+        for refused in (("PATCH", job, {"payload": "x" * 2_001}), ("PUT", "/v1/schedules/new", schedule)):
+            with pytest.raises(QuotaExceeded, match="max_stored_bytes"):
+                await acme(*refused)
+        await acme("PUT", "/v1/schedules/old", schedule | {"every_s": 60})
+        await acme("PATCH", job, {"payload": "x" * 1_999, "delay_s": 60})
+
+
+async def test_the_tasks_of_a_flow_count_as_creates() -> None:
+    async with cluster_of(*NAMES) as cluster:
+        await limit(cluster, creates_per_s=10)
+        node = cluster.nodes["n2"]
+        await post(node, "jobs", JOB | {"tasks": {f"t{number}": {} for number in range(50)}})
+        with pytest.raises(QuotaExceeded, match="has just created 51"):
+            await create(node)
+
+
+async def test_no_job_is_moved_into_a_full_minute() -> None:
+    async with cluster_of(*NAMES) as cluster:
+        node = cluster.nodes["n2"]
+        await node.tenants.put("acme", TenantRow(max_due_per_minute=160))
+        acme = partial(call, node, Wheelsched_Tenant="acme")
+        inside, outside = [await post(node, "jobs", JOB | {"delay_s": delay_s}) for delay_s in (600, 900)]
+        await post(node, "jobs:batch", {"jobs": [JOB | {"run_at": inside["fire_at"]}] * 900})
+        with pytest.raises(QuotaExceeded, match="160 jobs due in the minute"):
+            await acme("PATCH", f"/v1/jobs/{outside['job_id']}", {"run_at": inside["fire_at"]})
+        assert await acme("GET", f"/v1/jobs/{outside['job_id']}") == outside
+        await acme("PATCH", f"/v1/jobs/{inside['job_id']}", {"run_at": inside["fire_at"][:17] + "30Z"})
+        await acme("PATCH", f"/v1/jobs/{outside['job_id']}", {"delay_s": 1_200})
 
 
 async def test_a_full_minute_refuses_single_items_and_no_other_minute() -> None:

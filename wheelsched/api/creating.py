@@ -25,7 +25,7 @@ from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, NotFoun
 from wheelsched.core.surrogates import decode_with_halves
 from wheelsched.model.blobs import named_by
 from wheelsched.model.commands import Create, CreateFlow, Reply
-from wheelsched.model.flows import TaskState, decode_graph
+from wheelsched.model.flows import TaskState, decode_graph, task_queues
 from wheelsched.model.states import status_of
 from wheelsched.node import Node
 
@@ -103,7 +103,8 @@ async def create_batch(node: Node, request: Request) -> Response:
 
 
 async def _propose(node: Node, request: Request, creates: list[Create], *, in_turns: bool = False) -> list[Reply]:
-    await admit(node, request, [create.job_id if create.fingerprint else None for create in creates])
+    task_count = sum([len(task_queues(create.spec)) for create in creates]) if CreateFlow in map(type, creates) else 0
+    await admit(node, request, [create.job_id if create.fingerprint else None for create in creates], task_count)
     creates = node.quotas.with_minute_max(request.tenant, creates)
     return await (flows.propose_in_turns(node, creates) if in_turns else node.propose_many(creates))
 
@@ -117,11 +118,11 @@ async def _batch_with_flows(node: Node, request: Request, drafts: list[Draft | W
     return Response(200, results_json(results))
 
 
-async def admit(node: Node, request: Request, keyed_ids: list[bytes | None]) -> None:
+async def admit(node: Node, request: Request, keyed_ids: list[bytes | None], task_count: int = 0) -> None:
     """Let new jobs in, or raise `QuotaExceeded`. What their keys made before is answered whatever the limits say. `keyed_ids`: of each
-    job, None without a key."""
+    job, None without a key; `task_count`: of the flows among them, each of which will be a job."""
     try:
-        await node.quotas.admit(request.tenant, len(keyed_ids))
+        await node.quotas.admit(request.tenant, len(keyed_ids) + task_count)
     except QuotaExceeded:
         if None in keyed_ids:
             raise

@@ -19,7 +19,7 @@ from wheelsched.contract.names import StatusName
 from wheelsched.contract.problem import Fault, invalid, refusal, refuse
 from wheelsched.contract.shapes import Flexible, given
 from wheelsched.core import ids, instants
-from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, Unavailable, VersionMismatch
+from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable, VersionMismatch
 from wheelsched.leaders.pages import in_slices
 from wheelsched.model.commands import Cancel, Clear, Discard, Redrive, Reply, RunNow, Update
 from wheelsched.model.flows import decode_graph
@@ -171,8 +171,22 @@ async def patch(node: Node, request: Request) -> Response:
         check_queues(request, record.state.queue, encode_spec(record.spec))  # a flow's payload goes to its tasks
     if command.payload_ref:
         await blobs.check_ref(node, request.tenant, command.payload_ref)
-    command = replace(command, if_version=await _matching(node, request, job_id))
-    return await _changed(node, request, job_id, await node.schedules.change_job(command))
+    if command.payload:
+        await _check_room(node, request, job_id, command.payload)
+    command = replace(command, if_version=await _matching(node, request, job_id), minute_max=node.quotas.minute_max(request.tenant))
+    reply = await node.schedules.change_job(command)
+    if reply.refusal == QuotaExceeded.code:
+        raise node.quotas.minute_is_full(request.tenant, reply.detail)
+    return await _changed(node, request, job_id, reply)
+
+
+async def _check_room(node: Node, request: Request, job_id: bytes, payload: bytes) -> None:
+    """A tenant that stores all it may can still make a payload smaller."""
+    try:
+        await node.quotas.check_stored(request.tenant)
+    except QuotaExceeded:
+        if len(payload) > len((await record_of(node, request, job_id)).payload):
+            raise
 
 
 def _update(node: Node, request: Request, job_id: bytes, model: shapes.JobPatch) -> Update:

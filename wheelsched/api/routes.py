@@ -210,7 +210,7 @@ ROUTES: Final = (
           answers={200: shapes.Job}, errors=(404,), group=_of_job),
     Route(method="PATCH", path="/v1/jobs/{job_id}", scope=_PRODUCE, keeps=keeping.job,
           handler=jobs.patch, tag="jobs", summary="Change a job that is SCHEDULED.",
-          body=shapes.JobPatch, answers={200: shapes.Job}, errors=(404, 409, 412, 413, 415), headers=(_IF_MATCH,), group=_of_job),
+          body=shapes.JobPatch, answers={200: shapes.Job}, errors=(404, 409, 412, 413, 415, 429), headers=(_IF_MATCH,), group=_of_job),
     Route(method="DELETE", path="/v1/jobs/{job_id}", scope=_PRODUCE, keeps=keeping.job,
           handler=jobs.delete, tag="jobs", summary="Cancel a job.",
           answers={200: shapes.Job, 202: shapes.Job}, errors=(404, 409, 412), headers=(_IF_MATCH,), group=_of_job),

@@ -19,7 +19,16 @@ from wheelsched.contract.bodies import encode
 from wheelsched.contract.problem import Fault, inside, invalid, refusal, refuse
 from wheelsched.contract.shapes import given, ms_of
 from wheelsched.core import instants, limits
-from wheelsched.core.errors import InvalidRequest, InvalidSchedule, NameTaken, NotFound, Unavailable, VersionMismatch, WheelschedError
+from wheelsched.core.errors import (
+    InvalidRequest,
+    InvalidSchedule,
+    NameTaken,
+    NotFound,
+    QuotaExceeded,
+    Unavailable,
+    VersionMismatch,
+    WheelschedError,
+)
 from wheelsched.core.ids import keyed_run_id
 from wheelsched.cron import jitter_of, parse
 from wheelsched.model.flows import task_queues
@@ -332,8 +341,13 @@ def _anchored(definition: Definition, now_ms: int) -> Definition:
 
 
 async def _check(node: Node, definition: Definition, existing: Definition | None = None) -> None:
-    """Raise what is wrong with its times or its blobs."""
+    """Raise what is wrong with its times or its blobs, or that its tenant has no room for another schedule."""
     node.schedules.preview(definition, after_ms=node.clock.wall_ms(), count=1)
+    try:
+        await node.quotas.check_stored(definition.tenant)
+    except QuotaExceeded:
+        if await node.schedules.read(definition.tenant, definition.name) is None:
+            raise
     if existing is None or existing.spec != definition.spec:
         with inside("/job_template"):
             await blobs.check(node, definition.tenant, definition.spec)

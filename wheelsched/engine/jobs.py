@@ -23,7 +23,7 @@ from wheelsched.engine.context import (
     not_found,
     placed,
 )
-from wheelsched.engine.minutes import count_due
+from wheelsched.engine.minutes import count_due, minute_of
 from wheelsched.engine.purge import drop_attempts
 from wheelsched.model import keys
 from wheelsched.model.commands import Cancel, Clear, Create, CreateFlow, Discard, Fire, Redrive, Reply, RunNow, Update
@@ -100,6 +100,10 @@ def update(context: Context, command: Update) -> Reply:
     new_payload = payload if command.payload is None else command.payload
     if after == before and new_spec == spec and new_payload == payload:
         return Reply(state=before, replayed=True)
+    # Occurrences of schedules are never refused.
+    is_counted = command.minute_max and not waits_for_schedule and minute_of(after.fire_at_ms) != minute_of(before.fire_at_ms)
+    if is_counted and (refusal := count_due(context, command.tenant, after.fire_at_ms, command.minute_max)):
+        return refusal
     is_set = _has_moved(before, after) and (waits_for_schedule or after.fire_at_ms > context.stamp_ms)
     if is_set and before.run is not None and before.run.schedule_id:
         if (run := schedules.move(context, before, command.successor)) is None:

@@ -19,15 +19,19 @@ _MINUTE_MS: Final = 60_000
 _FORGOTTEN_AT_ONCE: Final = 4
 
 
+def minute_of(at_ms: int) -> int:
+    return at_ms // _MINUTE_MS
+
+
 def count_due(context: Context, tenant: str, fire_at_ms: int, most: int) -> Reply | None:
-    """Count a new job; where its minute has `most` already, a refusal whose detail is that minute."""
-    prefix, minute = _prefix(context, tenant), fire_at_ms // _MINUTE_MS
+    """Count a job that is made, or moved here; where its minute has `most` already, a refusal whose detail is that minute."""
+    prefix, minute = _prefix(context, tenant), minute_of(fire_at_ms)
     key = prefix + keys.time_prefix(minute)
     count = int.from_bytes(context.txn.get(keys.META, key) or b"")
     if count >= most:
         return Reply("quota-exceeded", format_instant(minute * _MINUTE_MS))
     if not count:  # minutes that are over go with new ones
-        _forget(context, prefix, prefix + keys.time_prefix(context.stamp_ms // _MINUTE_MS), _FORGOTTEN_AT_ONCE)
+        _forget(context, prefix, prefix + keys.time_prefix(minute_of(context.stamp_ms)), _FORGOTTEN_AT_ONCE)
     context.txn.put(keys.META, key, (count + 1).to_bytes(8))
     return None
 

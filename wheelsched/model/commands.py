@@ -76,6 +76,7 @@ class Update(Command, frozen=True, tag="u"):
     successor: Successor | None = None  # of a schedule's next occurrence whose time this changes
     number: int = 0  # drawn for it, and kept by the job: sent once more, for its answer was lost, it is answered and not refused
     payload_ref: str = ""  # with an empty `payload`
+    minute_max: int = 0  # as of `Create`
 
 
 class Cancel(Command, frozen=True, tag="x"):

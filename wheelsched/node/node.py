@@ -175,7 +175,7 @@ class Node(Parts):
         """For jobs that a caller makes without keys. Spread one by one where something counts on that: other nodes, which are to have
         their part of any batch, and `max_due_per_minute`, of which each group has its part."""
         now_ms = self.clock.wall_ms()
-        if self.replicas.groups_share_fate and not self.quotas.has_minute_max(tenant):
+        if self.replicas.groups_share_fate and not self.quotas.minute_max(tenant):
             return self._neighbours.take(count, now_ms, self.replicas.entry_count)
         return [new_job_id(now_ms, self.rng) for _ in range(count)]
 

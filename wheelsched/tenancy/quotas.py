@@ -149,16 +149,19 @@ class Quotas:
             detail = f"tenant {tenant} may create {row.creates_per_s} jobs a second (creates_per_s), and has just created {used}"
             raise QuotaExceeded(detail, quota="creates_per_s", retry_after_s=wait_s)
 
-    def has_minute_max(self, tenant: str) -> bool:
-        return (row := self._limits_of(tenant)) is not None and row.max_due_per_minute >= 0
+    async def check_stored(self, tenant: str) -> None:
+        """For what stores more and is no new job. Raises `QuotaExceeded` where `max_stored_bytes` is reached."""
+        if (row := self._limits_of(tenant)) is not None and row.max_stored_bytes >= 0:
+            _check_stock(tenant, replace(row, max_pending=-1), await self._stock(tenant))
+
+    def minute_max(self, tenant: str) -> int:
+        """A group's part of `max_due_per_minute`, 0 for no limit: a tenth more than an even one, for chance is uneven."""
+        row = self._limits_of(tenant)
+        return 0 if row is None or row.max_due_per_minute < 0 else math.ceil(row.max_due_per_minute * 11 / (10 * self._group_count))
 
     def with_minute_max(self, tenant: str, creates: list[Create]) -> list[Create]:
-        """The commands with their group's part of `max_due_per_minute`: a tenth more than an even one, for chance is uneven."""
-        row = self._limits_of(tenant)
-        if row is None or row.max_due_per_minute < 0:
-            return creates
-        part = math.ceil(row.max_due_per_minute * 11 / (10 * self._group_count))
-        return [replace(create, minute_max=part) for create in creates]
+        part = self.minute_max(tenant)
+        return [replace(create, minute_max=part) for create in creates] if part else creates
 
     def minute_is_full(self, tenant: str, minute: str) -> QuotaExceeded:
         """What a group's refusal stands for. Waiting does not help."""
