@@ -28,9 +28,10 @@ log = structlog.get_logger("wheelsched.executor")
 _LOOK_S: Final = LEASE_S_MIN / 4
 # An answer without jobs that comes sooner than this was no wait.
 _EMPTY_ANSWER_S_MIN: Final = 0.1
-# So few at a time that no more is begun than this loop gets done; each claim waits for an fsync and for turns of two loops, and with a
-# worker's 100 that wait bounded the rate. Two claims, so that a job does not wait for the round trip of one that fell due just before it.
-_CLAIMS, _CLAIMED_MAX = 2, 150
+# Of the two claims under way. The first sets the pace: each waits for an fsync and for turns of two loops, so a worker's 100 bound the
+# rate; with many more, calls wait in this loop and hold their places, which tenants share evenly and not by weight. The second is there so
+# that a job does not wait for the round trip of one that fell due just before it.
+_CLAIMED_MAX: Final = (250, 10)
 _REPORTED_S: Final = 5.0
 
 
@@ -72,17 +73,17 @@ class Executor:
         async with self._caller, self._client, asyncio.TaskGroup() as work:
             beside = [work.create_task(self._reporter.run(), name="reports"), work.create_task(self._keep_leases(), name="leases")]
             beside.append(work.create_task(send_batches(self._client, self._caller), name="batches"))
-            await asyncio.wait([work.create_task(self._claim(work), name="claims") for _ in range(_CLAIMS)])
+            await asyncio.wait([work.create_task(self._claim(work, most), name="claims") for most in _CLAIMED_MAX])
             await self._drain()
             for task in beside:
                 task.cancel()
 
     # Claims and calls
 
-    async def _claim(self, work: asyncio.TaskGroup) -> None:
+    async def _claim(self, work: asyncio.TaskGroup, jobs_max: int) -> None:
         failures = 0
         while not self._stopping.is_set():
-            room = min(self._settings.max_concurrency - len(self._calls) - self._asked_count, _CLAIMED_MAX)
+            room = min(self._settings.max_concurrency - len(self._calls) - self._asked_count, jobs_max)
             if room <= 0:
                 await self._wait_change()
                 continue
