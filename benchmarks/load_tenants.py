@@ -43,6 +43,7 @@ from wheelsched.runtime.process import allow_open_files
 BATCH: Final = 100
 SECONDS_MAX: Final = 900.0
 FLOOD_LINES: Final = 150
+TURNS: Final = 20
 PORTS: Final = 20  # one target gets a third of a node's places, many nearly their tenant's half
 # For the executor, as its `sitecustomize`: a name server that is silent takes root to set up.
 SILENT_NAMES: Final = """
@@ -257,10 +258,12 @@ async def weights(scale: float) -> list[Figure]:
 
 
 async def side_by_side(callers: list[tuple[Service, list[Connection]]], request: bytes, count: int) -> list[tuple[float, float]]:
-    """Of each: calls a second, us of CPU a call. They take ten turns, for the machine's speed changes from second to second."""
+    """Of each: calls a second, us of CPU a call. They take many turns, for the machine's speed changes from second to second;
+    in any order, for each feels the compaction of the one before."""
     took_s, before_s = [0.0] * len(callers), [service.cpu_s()[0] for service, _ in callers]
-    for place, (_, lines) in [*enumerate(callers)] * 10:
-        took_s[place] += (await pump(lines, repeated([request], count // 10), seconds_max=SECONDS_MAX)).seconds
+    for _ in range(TURNS):
+        for place, (_, lines) in random.sample([*enumerate(callers)], len(callers)):
+            took_s[place] += (await pump(lines, repeated([request], count // TURNS), seconds_max=SECONDS_MAX)).seconds
     used_s = [service.cpu_s()[0] - before for (service, _), before in zip(callers, before_s, strict=True)]
     return [(count / took, used / count * 1e6) for took, used in zip(took_s, used_s, strict=True)]
 
@@ -276,25 +279,32 @@ async def turns(scale: float) -> list[Figure]:
             with patch.dict(os.environ, variables):
                 services.append(Service([stack.enter_context(running_node())], stack, None, {"a": ""}))
         callers = [(service, await service.lines("a", 32)) for service in services]
-        runs = [await side_by_side(callers, request, round(1_600 * scale)) for _ in range(5)]
+        runs = [await side_by_side(callers, request, round(3_200 * scale)) for _ in range(5)]
     lost = [100 * (1 - rate / free_rate) for (rate, _), (free_rate, _) in runs]
     return [Figure("rate lost to turns", median(lost), "%", 5, f"rounds: {min(lost):.1f} to {max(lost):.1f}")]
 
 
 async def cost(scale: float) -> list[Figure]:
     job, figures = a_job("q", 0, delay_s=3_600), []
-    async with serving() as off, serving(tokens=True) as on, serving(tokens=True, tls=True) as secure:
-        for name, request, calls, width in (("single", post("/v1/jobs", job), 10_000, 64), ("batch", batch_request([job] * BATCH), 400, 8)):
-            callers = [
-                (service, [line for tenant in tenants for line in await service.lines(tenant, width // 2)])
-                for service, tenants in ((off, ("", "")), (on, "ab"), (secure, "ab"))
-            ]
-            runs = zip(*[await side_by_side(callers, request, round(calls * scale)) for _ in range(5)], strict=True)
-            (off_rate, off_us), (on_rate, on_us), (_, secure_us) = (map(median, zip(*each, strict=True)) for each in runs)
-            note = f"{on_rate:,.0f} against {off_rate:,.0f} calls/s; {on_us:,.0f} against {off_us:,.0f} us of CPU"
-            figures.append(Figure(f"{name}: rate lost to tokens and limits", (1 - on_rate / off_rate) * 100, "%", 5, note))
-            figures.append(Figure(f"{name}: CPU for TLS", secure_us - on_us, "us/call", 50 if name == "single" else None))
+    for name, request, calls, width in (("single", post("/v1/jobs", job), 20_000, 64), ("batch", batch_request([job] * BATCH), 800, 8)):
+        rounds = [await cost_round(request, round(calls * scale), width) for _ in range(5)]
+        lost = [100 * (1 - on_rate / off_rate) for (off_rate, _), (on_rate, _), _ in rounds]
+        tls_us = [secure_us - on_us for _, (_, on_us), (_, secure_us) in rounds]
+        figures.append(
+            Figure(f"{name}: rate lost to tokens and limits", median(lost), "%", 5, f"rounds: {min(lost):.1f} to {max(lost):.1f}")
+        )
+        figures.append(Figure(f"{name}: CPU for TLS", median(tls_us), "us/call", 50 if name == "single" else None))
     return figures
+
+
+async def cost_round(request: bytes, count: int, width: int) -> list[tuple[float, float]]:
+    """With nodes of its own: two processes of the same code differ by some per cent for as long as they live."""
+    async with serving() as off, serving(tokens=True) as on, serving(tokens=True, tls=True) as secure:
+        callers = [
+            (service, [line for tenant in tenants for line in await service.lines(tenant, width // 2)])
+            for service, tenants in ((off, ("", "")), (on, "ab"), (secure, "ab"))
+        ]
+        return await side_by_side(callers, request, count)
 
 
 async def callbacks(scale: float) -> list[Figure]:

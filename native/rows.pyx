@@ -6,7 +6,6 @@ Types and functions of ours come in as arguments. Keys are big-endian, rows are 
 """
 
 cimport cython
-from cpython.bytearray cimport PyByteArray_AS_STRING
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
@@ -253,13 +252,13 @@ cdef class Streaks:
     would: rows, book, counts, effects. `context`: as the handlers get it; see `engine/streaks.py` for the arguments."""
 
     cdef object page_kind, create_kind, complete_kind, reply_kind, effect_kind, blank, copy
-    cdef object encode_into, decode_spec, queue_prefix, spread_hash
+    cdef object encode_body, decode_spec, queue_prefix, spread_hash
     cdef str jobs, states, index, done
     cdef int64_t keep_keyed_ms, near_ms, page_bytes
 
     def __cinit__(self, *, kinds, calls, families, bounds):
         state_kind, self.page_kind, self.create_kind, self.complete_kind, self.reply_kind, self.effect_kind = kinds
-        self.encode_into, self.decode_spec, self.queue_prefix, self.spread_hash = calls
+        self.encode_body, self.decode_spec, self.queue_prefix, self.spread_hash = calls
         self.jobs, self.states, self.index, self.done = families
         self.keep_keyed_ms, self.near_ms, self.page_bytes = bounds
         self.blank = state_kind(b"", SCHEDULED, 1, "", "", 0, 0, 0, 0, 0)
@@ -281,7 +280,7 @@ cdef class Streaks:
         cdef bytes spec = None, prefix = None, job_id, payload, row
         cdef str tenant = None, queue = None
         cdef list states = [], job_keys = [], index_keys = []
-        cdef bytearray encoded = context.encoded
+        cdef dict encoded = context.encoded
         keep_until = now_ms + self.keep_keyed_ms
         for start in range(start, len(commands)):
             command = commands[start]
@@ -365,7 +364,7 @@ cdef class Streaks:
         cdef int group = context.group, status
         cdef int64_t watermark_ms = group_state.watermark_ms, fencing = group_state.fencing, due_at_ms, version, named
         cdef list jobs = field(command, "jobs"), befores = [], afters = []
-        cdef bytearray encoded = context.encoded
+        cdef dict encoded = context.encoded
         now, lease_ms, worker = context.time_ms, field(command, "lease_ms"), field(command, "worker")
         expires = context.stamp_ms + lease_ms
         for start in range(start, len(jobs)):
@@ -415,7 +414,7 @@ cdef class Streaks:
         cdef const char* raw_id
         cdef bytes job_id, prefix = None, done_prefix = None, state_row, row, result
         cdef list befores = [], afters = []
-        cdef bytearray encoded = context.encoded
+        cdef dict encoded = context.encoded
         tenant = queue = None
         now = context.time_ms
         keep_until = now + self.keep_keyed_ms
@@ -464,13 +463,15 @@ cdef class Streaks:
         self.tell(context, "succeeded", befores, afters)
         return [self.reply_kind("", "", after) for after in afters]
 
-    cdef bytes state_row(self, state, bytearray encoded):
-        """It is added to `encoded`, too, without the format byte."""
-        cdef Py_ssize_t start = len(encoded)
-        self.encode_into(state, encoded, -1)
-        cdef bytes row = PyBytes_FromStringAndSize(NULL, 1 + len(encoded) - start)
+    cdef bytes state_row(self, state, dict encoded):
+        """It is added to its tenant's in `encoded`, too, without the format byte."""
+        cdef bytes body = self.encode_body(state), row = PyBytes_FromStringAndSize(NULL, 1 + len(body))
+        cdef list bodies = encoded.get(field(state, "tenant"))
+        if bodies is None:
+            bodies = encoded[field(state, "tenant")] = []
+        bodies.append(body)
         new_bytes(row)[0] = 1
-        memcpy(new_bytes(row) + 1, PyByteArray_AS_STRING(encoded) + start, len(encoded) - start)
+        memcpy(new_bytes(row) + 1, PyBytes_AS_STRING(body), len(body))
         return row
 
     cdef tell(self, context, str cause, list befores, list afters):
@@ -492,7 +493,6 @@ cdef class Streaks:
                 tallies.append((after.tenant, after.queue, befores[place].status, after.status, priority, after.lane, count, grown_bytes))
             first, grown_bytes = place + 1, 0
         if afters:
-            context.encoded_count += len(afters)
             context.effects.append(self.effect_kind(cause, befores, afters, tallies or ()))
 
     cdef bint are_alike(self, one, other) except -1:

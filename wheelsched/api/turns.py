@@ -30,6 +30,7 @@ class Turns:
     def __init__(
         self, weight: Callable[[str], int], *, items_max: int = ITEMS_MAX, on_waited_s: Callable[[float], None] = lambda _: None
     ) -> None:
+        self._loop = asyncio.get_running_loop()
         self._weight = weight
         self._on_waited_s = on_waited_s
         self._items_max = items_max
@@ -42,7 +43,7 @@ class Turns:
     def enter(self, tenant: str, size: int) -> bool:
         """Begin a call of `size` items; False where it has to `wait` first. Each call that began is to `leave`."""
         if tenant != self._last_tenant:
-            self._last_tenant, self._alone_from_s = tenant, asyncio.get_running_loop().time() + ALONE_AFTER_S
+            self._last_tenant, self._alone_from_s = tenant, self._loop.time() + ALONE_AFTER_S
         if self._waiting or not self._has_room(size):
             return False
         self._under_way += size
@@ -68,11 +69,11 @@ class Turns:
         total = self._under_way + size
         if not self._under_way or total <= self._items_max:
             return True
-        return total <= 2 * self._items_max and len(self._waiting) < 2 and asyncio.get_running_loop().time() >= self._alone_from_s
+        return total <= 2 * self._items_max and len(self._waiting) < 2 and self._loop.time() >= self._alone_from_s
 
     async def wait(self, tenant: str, size: int) -> None:
         """Return when it is the call's turn, and it has begun."""
-        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        turn: asyncio.Future[None] = self._loop.create_future()
         if tenant not in self._waiting:
             self._waiting[tenant] = deque()
             self._credit[tenant] = 0

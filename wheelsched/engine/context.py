@@ -59,19 +59,7 @@ _FORGOTTEN_AT_ONCE: Final = 4
 class Context:
     """One entry under way. `stamp_ms` decides what is due; `time_ms` dates rows and events."""
 
-    __slots__ = (
-        "_on_run_end",
-        "effects",
-        "encoded",
-        "encoded_count",
-        "group",
-        "group_state",
-        "records",
-        "stamp_ms",
-        "time_ms",
-        "txn",
-        "wants_fire",
-    )
+    __slots__ = ("_on_run_end", "effects", "encoded", "group", "group_state", "records", "stamp_ms", "time_ms", "txn", "wants_fire")
 
     def __init__(
         self, group: int, group_state: GroupState, txn: Transaction, stamp_ms: int, on_run_end: Callable[[Context, JobState], None]
@@ -86,7 +74,7 @@ class Context:
         self.effects: list[Effect] = []
         # What the feed tells of a change beyond the state that it left, by (job id, version before, cause).
         self.records: dict[tuple[bytes, int, str], AttemptRow] = {}
-        self.encoded, self.encoded_count = bytearray(), 0  # the states that streaks left, in order: the feed need not encode them again
+        self.encoded: dict[str, list[bytes]] = {}  # by tenant, the states that streaks left: the feed need not encode them again
         self.wants_fire = False  # a job was made due that nobody could foresee when the entry was cut
 
     def new_serial(self, job_id: bytes, order: int = 0) -> int:

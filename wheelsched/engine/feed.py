@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import lru_cache
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
@@ -17,7 +17,6 @@ from wheelsched.model.feed import EVENTS, FEED_ID_KEY, POSITION, PROGRESS, TRIMM
 from wheelsched.model.rows import AttemptRow, JobState
 
 _tenant_of: Final = attrgetter("tenant")
-_tenant_of_tally: Final = itemgetter(0)
 _key_of: Final = lru_cache(maxsize=4_096)(key_of)
 
 
@@ -28,7 +27,6 @@ def write_events(context: Context) -> None:
     compiled streaks write the same.
     """
     states: list[JobState] = []
-    tenants: set[str] = set()
     records: dict[int, AttemptRow] = {}
     recorded = context.records
     for effect in context.effects:
@@ -42,12 +40,10 @@ def write_events(context: Context) -> None:
             if recorded and (record := recorded.get((before.job_id, before.version, effect.cause))) is not None:
                 records[len(states)] = record
         states += afters or befores
-        tenants.update(map(_tenant_of_tally, effect.tallies) if effect.tallies else map(_tenant_of, afters or befores))
-    if not states:
-        return
-    if len(tenants) == 1:
-        told: Any = msgspec.Raw(_array_head(len(states)) + context.encoded) if context.encoded_count == len(states) > 1 else states
-        _append(context, states[0].tenant, FeedRow(told, records), len(states))
+    if sum(map(len, context.encoded.values())) == len(states):
+        for tenant, bodies in context.encoded.items():
+            told: Any = msgspec.Raw(b"".join([_array_head(len(bodies)), *bodies]))
+            _append(context, tenant, FeedRow(told, records), len(bodies))
         return
     for tenant, row in _by_tenant(states, records).items():
         _append(context, tenant, row, len(row.states))

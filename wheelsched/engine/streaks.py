@@ -18,13 +18,13 @@ from wheelsched.engine.context import Context
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, Reply
 from wheelsched.model.effects import JobsChanged
-from wheelsched.model.rows import JobState, decode_spec, encode_body_into
+from wheelsched.model.rows import JobState, decode_spec, encode_body
 
 _ROWS: Final = compiled("rows")
 # None: every command goes to its handler.
 STREAKS = _ROWS and _ROWS.Streaks(
     kinds=(JobState, Page, Create, Complete, Reply, JobsChanged),
-    calls=(encode_body_into, decode_spec, keys.queue_prefix, spread_hash),
+    calls=(encode_body, decode_spec, keys.queue_prefix, spread_hash),
     families=(keys.JOBS, keys.STATE, keys.INDEX, keys.DONE),
     bounds=(KEEP_KEYED_MS, NEAR_MS, PAGE_BYTES),
 )

@@ -211,7 +211,6 @@ def encode_row(row: AnyRow) -> bytes:
 
 
 encode_body = _encode  # a row without its format byte, for those that put it there themselves
-encode_body_into = msgspec.msgpack.Encoder().encode_into
 
 
 def row_body(row: bytes) -> memoryview:
