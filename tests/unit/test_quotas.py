@@ -241,7 +241,7 @@ async def test_a_tenant_that_stores_all_it_may_gets_no_larger_payload_and_no_new
         await acme("PUT", "/v1/schedules/old", schedule)
         job = "/v1/jobs/" + (await acme("POST", "/v1/jobs", JOB | {"delay_s": 600}))["job_id"]
         await acme("PATCH", job, {"payload": "x" * 2_000})
-        await asyncio.sleep(1)
+        await asyncio.sleep(1.5)  # a count is good for a second
         for refused in (("PATCH", job, {"payload": "x" * 2_001}), ("PUT", "/v1/schedules/new", schedule)):
             with pytest.raises(QuotaExceeded, match="max_stored_bytes"):
                 await acme(*refused)

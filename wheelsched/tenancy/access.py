@@ -32,7 +32,7 @@ from wheelsched.runtime.config import is_loopback
 from wheelsched.runtime.files import Files
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
-from wheelsched.tenancy.this_turn import ThisTurn
+from wheelsched.tenancy.lately import Lately
 
 # How long a poll may outlive a token that expired, or left the file; one that is revoked ends it at once.
 LOOK_S: Final = 1.0
@@ -128,7 +128,7 @@ class Access:
         self._takes_cookies = http.console
         self.cookie_name = SECURE_COOKIE if http.tls.cert_file or http.behind_proxy or not is_loopback(http.host) else _LOOPBACK_COOKIE
         self._callers: dict[bytes, Principal] = {}  # by the token's digest
-        self._seen: ThisTurn[Principal] = ThisTurn()  # by the header, which is kept no longer than its request
+        self._seen: Lately[tuple[Principal, int]] = Lately()  # by the header; until when it needs no other look
         self._tenants: dict[str, TenantRow] = {}  # those that have a row
         path = settings.auth.admin_token_file
         self._admins = None if self.is_open else files.follow([path], lambda: _admins(Path(path).read_bytes()))
@@ -145,7 +145,8 @@ class Access:
         """
         caller = ANYBODY
         if not self.is_open and route.scope is not None and not (self._tells_anybody and route.level is Level.NODE):
-            caller = self._seen.get(headers.get(_AUTHORIZATION, "")) or await self._identify(headers)
+            seen = self._seen.get(headers.get(_AUTHORIZATION, ""))
+            caller = seen[0] if seen is not None and self._clock.wall_ms() < seen[1] else await self._identify(headers)
         named = headers.get(_TENANT)
         # The same call by the same caller, as nearly all are: what was found right then is.
         admitted = caller.admitted.get(id(route)) if named is None else None
@@ -158,8 +159,8 @@ class Access:
 
     async def _identify(self, headers: Mapping[str, str]) -> Principal:
         caller = await self.log_in(self._token(headers))
-        if text := headers.get(_AUTHORIZATION):
-            self._seen.keep(text, caller)
+        if caller.token_id and (text := headers.get(_AUTHORIZATION)):  # nobody says when the file changes
+            self._seen.keep(text, (caller, min(caller.used_until_ms, caller.expires_at_ms or caller.used_until_ms)))
         return caller
 
     def _token(self, headers: Mapping[str, str]) -> str:
@@ -271,6 +272,7 @@ class Access:
         """All tokens and tenants from the rows, at the start and after a snapshot."""
         self._tenants = {access.parse_tenant_key(key): access.decode_tenant(row) for key, row in self._rows(access.TENANTS_PREFIX)}
         self._callers = {}
+        self._seen.clear()
         for key, row in self._rows(access.TOKENS_PREFIX):
             self._take(*access.parse_token_key(key), access.decode_token(row))
         self._ended.set()

@@ -28,7 +28,7 @@ from wheelsched.model.commands import Create
 from wheelsched.model.effects import Effect, TenantChanged
 from wheelsched.model.keys import META_GROUP
 from wheelsched.tenancy.access import Access
-from wheelsched.tenancy.this_turn import ThisTurn
+from wheelsched.tenancy.lately import Lately
 from wheelsched.tenancy.usage import Stock, Usage
 
 ANSWER_MS: Final = 100
@@ -88,7 +88,7 @@ class Quotas:
         self._dispatcher = dispatcher
         self._group_count = leaders.group_count
         self._buckets: dict[str, _Bucket] = {}
-        self._passed: ThisTurn[_Bucket | None] = ThisTurn()  # buckets kept here, of tenants that were just found under their other limits
+        self._passed: Lately[_Bucket | None] = Lately()  # buckets kept here, of tenants that were just found under their other limits
         self._counts: dict[str, _Count] = {}
         self._asked: list[_Asked] = []
         self._asking = asyncio.Lock()
@@ -126,6 +126,7 @@ class Quotas:
     async def forget_counts(self) -> None:
         """A virtual clock has moved: they are older than real time tells."""
         self._counts.clear()
+        self._passed.clear()
 
     # New jobs.
 
