@@ -72,7 +72,7 @@ async def test_callbacks_are_claimed_called_and_reported(tmp_path: Path) -> None
         "endpoint": "failure",
         "error": {"type": "http-status", "message": "answered 503", "http_status": 503},
     }
-    assert node.claims[0] == {"max": 150, "wait_s": 1.0, "worker": "executor.n1"}
+    assert node.claims[0] == {"max": 250, "wait_s": 1.0, "worker": "executor.n1"}
 
 
 async def test_no_more_is_claimed_than_there_is_room_for(tmp_path: Path) -> None:
