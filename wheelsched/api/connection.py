@@ -202,7 +202,7 @@ class Connection(BaseProtocol):
             self._waiting_bytes += size
             if self._waiting_bytes > _READ_BUFFER_BYTES:
                 self._pause_reading_for_buffer()
-        elif not has_moved:
+        elif not (has_moved or self._reading_paused):  # a parser that is paused keeps a body back, too
             self._unfinished_bytes += size
             if self._unfinished_bytes > _UNFINISHED_BYTES_MAX:
                 self._on_unreadable(PayloadTooLarge(f"the headers have more than {limits.HEADER_BYTES_MAX} bytes"))
