@@ -272,7 +272,8 @@ class _Bounded(ResponseHandler):
 class _Connector(aiohttp.TCPConnector):
     def __init__(self, open_max: int, **options: Any) -> None:
         super().__init__(**options)
-        self._factory = partial[ResponseHandler](_Bounded, loop=self._loop)
+        handler: Callable[..., ResponseHandler] = _Bounded
+        self._factory = partial(handler, loop=self._loop)
         self._open_max = open_max
         self._made = 0
 
