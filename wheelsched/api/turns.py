@@ -12,6 +12,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Callable
+from functools import cached_property
 from typing import Final
 
 # Enough that an fsync is shared by many jobs: half as many cost a tenth of the throughput, a quarter up to half.
@@ -30,7 +31,6 @@ class Turns:
     def __init__(
         self, weight: Callable[[str], int], *, items_max: int = ITEMS_MAX, on_waited_s: Callable[[float], None] = lambda _: None
     ) -> None:
-        self._loop = asyncio.get_running_loop()
         self._weight = weight
         self._on_waited_s = on_waited_s
         self._items_max = items_max
@@ -39,6 +39,10 @@ class Turns:
         # In the order of their turns, which the first one has. A tenant is here while a call of it waits.
         self._waiting: dict[str, deque[_Waiting]] = {}
         self._credit: dict[str, int] = {}  # items that may be done before the next tenant's turn
+
+    @cached_property
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        return asyncio.get_running_loop()  # a system call before Python 3.12
 
     def enter(self, tenant: str, size: int) -> bool:
         """Begin a call of `size` items; False where it has to `wait` first. Each call that began is to `leave`."""
