@@ -32,7 +32,8 @@ from wheelsched.core.ids import new_job_id
 from wheelsched.core.settings import Settings, StoreSettings
 from wheelsched.engine import Book, GroupMachine, Transaction
 from wheelsched.model import keys
-from wheelsched.model.commands import COMMAND_VERSION, AnyCommand, Claim, Complete, Create, EntryPayload, Fire, Reply
+from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, EntryPayload, Fire, Reply
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import TIMER, GroupState, JobSpec, QueueCounts, encode_spec
 from wheelsched.model.states import Outcome, Priority
 from wheelsched.node import Node
@@ -109,7 +110,7 @@ class Group:
 
     def __init__(self, store: RocksStore) -> None:
         self.rows = Rows()
-        self.state = GroupState()
+        self.state = GroupState(format=NEWEST_FORMAT)
         self.machine = GroupMachine(0)
         self.cpu_ns = 0
         self.write_ns = 0
@@ -118,7 +119,7 @@ class Group:
         self._store = store
 
     def apply(self, stamp_ms: int, commands: Sequence[AnyCommand]) -> list[Reply]:
-        entry = EntryPayload(COMMAND_VERSION, stamp_ms, list(commands))
+        entry = EntryPayload(NEWEST_FORMAT, stamp_ms, list(commands))
         began = time.thread_time_ns()
         txn = Transaction(0, self.rows, self.counts, self.book)
         replies, _ = self.machine.apply(self.state, txn, entry)

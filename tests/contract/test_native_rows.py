@@ -23,20 +23,9 @@ from wheelsched.dispatch.found import ClaimedJob, Found
 from wheelsched.engine import streaks
 from wheelsched.engine.book import Page
 from wheelsched.model import keys
-from wheelsched.model.commands import (
-    COMMAND_VERSION,
-    AnyCommand,
-    Cancel,
-    Claim,
-    Complete,
-    Create,
-    EntryPayload,
-    Fire,
-    Release,
-    Reply,
-    encode_entry,
-)
+from wheelsched.model.commands import AnyCommand, Cancel, Claim, Complete, Create, EntryPayload, Fire, Release, Reply, encode_entry
 from wheelsched.model.effects import Effect, JobsChanged
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import (
     KIND_JOB,
     TIMER,
@@ -217,7 +206,7 @@ def test_any_entries_come_to_the_same_as_command_by_command(data: st.DataObject,
                 commands += [_end(data.draw, leased) for _ in range(data.draw(st.integers(1, 6)))]
             else:
                 commands += [Fire(stamp_ms), Claim([(state.job_id, 0) for state in states], 30_000, "w1")]
-        entry = EntryPayload(COMMAND_VERSION, stamp_ms, commands)
+        entry = EntryPayload(NEWEST_FORMAT, stamp_ms, commands)
         assert many.apply(entry) == single.apply(entry)
 
 
@@ -234,10 +223,10 @@ def test_what_is_usual_is_done_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("wheelsched.engine.attempts._claim_one", None)
     made = [a_create(number) for number in range(5)]
     keyed = [a_create(number, b"f") for number in range(9, 12)]
-    group.apply(EntryPayload(COMMAND_VERSION, NOW_MS, [*made, *keyed, Fire(NOW_MS)]))
-    (reply,), *_ = group.apply(EntryPayload(COMMAND_VERSION, NOW_MS, [Claim([(create.job_id, 1) for create in made + keyed], 1_000, "w")]))
+    group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [*made, *keyed, Fire(NOW_MS)]))
+    (reply,), *_ = group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [Claim([(create.job_id, 1) for create in made + keyed], 1_000, "w")]))
     ends = [Complete(state.job_id, 1, state.fencing, int(Outcome.SUCCEEDED), 0, b"", b"") for state in reply.states]
-    replies, *_ = group.apply(EntryPayload(COMMAND_VERSION, NOW_MS, [*ends]))
+    replies, *_ = group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [*ends]))
     assert len(replies) == 8 and not any(reply.refusal for reply in replies)
 
 
@@ -372,7 +361,7 @@ def test_the_groups_of_commands_of_any_kind(job_id: bytes, group_count: int) -> 
 
 def test_what_is_no_job_id_or_row_is_refused() -> None:
     with pytest.raises(ValueError, match="16 bytes"):
-        Group(one_by_one=False, keeps_book=True).apply(EntryPayload(COMMAND_VERSION, NOW_MS, [replace(a_create(1), job_id=b"x")]))
+        Group(one_by_one=False, keeps_book=True).apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [replace(a_create(1), job_id=b"x")]))
     with pytest.raises(ValueError, match="multiple of 24"):
         native.seeks_of([(0, b"x" * 23)], {}, 8)
     state = JobState(bytes(16), 0, 1, "t", "q", 0, 1, NOW_MS, NOW_MS, NOW_MS)
@@ -395,9 +384,9 @@ def test_jobs_with_and_without_keys_succeed_alike() -> None:
     ]
     story: list[list[AnyCommand]] = [[*made, Fire(NOW_MS)], [Claim([(create.job_id, 0) for create in made], 30_000, "w")]]
     for commands in story:
-        entry = EntryPayload(COMMAND_VERSION, NOW_MS, commands)
+        entry = EntryPayload(NEWEST_FORMAT, NOW_MS, commands)
         assert many.apply(entry) == single.apply(entry)
     ends = [Complete(state.job_id, state.attempt, state.fencing, int(Outcome.SUCCEEDED), 7) for state in many.states()]
-    entry = EntryPayload(COMMAND_VERSION, NOW_MS + 1, [*ends])
+    entry = EntryPayload(NEWEST_FORMAT, NOW_MS + 1, [*ends])
     assert many.apply(entry) == single.apply(entry)
     assert sum(state.keep_until_ms > NOW_MS for state in many.states()) == 2

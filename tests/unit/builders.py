@@ -13,8 +13,9 @@ from typing import Any
 from tests.harness.checks import check_stored_bytes
 from wheelsched.engine import Book, GroupMachine, Transaction
 from wheelsched.model import keys
-from wheelsched.model.commands import COMMAND_VERSION, AnyCommand, Claim, Complete, Create, EntryPayload, Fire, Reply
+from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, EntryPayload, Fire, Reply
 from wheelsched.model.effects import Effect, JobsChanged
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import (
     AttemptRow,
     DoneRow,
@@ -99,7 +100,7 @@ class EngineGroup:
         self.now_ms = now_ms
         self.group = group
         self.reader = DictReader()
-        self.state = GroupState()
+        self.state = GroupState(format=NEWEST_FORMAT)
         self.machine = GroupMachine(group)
         self.effects: list[Effect] = []  # of the last entry
         self.last: Transaction | None = None
@@ -108,7 +109,7 @@ class EngineGroup:
 
     def apply(self, *commands: AnyCommand) -> list[Reply]:
         """Apply one entry at `now_ms`."""
-        return self.apply_entry(EntryPayload(COMMAND_VERSION, self.now_ms, list(commands)))
+        return self.apply_entry(EntryPayload(NEWEST_FORMAT, self.now_ms, list(commands)))
 
     def apply_entry(self, entry: EntryPayload) -> list[Reply]:
         txn = self.last = Transaction(self.group, self.reader, None, self.book if self._keeps_book else None)

@@ -17,7 +17,6 @@ from hypothesis import strategies as st
 
 from wheelsched.core.limits import KEEP_KEYED_MS
 from wheelsched.model.commands import (
-    COMMAND_VERSION,
     AnyCommand,
     Cancel,
     Claim,
@@ -37,6 +36,7 @@ from wheelsched.model.commands import (
     encode_entry,
 )
 from wheelsched.model.effects import Effect
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.states import LEGAL, MOVES, Outcome, Status, status_of
 
 S = Status
@@ -319,7 +319,7 @@ class Story:
         if not commands:
             model.time = time_before  # no entry, so the group's time stands still
             return
-        payload = encode_entry(EntryPayload(COMMAND_VERSION, self.now_ms, commands))
+        payload = encode_entry(EntryPayload(NEWEST_FORMAT, self.now_ms, commands))
         self.entries.append(payload)
         replies = self.group.apply_entry(decode_entry(payload))
         if command is not None:

@@ -13,7 +13,8 @@ from wheelsched.core.invariants import InvariantBroken
 from wheelsched.dispatch.found import find
 from wheelsched.engine import book
 from wheelsched.model import keys
-from wheelsched.model.commands import COMMAND_VERSION, Claim, Complete, EntryPayload, Fire, decode_entry, encode_entry
+from wheelsched.model.commands import Claim, Complete, EntryPayload, Fire, decode_entry, encode_entry
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import TIMER
 from wheelsched.model.states import Outcome
 from wheelsched.raft import EntryKind, HardState, make_entry
@@ -60,16 +61,16 @@ def test_any_story_leaves_the_book_as_the_store_has_it(seed: int) -> None:
 
 def test_a_job_that_has_ended_is_not_read_in_again_by_the_same_entry() -> None:
     group = Group()
-    group.apply(EntryPayload(COMMAND_VERSION, NOW_MS, [a_create(), Fire(NOW_MS), Claim([(an_id(), 0)], 60_000, "w")]))
+    group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [a_create(), Fire(NOW_MS), Claim([(an_id(), 0)], 60_000, "w")]))
     ends = [Complete(an_id(), 1, 1, int(outcome), 0) for outcome in (Outcome.SUCCEEDED, Outcome.FATAL_FAILURE)]
-    group.apply(EntryPayload(COMMAND_VERSION, NOW_MS, [*ends]))
+    group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [*ends]))
     assert len(group.rows()[keys.DONE]) == 1
 
 
 def test_the_check_finds_what_does_not_agree() -> None:
     group = Group()
     job_id = an_id()
-    group.apply(EntryPayload(COMMAND_VERSION, NOW_MS, [a_create(), Fire(NOW_MS), Claim([(job_id, 0)], 60_000, "w")]))
+    group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [a_create(), Fire(NOW_MS), Claim([(job_id, 0)], 60_000, "w")]))
     assert list(group.applier.book.pages) == [job_id]
     group.store.write({keys.STATE: {keys.state_key(GROUP, job_id): None}})
     with pytest.raises(InvariantBroken, match="book_agrees"):
@@ -83,15 +84,15 @@ def test_it_keeps_its_bounds_and_makes_room_in_time(monkeypatch: pytest.MonkeyPa
         monkeypatch.setattr(book, name, value)
     group = Group()
     pages = group.applier.book.pages
-    group.apply(EntryPayload(COMMAND_VERSION, NOW_MS, [a_create("far", delay_ms=book.NEAR_MS + 1)]))
+    group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [a_create("far", delay_ms=book.NEAR_MS + 1)]))
     assert not pages
     creates = [a_create(str(number)) for number in range(100)]
-    group.apply(EntryPayload(COMMAND_VERSION, NOW_MS, [*creates, Fire(NOW_MS)]))
+    group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [*creates, Fire(NOW_MS)]))
     assert 5 < len(pages) < 12
-    group.apply(EntryPayload(COMMAND_VERSION, NOW_MS, [Claim([(create.job_id, 1) for create in creates], 60_000)]))
+    group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [Claim([(create.job_id, 1) for create in creates], 60_000)]))
     assert 12 < len(pages) < 23
     for second in range(10):
-        group.apply(EntryPayload(COMMAND_VERSION, NOW_MS + second * 1_000, []))
+        group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS + second * 1_000, []))
     assert pages and group.applier.book.room_bytes > 0
 
 
@@ -99,7 +100,7 @@ def test_it_keeps_its_bounds_where_jobs_are_found_and_never_claimed(monkeypatch:
     """As a backlog is whose target is down, or whose schedule is at its cap."""
     group = Group()
     creates = [create for number in range(400) if group_of((create := a_create(str(number))).job_id, 4) == GROUP]
-    group.apply(EntryPayload(COMMAND_VERSION, NOW_MS, creates))
+    group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, creates))
     monkeypatch.setattr(book, "BYTES_MAX", 10_000)
     assert len(creates) > 50
     cold = book.Book()

@@ -13,6 +13,7 @@ from wheelsched.engine import GroupMachine, Transaction
 from wheelsched.model import keys
 from wheelsched.model.commands import Cancel, EntryPayload, Expire, PauseQueue, Purge, PutQueue, Release, RunNow, Update
 from wheelsched.model.effects import QueueChanged
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import GroupState, QueueSettings, decode_queue, encode_row
 from wheelsched.model.states import Outcome, Status
 
@@ -151,7 +152,7 @@ def test_settings_are_replaced_and_a_pause_outlives_them(meta: EngineGroup) -> N
 
 def test_an_entry_of_another_version_stops_the_node() -> None:
     with pytest.raises(InvariantBroken, match="entry_version_known"):
-        GroupMachine(1).apply(GroupState(), Transaction(1, DictReader()), EntryPayload(2, NOW_MS, []))
+        GroupMachine(1).apply(GroupState(), Transaction(1, DictReader()), EntryPayload(NEWEST_FORMAT + 1, NOW_MS, []))
 
 
 def test_a_missing_job_row_stops_the_node() -> None:

@@ -19,7 +19,6 @@ from schedule_builders import MINUTE_MS, START_MS, TENANT, ScheduleGroup, a_defi
 from tests.harness.process import share
 from wheelsched.core.ids import occurrence_id
 from wheelsched.model.commands import (
-    COMMAND_VERSION,
     AnyCommand,
     Backfill,
     Cancel,
@@ -41,6 +40,7 @@ from wheelsched.model.commands import (
     encode_entry,
 )
 from wheelsched.model.effects import OccurrencesSkipped
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import JobState, is_final
 from wheelsched.model.schedules import Cause, Overlap, Phase, Reason
 from wheelsched.model.states import Outcome, Status
@@ -145,7 +145,7 @@ class Story:
             self.seen[f"postpone {reply.refusal or 'done'}"] += 1
 
     def _apply(self, *commands: AnyCommand) -> list[Reply]:
-        payload = encode_entry(EntryPayload(COMMAND_VERSION, self.group.now_ms, list(commands)))
+        payload = encode_entry(EntryPayload(NEWEST_FORMAT, self.group.now_ms, list(commands)))
         self.entries.append(payload)
         replies = self.group.apply_entry(decode_entry(payload))
         for effect in self.group.effects:

@@ -16,18 +16,8 @@ from tests.sim.simulate_node import quiet_logs
 from wheelsched.backup.restoring import restored_state
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
-from wheelsched.model.commands import (
-    COMMAND_VERSION,
-    AnyCommand,
-    Cancel,
-    Claim,
-    Complete,
-    DropSchedule,
-    EntryPayload,
-    Fire,
-    Purge,
-    encode_entry,
-)
+from wheelsched.model.commands import AnyCommand, Cancel, Claim, Complete, DropSchedule, EntryPayload, Fire, Purge, encode_entry
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import GroupState, decode_group, decode_state, encode_row
 from wheelsched.model.states import Outcome, Status
 from wheelsched.raft import EntryKind, HardState, RaftConfig, make_entry
@@ -74,7 +64,7 @@ def state_after(store: Store, *, keeps_book: bool = True) -> GroupState:
     applier = Applier(store, raft_log, on_effects=lambda _group, _effects: None, digest_window=10_000)
     member = Member(GROUP, raft_log.group_state(GROUP))
     for number, commands in enumerate(entries()):
-        entry = EntryPayload(COMMAND_VERSION, 1_700_000_000_000 + number, commands)
+        entry = EntryPayload(NEWEST_FORMAT, 1_700_000_000_000 + number, commands)
         index = raft_log.last_index(GROUP) + 1
         puts: dict[str, dict[bytes, bytes | None]] = {}
         raft_log.append(puts, GROUP, [make_entry(GROUP, index, 1, EntryKind.COMMANDS, encode_entry(entry))], HardState(1, 0, index))

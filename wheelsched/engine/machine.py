@@ -12,6 +12,7 @@ from wheelsched.engine import (
     clearing,
     feed,
     flows,
+    formats,
     jobs,
     meta,
     meta_access,
@@ -26,8 +27,9 @@ from wheelsched.engine import (
 from wheelsched.engine.context import Context
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import commands as c
-from wheelsched.model.commands import COMMAND_VERSION, EntryPayload, Reply
+from wheelsched.model.commands import EntryPayload, Reply
 from wheelsched.model.effects import Effect
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.model.rows import GroupState, JobState
 
 _HANDLERS: Final[dict[type[c.Command], Callable[[Context, Any], Reply]]] = {
@@ -73,6 +75,7 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[Context, Any], Reply]]] = {
     c.RevokeToken: meta_access.revoke_token,
     c.NoteTokensUsed: meta_access.note_tokens_used,
     c.RecordChange: meta.record_change,
+    c.RaiseFormat: formats.raise_format,
 }
 # Commands with one job id whose state row they read.
 _OF_ONE_JOB: Final = (c.Complete, c.Cancel, c.Update, c.Extend, c.Expire, c.Release, c.Redrive, c.Discard, c.RunNow, c.KeepAnswer)
@@ -92,7 +95,7 @@ class GroupMachine:
         `state` (time, watermark, fencing) and `txn` are changed in place; the caller sets the applied index, calls `txn.finish()`
         and writes both in one batch. A refusal is a reply; raises only for what no release ever proposed.
         """
-        invariant(entry.version == COMMAND_VERSION, "entry_version_known", version=entry.version)
+        invariant(OLDEST_SERVED <= entry.version <= NEWEST_FORMAT, "entry_version_known", version=entry.version)
         context = Context(self._group, state, txn, entry.stamp_ms, _run_ended)
         commands = entry.commands
         replies: list[Reply] = []

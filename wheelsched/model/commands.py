@@ -1,12 +1,10 @@
 """What changes state: commands, as they stand in the log, and the reply apply gives to each.
 
 A command carries every choice made by the leader (time is the entry's stamp; jitter is drawn and sent along), so that apply is a
-function of (state, entry). Tags and field order are the format: fields are only ever appended, with a default.
+function of (state, entry). Tags and field order belong to the format: a new command or field needs a new one (`formats.py`).
 """
 
 from __future__ import annotations
-
-from typing import Final
 
 import msgspec
 
@@ -16,8 +14,6 @@ from wheelsched.model.feed import SinkProgress, SinkRow, TroubleRow
 from wheelsched.model.members import GroupRow, MemberRow
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import NextRun, Successor
-
-COMMAND_VERSION: Final = 1
 
 
 class Command(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -318,6 +314,13 @@ class ChangeMembers(Command, frozen=True, tag="A"):
     author: Author = NOBODY
 
 
+class RaiseFormat(Command, frozen=True, tag="format"):
+    """Switch the group to a newer format. In the meta group, `if_version` is the version of the members that all offered this format."""
+
+    format: int
+    if_version: int = 0
+
+
 class ReleaseHold(Command, frozen=True, tag="H"):
     """Meta group: a cluster that was restored on hold dispatches from now on."""
 
@@ -488,6 +491,7 @@ AnyCommand = (
     | RevokeToken
     | NoteTokensUsed
     | RecordChange
+    | RaiseFormat
 )
 
 
@@ -508,7 +512,7 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
 class EntryPayload(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The payload of one log entry: all commands of one group and turn."""
 
-    version: int
+    version: int  # the format that a release must know to read and apply the entry
     stamp_ms: int
     commands: list[AnyCommand]
     may_fire: bool = False  # whoever cut it may move the watermark to the stamp, should a command turn out to start a flow's task
@@ -520,6 +524,11 @@ _decode = msgspec.msgpack.Decoder(EntryPayload).decode
 
 def encode_entry(entry: EntryPayload) -> bytes:
     return _encode(entry)
+
+
+def entry_format(payload: bytes) -> int:
+    """Return the `version` of an encoded entry without decoding its commands."""
+    return payload[1]  # a msgpack integer below 128, behind the one byte that opens the array
 
 
 def decode_entry(payload: bytes) -> EntryPayload:

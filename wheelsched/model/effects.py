@@ -77,6 +77,10 @@ class HoldReleased(msgspec.Struct, frozen=True, gc=False):
     """The cluster was on hold after a restore and dispatches from now on; of the meta group."""
 
 
+class FormatRaised(msgspec.Struct, frozen=True, gc=False):
+    """The meta group switched to a newer format, so the leaders of the other groups may now switch theirs."""
+
+
 class TenantChanged(msgspec.Struct, frozen=True, gc=False):
     """A tenant's row, of the meta group."""
 
@@ -112,6 +116,7 @@ Effect = (
     | CaughtUp
     | CancelLeft
     | HoldReleased
+    | FormatRaised
     | TenantChanged
     | TokenChanged
     | SinkChanged

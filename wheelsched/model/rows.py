@@ -1,7 +1,7 @@
 """What is stored of a job, byte by byte. Every row begins with a format byte, readable by the next release and the one before.
 
-State, attempt and done rows are msgpack arrays of a struct: fields are only ever appended, with a default. The job row is a
-fixed header, three variable parts and then the client's payload bytes, which are never parsed and written anew.
+State, attempt and done rows are msgpack arrays of a struct. The job row is a fixed header, three variable parts and then the client's
+payload bytes, which are never parsed or rewritten. Any change to a row, even an appended field, needs a new format (`formats.py`).
 """
 
 from __future__ import annotations
@@ -172,6 +172,7 @@ class GroupState(msgspec.Struct, array_like=True, gc=False):
     checked_digest: int = 0
     order: int = 0  # of the job made last: see `serial_of` in core/ids.py
     event_count: int = 0  # of the feed, ever
+    format: int = 1  # the format of the group's rows and rules (model/formats.py)
 
 
 class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):

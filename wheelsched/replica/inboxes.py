@@ -7,7 +7,8 @@ from typing import Final
 
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.limits import INBOX_BYTES_MAX, INBOX_COMMANDS_MAX
-from wheelsched.model.commands import COMMAND_VERSION, Claim, EntryPayload, Expire, Fire, Occur, encode_entry
+from wheelsched.model.commands import Claim, EntryPayload, Expire, Fire, Occur, RaiseFormat, encode_entry
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.raft import Verdict
 from wheelsched.replica.proposals import Answered, Proposal, ProposalRun, command_bytes, take_entry
 from wheelsched.replica.raft_member import InLog, RaftMember
@@ -55,7 +56,10 @@ class Inboxes:
         fires = may_fire(member)
         if fire and fires:
             commands.append(Fire(stamp_ms))
-        entry = EntryPayload(COMMAND_VERSION, stamp_ms, commands, fires)
+        version = member.state.format
+        if version < NEWEST_FORMAT:
+            version = max([version, *(command.format for command in commands if type(command) is RaiseFormat)])
+        entry = EntryPayload(version, stamp_ms, commands, fires)
         raft = member.raft
         if raft.propose([encode_entry(entry)]) is not Verdict.ACCEPTED:
             # A transfer is under way, or too much is not committed: for as long as that lasts it waits here.

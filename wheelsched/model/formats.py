@@ -1,0 +1,16 @@
+"""Format numbers. A format is everything that decides a replica's bytes: commands, rows, keys, and what the rules make of a command.
+
+Each group has a format (`GroupState.format`), and only a `RaiseFormat` in the group's own log changes it, so all replicas switch at the
+same entry. A rule or an encoder that differs between formats must ask the group's format and nothing else. The golden logs in
+`tests/formats/` fail when a change is not gated in this way.
+
+0   Commit 84557fa. It is not served: `wheelsched.format0` converts it at the first start.
+1   Commit 9f19729.
+2   Release 0.2.0. `docs/upgrading.md` lists what differs.
+"""
+
+from typing import Final
+
+# A release serves its own format and the one before it, so that nodes can be replaced one at a time.
+OLDEST_SERVED: Final = 1
+NEWEST_FORMAT: Final = 2
