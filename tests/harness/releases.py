@@ -1,0 +1,41 @@
+"""The source trees of earlier releases, unpacked from the repository's history."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+RELEASES: Final = ("84557fa", "9f19729")
+
+
+def release_tree(commit: str) -> Path:
+    """Return the unpacked tree of a commit, or skip the test if git or the commit is missing.
+
+    All tests and test runs share the tree, so do not write to it. Its compiled modules are not built, so it runs as plain Python.
+    """
+    if shutil.which("git") is None:
+        pytest.skip(f"git is needed to unpack release {commit}")
+    found = subprocess.run(["git", "rev-parse", "--verify", f"{commit}^{{commit}}"], cwd=ROOT, capture_output=True, text=True, check=False)
+    if found.returncode:
+        pytest.skip(f"release {commit} is not in this checkout's history; use a full clone, or run `git fetch --unshallow`")
+    cache = Path(tempfile.gettempdir()) / f"wheelsched-releases-{os.getuid()}"
+    cache.mkdir(mode=0o700, exist_ok=True)
+    assert cache.stat().st_uid == os.getuid(), f"{cache} belongs to another user, and tests would run the code in it"
+    tree = cache / found.stdout.strip()
+    with (cache / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not tree.exists():
+            # Rename at the end, so that an interrupted run leaves no partial tree.
+            unpacked = Path(tempfile.mkdtemp(dir=cache))
+            archive = subprocess.run(["git", "archive", tree.name], cwd=ROOT, capture_output=True, check=True).stdout
+            subprocess.run(["tar", "-x", "-C", unpacked], input=archive, check=True)
+            unpacked.rename(tree)
+    return tree
