@@ -14,7 +14,7 @@ STAMP := $(VENV)/.setup-done
 # Python 3.11 or later; PYTHON3=python3.12 make setup chooses another.
 PYTHON3 ?= python3
 BUILD_INPUTS := pyproject.toml $(wildcard setup.py native/*.pyx native/*.pxd)
-TESTS := $(wildcard tests/unit tests/contract tests/sim tests/e2e)
+TESTS := $(wildcard tests/public tests/unit tests/contract tests/sim tests/e2e)
 # What has a compiled part is tested with it and without in one run. These show that the whole works with the plain ones alone.
 PURE_TESTS := tests/unit/test_dispatch_waiters.py tests/unit/test_dispatch_rebuild.py tests/unit/test_node_testing.py
 # Four lanes keep two cores busy: tests that start processes mostly wait (tests/e2e/conftest.py).
