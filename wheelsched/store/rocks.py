@@ -24,7 +24,7 @@ import rocksdict
 
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, INDEX, JOBS, META, RAFT_LOG, RAFT_META, STATE
-from wheelsched.store import Rows, StoreStatistics
+from wheelsched.store import Rows, StoreStatistics, wal
 from wheelsched.store.behind import WritesBehind
 from wheelsched.store.directory import IDENTITY_KEY, DataDirectory, DirectoryIdentity
 from wheelsched.store.disk import DiskSpace, measure_disk
@@ -75,8 +75,9 @@ class RocksStore(WritesBehind):
         self._directory = DataDirectory(Path(data_dir))
         try:
             self._directory.create_database(lambda path: self._create(path, settings, identity))
-            self._db = self._open(self._directory.db_path, settings, create=False)
             self._mark = SyncedMark(self._directory.db_path)
+            self._check_wal()
+            self._db = self._open(self._directory.db_path, settings, create=False)
             self._check_mark()
             self._columns = {family: self._db.get_column_family(family) for family in FAMILIES}
             self._handles = {family: self._db.get_column_family_handle(family) for family in FAMILIES}
@@ -280,6 +281,18 @@ class RocksStore(WritesBehind):
         self._faults.on_sync()
         self._db.flush_wal(True)
         self._mark.write(sequence)
+
+    def _check_wal(self) -> None:
+        path = self._directory.db_path
+        try:
+            wal.discard(wal.check_wal(path, self._mark.read()))
+        except wal.WalLost as error:
+            raise StoreCorrupt(
+                f"{path} is incomplete: {error} (WAL files: {_wal_files(path)}). Nothing was changed; put the file back if you have it."
+                f" {_REMEDY.format(path.parent)}"
+            ) from error
+        except OSError as error:
+            raise StoreError(f"{path} cannot be opened: {error}") from error
 
     def _check_mark(self) -> None:
         found, synced = self._db.latest_sequence_number(), self._mark.read()
