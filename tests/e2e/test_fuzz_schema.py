@@ -29,7 +29,8 @@ def test_answers_are_as_documented_whatever_is_sent(make_node: MakeNode, tmp_pat
     traceback in the log fails the test as well (see `make_node`)."""
     token, file = new_token(), tmp_path / "admin-token"
     file.write_text(token)
-    node = make_node(settings={"auth.mode": "token", "auth.admin_token_file": file})
+    # Callbacks and sinks get made-up URLs. With a proxy on a closed loopback port, none of them is looked up or dialled.
+    node = make_node(settings={"auth.mode": "token", "auth.admin_token_file": file, "executor.proxy": "http://127.0.0.1:1"})
     node.start()
     seed = size("E2E_SCHEMA_SEED", random.SystemRandom().randrange(10**6))
     command = [

@@ -53,9 +53,10 @@ async def test_a_receiver_that_fails_half_of_its_calls_gets_every_event_signed_a
 
 
 def test_a_private_address_is_refused_and_a_follower_goes_on_from_its_cursor(make_node: MakeNode) -> None:
-    node = make_node()
+    # Unlike `dev`, `serve` refuses loopback addresses. If the guard failed, the request would only reach the node itself.
+    node = make_node(command=("serve",), settings={"store.kind": "memory", "http.port": 0})
     with Client(node.start()) as client:
-        client.sinks.put("inside", "http://169.254.169.254/")
+        client.sinks.put("inside", f"{node.url}/livez")
         first = [client.jobs.create("mail").job_id for _ in range(2)]
         assert wait_until(lambda: client.sinks.get("inside").last_error).startswith("address-refused")
         next(client.follow())

@@ -12,7 +12,7 @@ import ssl
 import subprocess
 import time
 import tracemalloc
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
@@ -47,6 +47,26 @@ def a_caller(
         return tuple((socket.AF_INET, one) for one in address.split())
 
     return Caller(allowed=networks(allowed), hosts=hosts or Hosts(""), names=Names(look_up, threads=4), **options)
+
+
+@pytest.fixture(autouse=True)
+def reachable(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[str]]:
+    """The only addresses that sockets can connect to. Any other attempt is stopped before the system call and fails the test.
+
+    This does not depend on the address guard or on aiohttp, so a broken guard cannot dial the private addresses that these tests name.
+    """
+    addresses, stopped = {"127.0.0.1"}, []
+    real_connect = socket.socket.connect
+
+    def connect(sock: socket.socket, address: Any) -> None:
+        if address[0] not in addresses:
+            stopped.append(address)
+            raise PermissionError(f"the test may not connect to {address}")
+        real_connect(sock, address)
+
+    monkeypatch.setattr(socket.socket, "connect", connect)
+    yield addresses
+    assert not stopped
 
 
 @pytest.fixture
@@ -401,7 +421,8 @@ METADATA = ["169.254.169.254", "2852039166", "0xa9fea9fe", "0251.0376.0251.0376"
 
 
 @pytest.mark.parametrize("host", LOOPBACK + METADATA)
-async def test_no_spelling_of_an_address_gets_around_the_check(host: str) -> None:
+async def test_no_spelling_of_an_address_gets_around_the_check(host: str, reachable: set[str]) -> None:
+    reachable.clear()
     async with a_caller(()) as caller, Receiver() as receiver:
         end = await called(caller, a_callback(f"http://{host}:{receiver.port}/"))
     assert (end.outcome, end.endpoint) == ("fatal_failure", None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import sys
 import tempfile
@@ -173,8 +174,10 @@ async def test_the_process_works_until_sigterm(tmp_path: Path) -> None:
     assert receiver.received[0].headers["User-Agent"] == "wheelsched/9.9"
 
 
-async def test_the_process_ends_with_its_node(tmp_path: Path) -> None:
-    """Also while a call is under way and a name is being looked up."""
+async def test_the_process_ends_with_its_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also while a call is under way and a name is being looked up. The lookup hangs without asking a name server."""
+    (tmp_path / "sitecustomize.py").write_text("import socket, time\nsocket.getaddrinfo = lambda *_, **__: time.sleep(600)\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     async with FakeNode(tmp_path) as node, Receiver([silence]) as receiver, process(node) as executor:
         await node.give(a_callback(receiver.url), a_callback("http://shop.invalid/", number=2))
         await node.until(lambda: not node.due)
