@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from itertools import islice
+from pathlib import Path
 
 import pytest
 from aiohttp import web
@@ -52,9 +53,10 @@ async def test_a_receiver_that_fails_half_of_its_calls_gets_every_event_signed_a
     assert list(versions.values()) == [[1, 2]] * JOBS
 
 
-def test_a_private_address_is_refused_and_a_follower_goes_on_from_its_cursor(make_node: MakeNode) -> None:
+def test_a_private_address_is_refused_and_a_follower_goes_on_from_its_cursor(make_node: MakeNode, tmp_path: Path) -> None:
     # Unlike `dev`, `serve` refuses loopback addresses. If the guard failed, the request would only reach the node itself.
-    node = make_node(command=("serve",), settings={"store.kind": "memory", "http.port": 0})
+    (tmp_path / "node.yaml").write_text(json.dumps({"node": {"data_dir": str(tmp_path / "data")}, "http": {"port": 0}}))
+    node = make_node(command=("serve", "-c", str(tmp_path / "node.yaml")), settings={"scheduler.canary_interval_s": 0})
     with Client(node.start()) as client:
         client.sinks.put("inside", f"{node.url}/livez")
         first = [client.jobs.create("mail").job_id for _ in range(2)]
