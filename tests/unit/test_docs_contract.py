@@ -63,7 +63,7 @@ def test_the_page_names_every_error() -> None:
 
 def test_the_page_says_which_token_each_call_needs() -> None:
     """Written down twice on purpose: a scope that slipped in the routes would let in whom nobody meant."""
-    table = PAGE.partition("\n| scope | calls |\n")[2].partition("\n\n")[0]
+    table = PAGE.partition("\n| scope | endpoints |\n")[2].partition("\n\n")[0]
     said = {}
     for line in table.splitlines()[1:]:
         _, who, calls, _ = line.split("|")

@@ -1,6 +1,6 @@
 """Who may knock: a browser carries calls for every page it shows, so it matters which page a call is for.
 
-A page of another site gets in by two ways (docs/api.md, "other sites"):
+A page of another site gets in by two ways (docs/api.md, "Cross-site requests"):
 
 - It sends a POST that asks nobody first (`fetch` with `mode: "no-cors"`). Browsers say for whom they call, in `Sec-Fetch-Site` or at least
   in `Origin`, and no page can change either.
