@@ -397,7 +397,7 @@ async def test_connections_beyond_the_bound_are_answered_503() -> None:
         for wire in (first, second):
             wire.request("GET", "/livez")
             assert (await wire.answer()).status == 200
-        third.request("GET", "/livez")
+        third.request("GET", "/v1/queues")
         answer = await third.answer()
         assert (answer.status, answer.json["code"], answer.headers["retry-after"]) == (503, "unavailable", "1")
         assert await third.end() == b""
@@ -405,7 +405,7 @@ async def test_connections_beyond_the_bound_are_answered_503() -> None:
         while api.server.statistics().connections > 1:
             second.request("GET", "/livez")
             await second.answer()
-        assert (await api.call("GET", "/livez")).status == 200
+        assert (await api.call("GET", "/v1/queues")).status == 200
         assert api.server.statistics().refused_connections == 1
 
 

@@ -19,7 +19,7 @@ from tests.harness.virtual_cluster import VirtualCluster, VirtualNode
 from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.world import Weather
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.core.ids import group_of
+from wheelsched.core.ids import group_of, keyed_job_id
 from wheelsched.model.commands import Create
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.schedules import Definition
@@ -224,5 +224,25 @@ def test_a_lease_is_extended_beside_one_of_the_lost_group(monkeypatch: pytest.Mo
         await asyncio.sleep(LATE_MS_MAX / 1_000)
         assert whole.deadline_ms > before_ms and not beating.done()
         beating.cancel()
+
+    tell(monkeypatch, story)
+
+
+def test_batches_that_wait_for_a_leader_hold_up_neither_heartbeats_nor_other_creates(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(nodes: Story) -> None:
+        await nodes.create(WHOLE, 0, queue="running")
+        (job,) = (await call(nodes.face, "POST", "/v1/queues/running:claim", {"lease_s": 10, "wait_s": 5}))["jobs"]
+        await nodes.lose_quorum()
+        await asyncio.sleep(3)
+        batch = {"jobs": [{"queue": "q", "delay_s": 600}] * 1_000}
+        batches = asyncio.gather(*(call(nodes.face, "POST", "/v1/jobs:batch", batch) for _ in range(4)))
+        await asyncio.sleep(0.5)
+        key = next(key for key in map(str, range(100)) if group_of(keyed_job_id(TENANT, key), GROUP_COUNT) == WHOLE)
+        began_ms = nodes.now_ms
+        await call(nodes.face, "POST", f"/v1/attempts/{job['lease_token']}:heartbeat")
+        await call(nodes.face, "POST", "/v1/jobs", {"queue": "q"}, Idempotency_Key=key)
+        assert nodes.now_ms - began_ms < LATE_MS_MAX
+        assert not batches.done()
+        await batches
 
     tell(monkeypatch, story)

@@ -24,6 +24,7 @@ from wheelsched.api.passing import Passing
 from wheelsched.api.request import PROBLEM, Request, Response
 from wheelsched.api.routes import ROUTES, Route, find
 from wheelsched.api.sites import Sites
+from wheelsched.api.turns import Lane
 from wheelsched.contract import problem
 from wheelsched.contract.bodies import decode, encode, shown
 from wheelsched.contract.problem import invalid
@@ -137,18 +138,14 @@ class Api:
 
     async def _in_turn(self, route: Route, request: Request) -> Response:
         size = route.item_count(request.body)
-        turns, tenant = self.front.turns, request.tenant
-        if route.tag != "attempts" and b'"payload_ref"' in request.body:
+        turns, tenant = self.front.lanes[route.lane], request.tenant
+        if route.lane is Lane.WORK and b'"payload_ref"' in request.body:
             turns = self.front.store_turns
-        is_its_turn = turns.enter(tenant, size)
-        if not is_its_turn:
-            await turns.wait(tenant, size)
-        try:
-            if not is_its_turn:
+        turn = turns.try_take(tenant, size)
+        with turn or await turns.take(tenant, size):
+            if turn is None:
                 self.node.access.check_valid(request.caller, request.tenant)  # it may have been long
             return await self._passing.answer(route, request)
-        finally:
-            turns.leave(size)
 
     def unreadable(self, error: WheelschedError) -> tuple[Response, str]:
         """The answer to lines that are no request."""
@@ -186,6 +183,14 @@ class Api:
             allows = self._accepts[accept] = _allows_json(accept)
         if not allows:
             raise NotAcceptable(f"Accept {shown(accept)} excludes application/json, which is what there is")
+
+
+def is_urgent(method: str, target: str) -> bool:
+    """Return whether a request is a probe, a heartbeat or a completion."""
+    try:
+        return _route(method, target.partition("?")[0])[1].lane is not Lane.WORK
+    except WheelschedError:
+        return False
 
 
 def _internal(request_id: str) -> WheelschedError:

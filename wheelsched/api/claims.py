@@ -13,6 +13,7 @@ from msgspec import UNSET
 from wheelsched.api import answers, attempts
 from wheelsched.api.attempts import End
 from wheelsched.api.request import Request, Response
+from wheelsched.api.turns import Lane
 from wheelsched.contract import shapes
 from wheelsched.contract.shapes import given, ms_of
 from wheelsched.core.errors import PayloadTooLarge, Unauthenticated, Unavailable, WheelschedError
@@ -55,19 +56,21 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: sha
     results = b""
     # It takes what is ready in its turn, and does not keep others from theirs while it waits for work.
     turns, size = request.front.turns, max(jobs_max, len(ends))
-    if not turns.enter(request.tenant, size):
-        await turns.wait(request.tenant, size)
-    try:
+    turn = turns.try_take(request.tenant, size)
+    if turn is None and ends:
+        # Completions never wait behind other work (turns.py).
+        with await request.front.lanes[Lane.COMPLETIONS].take(request.tenant, len(ends)):
+            node.access.check_valid(request.caller, request.tenant)
+            results, size = await _complete(node, request, ends), jobs_max
+    with turn or await turns.take(request.tenant, size):
         node.access.check_valid(request.caller, request.tenant)  # its turn may have been long in coming
-        if ends and _are_independent(node, request.tenant, queues, jobs_max, ends):
+        if ends and not results and _are_independent(node, request.tenant, queues, jobs_max, ends):
             jobs, results = await _claim_beside(node, claim, _complete(node, request, ends))
-        elif model.completions is not UNSET:
+        elif model.completions is not UNSET and not results:
             results = await _complete(node, request, ends)
         if not jobs and any(queue.ready_count and queue.may_take() for queue in node.queues.claimed_from(request.tenant, queues)):
             with suppress(Unavailable):  # asked again below
                 jobs = await claim(wait_ms=0)
-    finally:
-        turns.leave(size)
     if ends and not jobs and any(queue.shares_a_cap for queue in node.queues.claimed_from(request.tenant, queues)):
         wait_ms = max(wait_ms, _PLACE_MOVES_MS)
     try:

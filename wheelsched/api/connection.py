@@ -47,7 +47,7 @@ READ_S: Final = 30.0
 LINGER_S: Final = 2.0
 # What goes on its way meanwhile is the end of an answer.
 FAREWELL_S: Final = 0.25
-# A connection beyond the bound is kept until its first request is answered 503.
+# A connection beyond the bound is kept until its first request is answered: with 503, unless it is urgent.
 REFUSED_S: Final = 2.0
 
 # Of all bodies together that do not fit into a connection's buffer, from their arrival to their answer. Sixty importers at once
@@ -95,7 +95,7 @@ class BodyError(Exception):
 
 class Connection(BaseProtocol):
     """`deadline_s` (the loop's time; 0: none) is when `expire` is due; the server's sweep looks at it. `refusal`: the only answer there is,
-    whatever is asked."""
+    whatever is asked. `is_over_limit`: it was opened beyond `http.connections_max`, and gets one response."""
 
     __slots__ = (
         "_api",
@@ -118,6 +118,7 @@ class Connection(BaseProtocol):
         "_waiter",
         "_waiting_bytes",
         "deadline_s",
+        "is_over_limit",
         "refusal",
         "task",
     )
@@ -155,6 +156,7 @@ class Connection(BaseProtocol):
         self._room = 0  # taken of BODIES_BYTES_MAX by the request being answered
         self._tenant = ""  # whose that is
         self.refusal = refusal
+        self.is_over_limit = False
         self.deadline_s = 0.0
         self.task: asyncio.Task[None] | None = None
 
@@ -310,6 +312,9 @@ class Connection(BaseProtocol):
         if item.parsed is not None:
             self._take_parsed(item.parsed)
             refusal = _fault_of_headers(item.parsed) or refusal
+        if refusal is None and self.is_over_limit:
+            self._closing = True
+            refusal = self._server.refuse_over_limit(item.method, item.target)
         if not self._messages:
             self._waiting_bytes = 0
         if self._buffer_paused:

@@ -8,17 +8,18 @@ from typing import Any
 from wheelsched.api.cache import AnswerCache
 from wheelsched.api.counters import Counters
 from wheelsched.api.refusals import Refusals
-from wheelsched.api.turns import Turns
+from wheelsched.api.turns import URGENT_ITEMS_MAX, Lane, Turns
 from wheelsched.core.clock import Clock
 from wheelsched.core.ids import Orders
 from wheelsched.tenancy.access import Access
 
 
 class Front:
-    """`turns`: whose call is next. `orders`: places in the order of creation. `document()`: the bytes of `/openapi.json`.
+    """`lanes`: whose call is next, by `Lane`; `turns` is that of `Lane.WORK`.
+    `orders`: places in the order of creation. `document()`: the bytes of `/openapi.json`.
     `ask(request, method, path, body)`: the response to another request on behalf of one, wherever it is answered (`passing.py`)."""
 
-    __slots__ = ("_access", "ask", "cache", "counters", "document", "draining", "orders", "refusals", "store_turns", "turns")
+    __slots__ = ("_access", "ask", "cache", "counters", "document", "draining", "lanes", "orders", "refusals", "store_turns", "turns")
 
     ask: Callable[..., Awaitable[Any]]
 
@@ -27,6 +28,7 @@ class Front:
     ) -> None:
         self.orders = Orders(clock)
         self.turns = Turns(access.weight_of, on_waited_s=on_waited_s)
+        self.lanes = [self.turns if lane is Lane.WORK else Turns(access.weight_of, free_items_max=URGENT_ITEMS_MAX) for lane in Lane]
         # Of calls that may wait for an object store: one that hangs holds up no others.
         self.store_turns = Turns(access.weight_of)
         self.cache = AnswerCache()

@@ -33,6 +33,7 @@ from wheelsched.api import (
     tokens,
 )
 from wheelsched.api.request import Request, Response
+from wheelsched.api.turns import Lane
 from wheelsched.contract import access, insight, shapes
 from wheelsched.contract.events import EventPage, SinkInfo, SinkPage, SinkPut
 from wheelsched.contract.flows import FlowClear
@@ -87,6 +88,8 @@ class Route:
     is_poll: bool = False
     # It may take long, little of it on the loop at a time. It takes no turn: a full batch would wait for its end, and all behind that.
     is_long: bool = False
+    # Probes, heartbeats and completions have lanes of their own, so that they never wait behind other work (turns.py).
+    lane: Lane = Lane.WORK
     plain: bool = False
     # What each of many items has, and a body besides them seldom: they are counted by it.
     item: bytes = b""
@@ -280,11 +283,11 @@ ROUTES: Final = (
     Route(method="POST", path="/v1/queues/{queue}/dead-letters:redrive", scope=_OPERATE, keeps=keeping.queue,
           handler=queues.redrive, tag="queues",
           summary="Run dead letters again.", body=shapes.DeadRedrive, answers={200: shapes.Redriven}, errors=(413, 415, 422),
-          headers=(_KEY,)),
+          headers=(_KEY,), is_long=True),
     Route(method="POST", path="/v1/queues/{queue}/dead-letters:discard", scope=_OPERATE, keeps=keeping.queue,
           handler=queues.discard, tag="queues",
           summary="Forget dead letters.", body=shapes.DeadSelection, answers={200: shapes.Discarded}, errors=(413, 415, 422),
-          headers=(_KEY,)),
+          headers=(_KEY,), is_long=True),
     Route(method="POST", path="/v1/queues/{queue}:claim", scope=_WORK, keeps=keeping.queue,
           handler=claims.claim_queue, tag="claims", summary="Claim jobs of a queue.",
           body=shapes.ClaimRequest, body_optional=True, answers={200: shapes.Claimed}, errors=(413, 415, 429), is_poll=True,
@@ -295,22 +298,22 @@ ROUTES: Final = (
           body=shapes.ClaimMany, answers={200: shapes.Claimed}, errors=(413, 415, 429), is_poll=True,
           body_bytes_max=limits.BATCH_BYTES_MAX),
     Route(method="POST", path="/v1/attempts/{lease_token}:heartbeat", scope=_WORK, keeps=keeping.by_lease,
-          handler=attempts.heartbeat, tag="attempts",
+          handler=attempts.heartbeat, tag="attempts", lane=Lane.HEARTBEATS,
           summary="Extend a lease.", body=shapes.Heartbeat, body_optional=True, answers={200: shapes.HeartbeatInfo},
           errors=(409, 413, 415)),
     Route(method="POST", path="/v1/attempts/{lease_token}:complete", scope=_WORK, keeps=keeping.by_lease,
-          handler=attempts.complete, tag="attempts",
+          handler=attempts.complete, tag="attempts", lane=Lane.COMPLETIONS,
           summary="End an attempt.", body=shapes.Completion, answers={200: shapes.CompletionInfo}, errors=(409, 413, 415)),
     Route(method="POST", path="/v1/attempts/{lease_token}:release", scope=_WORK, keeps=keeping.by_lease,
-          handler=attempts.release, tag="attempts",
+          handler=attempts.release, tag="attempts", lane=Lane.COMPLETIONS,
           summary="Give a job back, the attempt not counted.", body=shapes.Nothing, body_optional=True,
           answers={200: shapes.ReleaseInfo}, errors=(409, 415)),
     Route(method="POST", path="/v1/attempts:heartbeat", scope=_WORK, keeps=keeping.by_lease,
-          handler=attempts.heartbeat_batch, tag="attempts",
+          handler=attempts.heartbeat_batch, tag="attempts", lane=Lane.HEARTBEATS,
           summary="Extend up to 1,000 leases.", body=shapes.HeartbeatBatch, answers={200: shapes.HeartbeatResults},
           errors=(413, 415), body_bytes_max=limits.BATCH_BYTES_MAX, item=b'"token"'),
     Route(method="POST", path="/v1/attempts:complete", scope=_WORK, keeps=keeping.by_lease,
-          handler=attempts.complete_batch, tag="attempts",
+          handler=attempts.complete_batch, tag="attempts", lane=Lane.COMPLETIONS,
           summary="End up to 1,000 attempts.", body=shapes.CompletionBatch, answers={200: shapes.CompletionResults},
           errors=(413, 415), body_bytes_max=limits.BATCH_BYTES_MAX, item=b'"token"'),
     Route(method="POST", path="/v1/schedules", scope=_OPERATE, keeps=keeping.by_handler,
@@ -355,7 +358,8 @@ ROUTES: Final = (
     Route(method="POST", path="/v1/schedules/{schedule}:backfill", scope=_OPERATE, keeps=keeping.schedule,
           handler=schedules.backfill, tag="schedules",
           summary="A run for each occurrence of a range that has none.", body=shapes.BackfillRequest,
-          answers={200: shapes.BackfillInfo}, errors=(404, 413, 415, 429), creates=True, group=_of_schedule, patience_s=100),
+          answers={200: shapes.BackfillInfo}, errors=(404, 413, 415, 429), creates=True, group=_of_schedule, patience_s=100,
+          is_long=True),
     Route(method="POST", path="/v1/schedules/{schedule}/runs", scope=_PRODUCE, keeps=keeping.schedule,
           handler=schedules.start_run, tag="schedules", summary="A run by hand.",
           body=shapes.RunCreate, body_optional=True, answers={201: shapes.Job, 200: shapes.Job},
@@ -444,15 +448,15 @@ ROUTES: Final = (
           summary="Let a cluster that was restored on hold dispatch.", body=shapes.Nothing, body_optional=True,
           answers={200: shapes.HoldReleased}, errors=(415,)),
     Route(method="GET", path="/livez", scope=None,
-          handler=admin.livez, tag="node", summary="The loop turns.",
+          handler=admin.livez, tag="node", lane=Lane.PROBES, summary="The loop turns.",
           answers={200: shapes.Alive}, strict=False),
     Route(method="GET", path="/readyz", scope=None,
-          handler=admin.readyz, tag="node", summary="Ready to serve, or why not.",
+          handler=admin.readyz, tag="node", lane=Lane.PROBES, summary="Ready to serve, or why not.",
           answers={200: shapes.Ready, 503: shapes.Ready}, strict=False),
     Route(method="GET", path="/status", scope=_READ, level=Level.NODE,
-          handler=admin.status, tag="node", summary="All of it as JSON.", answers={200: None}),
+          handler=admin.status, tag="node", lane=Lane.PROBES, summary="All of it as JSON.", answers={200: None}),
     Route(method="GET", path="/metrics", scope=_READ, level=Level.NODE,
-          handler=admin.metrics, tag="node", summary="Metrics for Prometheus.",
+          handler=admin.metrics, tag="node", lane=Lane.PROBES, summary="Metrics for Prometheus.",
           answers={200: None}, strict=False, plain=True),
     Route(method="GET", path="/openapi.json", scope=None,
           handler=admin.openapi, tag="node", summary="This document.", answers={200: None}),

@@ -13,7 +13,7 @@ from typing import Final
 
 import structlog
 
-from wheelsched.api.app import Api
+from wheelsched.api.app import Api, is_urgent
 from wheelsched.api.connection import LINGER_S, REFUSED_S, Connection, http_date
 from wheelsched.api.counters import Statistics
 from wheelsched.api.executor import ExecutorApi
@@ -28,7 +28,7 @@ log = structlog.get_logger(__name__)
 
 _SWEEP_S: Final = 1.0
 _BACKLOG: Final = 4_096
-# Connections beyond the bound that wait for their 503; past these they are dropped unanswered.
+# Connections beyond the bound that wait for their one response. Past this many, the oldest idle one is dropped unanswered.
 _REFUSED_MAX: Final = 512
 _CLOSE_S: Final = 5.0
 # A call may be on its way on a connection that looks idle. Closed under it, its client could not tell whether it was done.
@@ -69,6 +69,7 @@ class Server:
         self._listener: asyncio.Server | None = None
         self._door: TlsDoor | None = None
         self._connections: set[Connection] = set()
+        self._over_limit: dict[Connection, None] = {}  # oldest first
         self._without = asyncio.Event()
         self._without.set()
         self._sweep_handle: asyncio.TimerHandle | None = None
@@ -96,7 +97,7 @@ class Server:
         log.info("http_listening", host=self.host, port=self.port)
 
     def _room_for_greetings(self) -> int:
-        return self.connections_max + _REFUSED_MAX - len(self._connections)
+        return self.connections_max + _REFUSED_MAX - len(self._connections) + len(self._over_limit)
 
     async def _listen_unix(self, path: str) -> None:
         with contextlib.suppress(FileNotFoundError):
@@ -158,21 +159,33 @@ class Server:
         """Whether it is served at all."""
         open_count = len(self._connections)
         counters = self.api.counters
-        if open_count >= self.connections_max:
+        if open_count - len(self._over_limit) >= self.connections_max:
             counters.refused_connections += 1
-            if open_count >= self.connections_max + _REFUSED_MAX:
-                assert connection.transport is not None
-                connection.transport.abort()
-                return False
-            connection.refusal = Unavailable(
-                f"{self.connections_max} connections are open already (http.connections_max); share connections, or come back later",
-                retry_after_s=1,
-            )
+            if len(self._over_limit) >= _REFUSED_MAX:
+                # The new connection may be a probe, which silent ones must not keep out.
+                dropped = next((other for other in self._over_limit if other.is_idle), connection)
+                assert dropped.transport is not None
+                dropped.transport.abort()
+                if dropped is connection:
+                    return False
+                self.on_lost(dropped)
+                open_count -= 1
+            self._over_limit[connection] = None
+            connection.is_over_limit = True
             connection.deadline_s = self._loop.time() + REFUSED_S
         self._connections.add(connection)
         counters.connections = open_count + 1
         self._without.clear()
         return True
+
+    def refuse_over_limit(self, method: str, target: str) -> Unavailable | None:
+        """Return the error for a request on a connection beyond the bound, or None for a probe, a heartbeat or a completion."""
+        if is_urgent(method, target):
+            return None
+        return Unavailable(
+            f"{self.connections_max} connections are open already (http.connections_max); share connections, or come back later",
+            retry_after_s=1,
+        )
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
         """The answer with these jobs did not arrive."""
@@ -182,6 +195,7 @@ class Server:
 
     def on_lost(self, connection: Connection) -> None:
         self._connections.discard(connection)
+        self._over_limit.pop(connection, None)
         self.api.counters.connections = len(self._connections)
         if not self._connections:
             self._without.set()

@@ -4,6 +4,14 @@ The loop does one thing at a time. Without turns, a tenant that sends batches ov
 and the one job of somebody else waits behind all. So only so many items are under way in a node at a time. What comes beyond that waits,
 and deficit round robin over the tenants (Shreedhar and Varghese, 1995) says whose call is next. While there is room nobody waits, and it
 costs an addition.
+
+**Probes, heartbeats and completions never wait behind other work.** A late probe gets the node killed, and a late heartbeat or completion
+makes a job run twice. Three things keep the rule, and `tests/unit/test_urgent_requests.py` checks them for every route:
+
+1. Each `Lane` has its own `Turns`. Outside `Lane.WORK` a small request takes no turn, and a batch waits only for batches of its own kind.
+2. Turns ration the event loop, so a request that only waits gives its turn up: at once if it waits for a group to elect a leader, and
+   after `HOLD_S_MAX` whatever it waits for.
+3. A node that is at `http.connections_max` still answers requests outside `Lane.WORK` (`connection.py`).
 """
 
 from __future__ import annotations
@@ -12,8 +20,12 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Callable
+from enum import IntEnum
 from functools import cached_property
+from itertools import takewhile
 from typing import Final
+
+from wheelsched.leaders.leaders import ON_WAIT_FOR_LEADER
 
 # Enough that an fsync is shared by many jobs: half as many cost a tenth of the throughput, a quarter up to half.
 ITEMS_MAX: Final = 1_000
@@ -21,16 +33,56 @@ ITEMS_MAX: Final = 1_000
 ALONE_AFTER_S: Final = 1.0
 # Items that a tenant of weight 1 may have done in its turn.
 QUANTUM: Final = 100
+# A heartbeat or completion request with at most this many items takes no turn.
+URGENT_ITEMS_MAX: Final = 10
+# A full batch needs a few hundredths of this. A request that takes longer is waiting for something other than the loop.
+HOLD_S_MAX: Final = 2.0
 
 _Waiting = tuple[int, asyncio.Future[None]]
 
 
+class Lane(IntEnum):
+    """The requests among which a route takes turns."""
+
+    WORK = 0
+    PROBES = 1
+    HEARTBEATS = 2
+    COMPLETIONS = 3
+
+
+class Turn:
+    """A request's share of the loop. It ends with its `with` block, or earlier if the request only waits."""
+
+    __slots__ = ("_turns", "began_s", "size")
+
+    def __init__(self, turns: Turns, size: int, began_s: float) -> None:
+        self._turns, self.size, self.began_s = turns, size, began_s
+
+    def __enter__(self) -> None:
+        ON_WAIT_FOR_LEADER.set(self.end)
+
+    def __exit__(self, *_: object) -> None:
+        self.end()
+        ON_WAIT_FOR_LEADER.set(None)
+
+    def end(self) -> None:
+        self._turns.end(self)
+
+
 class Turns:
-    """`weight(tenant)`: its part of what the node does while others wait, too."""
+    """`weight(tenant)`: its part of what the node does while others wait, too. A request of at most `free_items_max` items never waits."""
 
     def __init__(
-        self, weight: Callable[[str], int], *, items_max: int = ITEMS_MAX, on_waited_s: Callable[[float], None] = lambda _: None
+        self,
+        weight: Callable[[str], int],
+        *,
+        items_max: int = ITEMS_MAX,
+        free_items_max: int = 0,
+        on_waited_s: Callable[[float], None] = lambda _: None,
     ) -> None:
+        self._free_items_max = free_items_max
+        self._held: dict[Turn, None] = {}  # oldest first
+        self._overdue_timer: asyncio.TimerHandle | None = None  # only set while requests wait
         self._weight = weight
         self._on_waited_s = on_waited_s
         self._items_max = items_max
@@ -43,6 +95,38 @@ class Turns:
     @cached_property
     def _loop(self) -> asyncio.AbstractEventLoop:
         return asyncio.get_running_loop()  # a system call before Python 3.12
+
+    def try_take(self, tenant: str, size: int) -> Turn | None:
+        """Return a turn for `size` items, or None if the request would have to wait for it."""
+        if size <= self._free_items_max:
+            return Turn(self, 0, 0.0)
+        return self._hold(size) if self.enter(tenant, size) else None
+
+    async def take(self, tenant: str, size: int) -> Turn:
+        """Wait for a turn for `size` items."""
+        turn = self.try_take(tenant, size)
+        if turn is None:
+            await self.wait(tenant, size)
+            turn = self._hold(size)
+        return turn
+
+    def end(self, turn: Turn) -> None:
+        """End a turn, unless it has ended already."""
+        if turn in self._held:
+            del self._held[turn]
+            self.leave(turn.size)
+
+    def _hold(self, size: int) -> Turn:
+        turn = Turn(self, size, self._loop.time())
+        self._held[turn] = None
+        return turn
+
+    def _end_overdue(self) -> None:
+        """End the turns that have lasted `HOLD_S_MAX`, and look again for as long as requests wait."""
+        latest_s = self._loop.time() - HOLD_S_MAX
+        for turn in [*takewhile(lambda held: held.began_s <= latest_s, self._held)]:
+            self.end(turn)
+        self._overdue_timer = self._loop.call_later(HOLD_S_MAX / 8, self._end_overdue) if self._waiting else None
 
     def enter(self, tenant: str, size: int) -> bool:
         """Begin a call of `size` items; False where it has to `wait` first. Each call that began is to `leave`."""
@@ -83,6 +167,8 @@ class Turns:
             self._credit[tenant] = 0
         self._waiting[tenant].append((size, turn))
         since_s = time.monotonic()
+        if self._overdue_timer is None:
+            self._end_overdue()
         try:
             await turn
             self._on_waited_s(time.monotonic() - since_s)

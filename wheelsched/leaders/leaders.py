@@ -11,6 +11,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from itertools import islice
 from operator import itemgetter
 from typing import Any, Final, TypeVar
@@ -42,6 +43,9 @@ CATCH_UP_MS: Final = 2_000
 
 # Beside the codes of core/errors.py: the command is to be sent to another node.
 NOT_LEADER: Final = "not-leader"
+
+# Called whenever the current request has to wait for a leader, so that it can give up what others are waiting for.
+ON_WAIT_FOR_LEADER: Final[ContextVar[Callable[[], None] | None]] = ContextVar("on_wait_for_leader", default=None)
 
 Request = Callable[[int, str, bytes, int], Awaitable[bytes]]
 Answerer = Callable[[int, str, bytes], Awaitable[bytes]]
@@ -203,7 +207,7 @@ class Leaders:
                 unknown = error
                 if not is_safe or self._is_vain(until_s):
                     raise
-            await asyncio.sleep(LOOK_AGAIN_S)
+            await _wait_for_leader()
 
     async def ask(self, group: int, call: Call[Result], *arguments: Any) -> Result:
         """The same of a typed call."""
@@ -242,7 +246,7 @@ class Leaders:
             except (Unavailable, OutcomeUnknown):
                 if self._is_vain(until_s):
                     raise
-            await asyncio.sleep(LOOK_AGAIN_S)
+            await _wait_for_leader()
 
     async def ask_everyone(
         self, call: Call[Result], *arguments: Any, but: Collection[int | None] = (), timeout_ms: int = 1_000
@@ -277,7 +281,7 @@ class Leaders:
             left = [place for place in left if is_open(answers[place])]
             if not left or self._is_vain(until_s):
                 break
-            await asyncio.sleep(LOOK_AGAIN_S)
+            await _wait_for_leader()
         return [answers[place] for place in range(len(groups))]
 
     # Commands.
@@ -401,6 +405,12 @@ NO_LEADER: Final = "no node leads the job's group at the moment; try again in a 
 _NO_LEADER: Final = Answer(None, NOT_LEADER, NO_LEADER)
 _command_of: Final = itemgetter(1)
 _NEW_WORK: Final = frozenset({Create, CreateFlow, PutSchedule})
+
+
+async def _wait_for_leader() -> None:
+    if (on_wait := ON_WAIT_FOR_LEADER.get()) is not None:
+        on_wait()
+    await asyncio.sleep(LOOK_AGAIN_S)
 
 
 def _now_s() -> float:

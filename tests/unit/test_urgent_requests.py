@@ -1,0 +1,156 @@
+"""Probes, heartbeats and completions never wait behind other work. The routes come from the route table, so a new one is covered too."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import json
+import re
+from contextlib import asynccontextmanager
+
+import pytest
+from multidict import CIMultiDict
+
+from tests.harness.http import Body, call, open_api
+from tests.harness.node import DirectNode
+from tests.harness.serving import NOW_MS, ServedNode, serving
+from wheelsched.api import app, server
+from wheelsched.api.routes import ROUTES
+from wheelsched.api.turns import HOLD_S_MAX, ITEMS_MAX, Lane
+from wheelsched.leaders.leaders import CALL_MS
+
+# Chosen by what a route is for, and not by its `lane`, which is what the tests check.
+URGENT = [route for route in ROUTES if route.tag == "attempts" or (route.tag == "node" and route.path != "/openapi.json")]
+OTHERS = [route for route in ROUTES if route not in URGENT]
+FULL_BATCH = {"jobs": [{"queue": "mail"}] * ITEMS_MAX}
+
+
+def name_of(route):
+    return f"{route.method} {route.path}"
+
+
+def request_to(route, token, item_count=1):
+    """Return (method, path, body) of a valid request to an urgent route."""
+    body = {"outcome": "succeeded"} if route.path.endswith(":complete") else {}
+    if route.item:
+        body = {"completions" if body else "heartbeats": [{"token": token, **body}] * item_count}
+    return route.method, route.path.replace("{lease_token}", token), json.dumps(body).encode() if route.body else b""
+
+
+async def status_of(api, method, path, body):
+    response, _ = await api.handle(method, path, CIMultiDict(Host="127.0.0.1"), Body(body))
+    return response.status
+
+
+@asynccontextmanager
+async def node_with_a_running_job():
+    direct = DirectNode(start_ms=NOW_MS)
+    await direct.open()
+    try:
+        api = open_api(direct.node)
+        await call(api.node, "POST", "/v1/jobs", {"queue": "mail"})
+        (job,) = (await call(api.node, "POST", "/v1/queues/mail:claim", {"wait_s": 5}))["jobs"]
+        yield api, job
+    finally:
+        await direct.close()
+
+
+@asynccontextmanager
+async def hanging(monkeypatch, api, routes, count):
+    """Keep `count` requests to each route, as large as they can be, in a handler that never returns."""
+
+    async def hang(_node, _request):
+        await asyncio.Event().wait()
+
+    real = app._route
+    stubs = {f"/{name_of(route)}": dataclasses.replace(route, handler=hang, group=None, body=route.body and dict) for route in routes}
+    monkeypatch.setattr(app, "_route", lambda method, path: (0, stubs[path], "") if path in stubs else real(method, path))
+    tasks = [
+        asyncio.create_task(status_of(api, stub.method, path, stub.item * ITEMS_MAX)) for path, stub in stubs.items() for _ in range(count)
+    ]
+    try:
+        await asyncio.sleep(0.01)
+        assert not any(task.done() for task in tasks)
+        yield
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+
+def test_exactly_the_urgent_routes_are_outside_the_work_lane():
+    assert [name_of(route) for route in ROUTES if route.lane is not Lane.WORK] == [name_of(route) for route in URGENT]
+    assert not [route for route in OTHERS if re.search("heartbeat|complete|livez|readyz", route.path)]
+
+
+def test_a_route_that_may_outlast_a_peer_call_holds_no_turn():
+    assert [name_of(route) for route in ROUTES if route.patience_s * 1_000 > CALL_MS and not route.is_long] == []
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("route", URGENT, ids=name_of)
+async def test_a_small_urgent_request_is_answered_while_every_other_route_hangs(monkeypatch, route):
+    async with node_with_a_running_job() as (api, job), hanging(monkeypatch, api, ROUTES, 3):
+        assert api.front.turns.waiting_count
+        async with asyncio.timeout(HOLD_S_MAX / 4):
+            assert await status_of(api, *request_to(route, job["lease_token"])) == 200
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("route", [route for route in URGENT if route.item], ids=name_of)
+async def test_a_full_urgent_batch_waits_only_for_its_own_kind(monkeypatch, route):
+    others = [other for other in ROUTES if other is not route and (other.item or other in OTHERS)]
+    async with node_with_a_running_job() as (api, job), hanging(monkeypatch, api, others, 3), asyncio.timeout(HOLD_S_MAX / 4):
+        assert await status_of(api, *request_to(route, job["lease_token"], ITEMS_MAX)) == 200
+
+
+@pytest.mark.virtual_time
+async def test_completions_in_a_claim_are_applied_while_the_claim_waits_for_its_turn():
+    async with node_with_a_running_job() as (api, job):
+        assert api.front.turns.enter("other", 2 * ITEMS_MAX)
+        body = {"completions": [{"token": job["lease_token"], "outcome": "succeeded"}]}
+        claim = asyncio.create_task(call(api.node, "POST", "/v1/queues/mail:claim", body))
+        await asyncio.sleep(0.5)
+        assert not claim.done()
+        (ended,) = (await call(api.node, "GET", "/v1/jobs"))["jobs"]
+        assert ended["status"] == "SUCCEEDED"
+        api.front.turns.leave(2 * ITEMS_MAX)
+        assert await claim == {"jobs": [], "results": [{"status": 200, "job_id": job["job_id"], "job_status": "SUCCEEDED"}]}
+
+
+@pytest.mark.virtual_time
+async def test_no_route_that_hangs_keeps_a_full_batch_waiting_for_long(monkeypatch):
+    singles = [route for route in OTHERS if not route.item]
+    async with node_with_a_running_job() as (api, _), hanging(monkeypatch, api, singles, 1):
+        assert api.front.turns.try_take("other", ITEMS_MAX) is None
+        async with asyncio.timeout(1.5 * HOLD_S_MAX):
+            assert len((await call(api.node, "POST", "/v1/jobs:batch", FULL_BATCH))["results"]) == ITEMS_MAX
+
+
+@pytest.mark.virtual_time
+async def test_backfills_and_sweeps_of_dead_letters_do_not_keep_a_full_batch_waiting(monkeypatch):
+    slow = [route for route in ROUTES if re.search(":backfill|dead-letters:", route.path)]
+    async with node_with_a_running_job() as (api, _), hanging(monkeypatch, api, slow, 1):
+        assert api.front.turns.try_take("other", ITEMS_MAX) is not None
+
+
+@pytest.mark.parametrize("route", URGENT, ids=name_of)
+async def test_an_urgent_request_is_answered_beyond_the_connection_limit(route):
+    async with serving(ServedNode({"http": {"connections_max": 1}})) as api:
+        only = await api.wire()
+        for path, body in (("/v1/jobs", b'{"queue":"mail"}'), ("/v1/queues/mail:claim", b'{"wait_s":5}')):
+            only.request("POST", path, body)
+            answer = await only.answer()
+        assert (await api.call("GET", "/v1/queues")).status == 503
+        urgent = await api.call(*request_to(route, answer.json["jobs"][0]["lease_token"]))
+        assert (urgent.status, urgent.headers["connection"]) == (200, "close")
+
+
+async def test_silent_connections_beyond_the_limit_do_not_keep_a_probe_out(monkeypatch):
+    monkeypatch.setattr(server, "_REFUSED_MAX", 3)
+    monkeypatch.setattr(server, "REFUSED_S", 60.0)
+    async with serving(ServedNode({"http": {"connections_max": 1}})) as api:
+        for _ in range(6):
+            await api.wire()
+        assert (await api.call("GET", "/livez")).status == 200
+        assert api.server.statistics().connections <= 4
