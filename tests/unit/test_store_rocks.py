@@ -350,3 +350,14 @@ def test_a_file_in_place_of_the_directory_is_named(open_store: OpenStore, tmp_pa
     (tmp_path / "file").write_text("")
     with pytest.raises(StoreError, match=f"data directory {tmp_path / 'file'} cannot be used"):
         open_store(tmp_path / "file")
+
+
+def test_a_lookup_loads_only_a_small_part_of_a_filter_and_an_index(open_store: OpenStore, tmp_path: Path) -> None:
+    """Otherwise every cache miss loads a whole file's filter again, and lookups slow down as the history grows."""
+    store = open_store(tmp_path)
+    store.write({STATE: {b"%06d" % row: b"s" for row in range(100_000)}})
+    store._columns[STATE].compact_range(None, None)
+    store.close()
+    store = open_store(tmp_path)
+    assert store.get(STATE, b"050000-") is None
+    assert store._cache.get_usage() < 50_000, "the whole filter has 125,000 bytes"

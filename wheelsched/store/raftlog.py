@@ -236,8 +236,8 @@ class RaftLog:
         if up_to_index <= state.start_index:
             return [], {}
         term = self.term(group, up_to_index)
-        # From the group's beginning: one wide range each time, instead of a growing row of neighbours.
-        ranges = [(RAFT_LOG, log_key(group, 0), log_key(group, up_to_index + 1))]
+        # Start where the last range ended: overlapping ranges are expensive (`tombstones.py`).
+        ranges = [(RAFT_LOG, log_key(group, state.start_index + 1), log_key(group, up_to_index + 1))]
         left, held = state.last_index - up_to_index, state.last_index - state.start_index
         state.bytes_held = state.bytes_held * left // held
         state.start_index, state.start_term = up_to_index, term

@@ -16,6 +16,7 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -32,6 +33,7 @@ from wheelsched.store.errors import StoreCorrupt, StoreError, StoreFailed, Store
 from wheelsched.store.failure import Failure, Faults, NoFaults, exit_now
 from wheelsched.store.mark import SyncedMark
 from wheelsched.store.syncer import Syncer
+from wheelsched.store.tombstones import HISTORY_FAMILIES, RANGE_ROWS_MIN, RANGES_PER_MEMTABLE, EmptySpans, attempt_keys_in
 
 MIB = 1024 * 1024
 # RocksDB knows no range without an end. No key of ours is as long as this one and full of 0xff.
@@ -72,6 +74,8 @@ class RocksStore(WritesBehind):
         self._handles: dict[str, Any] = _Closed()
         self._closed = False
         self._has_purged, self._purged_checks = False, 0
+        self._empty_spans = {family: EmptySpans() for family in HISTORY_FAMILIES}
+        self._range_counts = dict.fromkeys(FAMILIES, 0)  # range deletions since each family was last flushed for them
         self._directory = DataDirectory(Path(data_dir))
         try:
             self._directory.create_database(lambda path: self._create(path, settings, identity))
@@ -133,7 +137,14 @@ class RocksStore(WritesBehind):
     def _scan(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
         """At most `limit` rows with start <= key < end (end empty: no bound), ascending. 8 µs and 0.7 µs a row.
 
-        Deleted rows from `start` to the first live one cost 0.2 µs each: begin at `RangeHeads.lower_bound`."""
+        Deleted rows from `start` to the first live one cost 0.2 µs each: begin at `RangeHeads.lower_bound`. In the history
+        families they are skipped here."""
+        spans = self._empty_spans.get(family)
+        if spans is None:
+            return self._scan_rows(family, start, end, limit)
+        return spans.scan(partial(self._scan_rows, family), start, end or BEYOND_ALL_KEYS, limit)
+
+    def _scan_rows(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
         column = self._columns[family]
         rows: Rows = []
         if limit <= 0:
@@ -194,10 +205,12 @@ class RocksStore(WritesBehind):
             end = end or BEYOND_ALL_KEYS
             # Not only for tidiness: a range the wrong way round reaches the WAL and makes it unreadable (see above).
             if start < end:
-                batch.delete_range(start, end, self._handles[family])
+                self._add_range(batch, family, start, end)
                 self._has_purged |= family == DONE
         for family, rows in puts.items():
             batch.set_default_column_family(self._handles[family])
+            if rows and (spans := self._empty_spans.get(family)):
+                spans.note_puts([key for key, value in rows.items() if value is not None])
             for key, value in rows.items():
                 if value is None:
                     del batch[key]
@@ -208,8 +221,29 @@ class RocksStore(WritesBehind):
         try:
             self._faults.on_write()
             self._db.write(batch)
+            for family, _, _ in ranges:
+                if self._range_counts[family] >= RANGES_PER_MEMTABLE:
+                    self._range_counts[family] = 0
+                    self._columns[family].flush(wait=False)
         except Exception as error:
             raise self._failure.fail("write to the store failed", error) from error
+
+    def _add_range(self, batch: Any, family: str, start: bytes, end: bytes) -> None:
+        """Add the deletion of [start, end) to a batch in the form that costs least later on (see `tombstones.py`)."""
+        handle = self._handles[family]
+        few = attempt_keys_in(start, end) if family == ATTEMPTS else None
+        if family in HISTORY_FAMILIES:
+            first_keys = [key for key, _ in self._scan(family, start, end, RANGE_ROWS_MIN)]
+            if len(first_keys) < RANGE_ROWS_MIN:
+                few = first_keys
+            else:
+                start = first_keys[0]
+        if few is None:
+            batch.delete_range(start, end, handle)
+            self._range_counts[family] += 1
+        else:
+            for key in few:
+                batch.delete(key, handle)
 
     async def sync(self) -> None:
         """Return when everything written before the call is durable. Calls that arrive during an fsync share the next one.
@@ -432,6 +466,10 @@ def _family_options(family: str, settings: StoreSettings, cache: Any) -> Any:
     # Index and filters live in the cache too: memory stays within it however large the database grows.
     table.set_cache_index_and_filter_blocks(True)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
+    # They are cut into blocks of 4 KiB. Otherwise each miss would load a whole file's filter again once they outgrow the cache.
+    table.set_index_type(rocksdict.BlockBasedIndexType.two_level_index_search())
+    table.set_partition_filters(True)
+    table.set_pin_top_level_index_and_filter(True)
     table.set_format_version(5)
     options = rocksdict.Options(raw_mode=True)
     if family in (JOBS, DONE, ATTEMPTS, INDEX, RAFT_LOG):
