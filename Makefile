@@ -66,14 +66,14 @@ soak: $(VENV)/.extra-test
 demo: setup
 	@$(PYTHON) -m wheelsched.cli demo $(if $(filter cluster,$(DEMO)),--cluster) $(if $(filter watch,$(DEMO)),--watch)
 
-# make chaos FAULTS=100 NODES=5 SEED=7; the report goes into docs/chaos.md, too.
+# make chaos FAULTS=100 NODES=5 SEED=7
 chaos: $(VENV)/.extra-test
-	@$(PYTHON) -m tests.sim.chaos --faults $(or $(FAULTS),100) --nodes $(or $(NODES),3) $(if $(SEED),--seed $(SEED)) --document docs/chaos.md
+	@$(PYTHON) -m tests.sim.chaos --faults $(or $(FAULTS),100) --nodes $(or $(NODES),3) $(if $(SEED),--seed $(SEED))
 
 bench: $(VENV)/.extra-test
 	@$(PYTHON) -m benchmarks.run --size $(or $(SIZE),small) $(if $(ONLY),--only $(ONLY))
 
-# A virtual year of schedules in a dozen zones, compared with the rules minute by minute; writes its section of docs/cron.md.
+# A virtual year of schedules in a dozen zones, compared with the rules minute by minute.
 cron-year: $(VENV)/.extra-test
 	@$(PYTHON) -m tests.sim.cron_year
 

@@ -17,7 +17,7 @@ from http_calls import Http
 
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.process import size
-from tests.sim.chaos import Beat, Event, Hold, Plan, Report, Seen, check_reads, most_at_once, write_section
+from tests.sim.chaos import Beat, Event, Hold, Plan, Report, Seen, check_reads, most_at_once
 
 FAULTS = size("E2E_CHAOS_FAULTS", 5)
 # A condition that does not come true within this long on a busy machine will not.
@@ -174,14 +174,3 @@ def test_a_gap_is_that_of_the_groups_the_node_led() -> None:
     report = Report(Plan(), events=[event], beats=beats)
     assert report.gap_ms(event) == 900
     assert "| kill -9, restart | 1 | 1 | 900 ms | 900 ms |" in "\n".join(report.table())
-
-
-def test_the_report_replaces_what_stands_between_the_marks(tmp_path: Path) -> None:
-    document = tmp_path / "chaos.md"
-    document.write_text("before\n<!-- chaos: begin -->\nold\n<!-- chaos: end -->\nafter\n")
-    write_section(document, ["new", "lines"])
-    write_section(document, ["new", "lines"])
-    assert document.read_text() == "before\n<!-- chaos: begin -->\nnew\nlines\n<!-- chaos: end -->\nafter\n"
-    document.write_text("no marks")
-    with pytest.raises(ValueError, match="lacks the marks"):
-        write_section(document, [])

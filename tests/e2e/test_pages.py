@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,7 +18,7 @@ from wheelsched.client import Client
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(300)]
 
-WITH_OWN_TEST = ("first-start", "tenants")
+WITH_OWN_TEST = ("first-start", "frameworks", "tenants")
 PAGES = [page for page in sorted((ROOT / "docs").rglob("*.md")) if page.stem not in WITH_OWN_TEST and any(blocks_of(page))]
 
 
@@ -51,6 +52,21 @@ def test_the_jobs_of_the_readme_get_done_and_are_seen_in_the_console(reader: Rea
         wait_until(lambda: {job.payload["to"] for job in client.jobs.list(queue="mail", status="SUCCEEDED")} == wanted, timeout_s=120)
     if CHROMIUM:
         asyncio.run(look())
+
+
+def test_the_fastapi_and_django_recipes_enqueue_and_run_their_jobs(reader: Reader) -> None:
+    reader.follow(ROOT / "docs/frameworks.md")
+    web = importlib.import_module("web")
+
+    async def sign_up_twice() -> list[dict[str, str]]:
+        async with web.api.router.lifespan_context(web.api):
+            return [await web.sign_up("bob"), await web.sign_up("bob")]
+
+    first, again = asyncio.run(sign_up_twice())
+    with Client(reader.url) as client:
+        assert first == again and client.jobs.get(first["job_id"]).payload == {"to": "bob"}
+        job = wait_until(lambda: next(iter(client.jobs.list(queue="welcome", status="SUCCEEDED")), None), timeout_s=60)
+    assert job.result == "welcomed ada"
 
 
 def test_the_page_on_tenants_shows_no_token(reader: Reader) -> None:

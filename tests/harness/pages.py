@@ -2,6 +2,7 @@
 
 sh      pasted into one shell; a line that fails ends it. A block that ends with a node or a worker gets a terminal of its own.
 python  run in one namespace, `await` allowed; with `# name.py` as its first line it is saved under that name and imported.
+        Below `<!-- saved -->` it is only saved, for a module that would change the state of the test process.
 yaml    checked as settings; below `<!-- applied -->` the node is started anew with them.
 json    parsed.
 text    output, or a drawing; and so is `mermaid`.
@@ -151,6 +152,8 @@ class Reader:
         if named := _FILE_NAME.match(block.text):
             file = self._folder / named[1]
             file.write_text(block.text, encoding="utf-8")
+            if block.remark == "saved":
+                return
             importlib.invalidate_caches()
             self._stack.callback(sys.modules.pop, file.stem, None)
             importlib.import_module(file.stem)

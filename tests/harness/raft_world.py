@@ -307,7 +307,7 @@ def check_promise(node: Node, message: AnyMessage) -> None:
 
 
 class Invariants:
-    """The promises of a group, checked after a step (docs/simulation.md). What is remembered outlives crashes."""
+    """The promises of a group, checked after a step (docs/correctness.md). What is remembered outlives crashes."""
 
     def __init__(self, world: World) -> None:
         self._world = world

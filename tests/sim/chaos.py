@@ -91,7 +91,6 @@ PAUSES_S: Final = {
     "fill_capped": 2.0,
     "hold_capped": 0.0,
 }
-SECTION: Final = ("<!-- chaos: begin -->", "<!-- chaos: end -->")
 
 # kind -> how often it is drawn.
 WEIGHTS: Final = {
@@ -1031,17 +1030,6 @@ def _small_disk(path: Path) -> Iterator[Path | None]:
         subprocess.run(["umount", "-l", str(path)], check=True)
 
 
-def write_section(document: Path, lines: Sequence[str]) -> None:
-    """Put the lines between the marks of a document, in place of what is there."""
-    begin, end = SECTION
-    text = document.read_text(encoding="utf-8")
-    head, _, rest = text.partition(begin)
-    _, _, tail = rest.partition(end)
-    if not tail:
-        raise ValueError(f"{document} lacks the marks {begin} and {end}")
-    document.write_text("".join((head, begin, "\n", "\n".join(lines), "\n", end, tail)), encoding="utf-8")
-
-
 def main(arguments: Sequence[str] | None = None) -> int:
     usual = Plan()
     parser = argparse.ArgumentParser("python -m tests.sim.chaos", description="Faults against a cluster, and a check of its word.")
@@ -1051,7 +1039,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--minutes", type=float, default=usual.minutes, help="no fault begins later")
     parser.add_argument("--kinds", default=",".join(KINDS), help="of faults, by comma: %(default)s")
     parser.add_argument("--overlap", type=float, default=usual.overlap, help="share of faults that begin while another one goes on")
-    parser.add_argument("--document", type=Path, help="put the report between the marks of this file, too")
     parser.add_argument("--data-dir", type=Path, help="kept, with the logs; by default removed if all is well")
     given = parser.parse_args(arguments)
     kinds = tuple(given.kinds.split(","))
@@ -1065,8 +1052,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         report = asyncio.run(run(plan, directory, lambda line: print(line, flush=True)))
         faults = report.faults
         print("\n".join(report.lines()))
-        if given.document is not None:
-            write_section(given.document, report.lines())
     except* NodeFailed as group:
         faults = [str(error) for error in group.exceptions]
         print("\n".join(faults))

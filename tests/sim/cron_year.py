@@ -1,7 +1,7 @@
 """A year of recurring runs on a node, in a dozen zones, against the published rules taken at their word.
 
-    python -m tests.sim.cron_year                      # all of 2026; a section of docs/cron.md is written anew (`make cron-year`)
-    python -m tests.sim.cron_year --days 40 --no-docs  # the beginning of it, told and not written
+    python -m tests.sim.cron_year            # all of 2026 (`make cron-year`)
+    python -m tests.sim.cron_year --days 40  # its first 40 days
 
 A node on a virtual clock gets each schedule in each zone and lives through the year; every run it made is then compared with what a
 reference says. That looks at every single minute, with the standard library's `zoneinfo` on the same zone data as the clock on the
@@ -22,7 +22,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
-from pathlib import Path
 from typing import Final
 from zoneinfo import ZoneInfo
 
@@ -52,8 +51,6 @@ DAY_MINUTES: Final = 1_440
 # Readings that a run of the first days may stand for lie at most so far before.
 MARGIN_MINUTES: Final = 2 * DAY_MINUTES
 STEP_DAYS: Final = 10
-MARKERS: Final = ("<!-- cron-year:begin -->", "<!-- cron-year:end -->")
-DOCS: Final = Path(__file__).parents[2] / "docs" / "cron.md"
 
 
 # --- the rules, minute by minute ------------------------------------------------------------------------------------------------
@@ -258,24 +255,11 @@ def _time(reading: int) -> str:
     return f"{reading % DAY_MINUTES // 60:02}:{reading % 60:02}"
 
 
-def with_section(page: str, section: str) -> str:
-    """A page with its section between the markers replaced, or added at the end."""
-    begin, end = MARKERS
-    before, found, rest = page.partition(begin)
-    if not found:
-        before = page.rstrip("\n") + "\n\n" if page.strip() else "# Cron\n\n"
-        after = "\n"
-    else:
-        after = rest.partition(end)[2]
-    return f"{before}{begin}\n\n{section.rstrip()}\n\n{end}{after}"
-
-
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser("python -m tests.sim.cron_year", description="Live through a year of schedules.")
     parser.add_argument("--days", type=int, default=365, help="of the year, from its beginning")
     parser.add_argument("--zone", action="append", choices=ZONES, help="this zone alone; may be given more than once")
     parser.add_argument("--workers", type=int, default=min(os.cpu_count() or 1, 4), help="processes the zones are spread over")
-    parser.add_argument("--no-docs", action="store_true", help="tell it, and leave docs/cron.md alone")
     given = parser.parse_args(arguments)
     began = time.monotonic()
     lived = live_spread(given.zone or ZONES, given.days, given.workers)
@@ -287,8 +271,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     print(f"\n{time.monotonic() - began:.0f} s")
     if any(one.differences for one in lived):
         return 1
-    if not given.no_docs:
-        DOCS.write_text(with_section(DOCS.read_text(encoding="utf-8") if DOCS.exists() else "", section), encoding="utf-8")
     return 0
 
 

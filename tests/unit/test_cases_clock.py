@@ -1,4 +1,4 @@
-"""Cases from the field about clocks, timers and memory (docs/cases.md), on a clock whose wall time can be stepped."""
+"""Cases from the field about clocks, timers and memory (tests/cases.md), on a clock whose wall time can be stepped."""
 
 from __future__ import annotations
 

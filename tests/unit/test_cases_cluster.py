@@ -1,4 +1,4 @@
-"""Cases from the field about leadership, replication, disks, and leases and clocks of several nodes (docs/cases.md).
+"""Cases from the field about leadership, replication, disks, and leases and clocks of several nodes (tests/cases.md).
 
 Most are stories of three whole nodes on a virtual loop: real time does not matter, a minute passes at once. `POST` over HTTP and nodes
 that move to other addresses need sockets.

@@ -1,4 +1,4 @@
-"""Cases from the field about idempotency (docs/cases.md)."""
+"""Cases from the field about idempotency (tests/cases.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Cases from the field about cancelling and leases (docs/cases.md), on the virtual clock."""
+"""Cases from the field about cancelling and leases (tests/cases.md), on the virtual clock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Cases from the field about listings and retention (docs/cases.md)."""
+"""Cases from the field about listings and retention (tests/cases.md)."""
 
 from __future__ import annotations
 

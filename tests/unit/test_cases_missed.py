@@ -1,4 +1,4 @@
-"""Cases from the field about missed runs, catching up and overlap (docs/cases.md), and about zone data that changes.
+"""Cases from the field about missed runs, catching up and overlap (tests/cases.md), and about zone data that changes.
 
 A stall is a clock that moves on while nothing fires; an outage is a node that is gone.
 """

@@ -1,4 +1,4 @@
-"""Cases from the field about calendars, catching up, and changing schedules (docs/cases.md), through HTTP."""
+"""Cases from the field about calendars, catching up, and changing schedules (tests/cases.md), through HTTP."""
 
 from __future__ import annotations
 

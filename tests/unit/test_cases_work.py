@@ -1,4 +1,4 @@
-"""Cases from the field about fairness, caps, retries and dead letters (docs/cases.md)."""
+"""Cases from the field about fairness, caps, retries and dead letters (tests/cases.md)."""
 
 from __future__ import annotations
 

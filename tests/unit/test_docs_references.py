@@ -1,4 +1,4 @@
-"""What pages name of the code is there, and what the code names of pages."""
+"""References between the manual and the code resolve, and a text search of the manual finds the common topics."""
 
 from __future__ import annotations
 
@@ -9,7 +9,50 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "tests/cases.md", *sorted((ROOT / "docs").rglob("*.md"))]
+
+# What a new user searches for, and the page that has to have it in a heading.
+LOOK_UPS = {
+    "enqueue": "jobs",
+    "authentication": "jobs",
+    "unique jobs": "jobs",
+    "process pool": "workers",
+    "timeout": "workers",
+    "circuit breaker": "callbacks",
+    "DST": "schedules",
+    "transaction": "frameworks",
+    "result": "jobs",
+    "rate limit": "workers",
+}
+
+
+def prose_of(page: Path) -> str:
+    return re.sub(r"^( *)```.*?^\1```$", "", page.read_text(encoding="utf-8"), flags=re.DOTALL | re.MULTILINE)
+
+
+def headings_of(page: Path) -> list[str]:
+    return re.findall(r"^#+ (.*)", prose_of(page), re.MULTILINE)
+
+
+def anchors_of(page: Path) -> set[str]:
+    """Return the anchors that GitHub and the site derive from the headings."""
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings_of(page)}
+
+
+@pytest.mark.parametrize(("term", "page"), LOOK_UPS.items())
+def test_a_search_for_a_common_topic_finds_a_heading(term: str, page: str) -> None:
+    assert [heading for heading in headings_of(ROOT / f"docs/{page}.md") if term.lower() in heading.lower()]
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_every_link_and_anchor_resolves(page: Path) -> None:
+    broken = []
+    for link in re.findall(r"\]\((?!https?:)([^)\s]+)\)", prose_of(page)):
+        name, _, anchor = link.partition("#")
+        target = page.parent / name if name else page
+        if not target.exists() or (anchor and anchor not in anchors_of(target)):
+            broken.append(link)
+    assert not broken
 
 
 def test_tests_named_in_pages_exist() -> None:

@@ -133,7 +133,7 @@ def test_every_file_that_the_architecture_page_names_is_there() -> None:
 
 def test_every_function_on_the_routes_of_the_architecture_page_is_there() -> None:
     page = (ROOT.parent / "docs" / "architecture.md").read_text(encoding="utf-8")
-    named = re.findall(r"`(\w+)\.(\w+)`", page.split("### The same as functions")[1].split("\n## ")[0])
+    named = re.findall(r"`(\w+)\.(\w+)`", page.split("### Call paths")[1].split("\n## ")[0])
     sources = [(path.stem, path.read_text(encoding="utf-8")) for path in ROOT.rglob("*.py")]
     assert named
     for owner, name in named:

@@ -1,4 +1,4 @@
-"""One word, one meaning (docs/words.md): classes of two packages have one name only where one stands outside."""
+"""One word, one meaning (docs/architecture.md): classes of two packages have one name only where one stands outside."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ same names, so that importing twice changes nothing. `none_dropped`: every entry
 its notes.
 
 Decided: a plan keeps what its source did. Cron does not retry and does not catch up, so neither does what came from it, although our
-own defaults do; each reader's docstring says what it sets and why, and `docs/importing.md` tells the user.
+own defaults do; each reader's docstring says what it sets and why, and `docs/migrating.md` tells the user.
 
 Read `plan.py` first (what a reader hands over, and how everything is checked), then `crontab.py`, the plainest reader. `fields.py` has
 what the cron dialects share; `celery_python.py` reads configuration files without running them; `logs.py` and `shadow.py` are the

@@ -86,7 +86,7 @@ def _read_json(collector: Collector, text: str) -> None:
                     rows.append((f"row {number}", Members.of(row, "")))
             continue
         if not isinstance(document, dict):
-            raise InvalidRequest(f"line {line}: {shown(document)} is no beat schedule; see docs/importing.md for the forms")
+            raise InvalidRequest(f"line {line}: {shown(document)} is no beat schedule; see docs/migrating.md for the forms")
         zone, entries = _simple_form(document)
         for name, value in entries.items():
             place = f"entry {name}"

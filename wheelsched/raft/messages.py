@@ -62,7 +62,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class VoteRequest(Message, tag=1, frozen=True, array_like=True, gc=False):
     """`force`: ordered by the leader itself, so promises to it do not count (thesis 6.4.1). `commit`, `commit_term`: rule 17
-    of docs/raft.md."""
+    of docs/architecture.md."""
 
     last_index: int
     last_term: int

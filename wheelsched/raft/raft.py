@@ -1,4 +1,4 @@
-"""The state machine of one replica: inputs in, Readies out (Ongaro's thesis; docs/raft.md).
+"""The state machine of one replica: inputs in, Readies out (Ongaro's thesis; docs/architecture.md).
 
 No clock, no I/O, no threads; chance comes through the constructor. Every input is a plain call that changes memory only; what has to
 be written, sent, applied or answered because of it is in the next `take_ready`.

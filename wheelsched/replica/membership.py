@@ -1,5 +1,5 @@
 """Which changes of a group's members are let into the log. Raft keeps any change safe; these rules keep the group alive
-(docs/raft.md, rule 14).
+(docs/architecture.md, Raft rule 14).
 
 Arbitrary joint changes can reach a configuration that too few replicas hold (etcd-io/raft #372): so at most one voter leaves and one
 enters at a time, and who enters was a learner that is nearly level.

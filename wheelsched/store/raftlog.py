@@ -12,7 +12,7 @@
 ranges for a batch of theirs, and what this object remembers is ahead of the disk until they wrote it. So: no decision about a
 log between `add` or `compact` and the write of their rows, and a write that fails ends the process.
 
-Every group starts behind a snapshot at index 10, term 1, so that a blank node can join by snapshot only (docs/raft.md, rule 18): one that
+Every group starts behind a snapshot at index 10, term 1, so that a blank node can join by snapshot only (Raft rule 18): one that
 joins later starts at index 0, where no log of the group reaches back to.
 """
 
