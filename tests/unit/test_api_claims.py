@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import json
 import socket
+import struct
 import time
 from typing import Any
 
@@ -12,6 +14,7 @@ import msgspec
 import pytest
 
 from tests.harness.serving import NOW_MS, ServedNode, on_both_loops, serving
+from wheelsched.api import hangup
 from wheelsched.api.attempts import _cut_error
 from wheelsched.contract import shapes
 from wheelsched.core.ids import format_token
@@ -309,6 +312,56 @@ async def test_a_client_that_resets_with_the_answer_unread_gets_nothing() -> Non
         assert len(api.node.given_back) == 1
         (again,) = await api.claim(wait_s=5)
         assert again["attempt"] == 1
+
+
+async def claim_and_reset(api: Any, **headers: str) -> Any:
+    """Claim one job as HAProxy does: read the response, then reset. Return the job when the server has seen the reset."""
+    wire = await api.wire()
+    wire.request("POST", "/v1/queues/mail:claim", b'{"wait_s":5}', **headers)
+    (job,) = (await wire.answer()).json["jobs"]
+    wire.reset()
+    await api.server.wait_without_connections()
+    return job
+
+
+@pytest.mark.parametrize("connection", ["keep-alive", "close"])
+@pytest.mark.parametrize("header", [None, "Forwarded", "X_Forwarded_For", "Via"])
+@on_both_loops
+async def test_a_reset_by_a_proxy_leaves_the_job_with_its_worker(header: str | None, connection: str) -> None:
+    async with serving(ServedNode({"http": {"behind_proxy": header is None}})) as api:
+        await api.create()
+        job = await claim_and_reset(api, Connection=connection, **({header: "proxy"} if header else {}))
+        assert api.node.given_back == []
+        assert (await api.call("POST", f"/v1/attempts/{job['lease_token']}:complete", {"outcome": "succeeded"})).status == 200
+
+
+@pytest.mark.parametrize("failures", [0, 4])
+async def test_a_job_is_given_back_after_a_reset_only_three_times(failures: int) -> None:
+    async with serving() as api:
+        await api.create()
+        for _ in range(failures):
+            (failed,) = await api.claim(wait_s=5)
+            end = {"outcome": "retryable_failure", "retry_after_s": 0}
+            await api.call("POST", f"/v1/attempts/{failed['lease_token']}:complete", end)
+        jobs = [await claim_and_reset(api) for _ in range(4)]
+        assert [job["attempt"] for job in jobs] == [failures + 1] * 4
+        assert len(api.node.given_back) == 3
+        assert (await api.call("POST", f"/v1/attempts/{jobs[-1]['lease_token']}:complete", {"outcome": "succeeded"})).status == 200
+
+
+@pytest.mark.linux
+async def test_a_worker_whose_host_vanished_is_offered_no_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hangup, "KEEPALIVE_IDLE_S", 1)
+    monkeypatch.setattr(hangup, "KEEPALIVE_PROBE_COUNT", 1)
+    async with serving() as api:
+        alive, vanished = await api.waiting_claim(), await api.waiting_claim()
+        # A socket filter of one instruction, "return 0", makes the client's kernel drop every packet (SO_ATTACH_FILTER).
+        program = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))
+        vanished.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, 26, struct.pack("HP", 1, ctypes.addressof(program)))
+        await api.node.given_back_event.wait()
+        assert (api.node.cancelled_claims, node_status(api.node.direct.node)["waiters"]) == (1, 1)
+        await api.create()
+        assert len((await alive.answer()).json["jobs"]) == 1
 
 
 @on_both_loops

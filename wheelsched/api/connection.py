@@ -28,7 +28,7 @@ from aiohttp.streams import EMPTY_PAYLOAD, StreamReader
 from multidict import CIMultiDict, MultiMapping
 
 from wheelsched._native import compiled
-from wheelsched.api.hangup import JUDGE_AFTER_S, HandedOut, was_reset
+from wheelsched.api.hangup import JUDGE_AFTER_S, HandedOut, came_through_proxy, probe_while_silent, was_reset
 from wheelsched.api.request import Response
 from wheelsched.core import limits
 from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unavailable, WheelschedError
@@ -105,6 +105,7 @@ class Connection(BaseProtocol):
         "_error_queued",
         "_gone",
         "_handed",
+        "_has_keepalive",
         "_is_poll",
         "_is_tls",
         "_message",
@@ -149,6 +150,7 @@ class Connection(BaseProtocol):
         self._error_queued = False
         self._discarding = False
         self._is_poll = False
+        self._has_keepalive = False
         self._is_tls = False
         self._rest_bytes = 0  # of the request that the parser is reading; below 0: nobody knows
         self._unfinished_bytes = 0  # since the parser last gave a request or some of a body
@@ -386,6 +388,9 @@ class Connection(BaseProtocol):
 
     def on_route(self, route: Route) -> None:
         self._is_poll = route.is_poll
+        if route.is_poll and not self._has_keepalive and self.transport is not None:
+            self._has_keepalive = True
+            probe_while_silent(self.transport)
 
     async def read(self, bytes_max: int, tenant: str = "") -> bytes:
         self._tenant = tenant
@@ -473,8 +478,7 @@ class Connection(BaseProtocol):
         jobs = response.hand_out
         if transport is None or transport.is_closing():
             if jobs:
-                self._handed.written(jobs, self._loop.time())
-                self._handed.lost()
+                self._server.give_back(jobs)
             return
         message = self._message
         body = response.body
@@ -509,6 +513,8 @@ class Connection(BaseProtocol):
         transport.write(head + body)
         if self._paused:
             await self._drained()
+        if jobs and (self._server.is_behind_proxy or (message is not None and came_through_proxy(message.headers))):
+            self._handed.arrived()  # hangup.py, 6
         if pieces is not None:
             await self._write_pieces(transport, pieces)
 

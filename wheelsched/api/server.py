@@ -17,7 +17,7 @@ from wheelsched.api.app import Api, is_urgent
 from wheelsched.api.connection import LINGER_S, REFUSED_S, Connection, http_date
 from wheelsched.api.counters import Statistics
 from wheelsched.api.executor import ExecutorApi
-from wheelsched.api.hangup import GivesBack
+from wheelsched.api.hangup import GivesBack, within_give_back_limit
 from wheelsched.callbacks.callbacks import CallbackService
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.dispatch.found import ClaimedJob
@@ -62,6 +62,8 @@ class Server:
         # A request has to arrive within this, its headers from their first byte on, its body from the end of the headers: a client that
         # sends a byte a second holds a connection no longer. 32 MiB in 30 s are 9 Mbit/s.
         self.arrive_s = node.settings.http.arrive_s
+        self._has_clients = isinstance(api, Api)  # and not an executor, which has no proxy before it
+        self.is_behind_proxy = self._has_clients and node.settings.http.behind_proxy
         self.draining = False
         self.body_bytes: Counter[str] = Counter()  # of large bodies by tenant, kept by the connections they come in on
         self.host, self.port = "", 0
@@ -186,6 +188,11 @@ class Server:
             f"{self.connections_max} connections are open already (http.connections_max); share connections, or come back later",
             retry_after_s=1,
         )
+
+    def give_back_unread(self, jobs: Sequence[ClaimedJob]) -> None:
+        """Give back jobs whose response was written but does not seem to have been read."""
+        if allowed := within_give_back_limit(jobs) if self._has_clients else jobs:
+            self.give_back(allowed)
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
         """The answer with these jobs did not arrive."""
