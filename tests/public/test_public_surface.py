@@ -13,6 +13,8 @@ from wheelsched.core import errors
 
 RELEASES = snapshots()
 RELEASE = RELEASES["9f19729"]
+# The only exception. It was a bookkeeping flag in a row that the first test node returned; rows no longer hold it, so it has no true value.
+del RELEASES["84557fa"]["types"]["model.schedules.Run"]["capped"]
 
 
 @pytest.fixture(scope="module")

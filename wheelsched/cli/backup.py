@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from wheelsched.cli.earlier import with_release_flag
 from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
 from wheelsched.cli.options import Session, json_option, remote_options
 from wheelsched.cli.output import Output
@@ -95,12 +96,14 @@ def _running(remote: Remote, path: str) -> dict[str, Any] | None:
     return next((each for each in found if each["path"] == path), None)
 
 
-def _folder_of(ctx: click.Context, _param: click.Parameter, path: str) -> Path:
+def _folder_of(ctx: click.Context, _param: click.Parameter, path: str | None) -> Path | None:
     """A backup in a bucket is copied to a temporary folder, for as long as the command runs."""
     from wheelsched.backup.buckets import fetch, is_url
     from wheelsched.runtime.logs import setup_logs
     from wheelsched.store.objects import ObjectStore
 
+    if path is None:
+        return None
     if not is_url(path):
         return Path(path)
     setup_logs(level="warning", format="text")
@@ -150,12 +153,13 @@ def verify(output: Output, path: Path) -> int:
 
 
 @click.command()
-@click.argument("path", type=click.Path(file_okay=False), callback=_folder_of)
+@click.argument("path", type=click.Path(file_okay=False), callback=_folder_of, required=False, metavar="PATH")
 @click.option(
-    "-c", "--config", "file", type=click.Path(path_type=Path, dir_okay=False), required=True, help="Settings (YAML) of the new cluster."
+    "-c", "--config", "file", type=click.Path(path_type=Path, dir_okay=False), help="Settings (YAML) of the new cluster.  [required]"
 )
 @click.option("--node", "node_id", metavar="ID", help="Make this node's data directory alone; all of cluster.nodes if left out.")
 @click.option("--hold", is_flag=True, help="Start with dispatch off, until `wheelsched cluster release`. The same for all nodes.")
+@with_release_flag
 @json_option
 def restore(output: Output, path: Path, file: Path, node_id: str | None, hold: bool) -> int:
     """Make the data directories of a new cluster, of any number of nodes, from the backup PATH.

@@ -10,6 +10,7 @@ import click
 
 from wheelsched.cli import flows
 from wheelsched.cli.bulk import change_many, choice_options, filter_options
+from wheelsched.cli.earlier import GroupWithAliases
 from wheelsched.cli.errors import FAILURE, OK
 from wheelsched.cli.many import each, lines_of, once, send, tell_lines
 from wheelsched.cli.options import DURATION, KEY, Session, callback_option, remote_options, said, work_options
@@ -23,7 +24,7 @@ def job_cells(job: dict[str, Any]) -> tuple[object, ...]:
     return (job["job_id"], job["queue"], job["status"], job["fire_at"], job["attempt"], job["priority"], short(job.get("last_error")))
 
 
-@click.group()
+@click.group(cls=GroupWithAliases)
 def jobs() -> None:
     """Create, look at and change jobs.
 

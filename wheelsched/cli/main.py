@@ -58,7 +58,9 @@ class _LazyGroup(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
-            return None
+            from wheelsched.cli.earlier import top_level_command
+
+            return top_level_command(cmd_name)
         module, attribute, _ = COMMANDS[cmd_name]
         command = getattr(importlib.import_module(f"wheelsched.cli.{module}"), attribute)
         assert isinstance(command, click.Command)

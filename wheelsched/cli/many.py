@@ -39,11 +39,22 @@ def once(session: Session, call: Callable[..., object], *args: Any, key: str | N
 # --- one call for each ----------------------------------------------------------------------------------------------------------
 
 
-def each(session: Session, names: Sequence[str], act: Callable[[str], object], *, told: Callable[[Any], str], key: str, member: str) -> int:
+def each(
+    session: Session,
+    names: Sequence[str],
+    act: Callable[[str], object],
+    *,
+    told: Callable[[Any], str],
+    key: str,
+    member: str,
+    done_key: str = "",
+) -> int:
     """`act`, a call of the client, on every name; goes on after a refusal and returns the worst exit code.
 
-    `told` is an answer in words; for programs there is a list `key` of answers, and of refusals with the name as `member`."""
+    `told` is an answer in words; for programs there is a list `key` of answers, and of refusals with the name as `member`.
+    `done_key` adds a list of the names that succeeded."""
     results: list[object] = []
+    succeeded: list[str] = []
     code = OK
     stopped: CommandFailed | None = None
     for done, name in enumerate(names):
@@ -60,9 +71,10 @@ def each(session: Session, names: Sequence[str], act: Callable[[str], object], *
             session.output.say(f"{name}: {error.detail}")
         else:
             results.append(answer or {member: name})
+            succeeded.append(name)
             session.output.say(f"{name}: {told(answer)}")
     if session.output.as_json:
-        session.output.document({key: results})
+        session.output.document({key: results} | ({done_key: succeeded} if done_key else {}))
     if stopped is not None:
         raise stopped
     return code

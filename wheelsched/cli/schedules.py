@@ -9,6 +9,7 @@ from typing import IO, Any, Final
 
 import click
 
+from wheelsched.cli.earlier import GroupWithAliases
 from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
 from wheelsched.cli.flows import tasks_option
 from wheelsched.cli.jobs import COLUMNS as JOB_COLUMNS
@@ -55,7 +56,7 @@ def schedule_cells(schedule: dict[str, Any]) -> tuple[object, ...]:
     return (schedule["name"], when(schedule), schedule.get("time_zone"), schedule["job_template"]["queue"], following[0], told, state)
 
 
-@click.group()
+@click.group(cls=GroupWithAliases)
 def schedules() -> None:
     """Recurring jobs: create, look at, pause, run, backfill.
 
@@ -371,7 +372,7 @@ def delete(session: Session, names: tuple[str, ...]) -> int:
     Example:
       wheelsched schedules delete report
     """
-    return _each(session, names, session.client.schedules.delete)
+    return each(session, names, session.client.schedules.delete, told=_state, key="schedules", member="name", done_key="deleted")
 
 
 @schedules.command()

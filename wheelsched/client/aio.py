@@ -14,6 +14,7 @@ from wheelsched.client import blobs
 from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.callbacks import SigningSecrets, Targets
 from wheelsched.client.calls import Calls, Valued, batch_values, chunks, decoded, given, item_error
+from wheelsched.client.earlier import EarlierAsyncClient, also_dataclass
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
 from wheelsched.client.events import FOLLOW_WAIT_S, Events, FeedEvent, Sinks
 from wheelsched.client.insight import Overview
@@ -30,6 +31,7 @@ from wheelsched.core.limits import CLAIM_JOBS_MAX
 R = TypeVar("R")
 
 
+@also_dataclass
 class Heartbeat(msgspec.Struct, frozen=True):
     """One lease of `heartbeat_many`. `progress` left out: what was reported last stays."""
 
@@ -42,6 +44,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
         return given(token=self.token, lease_s=self.lease_s) | progress
 
 
+@also_dataclass
 class Completion(msgspec.Struct, frozen=True):
     """One end of `complete_many`. `error` is text or an object, `result` any JSON value; None: none."""
 
@@ -93,7 +96,7 @@ def _attempt_path(token: str) -> str:
     return "/v1/attempts/" + path_segment(token)
 
 
-class AsyncClient:
+class AsyncClient(EarlierAsyncClient):
     """The API of a wheelsched cluster, from an event loop. `async with AsyncClient() as client:` closes it at the end.
 
     `client.jobs`, `client.queues`, `client.schedules`, `client.dead_letters`, `client.targets`, `client.signing_secrets`, `client.tokens`

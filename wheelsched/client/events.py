@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from wheelsched.client.calls import Calls, given, paging
+from wheelsched.client.earlier import CallableEvents
 from wheelsched.client.encoding import decode_json, encode_object, format_instant, path_segment
 from wheelsched.client.types import Page
 from wheelsched.contract.names import EventTypeName
@@ -58,7 +59,7 @@ class _SinkPage(msgspec.Struct):
     next_cursor: str | None
 
 
-class Events:
+class Events(CallableEvents):
     """`client.events`: the feed page by page. `client.follow` goes on by itself."""
 
     def __init__(self, calls: Calls) -> None:

@@ -8,6 +8,7 @@ from typing import Any, Literal, TypedDict, Unpack
 import msgspec
 
 from wheelsched.client.calls import Calls, given, paging
+from wheelsched.client.earlier import CallableDeadLetters, CallableQueues
 from wheelsched.client.encoding import encode_object, path_segment
 from wheelsched.client.insight import DeadLetterSummary
 from wheelsched.client.jobs import job_page
@@ -49,7 +50,7 @@ def _path(queue: str) -> str:
     return "/v1/queues/" + path_segment(queue)
 
 
-class Queues:
+class Queues(CallableQueues):
     """`client.queues`."""
 
     def __init__(self, calls: Calls) -> None:
@@ -96,7 +97,7 @@ class Queues:
         return await self._calls.ask("POST", _path(queue) + ":resume", Queue)
 
 
-class DeadLetters:
+class DeadLetters(CallableDeadLetters):
     """`client.dead_letters`: DEAD jobs of a queue.
 
     Which ones is said by `job_ids`, or "all", which `error_contains` and `limit` narrow. With the same `idempotency_key` the same choice is

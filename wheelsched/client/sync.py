@@ -2,152 +2,124 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Sequence
 from types import TracebackType
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
+from typing import Any, Self, Unpack
 
 from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.aio import AsyncClient
-from wheelsched.client.blocking import BlockingTransport, finished
+from wheelsched.client.blocking import BlockingTransport
 from wheelsched.client.callbacks import SigningSecrets, Targets
+from wheelsched.client.earlier import EarlierClient, EarlierClientOptions
 from wheelsched.client.events import Events, Sinks
+from wheelsched.client.facade import Blocking, blocking, blocking_iterator
 from wheelsched.client.jobs import Jobs
 from wheelsched.client.queues import DeadLetters, Queues
 from wheelsched.client.schedules import Schedules
 from wheelsched.client.tenancy import Audit, Tenants, Tokens
 from wheelsched.client.transport import Backoff, Transport, urls_of
 
-N = TypeVar("N")
-P = ParamSpec("P")
-T = TypeVar("T")
+
+class BlockingJobs(Blocking[Jobs]):
+    create = blocking(Jobs.create)
+    create_many = blocking(Jobs.create_many)
+    get = blocking(Jobs.get)
+    set = blocking(Jobs.set)
+    cancel = blocking(Jobs.cancel)
+    run = blocking(Jobs.run)
+    redrive = blocking(Jobs.redrive)
+    clear = blocking(Jobs.clear)
+    task_result = blocking(Jobs.task_result)
+    discard = blocking(Jobs.discard)
+    change_many = blocking(Jobs.change_many)
+    waiting = blocking(Jobs.waiting)
+    payload = blocking(Jobs.payload)
+    result = blocking(Jobs.result)
+    attempts = blocking(Jobs.attempts)
+    events = blocking(Jobs.events)
+    list = blocking(Jobs.list)
+    iterate = blocking_iterator(Jobs.iterate)
 
 
-class _Blocking(Generic[N]):
-    """A noun whose calls return when they are answered."""
-
-    def __init__(self, noun: N) -> None:
-        self._noun = noun
-
-
-def _blocking(method: Callable[Concatenate[N, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[_Blocking[N], P], T]:
-    @functools.wraps(method)
-    def call(self: _Blocking[N], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return finished(method(self._noun, *args, **kwargs))
-
-    return call
+class BlockingQueues(Blocking[Queues]):
+    list = blocking(Queues.list)
+    get = blocking(Queues.get)
+    put = blocking(Queues.put)
+    set = blocking(Queues.set)
+    pause = blocking(Queues.pause)
+    resume = blocking(Queues.resume)
+    __call__ = blocking(Queues.__call__)
 
 
-def _blocking_iterator(method: Callable[Concatenate[N, P], AsyncIterator[T]]) -> Callable[Concatenate[_Blocking[N], P], Iterator[T]]:
-    async def following(items: AsyncIterator[T]) -> T:
-        return await anext(items)
-
-    @functools.wraps(method)
-    def call(self: _Blocking[N], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        items = method(self._noun, *args, **kwargs)
-        while True:
-            try:
-                item = finished(following(items))
-            except StopAsyncIteration:
-                return
-            yield item
-
-    return call
+class BlockingDeadLetters(Blocking[DeadLetters]):
+    list = blocking(DeadLetters.list)
+    errors = blocking(DeadLetters.errors)
+    redrive = blocking(DeadLetters.redrive)
+    discard = blocking(DeadLetters.discard)
+    __call__ = blocking(DeadLetters.__call__)
 
 
-class BlockingJobs(_Blocking[Jobs]):
-    create = _blocking(Jobs.create)
-    create_many = _blocking(Jobs.create_many)
-    get = _blocking(Jobs.get)
-    set = _blocking(Jobs.set)
-    cancel = _blocking(Jobs.cancel)
-    run = _blocking(Jobs.run)
-    redrive = _blocking(Jobs.redrive)
-    clear = _blocking(Jobs.clear)
-    task_result = _blocking(Jobs.task_result)
-    discard = _blocking(Jobs.discard)
-    change_many = _blocking(Jobs.change_many)
-    waiting = _blocking(Jobs.waiting)
-    payload = _blocking(Jobs.payload)
-    result = _blocking(Jobs.result)
-    attempts = _blocking(Jobs.attempts)
-    events = _blocking(Jobs.events)
-    list = _blocking(Jobs.list)
-    iterate = _blocking_iterator(Jobs.iterate)
+class BlockingSchedules(Blocking[Schedules]):
+    create = blocking(Schedules.create)
+    put = blocking(Schedules.put)
+    put_many = blocking(Schedules.put_many)
+    set = blocking(Schedules.set)
+    get = blocking(Schedules.get)
+    list = blocking(Schedules.list)
+    delete = blocking(Schedules.delete)
+    pause = blocking(Schedules.pause)
+    resume = blocking(Schedules.resume)
+    preview = blocking(Schedules.preview)
+    run = blocking(Schedules.run)
+    backfill = blocking(Schedules.backfill)
+    runs = blocking(Schedules.runs)
 
 
-class BlockingQueues(_Blocking[Queues]):
-    list = _blocking(Queues.list)
-    get = _blocking(Queues.get)
-    put = _blocking(Queues.put)
-    set = _blocking(Queues.set)
-    pause = _blocking(Queues.pause)
-    resume = _blocking(Queues.resume)
+class BlockingTargets(Blocking[Targets]):
+    list = blocking(Targets.list)
+    reset = blocking(Targets.reset)
 
 
-class BlockingDeadLetters(_Blocking[DeadLetters]):
-    list = _blocking(DeadLetters.list)
-    errors = _blocking(DeadLetters.errors)
-    redrive = _blocking(DeadLetters.redrive)
-    discard = _blocking(DeadLetters.discard)
+class BlockingSigningSecrets(Blocking[SigningSecrets]):
+    get = blocking(SigningSecrets.get)
+    rotate = blocking(SigningSecrets.rotate)
 
 
-class BlockingSchedules(_Blocking[Schedules]):
-    create = _blocking(Schedules.create)
-    put = _blocking(Schedules.put)
-    put_many = _blocking(Schedules.put_many)
-    set = _blocking(Schedules.set)
-    get = _blocking(Schedules.get)
-    list = _blocking(Schedules.list)
-    delete = _blocking(Schedules.delete)
-    pause = _blocking(Schedules.pause)
-    resume = _blocking(Schedules.resume)
-    preview = _blocking(Schedules.preview)
-    run = _blocking(Schedules.run)
-    backfill = _blocking(Schedules.backfill)
-    runs = _blocking(Schedules.runs)
+class BlockingEvents(Blocking[Events]):
+    list = blocking(Events.list)
+    __call__ = blocking(Events.__call__)
 
 
-class BlockingTargets(_Blocking[Targets]):
-    list = _blocking(Targets.list)
-    reset = _blocking(Targets.reset)
+class BlockingSinks(Blocking[Sinks]):
+    put = blocking(Sinks.put)
+    get = blocking(Sinks.get)
+    list = blocking(Sinks.list)
+    delete = blocking(Sinks.delete)
 
 
-class BlockingSigningSecrets(_Blocking[SigningSecrets]):
-    get = _blocking(SigningSecrets.get)
-    rotate = _blocking(SigningSecrets.rotate)
+class BlockingTokens(Blocking[Tokens]):
+    create = blocking(Tokens.create)
+    list = blocking(Tokens.list)
+    rotate = blocking(Tokens.rotate)
+    revoke = blocking(Tokens.revoke)
 
 
-class BlockingEvents(_Blocking[Events]):
-    list = _blocking(Events.list)
+class BlockingTenants(Blocking[Tenants]):
+    put = blocking(Tenants.put)
+    get = blocking(Tenants.get)
+    list = blocking(Tenants.list)
+    delete = blocking(Tenants.delete)
 
 
-class BlockingSinks(_Blocking[Sinks]):
-    put = _blocking(Sinks.put)
-    get = _blocking(Sinks.get)
-    list = _blocking(Sinks.list)
-    delete = _blocking(Sinks.delete)
+class BlockingAudit(Blocking[Audit]):
+    list = blocking(Audit.list)
 
 
-class BlockingTokens(_Blocking[Tokens]):
-    create = _blocking(Tokens.create)
-    list = _blocking(Tokens.list)
-    rotate = _blocking(Tokens.rotate)
-    revoke = _blocking(Tokens.revoke)
+class _Options(AccessOptions, EarlierClientOptions, total=False):
+    pass
 
 
-class BlockingTenants(_Blocking[Tenants]):
-    put = _blocking(Tenants.put)
-    get = _blocking(Tenants.get)
-    list = _blocking(Tenants.list)
-    delete = _blocking(Tenants.delete)
-
-
-class BlockingAudit(_Blocking[Audit]):
-    list = _blocking(Audit.list)
-
-
-class Client(_Blocking[AsyncClient]):
+class Client(EarlierClient[AsyncClient]):
     """`AsyncClient` for code without an event loop: the same nouns, calls, arguments and errors; see there.
 
     Threads share one client, and each call has a connection of its own, which is kept for later ones. `timeout_s` bounds the wait for each
@@ -163,8 +135,9 @@ class Client(_Blocking[AsyncClient]):
         backoff: Backoff | None = None,
         auto_idempotency: bool = True,
         transport: Transport | None = None,
-        **access: Unpack[AccessOptions],
+        **options: Unpack[_Options],
     ) -> None:
+        access: dict[str, Any] = {name: value for name, value in options.items() if name != "connections_max"}
         transport = transport or BlockingTransport(
             urls_of(base_url), timeout_s=timeout_s, retries=retries, backoff=backoff or Backoff(), access=Access(**access)
         )
@@ -195,22 +168,22 @@ class Client(_Blocking[AsyncClient]):
         self.close()
 
     # Calls under way in other threads raise RuntimeError.
-    close = _blocking(AsyncClient.close)
-    request = _blocking(AsyncClient.request)
-    put_blob = _blocking(AsyncClient.put_blob)
-    get_blob = _blocking(AsyncClient.get_blob)
-    claim = _blocking(AsyncClient.claim)
-    complete_and_claim = _blocking(AsyncClient.complete_and_claim)
-    heartbeat = _blocking(AsyncClient.heartbeat)
-    heartbeat_many = _blocking(AsyncClient.heartbeat_many)
-    complete = _blocking(AsyncClient.complete)
-    complete_many = _blocking(AsyncClient.complete_many)
-    release = _blocking(AsyncClient.release)
-    follow = _blocking_iterator(AsyncClient.follow)
-    overview = _blocking(AsyncClient.overview)
-    forecast = _blocking(AsyncClient.forecast)
-    reload_zones = _blocking(AsyncClient.reload_zones)
-    clock = _blocking(AsyncClient.clock)
-    advance_clock = _blocking(AsyncClient.advance_clock)
-    status = _blocking(AsyncClient.status)
-    ready = _blocking(AsyncClient.ready)
+    close = blocking(AsyncClient.close)
+    request = blocking(AsyncClient.request)
+    put_blob = blocking(AsyncClient.put_blob)
+    get_blob = blocking(AsyncClient.get_blob)
+    claim = blocking(AsyncClient.claim)
+    complete_and_claim = blocking(AsyncClient.complete_and_claim)
+    heartbeat = blocking(AsyncClient.heartbeat)
+    heartbeat_many = blocking(AsyncClient.heartbeat_many)
+    complete = blocking(AsyncClient.complete)
+    complete_many = blocking(AsyncClient.complete_many)
+    release = blocking(AsyncClient.release)
+    follow = blocking_iterator(AsyncClient.follow)
+    overview = blocking(AsyncClient.overview)
+    forecast = blocking(AsyncClient.forecast)
+    reload_zones = blocking(AsyncClient.reload_zones)
+    clock = blocking(AsyncClient.clock)
+    advance_clock = blocking(AsyncClient.advance_clock)
+    status = blocking(AsyncClient.status)
+    ready = blocking(AsyncClient.ready)

@@ -1,16 +1,17 @@
-"""Errors as problem details (RFC 9457), and back. Nothing else renders or reads one."""
+"""Errors as problem details (RFC 9457). Nothing else renders one; `from_problem` reads one back."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Protocol
+from typing import Protocol
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
 from wheelsched.core.errors import BY_CODE, InvalidRequest, MethodNotAllowed, QuotaExceeded, WheelschedError
+from wheelsched.core.errors import from_problem as from_problem
 
 Fault = dict[str, str]
 
@@ -54,21 +55,6 @@ def problem_of(error: WheelschedError, request_id: str) -> Problem:
 def _printable(text: str) -> str:
     """A message may quote what a client sent; half a surrogate pair in it must not turn a 400 into a 500."""
     return text if text.isascii() else text.encode("utf-8", "backslashreplace").decode()
-
-
-def from_problem(problem: Mapping[str, Any], *, retry_after_s: float | None = None) -> WheelschedError:
-    """The error that a problem+json document stands for; an unknown code gives a plain `WheelschedError`."""
-    cls = BY_CODE.get(str(problem.get("code")), WheelschedError)
-    error = cls.__new__(cls)
-    WheelschedError.__init__(
-        error,
-        str(problem.get("detail") or problem.get("title") or "unknown error"),
-        errors=problem.get("errors") or (),
-        retry_after_s=retry_after_s,
-    )
-    if isinstance(error, QuotaExceeded):
-        error.quota = str(problem.get("quota", ""))
-    return error
 
 
 def headers(error: WheelschedError) -> tuple[bytes, ...]:

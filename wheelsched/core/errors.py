@@ -7,7 +7,7 @@ reads it back. A message names the thing, its value, the bound and the way out.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import ClassVar
+from typing import Any, ClassVar
 
 
 class WheelschedError(Exception):
@@ -114,8 +114,10 @@ class QuotaExceeded(WheelschedError):
     code, status, title = "quota-exceeded", 429, "Quota exceeded"
     quota = ""
 
-    def __init__(self, detail: str, *, quota: str = "", retry_after_s: float | None = None) -> None:
-        super().__init__(detail, retry_after_s=retry_after_s)
+    def __init__(
+        self, detail: str, *, quota: str = "", errors: Sequence[Mapping[str, str]] = (), retry_after_s: float | None = None
+    ) -> None:
+        super().__init__(detail, errors=errors, retry_after_s=retry_after_s)
         self.quota = quota
 
 
@@ -167,3 +169,18 @@ BY_CODE: dict[str, type[WheelschedError]] = {
         CursorExpired,
     )
 }
+
+
+def from_problem(problem: Mapping[str, Any], *, retry_after_s: float | None = None) -> WheelschedError:
+    """The error that a problem+json document stands for; an unknown code gives a plain `WheelschedError`."""
+    cls = BY_CODE.get(str(problem.get("code")), WheelschedError)
+    error = cls.__new__(cls)
+    WheelschedError.__init__(
+        error,
+        str(problem.get("detail") or problem.get("title") or "unknown error"),
+        errors=problem.get("errors") or (),
+        retry_after_s=retry_after_s,
+    )
+    if isinstance(error, QuotaExceeded):
+        error.quota = str(problem.get("quota", ""))
+    return error

@@ -50,7 +50,8 @@ this package.
 """
 
 from wheelsched.testing.clock import SteppedClock
+from wheelsched.testing.earlier import START_MS
 from wheelsched.testing.node import TestNode, open_test_node
 from wheelsched.testing.perform import Ended, perform
 
-__all__ = ["Ended", "SteppedClock", "TestNode", "open_test_node", "perform"]
+__all__ = ["START_MS", "Ended", "SteppedClock", "TestNode", "open_test_node", "perform"]

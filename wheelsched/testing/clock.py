@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from wheelsched.runtime.clock import VirtualClock
+from wheelsched.testing.earlier import EarlierClock
 
 
-class SteppedClock(VirtualClock):
+class SteppedClock(EarlierClock):
     """Stands still until `advance_to` moves both times or `step_wall` sets the wall one."""
 
     def __init__(self, start_ms: int) -> None:

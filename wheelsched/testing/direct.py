@@ -17,7 +17,7 @@ from wheelsched.core.errors import PayloadTooLarge
 T = TypeVar("T")
 
 
-class Gone(Exception):
+class Gone(RuntimeError):
     """The node has ended, as it was told to."""
 
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeVar, Unpack
 
 import msgspec
 
@@ -25,6 +25,7 @@ from wheelsched.store.memory import MemoryStore
 from wheelsched.store.objects import ObjectStore
 from wheelsched.testing.clock import SteppedClock
 from wheelsched.testing.direct import DirectTransport, Gone
+from wheelsched.testing.earlier import EarlierAdvanceOptions, EarlierNodeOptions, EarlierStepOptions, EarlierTestNode, check_options
 from wheelsched.testing.perform import Ended, run_attempt
 from wheelsched.worker import App
 
@@ -46,14 +47,19 @@ T = TypeVar("T")
 
 @asynccontextmanager
 async def open_test_node(
-    *, seed: int = 0, start: datetime | str = START, settings: Mapping[str, Mapping[str, Any]] | None = None, serve: bool = False
+    *,
+    seed: int = 0,
+    start: datetime | str = START,
+    settings: Settings | Mapping[str, Mapping[str, Any]] | None = None,
+    serve: bool = False,
+    **earlier: Unpack[EarlierNodeOptions],
 ) -> AsyncIterator[TestNode]:
     """A running `TestNode`; closed at the end of the block.
 
     `seed` decides all that is left to chance, `start` is the clock's first instant, `settings` are as in the YAML, e.g.
     `{"scheduler": {"horizon_s": 60}}`. With `serve` the node also answers HTTP on a free loopback port, at its `url`.
     """
-    node = TestNode(seed=seed, start=start, settings=settings, serve=serve)
+    node = TestNode(seed=seed, start=start, settings=settings, serve=serve, **earlier)
     await node.open()
     try:
         yield node
@@ -61,7 +67,7 @@ async def open_test_node(
         await node.close()
 
 
-class TestNode:
+class TestNode(EarlierTestNode):
     """See `open_test_node`. `client` makes every call of the API, without a socket; `node` is what it is made of inside."""
 
     __test__ = False  # no test class, whatever its name begins with
@@ -73,9 +79,11 @@ class TestNode:
         start: datetime | str = START,
         settings: Settings | Mapping[str, Mapping[str, Any]] | None = None,
         serve: bool = False,
+        **earlier: Unpack[EarlierNodeOptions],
     ) -> None:
         self.settings = settings if isinstance(settings, Settings) else settings_of(settings)
-        self.clock = SteppedClock(_ms_of(start))
+        self.clock = SteppedClock(earlier.get("start_ms", _ms_of(start)))
+        super().__init__(self.clock, earlier)
         self.rng = random.Random(seed)
         self.store = MemoryStore(fatal=_fail)
         self.restart_count = 0
@@ -130,7 +138,7 @@ class TestNode:
             self._port = self._server.port
 
     async def _open_node(self) -> Node:
-        return await open_alone(self.settings, store=self.store, clock=self.clock, rng=self.rng)
+        return await open_alone(self.settings, store=self.store, clock=self.clock, rng=self.rng, read_zones=self.read_zones)
 
     async def _wait_loaded(self) -> None:
         while not self.node.dispatcher.is_loaded:  # noqa: ASYNC110  # each turn of the loop reads on
@@ -200,9 +208,17 @@ class TestNode:
 
     # Time.
 
-    async def advance(self, *, s: float = 0.0, to: datetime | str | None = None) -> None:
+    async def advance(self, *, s: float = 0.0, to: datetime | str | int | None = None, **earlier: Unpack[EarlierAdvanceOptions]) -> int:
         """Move the clock by `s` seconds, or to an instant. Everything on the way fires in order, each at its own instant."""
-        await self._advance_to(self.clock.wall_ms() + round(s * 1000) if to is None else _ms_of(to))
+        check_options(earlier, EarlierAdvanceOptions)
+        to_ms = self.now_ms + round(s * 1000) + earlier.get("ms", 0) if to is None else _ms_of(to)
+        if before_deciding := earlier.get("before_deciding"):
+            if to_ms > self.now_ms + 1:
+                await self._advance_to(to_ms - 1)
+            self.clock.advance_to(to_ms)
+            await before_deciding()
+        await self._advance_to(to_ms)
+        return self.now_ms
 
     async def _advance_to(self, to_ms: int) -> None:
         await self.while_running(self.node.time_travel.advance(to_ms))
@@ -211,9 +227,10 @@ class TestNode:
         """Let everything happen that is due at this very instant; the clock stands."""
         await self.while_running(self.node.time_travel.settle())
 
-    async def step_wall_clock(self, *, s: float) -> None:
+    async def step_wall_clock(self, *, s: float = 0.0, **earlier: Unpack[EarlierStepOptions]) -> None:
         """Set the wall clock forward or back, as an operator does; monotonic time stands. Then settle."""
-        self.clock.step_wall(ms=round(s * 1000))
+        check_options(earlier, EarlierStepOptions)
+        self.clock.step_wall(ms=round(s * 1000) + earlier.get("ms", 0))
         await self.settle()
 
     # Work.
@@ -254,8 +271,8 @@ def settings_of(given: Mapping[str, Mapping[str, Any]] | None = None) -> Setting
     return msgspec.convert(sections, Settings)
 
 
-def _ms_of(instant: datetime | str) -> int:
-    return parse_instant(instant_of(instant))
+def _ms_of(instant: datetime | str | int) -> int:
+    return instant if isinstance(instant, int) else parse_instant(instant_of(instant))
 
 
 def _retrieve(done: asyncio.Future[Any]) -> None:
