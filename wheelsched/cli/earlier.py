@@ -6,7 +6,7 @@ import copy
 import functools
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,14 +28,17 @@ class GroupWithAliases(click.Group):
         return super().get_command(ctx, _RENAMED.get((self.name or "", cmd_name), cmd_name))
 
 
-def top_level_command(name: str) -> click.Command | None:
+def top_level_command(root: click.Group, ctx: click.Context, name: str) -> click.Command | None:
     """Return the top-level command that used to have this name, if there was one."""
-    return bench if name == "bench" else _dlq() if name == "dlq" else None
+    if name == "dlq":
+        dead_letters = root.get_command(ctx, "dead-letters")
+        assert isinstance(dead_letters, click.Group)
+        return _dlq(dead_letters.commands)
+    return bench if name == "bench" else None
 
 
-def _dlq() -> click.Group:
+def _dlq(current: Mapping[str, click.Command]) -> click.Group:
     """Build `dead-letters` with the rules of `dlq`: unknown job ids are not an error, and `discard --all --json` does not ask."""
-    from wheelsched.cli import dead_letters
 
     def changing(command: click.Command) -> click.Command:
         def callback(**options: Any) -> int:
@@ -51,7 +54,7 @@ def _dlq() -> click.Group:
         alias.callback = callback
         return alias
 
-    commands = [dead_letters.list_, changing(dead_letters.redrive), changing(dead_letters.discard)]
+    commands = [current["list"], changing(current["redrive"]), changing(current["discard"])]
     return click.Group("dlq", commands, help="An earlier name for `wheelsched dead-letters`.", hidden=True)
 
 

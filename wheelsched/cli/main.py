@@ -60,7 +60,7 @@ class _LazyGroup(click.Group):
         if cmd_name not in COMMANDS:
             from wheelsched.cli.earlier import top_level_command
 
-            return top_level_command(cmd_name)
+            return top_level_command(self, ctx, cmd_name)
         module, attribute, _ = COMMANDS[cmd_name]
         command = getattr(importlib.import_module(f"wheelsched.cli.{module}"), attribute)
         assert isinstance(command, click.Command)
