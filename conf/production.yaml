@@ -1,5 +1,5 @@
 # One machine that others can reach: `wheelsched serve -c production.yaml`, in a folder that also has the files named here. They are made as
-# docs/first-start.md makes them for three. Every other setting and its default: reference.yaml.
+# docs/deploying.md makes them for three. Every other setting and its default: reference.yaml.
 cluster:
   name: production
 node:

@@ -1,5 +1,5 @@
 # Three machines that others can reach, the same file on each: `wheelsched serve -c three-machines.yaml --node n1` (n2, n3), in a folder that
-# also has the files named here. docs/first-start.md makes them, command by command.
+# also has the files named here. docs/deploying.md makes them, command by command.
 cluster:
   name: production
   nodes:

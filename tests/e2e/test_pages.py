@@ -18,7 +18,7 @@ from wheelsched.client import Client
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(300)]
 
-WITH_OWN_TEST = ("first-start", "frameworks", "tenants")
+WITH_OWN_TEST = ("deploying", "frameworks", "security")
 PAGES = [page for page in sorted((ROOT / "docs").rglob("*.md")) if page.stem not in WITH_OWN_TEST and any(blocks_of(page))]
 
 
@@ -69,8 +69,8 @@ def test_the_fastapi_and_django_recipes_enqueue_and_run_their_jobs(reader: Reade
     assert job.result == "welcomed ada"
 
 
-def test_the_page_on_tenants_shows_no_token(reader: Reader) -> None:
-    reader.follow(ROOT / "docs/tenants.md")
+def test_the_page_on_security_shows_no_token(reader: Reader) -> None:
+    reader.follow(ROOT / "docs/security.md")
     assert '"to": "ada"' in reader.shown and "nobody knows acme any more" in reader.shown
     for name in ("admin-token", "shop-token"):
         token = Path(name).read_text().strip()
@@ -83,7 +83,7 @@ def test_the_first_start_on_three_machines_ends_with_a_job_done(reader: Reader) 
     """One folder stands for its three copies."""
     need_openssl()
     Path("conf/three-machines.yaml").rename("three-machines.yaml")
-    reader.follow(ROOT / "docs/first-start.md")
+    reader.follow(ROOT / "docs/deploying.md")
     with Client(f"https://{OWN_NETWORK}2:8080", ca_file="ca.pem", token_file="shop-token") as shop:
         job = wait_until(lambda: next(iter(shop.jobs.list(queue="mail", status="SUCCEEDED")), None), timeout_s=60)
     assert job.result == "sent to ada"

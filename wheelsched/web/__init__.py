@@ -1,4 +1,4 @@
-"""The web console's files. It is a client of the HTTP API like any other, and can do nothing that the API cannot (docs/console.md).
+"""The web console's files. It is a client of the HTTP API like any other, and can do nothing that the API cannot (docs/monitoring.md).
 
 What lies in `assets/` is what the browser gets: there is no build step. Read `app.js` first (frame and router), then `api.js` (calls and
 polling), `parts.js`, and any of `pages/`. `tests/release/vendor_web.py` writes `vendor/`.
@@ -6,6 +6,13 @@ polling), `parts.js`, and any of `pages/`. `tests/release/vendor_web.py` writes 
 - No path of a request reaches the disk: `files()` is a table, read once.
 - Text of jobs is hostile. It is only ever set as text, no link leads where it says, and the policy below is the second fence.
 - Payloads are never parsed: a browser rounds 9007199254740993.
+
+The assets are ES modules on Preact and htm, and load nothing from other hosts. Restart the node to see an edit. Format them with
+`npx prettier --print-width 140 --embedded-language-formatting off`, except for `vendor/` and the style sheet.
+
+`pytest tests/e2e/test_browser.py` drives the console by mouse and keyboard and checks every page with axe-core. It uses the Chromium on
+`PATH` or in `WHEELSCHED_CHROMIUM`, and is skipped without one. `python -m docs.draw_console` retakes the screenshot in the manual. Given a
+folder, it saves every page there: empty and full, light and dark, wide and narrow.
 """
 
 from __future__ import annotations

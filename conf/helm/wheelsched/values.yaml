@@ -1,4 +1,4 @@
-# Nodes. Changing this later takes `wheelsched cluster add` or `remove` as well: docs/kubernetes.md.
+# Nodes. Changing this later takes `wheelsched cluster add` or `remove` as well: docs/deploying.md.
 replicas: 3
 
 image:
