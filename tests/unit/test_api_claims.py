@@ -201,6 +201,36 @@ async def test_an_error_is_kept_or_cut_to_4_kib_of_json(error: bytes) -> None:
                 assert set(cut) == set(value) and cut.get("n") == value.get("n")
 
 
+@pytest.mark.parametrize(
+    ("error", "start"),
+    [
+        (b'{"message": "not prime", "n": %b}' % (b"7" * 5_000), b'"{\\"message\\": \\"not prime'),
+        (b'{"n": 1e999, "message": "\\ud83d %b"}' % (b"x" * 5_000), b'{"n":1e999,"message":"\\ud83d xxx'),
+        (b'{"\\ud83d": [-1e999, "\\ud83d"], "m": "%b"}' % (b"x" * 5_000), b'{"\\ud83d":[-1e999,"\\ud83d"],"m":"xxx'),
+        (b'{"n": 1e999, "message": "%b"}' % (b"x" * 5_000), b'{"n":1e999,"message":"xxx'),
+    ],
+    ids=["long integer", "huge number and half a pair", "nested", "huge number"],
+)
+async def test_a_cut_error_stays_json_whatever_numbers_it_holds(error: bytes, start: bytes) -> None:
+    async with serving() as api:
+        job = await api.create()
+        (claimed,) = await api.claim()
+        body = b'{"outcome":"fatal_failure","error":%b}' % error
+        assert (await api.call("POST", f"/v1/attempts/{claimed['lease_token']}:complete", body)).status == 200
+        assert b'"last_error":' + start in (await api.call("GET", f"/v1/jobs/{job['job_id']}")).body
+        events = json.loads((await api.call("GET", "/v1/events")).body, parse_constant=pytest.fail)
+        assert len(events["events"]) >= 3
+
+
+async def test_an_error_that_is_a_long_number_is_rejected() -> None:
+    async with serving() as api:
+        await api.create()
+        (claimed,) = await api.claim()
+        body = b'{"outcome":"fatal_failure","error":%b}' % (b"7" * 5_000)
+        answer = await api.call("POST", f"/v1/attempts/{claimed['lease_token']}:complete", body)
+        assert (answer.status, answer.pointers) == (400, ["/error"])
+
+
 @pytest.mark.parametrize("members", [100, 600, 30_000])
 def test_a_large_error_is_cut_in_a_blink(members: int) -> None:
     """Up to 1 MiB of it: nothing else runs meanwhile, no heartbeat and no vote."""

@@ -491,3 +491,12 @@ async def test_a_real_clock_does_not_travel() -> None:
         for method, path, body in (("GET", "/v1/clock", None), ("POST", "/v1/clock:advance", {"by_s": 1})):
             answer = await api.call(method, path, body)
             assert (answer.status, answer.json["code"]) == (404, "not-found")
+
+
+@pytest.mark.parametrize("path", ["/v1/audit", "/v1/jobs"])
+async def test_a_range_that_ends_at_the_epoch_is_empty(path: str) -> None:
+    async with serving() as api:
+        await api.create()
+        await api.call("POST", "/v1/queues/mail:pause")
+        answer = await api.call("GET", f"{path}?to=1970-01-01T00:00:00Z")
+    assert answer.status == 200 and not any(answer.json.values())

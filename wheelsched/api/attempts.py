@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 from typing import Any, Final, Literal, TypeVar, cast
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Raw, UnsetType
 
 from wheelsched.api import answers
 from wheelsched.api.batches import BATCHES
@@ -39,6 +39,7 @@ _OUTCOMES: Final = {
 _OUTCOME_NUMBERS: Final = (_OUTCOMES["succeeded"], _OUTCOMES["retryable_failure"], _OUTCOMES["fatal_failure"], _OUTCOMES["cancelled"])
 _RETRYING: Final = int(Status.RETRYING)
 _ITEMS_AT_ONCE: Final = 100
+_SHOWN_BYTES_MAX: Final = 60
 # A longer body is decoded item by item, other connections in between; a scan of this is about a millisecond.
 _SCAN_BYTES_MAX: Final = 1024 * 1024
 _BATCH_OPAQUE: Final = frozenset({"heartbeats", "completions"})
@@ -209,11 +210,13 @@ def _cut_error(raw: bytes) -> bytes:
     """Text or an object as it came, or cut to 4 KiB: text at its end, an object at its longest texts, so that it stays JSON."""
     first = raw[:1]
     if first not in (b'"', b"{"):
-        raise invalid("/error", f"error {bodies.shown(json.loads(raw))} is neither text nor an object; send one of them")
+        start = raw[:_SHOWN_BYTES_MAX].decode("utf-8", "ignore") + "…" * (len(raw) > _SHOWN_BYTES_MAX)
+        raise invalid("/error", f"error {start} is neither text nor an object; send one of them")
     most = limits.ERROR_BYTES_MAX
     if len(raw) <= most:
         return raw
-    value: Any = json.loads(raw)
+    # Numbers stay as they were written: Python cannot read every integer, and would write 1e999 as Infinity.
+    value: Any = json.loads(raw, parse_int=Raw, parse_float=Raw)
     # A member takes six bytes at least: of more than that there is no object left to save.
     if isinstance(value, dict) and 6 * len(value) <= most:
         # Measured once, each cut subtracted: the whole written anew for each member would hold up everybody else.
@@ -236,6 +239,10 @@ def _dumped(value: object) -> bytes:
     try:
         return encode(value)
     except UnicodeEncodeError:  # half a surrogate pair, which only the escape can write
+        if isinstance(value, dict):
+            return b"{%b}" % b",".join(_dumped(name) + b":" + _dumped(item) for name, item in value.items())
+        if isinstance(value, list):
+            return b"[%b]" % b",".join(map(_dumped, value))
         return json.dumps(value).encode()
 
 

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 
 from msgspec import Raw, Struct
 
-from wheelsched.contract.bodies import decode_part
+from wheelsched.contract.bodies import decode_batch, decode_part
 from wheelsched.contract.problem import problem_of
 from wheelsched.contract.shapes import Result
 from wheelsched.core.errors import WheelschedError
@@ -16,16 +16,19 @@ from wheelsched.core.errors import WheelschedError
 T = TypeVar("T", bound=Struct)
 R = TypeVar("R", bound=Result)
 
+# Even if it holds nothing but empty items, a body of this size is decoded whole in a few milliseconds.
+_SMALL_BYTES: Final = 64 * 1024
 _LARGE_BYTES: Final = 1024 * 1024
 _LARGE_ITEM_BYTES: Final = 64 * 1024
 
 
 async def decode_envelope(kind: type[T], body: bytes, opaque: frozenset[str]) -> T:
-    """`decode_part` of what is around many items, which are decoded by themselves. Where a large body has anything odd, it takes seconds
-    to say what: on a thread, so that others go on."""
-    if len(body) <= _LARGE_BYTES:
+    """Decode what is around the items of a batch, which stay `Raw`. A large body is read on a thread, so that other requests go on."""
+    if len(body) <= _SMALL_BYTES:
         return decode_part(kind, body, opaque)
-    return await asyncio.to_thread(decode_part, kind, body, opaque)
+    if len(body) <= _LARGE_BYTES:
+        return decode_batch(kind, body, opaque)
+    return await asyncio.to_thread(decode_batch, kind, body, opaque)
 
 
 async def in_turns(items: Sequence[Raw], at_once: int) -> AsyncIterator[tuple[int, bytes]]:

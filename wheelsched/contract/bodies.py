@@ -14,13 +14,13 @@ from functools import cache
 from typing import Any, Final, TypeVar
 
 import msgspec
-from msgspec import UNSET, Raw, Struct
-from msgspec.structs import astuple
+from msgspec import UNSET, Raw, Struct, UnsetType
+from msgspec.structs import astuple, replace
 
 from wheelsched.contract.problem import Fault, refuse
 from wheelsched.core.depth import is_deeper
-from wheelsched.core.errors import InvalidRequest
-from wheelsched.core.limits import DEPTH_MAX
+from wheelsched.core.errors import InvalidRequest, PayloadTooLarge
+from wheelsched.core.limits import BATCH_ITEMS_MAX, DEPTH_MAX, REQUEST_BYTES_MAX
 from wheelsched.core.surrogates import decode_with_halves
 
 T = TypeVar("T", bound=Struct)
@@ -29,6 +29,8 @@ T = TypeVar("T", bound=Struct)
 OPAQUE: Final = frozenset({"payload", "result", "error", "progress"})
 
 _TOO_DEEP: Final = f"the body is nested deeper than {DEPTH_MAX}; flatten it, or send the inner part as a string"
+# As many values as the largest single request can hold. Decoded, a value takes up to twenty times its bytes.
+_VALUES_MAX: Final = REQUEST_BYTES_MAX // 2
 
 
 encode: Final = msgspec.json.Encoder().encode
@@ -56,8 +58,13 @@ def decode(kind: type[T], body: bytes) -> T:
 
 def check_depth(body: bytes, *, around: int = 0) -> None:
     """Raise where a body, or a part of one with `around` levels outside of it, is nested too deeply."""
-    if is_deeper(body, DEPTH_MAX - around):
+    # Too many values take long to measure, and `decode_part` rejects them anyway.
+    if not _has_too_many_values(body) and is_deeper(body, DEPTH_MAX - around):
         raise InvalidRequest(_TOO_DEEP)
+
+
+def _has_too_many_values(body: bytes) -> bool:
+    return len(body) > REQUEST_BYTES_MAX and body.count(b",") + body.count(b"[") + body.count(b"{") > _VALUES_MAX
 
 
 @cache
@@ -68,6 +75,8 @@ def _decoder(kind: type[T]) -> msgspec.json.Decoder[T]:
 def decode_part(kind: type[T], body: bytes, opaque: frozenset[str] = OPAQUE) -> T:
     """The same for a body whose UTF-8 was checked and whose depth is checked apart, part by part. Members named in `opaque` are
     not looked into for duplicates."""
+    if _has_too_many_values(body):
+        raise PayloadTooLarge(f"this part of the request has {len(body)} bytes, above {REQUEST_BYTES_MAX}; send less")
     decoder: msgspec.json.Decoder[T] = _decoder(kind)
     try:
         model = decoder.decode(body)
@@ -84,14 +93,65 @@ def decode_part(kind: type[T], body: bytes, opaque: frozenset[str] = OPAQUE) -> 
     return model
 
 
-def _decode_with_halves(decoder: msgspec.json.Decoder[T], body: bytes, error: msgspec.DecodeError) -> T:
+def decode_batch(kind: type[T], body: bytes, opaque: frozenset[str]) -> T:
+    """Decode a large body whose one member in `opaque` is a list of `Raw` items. Raise `PayloadTooLarge` at the first item too many.
+
+    Time and memory do not depend on how many values the body holds: it is only split into members and items, and the members around the
+    items are then decoded as a small body of their own.
+    """
+    field = next(name for name in kind.__struct_fields__ if name in opaque)
+    decoder = _decoder(_outline_of(kind, field))
+    try:
+        outline = decoder.decode(body)
+    except msgspec.ValidationError as error:
+        raise _refusal(error, body, field) from None
+    except RecursionError:
+        raise InvalidRequest(_TOO_DEEP) from None
+    except msgspec.DecodeError as error:
+        outline = _decode_with_halves(decoder, body, error, field)
+    members = {name: value for name in outline.__struct_fields__ if (value := getattr(outline, name)) is not UNSET}
+    items = [item for item in astuple(members[field]) if len(item)] if field in members else []
+    values = [*items, *(value for name, value in members.items() if name != field)]
+    # Each member has its colon, so one more belongs to a member that was given twice.
+    if body.count(b":") != len(members) + _colons(values):
+        for name in members:
+            quoted = f'"{name}"'.encode()
+            if body.count(quoted) > 1 + sum(bytes(value).count(quoted) for value in values):
+                raise refuse([_fault([name], f"{name} is given more than once; send it once")])
+        raise InvalidRequest("a member of the body is given more than once; send each once")
+    if field not in members:
+        return decode(kind, encode(members))
+    return replace(decode(kind, encode(members | {field: [None] * len(items)})), **{field: items})
+
+
+@cache
+def _outline_of(kind: type[Struct], field: str) -> type[Struct]:
+    """Return a model with the members of `kind` left as `Raw`, and `field` as an array that ends at `BATCH_ITEMS_MAX` items."""
+    # msgspec checks the length of a list only at its end, but stops at once at an item that an array-like struct has no field for.
+    slots = [(f"item_{place}", Raw, Raw()) for place in range(BATCH_ITEMS_MAX)]
+    items = msgspec.defstruct("Items", slots, array_like=True, forbid_unknown_fields=True)
+    members = [(name, (items if name == field else Raw) | UnsetType, UNSET) for name in kind.__struct_fields__]
+    return msgspec.defstruct("Outline", members, forbid_unknown_fields=True)
+
+
+def _refusal(error: msgspec.ValidationError, body: bytes, field: str) -> InvalidRequest | PayloadTooLarge:
+    """Return the error to raise for a body that does not fit its model. `field` names the items of a batch, if the model is an outline."""
+    if not (field and str(error).startswith(f"Expected `array` of at most length {BATCH_ITEMS_MAX}")):
+        return refuse([explain(str(error), body)])
+    detail = f"{field} has more than {BATCH_ITEMS_MAX} items; send several batches"
+    return PayloadTooLarge(detail, errors=(_fault([field], detail),))
+
+
+def _decode_with_halves(decoder: msgspec.json.Decoder[T], body: bytes, error: msgspec.DecodeError, field: str = "") -> T:
     """The client's own values may hold half a surrogate pair; names and labels have to be text."""
     if b"\\u" not in body:
         raise _malformed(error, body) from None
     try:
         return decode_with_halves(decoder.decode, body)
     except msgspec.ValidationError as other:
-        raise refuse([explain(str(other), body)]) from None
+        raise _refusal(other, body, field) from None
+    except RecursionError:
+        raise InvalidRequest(_TOO_DEEP) from None
     except msgspec.DecodeError as other:
         if "UTF-8" in str(other):
             raise InvalidRequest(
@@ -260,6 +320,8 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _parsed(body: bytes) -> Any:
+    if _has_too_many_values(body):
+        return _MISSING
     try:
         # By way of Python for each object: the thread that reads a large body lets others go on only there.
         return json.loads(body, object_pairs_hook=_object)

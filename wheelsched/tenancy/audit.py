@@ -53,6 +53,8 @@ class AuditLog:
 
     async def page(self, wanted: AuditFilter, *, after: bytes, limit: int) -> AuditPage:
         """Newest first, from the first after a place on; the place to go on after, None at the end."""
+        if wanted.to_ms <= wanted.from_ms:
+            return [], None
         pages = await self._leaders.ask_all(LIST_AUDIT, lambda groups: (wanted, groups, after, limit), also=(keys.META_GROUP,))
         return merged(pages, audit.place_of, limit)
 
