@@ -166,6 +166,10 @@ spec:
             httpGet: {path: /readyz, port: api, scheme: HTTP}
             periodSeconds: 3
             timeoutSeconds: 3
+          # Kubernetes removes the pod from its Service while it stops the pod, not before. Keep serving until that has spread.
+          lifecycle:
+            preStop:
+              exec: {command: [sleep, "10"]}
           resources:
             limits:
               memory: 2Gi

@@ -63,7 +63,9 @@ def traceparent() -> str | None:
 # The node.
 
 
-def serving(parent: str, method: str, route: str, request_id: str) -> Callable[[int | None], None] | None:
+def serving(
+    parent: str, method: str, route: str, request_id: str, *, scheme: str = "http", path: str = ""
+) -> Callable[[int | None], None] | None:
     """Begin the span of a call, if its caller samples. What is returned ends it, with the status, or None for a caller that hung up."""
     if not is_on() or not int(parent[-2:], 16) & 1:
         return None
@@ -71,6 +73,7 @@ def serving(parent: str, method: str, route: str, request_id: str) -> Callable[[
     from structlog.contextvars import bind_contextvars, unbind_contextvars
 
     attributes = {"http.request.method": method, "http.route": route, "wheelsched.request_id": request_id}
+    attributes |= {"url.scheme": scheme, "url.path": path or route}
     span = _tracer().start_span(f"{method} {route}", _context(parent), SpanKind.SERVER, attributes)
     bind_contextvars(trace_id=parent.split("-")[1])
 

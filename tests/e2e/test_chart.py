@@ -115,6 +115,18 @@ def test_kubernetes_knows_every_field(name: str) -> None:
             validator.validate(document, validator.latest_version(), strict=True)
 
 
+@pytest.mark.parametrize(("tag", "written"), [(20261225, "20261225"), (1.5, "1.5"), ("1.10", "1.10"), ("", __version__)])
+def test_an_image_tag_is_written_as_it_was_given(tag: Any, written: str) -> None:
+    (container,) = the("StatefulSet", rendered({"image": {"tag": tag}}))["spec"]["template"]["spec"]["containers"]
+    assert container["image"].endswith(f"/wheelsched:{written}")
+
+
+def test_a_pod_serves_on_until_it_has_left_its_service() -> None:
+    pod = the("StatefulSet", MANIFEST)["spec"]["template"]["spec"]
+    program, seconds = pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+    assert program == "sleep" and 5 <= int(seconds) <= pod["terminationGracePeriodSeconds"] - 30
+
+
 def test_the_operator_is_given_the_alerts_and_a_way_in() -> None:
     alerts = yaml.safe_load((ROOT / "conf/prometheus/alerts.yaml").read_text())
     assert the("PrometheusRule", rendered({"prometheusRule": {"enabled": True}}))["spec"] == alerts

@@ -13,6 +13,7 @@ import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from http_calls import Http
@@ -22,6 +23,7 @@ from tests.harness.process import MakeNode
 from wheelsched.cli.systemd import Systemd
 from wheelsched.node.build import open_alone
 from wheelsched.runtime.config import load_settings
+from wheelsched.work.views import Readiness
 
 pytestmark = pytest.mark.linux
 UNITS = sorted((Path(__file__).parents[2] / "conf/systemd").iterdir())
@@ -111,8 +113,15 @@ async def test_a_dispatcher_that_stands_still_starves_the_watchdog(manager: Mana
     node.dispatcher.firing.swept_at_mono_ms -= 5_001
     with systemd.reloading():
         systemd.report(node)
-    assert manager.hear() == ["STATUS=the dispatcher has not looked at its timers for 5 s"]
+    assert manager.hear() == ["STATUS=the dispatcher has not looked at its timers for 5 s", "READY=1"]
     node.dispatcher.firing.swept_at_mono_ms = node.clock.mono_ms()
     node.drain()
     systemd.report(node)
     assert manager.hear() == ["STATUS=the node is shutting down", "WATCHDOG=1"]
+
+
+def test_a_node_with_a_full_disk_lets_its_workers_start(manager: Manager, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(*manager.environment.popitem())
+    node = SimpleNamespace(readiness=lambda: Readiness(False, ("the disk is nearly full",)), is_stuck=False)
+    Systemd().report(node)
+    assert manager.hear() == ["STATUS=the disk is nearly full", "READY=1", "WATCHDOG=1"]

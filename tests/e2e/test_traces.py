@@ -142,3 +142,14 @@ assert not tracing.is_on()
 """
     variables = {name: value for name, value in os.environ.items() if not name.startswith("OTEL_")}
     assert "wheelsched[otel]" in subprocess.check_output([sys.executable, "-c", program], env=variables, text=True)
+
+
+def test_a_server_span_has_its_url_but_no_lease_token(make_node: MakeNode, collector: Collector) -> None:
+    sampled = {"traceparent": f"00-{TRACE}-{SPAN}-01"}
+    with Http(make_node(environment=collector.variables).start()) as http:
+        http.create()
+        (job,) = http.post("/v1/queues/mail:claim", {"wait_s": 30}, **sampled)["jobs"]
+        http.post(f"/v1/attempts/{job['lease_token']}:heartbeat", {}, **sampled)
+    (claim,), (heartbeat,) = collector.named("POST /v1/queues/{queue}:claim"), collector.named("POST /v1/attempts/{lease_token}:heartbeat")
+    assert told(claim, "url.scheme", "url.path") == ("http", "/v1/queues/mail:claim")
+    assert told(heartbeat, "url.path") == ("/v1/attempts/REDACTED:heartbeat",)

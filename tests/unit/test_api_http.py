@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -500,3 +501,91 @@ async def test_a_range_that_ends_at_the_epoch_is_empty(path: str) -> None:
         await api.call("POST", "/v1/queues/mail:pause")
         answer = await api.call("GET", f"{path}?to=1970-01-01T00:00:00Z")
     assert answer.status == 200 and not any(answer.json.values())
+
+
+async def test_http_1_0_gets_no_interim_response() -> None:
+    async with serving() as api:
+        wire = await api.wire()
+        wire.send(b"POST /v1/jobs HTTP/1.0\r\nExpect: 100-continue\r\nContent-Length: 16\r\n\r\n")
+        await api.call("GET", "/livez")  # by now the server waits for the body
+        wire.send(b'{"queue":"mail"}')
+        assert (await wire.answer()).status == 201
+
+
+async def test_http_1_0_with_chunks_ends_its_connection() -> None:
+    async with serving() as api:
+        wire = await api.wire()
+        wire.send(
+            b'POST /v1/jobs HTTP/1.0\r\nConnection: keep-alive\r\nTransfer-Encoding: chunked\r\n\r\n10\r\n{"queue":"mail"}\r\n0\r\n\r\n'
+        )
+        assert (await wire.answer()).headers["connection"] == "close" and await wire.end() == b""
+
+
+@pytest.mark.parametrize("path", ["/v1/queues/a%2Db/dead%2dletters:discard", "/v1/%71ueues/a-b/dead-letters%3Adiscard"])
+async def test_escapes_that_change_no_meaning_are_accepted(path: str) -> None:
+    async with serving() as api:
+        await api.create(queue="a-b")
+        assert (await api.call("POST", path, {"all": True})).json == {"discarded": 0}
+        assert len((await api.call("POST", "/v1/queues/a-b%3aclaim", {"wait_s": 5})).json["jobs"]) == 1
+        assert (await api.call("GET", "/v1/dead%2Dletters")).status == 200
+        assert (await api.call("GET", "/v1/queues/a%252Db")).status == 400
+
+
+@pytest.mark.parametrize("body_comes_later", [False, True])
+@pytest.mark.parametrize("behind", [b"", b"GET /livez HTTP/1.1\r\nHost: a\r\n\r\n"], ids=["alone", "pipelined"])
+async def test_an_offer_of_http_2_ends_the_connection_only_if_a_request_behind_it_was_lost(behind: bytes, body_comes_later: bool) -> None:
+    async with serving() as api:
+        wire = await api.wire()
+        wire.send(b"POST /v1/jobs HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: h2c\r\nContent-Length: 16\r\n\r\n")
+        if body_comes_later:
+            await api.call("GET", "/livez")
+        wire.send(b'{"queue":"mail"}' + behind)
+        answer = await wire.answer()
+        assert (answer.status, answer.headers.get("connection")) == (201, "close" if behind else None)
+        if not behind:
+            wire.request("GET", "/livez")
+            assert (await wire.answer()).status == 200
+
+
+async def test_several_accept_lines_are_one_list() -> None:
+    async with serving() as api:
+        wire = await api.wire()
+        wire.send(b"GET /v1/queues HTTP/1.1\r\nHost: a\r\nAccept: text/html\r\nAccept: application/json\r\n\r\n")
+        assert (await wire.answer()).status == 200
+
+
+async def test_a_compressed_blob_is_rejected(tmp_path: Path) -> None:
+    async with serving(ServedNode({"blobs": {"url": tmp_path.as_uri()}})) as api:
+        assert (await api.call("POST", "/v1/blobs", b"bytes", Content_Encoding="gzip")).status == 415
+        assert (await api.call("POST", "/v1/blobs", b"bytes", Content_Encoding="identity")).status == 201
+
+
+@pytest.mark.parametrize(
+    ("prefix", "start"),
+    [("/sched", "/sched"), ("/a/b/", "/a/b"), ("/", ""), ("//example.org", ""), ("https://example.org", ""), ("/\\a", "")],
+)
+async def test_location_starts_with_the_prefix_that_a_proxy_names(prefix: str, start: str) -> None:
+    async with serving() as api:
+        answer = await api.call("POST", "/v1/jobs", {"queue": "mail"}, X_Forwarded_Prefix=prefix)
+        assert answer.headers["location"] == f"{start}/v1/jobs/{answer.json['job_id']}"
+
+
+async def test_a_traceparent_of_a_later_version_is_kept_as_version_00() -> None:
+    fields = "-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
+    async with serving() as api:
+        for given in (f"01{fields}-more", f"01{fields}", f"01{fields}more", f"00{fields}-more"):
+            await api.call("POST", "/v1/jobs", {"queue": "mail"}, traceparent=given)
+        assert [job.get("traceparent") for job in await api.claim(max=100)] == [f"00{fields}", f"00{fields}", None, None]
+
+
+@pytest.mark.parametrize("name", ["_buffer_paused", "_pause_reading_for_buffer", "_drain_helper"])
+async def test_a_node_does_not_start_with_an_aiohttp_that_lacks_a_private_name(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(connection.BaseProtocol, name)
+    with pytest.raises(connection.UnsupportedAiohttp, match=f"{name}.*pip install aiohttp=="):
+        connection.check_aiohttp(asyncio.get_running_loop())
+
+
+def test_the_start_up_check_covers_every_private_name_and_names_the_lowest_allowed_aiohttp() -> None:
+    used = set(re.findall(r"self\.(_\w+)", Path(connection.__file__).read_text()))
+    assert used & set(vars(connection.BaseProtocol)) == set(connection._PRIVATE_NAMES)
+    assert f'"aiohttp>={connection.AIOHTTP_LOWEST},' in (Path(__file__).parents[2] / "pyproject.toml").read_text()

@@ -13,10 +13,10 @@ from urllib.parse import unquote, unquote_plus
 
 import structlog
 from msgspec import Raw
-from multidict import MultiMapping
+from multidict import CIMultiDict, MultiMapping, istr
 
 from wheelsched import tracing, web
-from wheelsched.api import admin, archive, blobs, openapi
+from wheelsched.api import admin, archive, blobs, openapi, preconditions
 from wheelsched.api.audit import author_of
 from wheelsched.api.counters import Counters
 from wheelsched.api.front import Front
@@ -38,7 +38,14 @@ _ACCEPTS_KEPT_MAX: Final = 1_000
 # A token may be revoked while a body arrives, and counts no more a second later.
 _ARRIVED_SOON_S: Final = 0.5
 # W3C Trace Context, 3.2: version, trace, parent, flags. Later versions may append fields after a dash.
-_TRACEPARENT: Final = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}\Z")
+_TRACEPARENT: Final = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?:\Z|-)")
+_TRACEPARENT_LENGTH: Final = 55
+# Looked up in many requests; a plain `str` takes twice as long.
+_IF_MATCH: Final = istr(preconditions.IF_MATCH)
+_IF_NONE_MATCH: Final = istr(preconditions.IF_NONE_MATCH)
+_FORWARDED_PREFIX: Final = istr("X-Forwarded-Prefix")
+# Only a plain path: anything else could lead a client to another host.
+_PREFIX: Final = re.compile(r"(?:/[A-Za-z0-9._~-]{1,64}){1,8}/?")
 _ID: Final = re.compile(r"[!-~]{1,128}\Z")
 
 
@@ -67,6 +74,7 @@ class Api:
         self.front = Front(node.clock, self.counters, openapi.document, node.access, node.metrics.call_turn.observe)
         self._passing = Passing(node, self.front)
         self._sites = Sites(node.settings.http, knows_names=node.access.is_open)
+        self._scheme = "https" if node.settings.http.tls.cert_file else "http"
         self._accepts: dict[str, bool] = {}
         self._request_ids = map(f"req_{node.rng.getrandbits(40):010x}{{:06x}}".format, count())
         if node.archive is not None:
@@ -91,8 +99,10 @@ class Api:
             request = self._request(method, path, query, name, headers, request_id, route)
             request.caller, request.tenant = caller, tenant
             if request.traceparent:
-                end_span = tracing.serving(request.traceparent, method, route.path, request_id)
+                shown_path = route.path.replace("{lease_token}", "REDACTED") if "{lease_token}" in route.path else _origin_form(path)
+                end_span = tracing.serving(request.traceparent, method, route.path, request_id, scheme=self._scheme, path=shown_path)
             if route.body is bytes:
+                _check_content_encoding(headers)
                 request.pieces = self._pieces(request, body.pieces(route.body_bytes_max))
             elif route.body is not None:
                 request.body = await body.read(route.body_bytes_max, tenant)
@@ -108,6 +118,8 @@ class Api:
                 request.author = author_of(self.node, request, route.action)
             if route.creates or route.is_poll:
                 self.node.check_admission(new_jobs=route.creates)
+            if name and route.method != "GET" and (_IF_MATCH in headers or _IF_NONE_MATCH in headers):
+                await _check_preconditions(route, request, headers)
             # A claim takes its turn by itself, and does not hold it while it waits for work.
             response = await (self._passing.answer if route.is_poll or route.is_long else self._in_turn)(route, request)
             if response.payload_ref:
@@ -127,6 +139,8 @@ class Api:
             raise
         if end_span is not None:
             end_span(response.status)
+        if response.headers and _FORWARDED_PREFIX in headers:
+            response.headers = _with_prefix(response.headers, headers[_FORWARDED_PREFIX])
         response.headers += self._sites.headers(headers)
         self.counters.of(route_index).add(response.status, time.perf_counter() - began_s)
         return response, request_id
@@ -161,18 +175,21 @@ class Api:
         given = headers.get("X-Request-Id")
         return given if given is not None and _ID.match(given) is not None else next(self._request_ids)
 
-    def _request(self, method: str, path: str, query: str, name: str, headers: Mapping[str, str], request_id: str, route: Route) -> Request:
+    def _request(self, method: str, path: str, query: str, name: str, headers: MultiMapping[str], request_id: str, route: Route) -> Request:
         request = Request(self.front, method, path, headers, b"", request_id, _decoded(name) if "%" in name else name)
         if route.strict:
             accept = headers.get("Accept")
             if accept is not None and accept != "*/*" and accept != "application/json" and route.answers.get(200) not in (bytes, Raw):
-                self._check_accept(accept)
+                self._check_accept(", ".join(headers.getall("Accept")))
             if query:
                 request.query = _query(query, route)
         traceparent = headers.get("traceparent")
         if traceparent is not None and _TRACEPARENT.match(traceparent) is not None:
             # Anything else is ignored, neither stored nor echoed (W3C Trace Context, 4.3).
-            request.traceparent = traceparent
+            if not traceparent.startswith("00"):
+                request.traceparent = "00" + traceparent[2:_TRACEPARENT_LENGTH]
+            elif len(traceparent) == _TRACEPARENT_LENGTH:
+                request.traceparent = traceparent
         return request
 
     def _check_accept(self, accept: str) -> None:
@@ -197,11 +214,35 @@ def _internal(request_id: str) -> WheelschedError:
     return WheelschedError(f"an error of the server, recorded in its log under request_id {request_id}; please report it")
 
 
+async def _check_preconditions(route: Route, request: Request, headers: MultiMapping[str]) -> None:
+    """Evaluate the preconditions that the route's handler does not, before the request is forwarded or anything changes."""
+    request.headers = joined = CIMultiDict(headers)
+    for name in (_IF_MATCH, _IF_NONE_MATCH):
+        if name in headers:
+            joined[name] = ", ".join(headers.getall(name))  # several lines are one list (RFC 9110, 5.3)
+    if not route.compares_versions or _IF_NONE_MATCH in headers or preconditions.versions_in(request, _IF_MATCH) is None:
+        await preconditions.check_first(request, route.resource_path(request.name))
+
+
+def _with_prefix(lines: tuple[bytes, ...], prefix: str) -> tuple[bytes, ...]:
+    """Return header lines whose `Location` starts with the path prefix that a proxy took off the request."""
+    if _PREFIX.fullmatch(prefix) is None:
+        return lines
+    start = b"Location: %b/" % prefix.removesuffix("/").encode()
+    return tuple(start + line.removeprefix(b"Location: /") if line.startswith(b"Location: /") else line for line in lines)
+
+
+def _origin_form(path: str) -> str:
+    """Return the path alone of a target that may be in absolute form (RFC 9112, 3.2.2), which a server has to accept."""
+    return path if path.startswith("/") else "/" + path.partition("://")[2].partition("/")[2]
+
+
 def _route(method: str, path: str) -> tuple[int, Route, str]:
     """(index, route, the encoded name in the path)."""
-    if not path.startswith("/"):
-        # The absolute form (RFC 9112, 3.2.2), which a server has to take.
-        path = "/" + path.partition("://")[2].partition("/")[2]
+    path = _origin_form(path)
+    if method == "POST" and "%3" in path and ":" not in path:
+        # Some clients escape the colon before a verb. No name holds a colon, so it cannot mean anything else.
+        path = re.sub(r"%3[Aa](?=[a-z]+\Z)", ":", path)
     methods, name = find(path)
     if methods is None:
         raise NotFound(f"no such path: {shown(path)}; /openapi.json lists them")
@@ -243,15 +284,20 @@ def _query(text: str, route: Route) -> dict[str, list[str]]:
     return query
 
 
-def _check_media_type(headers: Mapping[str, str]) -> None:
+def _check_media_type(headers: MultiMapping[str, str]) -> None:
     given = headers.get("Content-Type")
     if given is not None and given != "application/json":
         media_type, _, parameters = given.lower().partition(";")
         charset = re.search(r'charset\s*=\s*"?([^";\s]+)', parameters)
         if media_type.strip() != "application/json" or (charset is not None and charset[1] not in ("utf-8", "utf8")):
             raise UnsupportedMediaType(f"Content-Type {shown(given)} is not supported; send application/json in UTF-8")
-    encoding = headers.get("Content-Encoding")
-    if encoding is not None and encoding.lower() != "identity":
+    if "Content-Encoding" in headers:
+        _check_content_encoding(headers)
+
+
+def _check_content_encoding(headers: MultiMapping[str]) -> None:
+    encoding = next((given for given in headers.getall("Content-Encoding", ()) if given.lower() != "identity"), None)
+    if encoding is not None:
         raise UnsupportedMediaType(f"Content-Encoding {shown(encoding)} is not supported; send the body as it is")
 
 

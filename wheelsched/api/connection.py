@@ -1,7 +1,8 @@
 """One client connection: HTTP/1.1 by aiohttp's parser, requests answered in order, every wait bounded.
 
 All that is known of aiohttp's internals stands here: `BaseProtocol` (flow control that its parser and `StreamReader` call),
-`HttpRequestParser` (llhttp) and its protocol of `message_consumed` and `max_msg_queue_size`. What its `RequestHandler` would add (a
+`HttpRequestParser` (llhttp) and its protocol of `message_consumed` and `max_msg_queue_size`. A patch release may move them, so a node
+runs `check_aiohttp` at its start. What its `RequestHandler` would add (a
 task, a request, a writer, a response and a multidict per call) is what costs most of its 100 us a request.
 
 A plain POST that arrives whole while nothing else goes on passes the parser by (`native/heads.pyx`). That needs to know where a request
@@ -19,6 +20,7 @@ from http import HTTPStatus
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
+import aiohttp
 import msgspec
 import structlog
 from aiohttp.base_protocol import BaseProtocol
@@ -67,6 +69,20 @@ _UNFINISHED_BYTES_MAX: Final = 2 * _LINE_BYTES_MAX
 # A proxy that adds its own must not be overruled by its client's.
 _SENT_ONCE: Final = ("Authorization", "Wheelsched-Tenant")
 
+# The lower bound in pyproject.toml, which `.ci/lowest-aiohttp` tests.
+AIOHTTP_LOWEST: Final = "3.14.4"
+_PRIVATE_NAMES: Final = (
+    "_buffer_paused",
+    "_drain_helper",
+    "_loop",
+    "_parser",
+    "_pause_reading_for_buffer",
+    "_paused",
+    "_reading_paused",
+    "_resume_reading_for_buffer",
+    "_resume_transport_reading",
+)
+
 _STATUS_LINES: Final = {int(status): f"HTTP/1.1 {int(status)} {status.phrase}\r\n".encode() for status in HTTPStatus}
 # Answers are data: never sniffed, never cached.
 _COMMON: Final = b"\r\nX-Content-Type-Options: nosniff\r\nCache-Control: no-store\r\nX-Request-Id: "
@@ -93,6 +109,43 @@ class BodyError(Exception):
     """What the parser gives to a reader of a body that is malformed."""
 
 
+class UnsupportedAiohttp(RuntimeError):
+    """The installed aiohttp lacks something that `Connection` relies on."""
+
+
+def _make_parser(protocol: BaseProtocol, loop: asyncio.AbstractEventLoop) -> HttpRequestParser:
+    return HttpRequestParser(
+        protocol,
+        loop,
+        _READ_BUFFER_BYTES,
+        max_line_size=_LINE_BYTES_MAX,
+        max_field_size=_LINE_BYTES_MAX,
+        max_headers=_HEADERS_MAX,
+        payload_exception=BodyError,
+        auto_decompress=False,
+        max_msg_queue_size=_PIPELINED_MAX,
+    )
+
+
+def check_aiohttp(loop: asyncio.AbstractEventLoop) -> None:
+    """Raise `UnsupportedAiohttp` unless aiohttp has every private name that is used here and parses two requests as expected."""
+    try:
+        protocol = BaseProtocol(loop, None)
+        for name in _PRIVATE_NAMES:
+            getattr(protocol, name)
+        protocol.resume_reading(False)
+        parser = _make_parser(protocol, loop)
+        requests = b"GET / HTTP/1.1\r\nHost: a\r\n\r\nPOST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n{}"
+        ((_, no_body), (head, body)), _, _ = parser.feed_data(requests)
+        parser.message_consumed()
+        if no_body is not EMPTY_PAYLOAD or body.total_bytes != 2 or head.should_close or head.upgrade or len(head.raw_headers) != 2:
+            raise ValueError("its parser returns something unexpected")
+    except (AttributeError, TypeError, ValueError) as error:
+        raise UnsupportedAiohttp(
+            f"a node cannot serve HTTP with aiohttp {aiohttp.__version__} ({error}); run: pip install aiohttp=={AIOHTTP_LOWEST}"
+        ) from error
+
+
 class Connection(BaseProtocol):
     """`deadline_s` (the loop's time; 0: none) is when `expire` is due; the server's sweep looks at it. `refusal`: the only answer there is,
     whatever is asked. `is_over_limit`: it was opened beyond `http.connections_max`, and gets one response."""
@@ -116,6 +169,7 @@ class Connection(BaseProtocol):
         "_server",
         "_tenant",
         "_unfinished_bytes",
+        "_upgrade_rest_bytes",
         "_waiter",
         "_waiting_bytes",
         "deadline_s",
@@ -125,18 +179,7 @@ class Connection(BaseProtocol):
     )
 
     def __init__(self, server: Server, loop: asyncio.AbstractEventLoop, refusal: WheelschedError | None = None) -> None:
-        parser = HttpRequestParser(
-            self,
-            loop,
-            _READ_BUFFER_BYTES,
-            max_line_size=_LINE_BYTES_MAX,
-            max_field_size=_LINE_BYTES_MAX,
-            max_headers=_HEADERS_MAX,
-            payload_exception=BodyError,
-            auto_decompress=False,
-            max_msg_queue_size=_PIPELINED_MAX,
-        )
-        super().__init__(loop, parser)
+        super().__init__(loop, _make_parser(self, loop))
         self._server = server
         self._api = server.api
         self._messages: deque[_Message | WheelschedError] = deque()
@@ -154,6 +197,9 @@ class Connection(BaseProtocol):
         self._is_tls = False
         self._rest_bytes = 0  # of the request that the parser is reading; below 0: nobody knows
         self._unfinished_bytes = 0  # since the parser last gave a request or some of a body
+        # The parser drops whatever arrives in one piece behind a request that offers an upgrade, such as h2c. This is how much of that
+        # request is still to come. Below 0 something may have been dropped, so its response ends the connection.
+        self._upgrade_rest_bytes = 0
         self._waiting_bytes = 0  # that came behind a request which waits for its turn
         self._room = 0  # taken of BODIES_BYTES_MAX by the request being answered
         self._tenant = ""  # whose that is
@@ -186,11 +232,15 @@ class Connection(BaseProtocol):
             self._on_unreadable(_unreadable(error))
             return
         self._bound_unread(len(data), has_moved=bool(messages) or self._payload.total_bytes > body_bytes)
+        if self._upgrade_rest_bytes > 0:
+            self._upgrade_rest_bytes -= len(data)
         if messages:
             self._messages.extend([_Message(head.method, head.path, head.headers, b"", payload, head) for head, payload in messages])
             if upgraded:
                 # To nothing we speak: answered as the plain request that it also is (RFC 9110, 7.8), then closed.
                 self._closing = True
+            elif messages[-1][0].upgrade and self._upgrade_rest_bytes >= 0:
+                self._upgrade_rest_bytes = _bytes_to_come(messages[-1][0], data)
             self._wake()
             if not self._buffer_paused and len(self._messages) >= _PIPELINED_MAX:
                 self._pause_reading_for_buffer()
@@ -332,6 +382,8 @@ class Connection(BaseProtocol):
                     self._server.body_bytes -= Counter({self._tenant: self._room})
                     self._room = 0
         self._is_poll = False
+        if self._upgrade_rest_bytes < 0 and item.parsed is not None and item.parsed.upgrade:
+            self._closing = True
         is_last = self._closing or self._server.draining or not payload.is_eof()
         await self._write(response, request_id, is_last=is_last)
         self._message, self._payload = None, EMPTY_PAYLOAD
@@ -361,7 +413,8 @@ class Connection(BaseProtocol):
     def _take_parsed(self, message: RawRequestMessage) -> None:
         if self._parser is not None:
             self._parser.message_consumed()
-        self._closing |= message.should_close
+        # HTTP/1.0 has no chunks, so a proxy may have read this request differently (RFC 9112, 6.1).
+        self._closing |= message.should_close or (_is_http_1_0(message) and "Transfer-Encoding" in message.headers)
 
     def _read_on(self) -> None:
         """If few enough requests wait."""
@@ -428,6 +481,8 @@ class Connection(BaseProtocol):
 
     def _ask_for_body(self) -> None:
         assert self._message is not None
+        if _is_http_1_0(self._message.parsed):
+            return  # it has no interim responses (RFC 9110, 10.1.1)
         if self._message.headers.get("Expect", "").lower() == "100-continue" and self.transport is not None:
             self.transport.write(_CONTINUE)
 
@@ -486,7 +541,7 @@ class Connection(BaseProtocol):
         if is_last:
             ending = b"Connection: close\r\n\r\n"
         else:
-            is_old = message is not None and message.parsed is not None and message.parsed.version.minor == 0
+            is_old = message is not None and _is_http_1_0(message.parsed)
             ending = b"Connection: keep-alive\r\n\r\n" if is_old else b"\r\n"
         common = _COMMON_OF_FILES if response.may_be_stored else _COMMON
         if response.status in _WITHOUT_CONTENT:
@@ -574,6 +629,18 @@ class Connection(BaseProtocol):
             self._handed.arrived()
         if not self._messages and self._message is None:
             self.transport.close()
+
+
+def _is_http_1_0(message: RawRequestMessage | None) -> bool:
+    return message is not None and message.version.minor == 0
+
+
+def _bytes_to_come(message: RawRequestMessage, data: bytes) -> int:
+    """Return how much of a request whose head ended in `data` has not arrived yet; below 0 if more may have come behind it."""
+    head_end = data.find(b"\r\n\r\n")
+    if head_end < 0 or message.chunked or data.startswith((b"\r", b"\n")):
+        return -1
+    return head_end + 4 + int(message.headers.get("Content-Length", 0)) - len(data)
 
 
 def _unreadable(error: HttpProcessingError) -> WheelschedError:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final, get_args
 
 import msgspec
 from msgspec import UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api import answers, blobs, cursors, flows, history, privacy
+from wheelsched.api import answers, blobs, cursors, flows, history, preconditions, privacy
 from wheelsched.api.content import PRIORITIES, check_queues, payload_of, spec_members, time_of
 from wheelsched.api.request import Request, Response, ok
 from wheelsched.contract import bodies, shapes
@@ -19,7 +18,7 @@ from wheelsched.contract.names import StatusName
 from wheelsched.contract.problem import Fault, invalid, refusal, refuse
 from wheelsched.contract.shapes import Flexible, given
 from wheelsched.core import ids, instants
-from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable, VersionMismatch
+from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable
 from wheelsched.leaders.pages import in_slices
 from wheelsched.model.commands import Cancel, Clear, Discard, Redrive, Reply, RunNow, Update
 from wheelsched.model.flows import decode_graph
@@ -30,7 +29,6 @@ from wheelsched.work.views import JobFilter, JobPage, JobRecord
 
 # So many jobs of a page are written before other connections get their turn.
 _SHOWN_AT_ONCE: Final = 100
-_IF_MATCH: Final = re.compile(r'(W/)?"([^"]*)"')
 
 # --- read -----------------------------------------------------------------------------------------------------------------------
 
@@ -215,31 +213,16 @@ def _update(node: Node, request: Request, job_id: bytes, model: shapes.JobPatch)
     )
 
 
-def if_match(request: Request) -> list[int] | None:
-    """Versions that `If-Match` allows (RFC 9110, 13.1.1); None: any. A weak tag never matches, nor does one that is not ours."""
-    text = request.headers.get("If-Match")
-    if text is None or text.strip() == "*":
-        return None
-    rest = _IF_MATCH.sub("", text).replace(",", "").strip()
-    tags = _IF_MATCH.findall(text)
-    if rest or not tags:
-        raise InvalidRequest(f'If-Match {bodies.shown(text)} is no list of entity tags; write it "v3", as ETag gave it')
-    return [int(tag[1:]) for weak, tag in tags if not weak and tag[:1] == "v" and tag[1:].isascii() and tag[1:].isdigit() and len(tag) < 12]
-
-
 async def _matching(node: Node, request: Request, job_id: bytes) -> int:
     """The version that `If-Match` demands of the job, 0: any. One alone is left to the log to compare; of several, the one it has now."""
-    versions = if_match(request)
+    versions = preconditions.versions_in(request, preconditions.IF_MATCH)
     if versions is None:
         return 0
     if len(versions) == 1 and versions[0] > 0:
         return versions[0]
     record = await record_of(node, request, job_id)
-    if record.state.version in versions:
-        return record.state.version
-    raise VersionMismatch(
-        f"{ids.format_job_id(job_id)} is at version {record.state.version}, not {request.headers['If-Match']}; read it again"
-    )
+    preconditions.check(request, ids.format_job_id(job_id), record.state.version)
+    return record.state.version
 
 
 async def delete(node: Node, request: Request) -> Response:

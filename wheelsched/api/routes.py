@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, get_args
+from urllib.parse import quote, unquote
 
 import msgspec
 
@@ -108,6 +110,16 @@ class Route:
             object.__setattr__(self, "action", self.operation_id)
 
     @property
+    def compares_versions(self) -> bool:
+        """Whether the handler evaluates a list of tags in `If-Match` by itself."""
+        return _IF_MATCH in self.headers
+
+    def resource_path(self, name: str) -> str | None:
+        """Return the path at which GET reads the resource that this route names, or None if there is none."""
+        path = self.path[: self.path.index("}") + 1]
+        return path[: path.index("{")] + quote(name, safe="") if "GET" in _BY_PATH.get(_key(path), ()) else None
+
+    @property
     def heeds_queues(self) -> bool:
         return self.keeps is not None
 
@@ -192,6 +204,7 @@ _KEY: Final = Param(
     "Idempotency-Key", {"type": "string", "pattern": "^[!-~]{1,255}$"}, "The same key and body answer with what they made the first time."
 )
 _IF_MATCH: Final = Param("If-Match", _STRING, 'Change only the version that this `ETag` names: `"v3"`.')
+_IF_NONE_MATCH: Final = Param("If-None-Match", _STRING, "`*`: create it only if it does not exist.")
 
 _PRODUCE, _WORK, _READ, _OPERATE, _ADMIN = Scope.PRODUCE, Scope.WORK, Scope.READ, Scope.OPERATE, Scope.ADMIN
 _CLUSTER: Final = Level.CLUSTER
@@ -338,7 +351,7 @@ ROUTES: Final = (
     Route(method="PUT", path="/v1/schedules/{schedule}", scope=_OPERATE, keeps=keeping.schedule,
           handler=schedules.put, tag="schedules",
           summary="Create or replace a schedule; the same again changes nothing.", body=shapes.SchedulePut,
-          answers={200: shapes.Schedule, 201: shapes.Schedule}, errors=(412, 413, 415, 429), headers=(_IF_MATCH,),
+          answers={200: shapes.Schedule, 201: shapes.Schedule}, errors=(412, 413, 415, 429), headers=(_IF_MATCH, _IF_NONE_MATCH),
           creates=True, group=_of_schedule, is_safe=False),
     Route(method="PATCH", path="/v1/schedules/{schedule}", scope=_OPERATE, keeps=keeping.schedule,
           handler=schedules.patch, tag="schedules", summary="Change a schedule.",
@@ -396,8 +409,8 @@ ROUTES: Final = (
           answers={202: shapes.Transferring}, errors=(404, 413, 415)),
     Route(method="POST", path="/v1/blobs", scope=_PRODUCE, keeps=keeping.no_queue,
           handler=blobs.upload, tag="blobs", summary="Store up to 64 MiB, for jobs to name as payload_ref within 24 hours.",
-          body=bytes, body_bytes_max=limits.BLOB_BYTES_MAX, answers={201: shapes.BlobInfo}, errors=(404, 413), query=(_BY_CONTENT,),
-          creates=True, is_long=True),
+          body=bytes, body_bytes_max=limits.BLOB_BYTES_MAX, answers={201: shapes.BlobInfo}, errors=(404, 413, 415),
+          query=(_BY_CONTENT,), creates=True, is_long=True),
     Route(method="GET", path="/v1/blobs/{payload_ref}", scope=_WORK, keeps=keeping.no_queue,
           handler=blobs.download, tag="blobs", summary="The bytes of a blob.", answers={200: bytes}, errors=(404,), is_long=True),
     Route(method="GET", path="/v1/targets", scope=_READ,
@@ -507,6 +520,8 @@ _BY_PATH: Final[dict[str, dict[str, tuple[int, Route]]]] = {}
 for _index, _route in enumerate(ROUTES):
     _BY_PATH.setdefault(_key(_route.path), {})[_route.method] = (_index, _route)
 _FIXED: Final = {path: methods for path, methods in _BY_PATH.items() if "*" not in path and path != "/ui/"}
+# The escapes of letters, digits and "-._~", which mean the same as those characters (RFC 3986, 6.2.2.2).
+_ESCAPED_UNRESERVED: Final = re.compile(r"%(?:2[DE]|3[0-9]|[46][1-9A-F]|[57][0-9A]|5F|7E)", re.IGNORECASE)
 
 
 def find(path: str) -> tuple[dict[str, tuple[int, Route]] | None, str]:
@@ -518,6 +533,11 @@ def find(path: str) -> tuple[dict[str, tuple[int, Route]] | None, str]:
     if parts[1] == "ui":
         # The name of a file counts as it is written: none needs encoding.
         return _BY_PATH["/ui/"], path.removeprefix("/ui").replace("%", "%25")
+    if "%" in path:
+        path = _ESCAPED_UNRESERVED.sub(lambda escape: unquote(escape[0]), path)
+        if path in _FIXED:
+            return _FIXED[path], ""
+        parts = path.split("/")
     if len(parts) == 4:
         name, colon, verb = parts[3].rpartition(":")
         if colon:

@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api import answers, blobs, content, creating, cursors, jobs, privacy
+from wheelsched.api import answers, blobs, content, creating, cursors, jobs, preconditions, privacy
 from wheelsched.api.idempotency import fingerprint, header_key
 from wheelsched.api.items import decode_envelope, in_turns, refused
 from wheelsched.api.request import Request, Response, ok
@@ -76,16 +76,15 @@ async def put(node: Node, request: Request) -> Response:
     name = name_of(request)
     model = bodies.decode(shapes.SchedulePut, request.body)
     _check_same_name(model.name, name)
-    record, is_new = await _put(node, request, name, model, jobs.if_match(request))
+    record, is_new = await _put(node, request, name, model)
     return _answer(node, request, 201 if is_new else 200, record, *((b"Location: /v1/schedules/%b\r\n" % name.encode(),) if is_new else ()))
 
 
-async def _put(
-    node: Node, request: Request, name: str, model: shapes.SchedulePut | shapes.ScheduleCreate, versions: list[int] | None
-) -> tuple[ScheduleRecord, bool]:
+async def _put(node: Node, request: Request, name: str, model: shapes.SchedulePut | shapes.ScheduleCreate) -> tuple[ScheduleRecord, bool]:
     """Create or replace; True where it was created."""
     wanted = _definition(node, request, model, _empty(request.tenant, name))
-    if versions is None and not _lacks_anchor(wanted):
+    is_conditional = preconditions.IF_MATCH in request.headers or preconditions.IF_NONE_MATCH in request.headers
+    if not is_conditional and not _lacks_anchor(wanted):
         # Whatever there is, this takes its place: nothing to read first.
         await _check(node, wanted)
         return await node.schedules.put(wanted, paused=_paused(model), author=request.author)
@@ -93,7 +92,7 @@ async def _put(
     def change(existing: Definition | None) -> Definition:
         return wanted if existing is None else _keep_anchor(wanted, existing)
 
-    return await _change(node, request, name, change, versions, paused=_paused(model))
+    return await _change(node, request, name, change, paused=_paused(model))
 
 
 async def patch(node: Node, request: Request) -> Response:
@@ -106,26 +105,19 @@ async def patch(node: Node, request: Request) -> Response:
             raise missing(name)
         return _definition(node, request, model, existing)
 
-    record, _ = await _change(node, request, name, change, jobs.if_match(request), paused=_paused(model))
+    record, _ = await _change(node, request, name, change, paused=_paused(model))
     return _answer(node, request, 200, record)
 
 
 async def _change(
-    node: Node,
-    request: Request,
-    name: str,
-    change: Callable[[Definition | None], Definition],
-    versions: list[int] | None,
-    *,
-    paused: bool | None,
+    node: Node, request: Request, name: str, change: Callable[[Definition | None], Definition], *, paused: bool | None
 ) -> tuple[ScheduleRecord, bool]:
     """Read, change, write what was read; again where another write came between."""
     for _ in range(_TRIES):
         found = await node.schedules.read(request.tenant, name)
         existing = None if found is None else found.definition
-        if versions is not None and (existing is None or existing.version not in versions):
-            has = f"no schedule {name}" if existing is None else f"schedule {name} is at version {existing.version}"
-            raise VersionMismatch(f"{has}, not {request.headers['If-Match']}; read it again")
+        if existing is not None or request.method == "PUT" or preconditions.versions_in(request, preconditions.IF_MATCH) is not None:
+            preconditions.check(request, f"schedule {name}", None if existing is None else existing.version)
         definition = _anchored(change(existing), node.clock.wall_ms())
         await _check(node, definition, existing)
         try:

@@ -14,7 +14,7 @@ from typing import Final
 import structlog
 
 from wheelsched.api.app import Api, is_urgent
-from wheelsched.api.connection import LINGER_S, REFUSED_S, Connection, http_date
+from wheelsched.api.connection import LINGER_S, REFUSED_S, Connection, check_aiohttp, http_date
 from wheelsched.api.counters import Statistics
 from wheelsched.api.executor import ExecutorApi
 from wheelsched.api.hangup import GivesBack, within_give_back_limit
@@ -30,15 +30,20 @@ _SWEEP_S: Final = 1.0
 _BACKLOG: Final = 4_096
 # Connections beyond the bound that wait for their one response. Past this many, the oldest idle one is dropped unanswered.
 _REFUSED_MAX: Final = 512
+# Open files that are not for clients: RocksDB's tables and logs, peers, and the connections beyond the bound.
+_OTHER_FILES: Final = 2_000
 _CLOSE_S: Final = 5.0
 # A call may be on its way on a connection that looks idle. Closed under it, its client could not tell whether it was done.
 _LAST_CALLS_S: Final = 0.25
 
 
-async def serve(node: Node, *, host: str, port: int) -> Server:
-    """Listen; `port` 0 picks a free one. The caller ends it: `drain`, then `close`. Raises OSError, and ValueError for files of `http.tls`
-    that cannot be used."""
+async def serve(node: Node, *, host: str, port: int, open_files_max: int | None = None) -> Server:
+    """Listen; `port` 0 picks a free one. The caller ends it: `drain`, then `close`. Raises OSError, ValueError for files of `http.tls`
+    that cannot be used, and `UnsupportedAiohttp`. `open_files_max` is the limit of the process, which connections have to fit into."""
+    check_aiohttp(asyncio.get_running_loop())
     server = Server(node, Api(node), node)
+    if open_files_max is not None:
+        server._fit_into(open_files_max)
     await server._listen(host, port)
     return server
 
@@ -59,6 +64,7 @@ class Server:
         self.api = api
         self._handed_out = handed_out
         self.connections_max = node.settings.http.connections_max
+        self._refused_max = _REFUSED_MAX
         # A request has to arrive within this, its headers from their first byte on, its body from the end of the headers: a client that
         # sends a byte a second holds a connection no longer. 32 MiB in 30 s are 9 Mbit/s.
         self.arrive_s = node.settings.http.arrive_s
@@ -77,6 +83,15 @@ class Server:
         self._sweep_handle: asyncio.TimerHandle | None = None
         self._date_s = -1
         self._date_line = b""
+
+    def _fit_into(self, open_files_max: int) -> None:
+        """Lower the bounds on connections so that clients cannot take the files that the store needs."""
+        other_files = min(_OTHER_FILES, open_files_max // 2)
+        # As many again may be in a TLS handshake, which leaves the store three quarters of the other files.
+        self._refused_max = min(_REFUSED_MAX, max(other_files // 8, (open_files_max - other_files - self.connections_max) // 2, 1))
+        if self.connections_max > open_files_max - other_files:
+            self.connections_max = open_files_max - other_files
+            log.warning("open_files_limited", open_files=open_files_max, connections_max=self.connections_max)
 
     async def _listen(self, host: str, port: int) -> None:
         tls = self.node.settings.http.tls
@@ -99,7 +114,7 @@ class Server:
         log.info("http_listening", host=self.host, port=self.port)
 
     def _room_for_greetings(self) -> int:
-        return self.connections_max + _REFUSED_MAX - len(self._connections) + len(self._over_limit)
+        return self.connections_max + self._refused_max - len(self._connections) + len(self._over_limit)
 
     async def _listen_unix(self, path: str) -> None:
         with contextlib.suppress(FileNotFoundError):
@@ -163,7 +178,7 @@ class Server:
         counters = self.api.counters
         if open_count - len(self._over_limit) >= self.connections_max:
             counters.refused_connections += 1
-            if len(self._over_limit) >= _REFUSED_MAX:
+            if len(self._over_limit) >= self._refused_max:
                 # The new connection may be a probe, which silent ones must not keep out.
                 dropped = next((other for other in self._over_limit if other.is_idle), connection)
                 assert dropped.transport is not None
@@ -185,7 +200,8 @@ class Server:
         if is_urgent(method, target):
             return None
         return Unavailable(
-            f"{self.connections_max} connections are open already (http.connections_max); share connections, or come back later",
+            f"{self.connections_max} connections are open already (http.connections_max, or the limit on open files); "
+            "share connections, or come back later",
             retry_after_s=1,
         )
 

@@ -160,7 +160,12 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
     reload.listen()
     # Before peers are greeted: it holds the loop for longer than they should wait.
     from wheelsched.api import Executors
+    from wheelsched.api.connection import UnsupportedAiohttp, check_aiohttp
 
+    try:
+        check_aiohttp(asyncio.get_running_loop())
+    except UnsupportedAiohttp as error:
+        raise CommandFailed(str(error)) from error
     opening = asyncio.ensure_future(_open(settings, output, without))
     if await stop.wait_or(opening):
         # The first start of a cluster waits for all of its nodes; nothing was served yet, so nothing has to be finished.
@@ -210,7 +215,7 @@ async def _answer_until_stopped(
     from wheelsched import api
 
     try:
-        server = await api.serve(node, host=settings.http.host, port=settings.http.port)
+        server = await api.serve(node, host=settings.http.host, port=settings.http.port, open_files_max=allow_open_files())
     except OSError as error:
         raise _cannot_listen(settings, error) from error
     try:

@@ -1,4 +1,4 @@
-"""What a node tells systemd (`Type=notify`, conf/systemd/wheelsched.service): that it is ready, and that it still looks at its timers."""
+"""What a node tells systemd (`Type=notify`, conf/systemd/wheelsched.service): that it listens, and that it still looks at its timers."""
 
 from __future__ import annotations
 
@@ -41,17 +41,18 @@ class Systemd:
     def report(self, node: Node) -> None:
         readiness = node.readiness()
         lines = [f"STATUS={'; '.join(readiness.reasons) or 'ready'}"]
-        if readiness.ready and not self._is_started:
+        # Not by readiness: workers are ordered after this unit, and a node with a full disk needs them to make room.
+        if not self._is_started:
             lines.append("READY=1")
         # Not by readiness: a restart mends neither a full disk nor a missing majority.
         if not node.is_stuck:
             lines.append("WATCHDOG=1")
-        if notify_systemd(*lines) and readiness.ready:
+        if notify_systemd(*lines):
             self._is_started = True
 
     @contextmanager
     def reloading(self) -> Iterator[None]:
-        """A reload ends with READY=1, which a node that never was ready must not say."""
+        """A reload ends with READY=1, which a node that does not listen yet must not say."""
         is_told = self._is_started and notify_systemd("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
         yield
         if is_told and self._is_started:

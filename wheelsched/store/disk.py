@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import structlog
@@ -52,7 +53,9 @@ class DiskSpace:
             event = "disk_has_room" if self.writable else "disk_low"
             log.warning(event, free_bytes=self.free_bytes, free_bytes_min=free_bytes_min, directory=str(self._path))
         if self._checks % SIZE_EVERY_CHECKS == 0:
-            self.used_bytes = _files_bytes(self._db_path)
+            # It is only a statistic, and the one step here that needs an open file. If there is none, the last value stays.
+            with suppress(OSError):
+                self.used_bytes = _files_bytes(self._db_path)
         self._checks += 1
 
     def ensure_ballast(self) -> None:

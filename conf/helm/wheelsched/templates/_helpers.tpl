@@ -85,3 +85,12 @@ logging:
 {{- define "wheelsched.settings" -}}
 {{ mergeOverwrite (include "wheelsched.ownSettings" . | fromYaml) .Values.settings | toYaml }}
 {{- end }}
+
+{{/* Helm reads an unquoted number as a float, and would write 20261225 with an exponent. */}}
+{{- define "wheelsched.tag" -}}
+{{- if eq (kindOf .Values.image.tag) "float64" }}
+{{- toJson .Values.image.tag }}
+{{- else }}
+{{- .Values.image.tag | default .Chart.AppVersion }}
+{{- end }}
+{{- end }}

@@ -38,7 +38,7 @@ spec:
             matchLabels: {{- include "wheelsched.nodeLabels" . | nindent 14 }}
       containers:
         - name: node
-          image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+          image: {{ .Values.image.repository }}:{{ include "wheelsched.tag" . }}
           args: [serve, -c, /etc/wheelsched/settings/wheelsched.yaml]
           env:
             - name: WHEELSCHED_NODE__ID
@@ -67,6 +67,10 @@ spec:
             httpGet: {path: /readyz, port: api, scheme: {{ $scheme }}}
             periodSeconds: 3
             timeoutSeconds: 3
+          # Kubernetes removes the pod from its Service while it stops the pod, not before. Keep serving until that has spread.
+          lifecycle:
+            preStop:
+              exec: {command: [sleep, "10"]}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           {{- include "wheelsched.container" . | nindent 10 }}
           volumeMounts:

@@ -1,0 +1,71 @@
+"""`If-Match` and `If-None-Match` (RFC 9110, 13.1): a request whose precondition is false changes nothing and gets 412.
+
+Where a route declares one of these headers, its handler has the log compare the version, so the check and the change are one step. On every
+other route that names a resource, `check_first` reads the resource and evaluates the headers just before the handler runs.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from wheelsched.api.request import Request, Response
+from wheelsched.contract.bodies import shown
+from wheelsched.core.errors import InvalidRequest, NotFound, VersionMismatch
+
+IF_MATCH: Final = "If-Match"
+IF_NONE_MATCH: Final = "If-None-Match"
+
+_TAG: Final = re.compile(r'(W/)?"([^"]*)"')
+_VERSION: Final = re.compile(r"v([0-9]{1,10})")
+_ETAG_LINE: Final = re.compile(rb'ETag: "v([0-9]+)"\r\n')
+# The version of a resource that exists but has no ETag. No entity tag names it.
+_UNVERSIONED: Final = -1
+
+
+def versions_in(request: Request, header: str) -> list[int] | None:
+    """Return the versions that a header lists, or None if it is absent or `*`. Weak tags count only in `If-None-Match`."""
+    text = request.headers.get(header)
+    if text is None or text.strip() == "*":
+        return None
+    tags = _TAG.findall(text)
+    if not tags or _TAG.sub("", text).replace(",", "").strip():
+        raise InvalidRequest(f'{header} {shown(text)} is no list of entity tags; write it "v3", as ETag gave it')
+    return [int(match[1]) for weak, tag in tags if (not weak or header == IF_NONE_MATCH) and (match := _VERSION.fullmatch(tag))]
+
+
+def check(request: Request, what: str, version: int | None) -> None:
+    """Raise `VersionMismatch` unless the request's preconditions hold for a resource at `version`, which is None if it does not exist."""
+    if (wanted := request.headers.get(IF_MATCH)) is not None:
+        versions = versions_in(request, IF_MATCH)
+        if version is None:
+            raise VersionMismatch(f"no {what}, not {wanted}; read it again")
+        if versions is not None and version not in versions:
+            raise VersionMismatch(_why_not_matched(what, version, wanted))
+    if (unwanted := request.headers.get(IF_NONE_MATCH)) is not None:
+        versions = versions_in(request, IF_NONE_MATCH)
+        if version is not None and (versions is None or version in versions):
+            raise VersionMismatch(f"{what} exists and matches If-None-Match {unwanted}; nothing was changed")
+
+
+def _why_not_matched(what: str, version: int, wanted: str) -> str:
+    if version == _UNVERSIONED:
+        return f"{what} has no ETag, so it cannot match {wanted}; leave If-Match out"
+    if f'W/"v{version}"' in wanted:
+        return f'If-Match has a weak tag, which never matches; a proxy that compresses responses adds the W/, so send "v{version}"'
+    return f"{what} is at version {version}, not {wanted}; read it again"
+
+
+async def check_first(request: Request, path: str | None) -> None:
+    """Evaluate the preconditions against the resource that `GET path` returns. `path` is None for a resource that cannot be read."""
+    version: int | None = _UNVERSIONED
+    if path is not None:
+        try:
+            found: Response = await request.front.ask(request, "GET", path)
+        except NotFound:
+            if request.method != "PUT":
+                return  # the handler's 404 takes precedence (RFC 9110, 13.2.1)
+            version = None
+        else:
+            version = next((int(match[1]) for line in found.headers if (match := _ETAG_LINE.fullmatch(line))), _UNVERSIONED)
+    check(request, f"resource {path}" if path else "this resource", version)
