@@ -589,3 +589,22 @@ def test_the_start_up_check_covers_every_private_name_and_names_the_lowest_allow
     used = set(re.findall(r"self\.(_\w+)", Path(connection.__file__).read_text()))
     assert used & set(vars(connection.BaseProtocol)) == set(connection._PRIVATE_NAMES)
     assert f'"aiohttp>={connection.AIOHTTP_LOWEST},' in (Path(__file__).parents[2] / "pyproject.toml").read_text()
+
+
+@pytest.mark.parametrize("codings", [b"gzip, chunked", b"gzip\r\nTransfer-Encoding: chunked"])
+async def test_a_transfer_coding_other_than_chunked_is_rejected(codings: bytes, tmp_path: Path) -> None:
+    async with serving(ServedNode({"blobs": {"url": tmp_path.as_uri()}})) as api:
+        wire = await api.wire()
+        wire.send(b"POST /v1/blobs HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: %b\r\n\r\n1\r\nx\r\n0\r\n\r\n" % codings)
+        assert (await wire.answer()).status == (400 if b"\n" in codings else 415)
+
+
+@pytest.mark.parametrize(("http", "idle_s"), [({}, 75), ({"behind_proxy": True}, 620)])
+async def test_an_idle_connection_outlasts_that_of_a_load_balancer(http: dict[str, Any], idle_s: float) -> None:
+    async with serving(ServedNode({"http": http})) as api:
+        wire = await api.wire()
+        wire.request("GET", "/livez")
+        before_s = asyncio.get_running_loop().time()
+        await wire.answer()
+        (idle,) = api.server._connections
+        assert before_s + idle_s <= idle.deadline_s <= asyncio.get_running_loop().time() + idle_s

@@ -32,8 +32,9 @@ from multidict import CIMultiDict, MultiMapping
 from wheelsched._native import compiled
 from wheelsched.api.hangup import JUDGE_AFTER_S, HandedOut, came_through_proxy, probe_while_silent, was_reset
 from wheelsched.api.request import Response
+from wheelsched.contract.bodies import shown
 from wheelsched.core import limits
-from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unavailable, WheelschedError
+from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unavailable, UnsupportedMediaType, WheelschedError
 
 if TYPE_CHECKING:
     from wheelsched.api.routes import Route
@@ -43,6 +44,8 @@ log = structlog.get_logger(__name__)
 
 # A connection without a request is closed after this. Longer than a load balancer's usual 60 s, so that it does not send into it.
 IDLE_S: Final = 75.0
+# Google Cloud's load balancers keep a connection to a backend for 600 s, and cannot be told otherwise.
+IDLE_BEHIND_PROXY_S: Final = 620.0
 # How long a client may take to read an answer that did not fit into the socket's buffer.
 READ_S: Final = 30.0
 # After an answer that ends the connection: how long to wait for the client to close, so that the answer is not lost in a reset.
@@ -391,7 +394,7 @@ class Connection(BaseProtocol):
             # Asked of the request's own body: one still on its way has to be taken in, or its reset overtakes the answer.
             await self._linger(is_read=payload.is_eof() and not self._error_queued)
             return False
-        self.deadline_s = self._loop.time() + IDLE_S
+        self.deadline_s = self._loop.time() + self._server.idle_s
         return True
 
     async def _wait(self) -> bool:
@@ -654,6 +657,8 @@ def _fault_of_headers(message: RawRequestMessage) -> WheelschedError | None:
     for name in _SENT_ONCE:
         if len(message.headers.getall(name, ())) > 1:
             return InvalidRequest(f"the header {name} is given more than once; give it once")
+    if "Transfer-Encoding" in message.headers and (codings := message.headers["Transfer-Encoding"]).lower() != "chunked":
+        return UnsupportedMediaType(f"Transfer-Encoding {shown(codings)} is not supported; only chunked is")
     # Each line as received: a name, a colon and a space, a value, CRLF.
     size = sum(map(len, chain.from_iterable(message.raw_headers))) + 4 * len(message.raw_headers)
     return PayloadTooLarge(f"the headers have {size} bytes, above {limits.HEADER_BYTES_MAX}") if size > limits.HEADER_BYTES_MAX else None

@@ -14,7 +14,7 @@ from typing import Final
 import structlog
 
 from wheelsched.api.app import Api, is_urgent
-from wheelsched.api.connection import LINGER_S, REFUSED_S, Connection, check_aiohttp, http_date
+from wheelsched.api.connection import IDLE_BEHIND_PROXY_S, IDLE_S, LINGER_S, REFUSED_S, Connection, check_aiohttp, http_date
 from wheelsched.api.counters import Statistics
 from wheelsched.api.executor import ExecutorApi
 from wheelsched.api.hangup import GivesBack, within_give_back_limit
@@ -70,6 +70,7 @@ class Server:
         self.arrive_s = node.settings.http.arrive_s
         self._has_clients = isinstance(api, Api)  # and not an executor, which has no proxy before it
         self.is_behind_proxy = self._has_clients and node.settings.http.behind_proxy
+        self.idle_s = IDLE_BEHIND_PROXY_S if self.is_behind_proxy else IDLE_S
         self.draining = False
         self.body_bytes: Counter[str] = Counter()  # of large bodies by tenant, kept by the connections they come in on
         self.host, self.port = "", 0
