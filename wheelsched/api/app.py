@@ -284,7 +284,7 @@ def _query(text: str, route: Route) -> dict[str, list[str]]:
     return query
 
 
-def _check_media_type(headers: MultiMapping[str, str]) -> None:
+def _check_media_type(headers: MultiMapping[str]) -> None:
     given = headers.get("Content-Type")
     if given is not None and given != "application/json":
         media_type, _, parameters = given.lower().partition(";")
