@@ -79,7 +79,9 @@ class TestCluster(VirtualCluster):
         """Every group is led, and every node that is up knows by whom."""
         async with asyncio.timeout(30):
             while not all(  # noqa: ASYNC110  # what is waited for is in several nodes
-                node.face.readiness().ready for node in self.nodes.values() if node.face is not None
+                node.face.readiness().ready and None not in map(node.face.leaders.leader_of, self.groups)
+                for node in self.nodes.values()
+                if node.face is not None
             ) or any(self.leader_of(group) is None for group in range(GROUP_COUNT)):
                 await asyncio.sleep(TICK_MS / 1000)
 

@@ -51,7 +51,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._rested_at_turn = 0
         self.failures: list[BaseException] = []  # what was raised where nobody could hear it
         self.set_exception_handler(_keep)
-        self._ports = Ports(self)
+        self.ports = Ports(self)
         self._connected: dict[socket.socket, int] = {}
 
     def time(self) -> float:
@@ -134,7 +134,10 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     async def create_server(self, protocol_factory: Any, host: Any = None, port: Any = None, **options: Any) -> Listener:  # type: ignore[override]
         assert not options.get("ssl"), "a simulated connection has no TLS"
-        return self._ports.listen(protocol_factory, int(port or 0), accepts=options.get("start_serving", True))
+        listener = self.ports.listen(protocol_factory, int(port or 0), accepts=options.get("start_serving", True))
+        if OWNER.get():
+            listener.context = contextvars.copy_context()
+        return listener
 
     async def create_connection(  # type: ignore[override]
         self, protocol_factory: Any, host: Any = None, port: Any = None, **options: Any
@@ -144,11 +147,12 @@ class VirtualLoop(asyncio.BaseEventLoop):
             port = self._connected.pop(sock)
             sock.close()
         await asyncio.sleep(0)
-        return self._ports.connect(protocol_factory, int(port))
+        return self.ports.connect(protocol_factory, int(port))
 
     async def sock_connect(self, sock: socket.socket, address: Any) -> None:
         """Half of what some clients do by themselves (aiohttp's); the other half is `create_connection` with that socket."""
-        self._ports.check(address[1])
+        await self.ports.wait_reachable(address[1])
+        self.ports.check(address[1])
         self._connected[sock] = address[1]
 
 

@@ -1,12 +1,14 @@
 """TCP between programs on one `VirtualLoop`: `create_server` and `create_connection` of memory, as quick as a turn of the loop.
 
 Bytes arrive in order and at once; a reader that pauses makes the writer wait, as a full buffer does. No TLS, no loss: a network that fails
-as told is `virtual_cluster.Network`.
+as told is `virtual_cluster.Network`. A port can be made a black hole (`Ports.drop`), and a server that listens in the context of a node
+takes in nothing while that node stands still.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import errno
 from collections.abc import Callable
 from typing import Any, Final, cast
@@ -23,6 +25,7 @@ class Listener:
         self.factory = factory
         self.port = port
         self.accepts = False
+        self.context: contextvars.Context | None = None  # of the node that listens
 
     @property
     def sockets(self) -> tuple[Any, ...]:
@@ -53,6 +56,19 @@ class Ports:
         self._loop = loop
         self.listeners: dict[int, Listener] = {}
         self._next = PORT_FIRST
+        self.dropped: dict[int, asyncio.Future[None]] = {}  # by port, done when its packets flow again
+
+    def drop(self, port: int) -> None:
+        """Drop every packet to and from a port: connecting hangs, and what is written arrives only after `restore`."""
+        self.dropped.setdefault(port, self._loop.create_future())
+
+    def restore(self) -> None:
+        while self.dropped:
+            self.dropped.popitem()[1].set_result(None)
+
+    async def wait_reachable(self, port: int) -> None:
+        if port in self.dropped:
+            await asyncio.shield(self.dropped[port])
 
     def listen(self, factory: Callable[[], asyncio.BaseProtocol], port: int, *, accepts: bool) -> Listener:
         if not port:
@@ -73,7 +89,9 @@ class Ports:
     def connect(self, factory: Callable[[], asyncio.BaseProtocol], port: int) -> tuple[Pipe, asyncio.BaseProtocol]:
         listener = self.check(port)
         own, other = factory(), listener.factory()
-        near, far = Pipe(self._loop, own, port), Pipe(self._loop, other, port)
+        near, far = Pipe(self._loop, own, port, self), Pipe(self._loop, other, port, self)
+        if listener.context is not None:
+            near.context, far.context = contextvars.copy_context(), listener.context
         near.other, far.other = far, near
         other.connection_made(far)
         own.connection_made(near)
@@ -84,11 +102,13 @@ class Pipe(asyncio.Transport):
     """One end of a connection."""
 
     other: Pipe
+    context: contextvars.Context | None = None  # in which this end is told what arrives; None: the writer's
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, protocol: asyncio.BaseProtocol, port: int) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, protocol: asyncio.BaseProtocol, port: int, ports: Ports) -> None:
         super().__init__({"peername": ("127.0.0.1", port), "sockname": ("127.0.0.1", port)})
         self._loop = loop
         self._protocol = protocol
+        self._port, self._ports = port, ports
         self._out = bytearray()
         self._high = HIGH_WATER_BYTES
         self._is_moving = False
@@ -112,7 +132,13 @@ class Pipe(asyncio.Transport):
     def _move_soon(self) -> None:
         if not self._is_moving:
             self._is_moving = True
-            self._loop.call_soon(self._move)
+            self._at_other_end(self._move)
+
+    def _at_other_end(self, call: Callable[[], None]) -> None:
+        if (dropped := self._ports.dropped.get(self._port)) is not None:
+            dropped.add_done_callback(lambda _: call(), context=self.other.context)
+        else:
+            self._loop.call_soon(call, context=self.other.context)
 
     def _move(self) -> None:
         self._is_moving = False
@@ -166,7 +192,7 @@ class Pipe(asyncio.Transport):
             return
         self._has_ended = self._is_closing = True
         self._protocol.connection_lost(error)
-        self._loop.call_soon(self.other._hear_end)
+        self._at_other_end(self.other._hear_end)
 
     def _hear_end(self) -> None:
         # What the other side had written before it closed has been taken in already: it ends after its last byte.

@@ -19,6 +19,7 @@ from wheelsched.contract.shapes import given, ms_of
 from wheelsched.core.errors import PayloadTooLarge, Unauthenticated, Unavailable, WheelschedError
 from wheelsched.core.limits import REQUEST_BYTES_MAX
 from wheelsched.dispatch.found import ClaimedJob
+from wheelsched.leaders.reach import Standing
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
 
@@ -48,6 +49,9 @@ async def claim_queues(node: Node, request: Request) -> Response:
 async def _claim(node: Node, request: Request, queues: Sequence[str], model: shapes.ClaimRequest, ends: list[End]) -> Response:
     if not ends and len(request.body) > REQUEST_BYTES_MAX:
         raise PayloadTooLarge(f"the body has {len(request.body)} bytes, above {REQUEST_BYTES_MAX}; only completions may make it larger")
+    reach = node.leaders.reach
+    if reach.standing is Standing.BEHIND:
+        raise _cut_off(node)
     wait_ms, jobs_max, worker = ms_of(model.wait_s, 0), given(model.max, 1), given(model.worker, "")
     if model.worker is not UNSET:
         shapes.check_name(worker, "/worker", "worker")
@@ -74,12 +78,19 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: sha
     if ends and not jobs and any(queue.shares_a_cap for queue in node.queues.claimed_from(request.tenant, queues)):
         wait_ms = max(wait_ms, _PLACE_MOVES_MS)
     try:
-        jobs = jobs or await (_poll(node, request, claim, wait_ms) if wait_ms else claim(wait_ms=0))
+        # An isolated node may be the only one left to lead some groups, so it hands out what is ready. It cannot know that nothing is.
+        jobs = jobs or await (_poll(node, request, claim, wait_ms) if wait_ms and not reach.is_cut_off else claim(wait_ms=0))
+        if not jobs and reach.is_cut_off:
+            raise _cut_off(node)
     except Unavailable:
         if not ends:
             raise  # with them, 503 would say that nothing was accepted
     body = answers.claimed(jobs) if jobs else _NO_JOBS
     return Response(200, b",".join((memoryview(body)[:-1], memoryview(results)[1:])) if results else body, hand_out=jobs or None)
+
+
+def _cut_off(node: Node) -> Unavailable:
+    return Unavailable(f"{node.leaders.reach.reason()}; claim at another node", retry_after_s=1)
 
 
 async def _complete(node: Node, request: Request, ends: list[End]) -> bytes:

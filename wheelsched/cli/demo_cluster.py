@@ -47,10 +47,9 @@ class ClusterDemo(Demo):
         self.output.say(f"3 nodes from one file, {self._file}: {', '.join(urls)}")
         self._remote().client.queues.put(QUEUE, lease_s=LEASE_S)
         for number in range(len(urls)):
-            # Each works for a node of its own, and knows the others.
-            stack.enter_context(worker_process(",".join(urls[number:] + urls[:number]), self.data, number))
+            stack.enter_context(worker_process(self.url, self.data, number))
         wait_for_workers(urls, len(urls), self.data)
-        self.output.say(f"a worker at each node waits for jobs; this takes about {60 * self.pace:.0f} s")
+        self.output.say(f"{len(urls)} workers wait for jobs; this takes about {60 * self.pace:.0f} s")
 
     def _spawn(self, stack: ExitStack, name: str) -> subprocess.Popen[str]:
         command = [sys.executable, "-m", "wheelsched.cli", "serve", "-c", str(self._file), "--node", name, "--json"]

@@ -304,7 +304,9 @@ class AsyncClient(EarlierAsyncClient):
         for chunk in chunks(items, overhead=len(head) + 2):
             try:
                 answer = await self._transport.call("POST", f"/v1/attempts:{verb}", body=head + b",".join(chunk) + b"]}")
-                results += batch_values(answer.body, kind, len(chunk))
+                values = batch_values(answer.body, kind, len(chunk))
+                self._transport.leave_if_unavailable(answer, values)
+                results += values
             except WheelschedError as error:
                 results += [error] * len(chunk)
         return tuple(results)

@@ -3,17 +3,31 @@
 from __future__ import annotations
 
 import http.client
+import io
 import os
 import select
 import socket
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-from wheelsched.client.transport import CONNECT_S_MAX, Headers, Request, Transport, Unreachable, reset_on_close, unanswered
+from wheelsched.client.transport import (
+    PROBE,
+    QUIET_S,
+    Headers,
+    Request,
+    Silent,
+    Transport,
+    Unreachable,
+    is_silence,
+    reset_on_close,
+    unanswered,
+)
 from wheelsched.core.addresses import Address
+from wheelsched.core.errors import WheelschedError
 
 T = TypeVar("T")
 
@@ -34,8 +48,8 @@ class BlockingTransport(Transport):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        self._idle: dict[str, list[http.client.HTTPConnection]] = {address.url: [] for address in self._addresses}
-        self._busy: set[http.client.HTTPConnection] = set()
+        self._idle: dict[str, list[_Connection]] = {address.url: [] for address in self._addresses}
+        self._busy: set[_Connection] = set()
         self._pid = os.getpid()
         self._closed = False
 
@@ -43,17 +57,26 @@ class BlockingTransport(Transport):
         self._closed = True
         for idle in self._idle.values():
             while idle:
-                idle.pop().close()
+                idle.pop().socket.close()
         for connection in list(self._busy):
             # Whoever waits for its answer is told at once, and closes it.
-            if connection.sock is not None:
-                with suppress(OSError):
-                    connection.sock.shutdown(socket.SHUT_RD)
+            with suppress(OSError):
+                connection.socket.shutdown(socket.SHUT_RD)
 
     async def pause(self, wait_s: float) -> None:
         time.sleep(wait_s)  # noqa: ASYNC251  # there is no loop that it holds up
 
     async def exchange(self, address: Address, request: Request) -> tuple[int, Headers, bytes]:
+        return self._exchange(address, request, partial(self._is_silent, address) if self._has_fallback else None)
+
+    def _is_silent(self, address: Address) -> bool:
+        try:
+            self._exchange(address, PROBE, None)
+        except WheelschedError as error:
+            return is_silence(error.__cause__)
+        return False
+
+    def _exchange(self, address: Address, request: Request, is_silent: Callable[[], bool] | None) -> tuple[int, Headers, bytes]:
         if self._closed:
             raise RuntimeError("the client is closed")
         headers = dict(request.headers)
@@ -61,62 +84,111 @@ class BlockingTransport(Transport):
             headers["Authorization"] = address.authorization
         connection = self._connected(address, request)
         self._busy.add(connection)
-        connected, is_answered = connection.sock, False
+        is_reusable = False
         try:
-            reset_on_close(connected, on=request.is_claim)
+            connection.begin(request.timeout_s, is_silent)
+            reset_on_close(connection.socket, on=request.is_claim)
             with suppress(BrokenPipeError, ConnectionResetError):  # refused before all of it was sent: why is there to be read
-                connection.request(request.method, urlsplit(address.url).path + request.target, request.body, headers)
-            response = connection.getresponse()
-            if response.will_close:  # which happens inside `read`
-                reset_on_close(connected, on=False)
+                connection.http.request(request.method, urlsplit(address.url).path + request.target, request.body, headers)
+            response = connection.http.getresponse()
             content = response.read()
-            reset_on_close(connected, on=False)
-            is_answered = True
+            reset_on_close(connection.socket, on=False)
+            is_reusable = not response.will_close
         except (OSError, http.client.HTTPException) as error:
             if self._closed:
                 raise RuntimeError("the client was closed during the call") from error
             raise unanswered(address, request, error) from error
         finally:
             self._busy.discard(connection)
-            if is_answered and not self._closed:
+            if is_reusable and not self._closed:
                 self._idle[address.url].append(connection)
             else:
-                connection.close()
+                connection.socket.close()
         return response.status, response.headers, content
 
-    def _connected(self, address: Address, request: Request) -> http.client.HTTPConnection:
+    def _connected(self, address: Address, request: Request) -> _Connection:
         if self._pid != os.getpid():
             # After a fork: two processes on one connection would read each other's answers.
             self._pid, self._idle, self._busy = os.getpid(), {url: [] for url in self._idle}, set()
         idle = self._idle[address.url]
         while idle:
             connection = idle.pop()
-            if _is_quiet(connection):
-                assert connection.sock is not None
-                connection.sock.settimeout(request.timeout_s)
+            if connection.is_quiet():
                 return connection
-            connection.close()
+            connection.socket.close()
         parts = urlsplit(address.url)
-        timeout_s = min(request.timeout_s, CONNECT_S_MAX)
+        timeout_s = self._connect_s(request)
+        made: http.client.HTTPConnection
         if parts.scheme == "https":
-            connection = http.client.HTTPSConnection(parts.hostname or "", parts.port, timeout=timeout_s, context=self._access.tls)
+            made = http.client.HTTPSConnection(parts.hostname or "", parts.port, timeout=timeout_s, context=self._access.tls)
         else:
-            connection = http.client.HTTPConnection(parts.hostname or "", parts.port, timeout=timeout_s)
+            made = http.client.HTTPConnection(parts.hostname or "", parts.port, timeout=timeout_s)
         try:
-            connection.connect()
+            made.connect()
         except (OSError, UnicodeError) as error:  # a name that is none is no OSError
-            connection.close()
+            made.close()
             reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
             raise Unreachable(f"cannot connect to {address.url}: {reason}") from error
-        assert connection.sock is not None
-        connection.sock.settimeout(request.timeout_s)
-        return connection
+        return _Connection(made)
 
 
-def _is_quiet(connection: http.client.HTTPConnection) -> bool:
-    """Whether it may be used again: nothing was asked, so what there is to read is its end."""
-    if connection.sock is None:
-        return False
-    news = select.poll()
-    news.register(connection.sock, select.POLLIN)
-    return not news.poll(0)
+class _Connection:
+    """An HTTP connection and its socket. `http.client` sends and receives through a `_WatchedSocket`."""
+
+    def __init__(self, connected: http.client.HTTPConnection) -> None:
+        self.http = connected
+        self.socket: socket.socket = connected.sock
+
+    def begin(self, timeout_s: float, is_silent: Callable[[], bool] | None) -> None:
+        """Set the bounds of the next request."""
+        self.http.sock = _WatchedSocket(self.socket, timeout_s, is_silent)
+
+    def is_quiet(self) -> bool:
+        """Whether it may be used again: nothing was asked, so what there is to read is its end."""
+        news = select.poll()
+        news.register(self.socket, select.POLLIN)
+        return not news.poll(0)
+
+
+class _WatchedSocket(io.RawIOBase):
+    """The part of a socket that `http.client` uses. Closing it leaves the real socket open.
+
+    A send or receive fails after `timeout_s`. Until then `is_silent()`, if given, is asked after every `QUIET_S` without progress.
+    """
+
+    def __init__(self, real: socket.socket, timeout_s: float, is_silent: Callable[[], bool] | None) -> None:
+        self._real = real
+        self._timeout_s = timeout_s
+        self._is_silent = is_silent
+
+    def sendall(self, data: bytes) -> None:
+        left = memoryview(data)
+        while left:
+            left = left[self._wait(self._real.send, left) :]
+
+    def makefile(self, _mode: str) -> io.BufferedReader:
+        # Another instance, because `http.client` may close its socket before it has read the body.
+        return io.BufferedReader(_WatchedSocket(self._real, self._timeout_s, self._is_silent))
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        return self._wait(self._real.recv_into, buffer)
+
+    def _wait(self, transfer: Callable[[memoryview], int], buffer: memoryview) -> int:
+        left_s = self._timeout_s
+        until_s = time.monotonic() + left_s
+        # A probe is sent only if it can end before the request's own timeout does.
+        while self._is_silent is not None and left_s > QUIET_S + PROBE.timeout_s:
+            self._real.settimeout(QUIET_S)
+            try:
+                return transfer(buffer)
+            except TimeoutError as error:
+                if error.errno is not None:  # the kernel has given the connection up
+                    raise
+            if self._is_silent():
+                raise Silent
+            left_s = max(until_s - time.monotonic(), QUIET_S)
+        self._real.settimeout(left_s)
+        return transfer(buffer)

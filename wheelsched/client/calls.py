@@ -95,7 +95,9 @@ class Calls:
         async def send(some: Sequence[bytes]) -> list[R | WheelschedError]:
             body = b'{"%b":[%b]%b}' % (member.encode(), b",".join(some), tail)
             answer = await self.transport.call("POST", path, body=body, repeat=repeat, timeout_s=self.long_s)
-            return batch_values(answer.body, kind, len(some))
+            values = batch_values(answer.body, kind, len(some))
+            self.transport.leave_if_unavailable(answer, values)
+            return values
 
         results = await send(items)
         for tries in range(1, self.transport.retries + 1):

@@ -5,16 +5,32 @@ from __future__ import annotations
 import asyncio
 import io
 import socket
-import ssl
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
 import aiohttp
 from yarl import URL
 
-from wheelsched.client.transport import CONNECT_S_MAX, Headers, Request, Transport, Unreachable, reset_on_close, unanswered
+from wheelsched.client.transport import (
+    PROBE,
+    QUIET_S,
+    READ_METHODS,
+    Headers,
+    Request,
+    Silent,
+    Transport,
+    Unreachable,
+    is_silence,
+    reset_on_close,
+    unanswered,
+)
 from wheelsched.core.addresses import Address
+from wheelsched.core.errors import WheelschedError
 
 _STREAMED_BYTES_MIN: Final = 256 * 1024
+
+Exchanged = tuple[int, Headers, bytes]
 
 
 class PooledTransport(Transport):
@@ -25,20 +41,26 @@ class PooledTransport(Transport):
         self._session: aiohttp.ClientSession | None = None
         # Those no claim waits on; there are as many lines as there were claims at once.
         self._idle_lines: list[_ClaimLine] = []
+        # A session of its own, so that a probe never waits for a free connection.
+        self._probe_session: aiohttp.ClientSession | None = None
+        self._watchdogs = {address.url: _Watchdog(partial(self._is_silent, address)) for address in self._addresses}
         self._closed = False
 
     async def close(self) -> None:
         self._closed = True
-        if self._session is not None:
-            await self._session.close()
-            self._session = None
+        for watchdog in self._watchdogs.values():
+            await watchdog.stop()
+        for session in (self._session, self._probe_session):
+            if session is not None:
+                await session.close()
+        self._session = self._probe_session = None
         while self._idle_lines:
             await self._idle_lines.pop().close()
 
     async def pause(self, wait_s: float) -> None:
         await asyncio.sleep(wait_s)
 
-    async def exchange(self, address: Address, request: Request) -> tuple[int, Headers, bytes]:
+    async def exchange(self, address: Address, request: Request) -> Exchanged:
         if self._is_closed():
             raise RuntimeError("the client is closed")
         if self._loop is None:
@@ -46,15 +68,34 @@ class PooledTransport(Transport):
         elif self._loop is not asyncio.get_running_loop():
             # Its connections wait for the first loop, which may be over: what aiohttp says of that names neither client nor cause.
             raise RuntimeError("the client is used in a second event loop; make one in each asyncio.run, or use the blocking Client")
-        tls = self._access.tls if address.url.startswith("https:") else True
+        if not self._has_fallback:
+            return await self._send(address, request)
+        try:
+            return await self._watchdogs[address.url].guard(self._send(address, request))
+        except Silent as error:
+            raise unanswered(address, request, error) from error
+
+    async def _is_silent(self, address: Address) -> bool:
+        if self._probe_session is None:
+            self._probe_session = aiohttp.ClientSession()
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        try:
+            await self._exchange(self._probe_session, address, PROBE)
+        except WheelschedError as error:
+            # A timeout that fires late shows that this process was blocked, not that the node is.
+            return is_silence(error.__cause__) and loop.time() - began_s < 1.5 * PROBE.timeout_s
+        return False
+
+    async def _send(self, address: Address, request: Request) -> Exchanged:
         if not request.is_claim:
             if self._session is None:
                 self._session = aiohttp.ClientSession(connector=self._connector())
-            return await _exchange(self._session, address, request, tls)
+            return await self._exchange(self._session, address, request)
         line = self._idle_lines.pop() if self._idle_lines else _ClaimLine()
         reset_on_close(line.socket, on=True)
         try:
-            answer = await _exchange(line.session, address, request, tls)
+            answer = await self._exchange(line.session, address, request)
             reset_on_close(line.socket, on=False)
             return answer
         finally:
@@ -62,6 +103,33 @@ class PooledTransport(Transport):
                 await line.close()
             else:
                 self._idle_lines.append(line)
+
+    async def _exchange(self, session: aiohttp.ClientSession, address: Address, request: Request) -> Exchanged:
+        url, body, headers = address.url + request.target, request.body, dict(request.headers)
+        if address.authorization is not None:
+            headers["Authorization"] = address.authorization
+        # aiohttp writes bytes in one piece, and streams a file: a batch of 32 MiB is not to hold up the loop.
+        data = io.BytesIO(body) if body is not None and len(body) > _STREAMED_BYTES_MIN else body
+        try:
+            async with session.request(
+                request.method,
+                URL(url, encoded=True),
+                data=data,
+                headers=headers,
+                timeout=aiohttp.ClientTimeout(total=request.timeout_s, sock_connect=self._connect_s(request)),
+                allow_redirects=False,
+                ssl=self._access.tls if address.url.startswith("https:") else True,
+                # aiohttp never resends a POST, and resending a read does no harm.
+                middlewares=() if request.method == "POST" or request.method in READ_METHODS else (_send_once,),
+            ) as response:
+                content = await response.read()
+        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+            raise Unreachable(f"cannot connect to {address.url}: {error or type(error).__name__}") from error
+        except aiohttp.InvalidURL as error:
+            raise ValueError(f"{url} is not a URL") from error
+        except (aiohttp.ClientError, TimeoutError, OSError) as error:
+            raise unanswered(address, request, error) from error
+        return response.status, response.headers, content
 
     def _connector(self) -> aiohttp.BaseConnector:
         """How nodes are reached, claims apart."""
@@ -71,21 +139,69 @@ class PooledTransport(Transport):
         return self._closed
 
 
-class _AbortingConnector(aiohttp.TCPConnector):
-    """A call that is broken off ends its connection at once. Over TLS there would else be a farewell first, and to the server the client
-    would be one that has read what there was."""
+class _Watchdog:
+    """Breaks off the requests to one node once `is_silent()` finds that it has stopped answering. All of them share one probe."""
 
-    async def connect(self, *args: Any, **options: Any) -> aiohttp.connector.Connection:
-        connection = await super().connect(*args, **options)
-        close = connection.close
+    def __init__(self, is_silent: Callable[[], Awaitable[bool]]) -> None:
+        self._is_silent = is_silent
+        self._waiting: dict[asyncio.Timeout, None] = {}
+        self._quiet_since_s = 0.0
+        self._task: asyncio.Task[None] | None = None
 
-        def abort() -> None:
-            if connection.transport is not None:
-                connection.transport.abort()
-            close()
+    async def guard(self, sending: Awaitable[Exchanged]) -> Exchanged:
+        """Return the response to a request. Raise `Silent` if the node goes silent first."""
+        loop = asyncio.get_running_loop()
+        if not self._waiting:
+            self._quiet_since_s = loop.time()
+        if self._task is None or self._task.done():
+            self._task = loop.create_task(self._watch(), name="wheelsched watchdog")
+        scope = asyncio.timeout(None)
+        try:
+            async with scope:
+                self._waiting[scope] = None
+                exchanged = await sending
+        except TimeoutError:
+            raise Silent from None
+        finally:
+            self._waiting.pop(scope, None)
+        self._quiet_since_s = loop.time()
+        return exchanged
 
-        connection.close = abort  # type: ignore[method-assign]
-        return connection
+    async def stop(self) -> None:
+        if self._task is not None and self._task.cancel():
+            await asyncio.wait({self._task})
+
+    async def _watch(self) -> None:
+        loop = asyncio.get_running_loop()
+        while self._waiting:
+            quiet_since_s = self._quiet_since_s
+            await asyncio.sleep(quiet_since_s + QUIET_S - loop.time())
+            if not self._waiting or self._quiet_since_s != quiet_since_s:
+                continue
+            if await self._is_silent() and self._quiet_since_s == quiet_since_s:
+                for scope in self._waiting:
+                    scope.reschedule(loop.time())
+                self._waiting.clear()
+            self._quiet_since_s = loop.time()
+
+
+async def _send_once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+    """Keep aiohttp from resending a PUT or DELETE after a disconnect, which it does for these two errors and no others."""
+    try:
+        return await send(request)
+    except aiohttp.ClientConnectorError:
+        raise
+    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+        raise aiohttp.ClientConnectionError(str(error)) from error
+
+
+class _AbortingResponse(aiohttp.ClientResponse):
+    """Aborts its connection if the request is broken off. An orderly TLS shutdown would tell the server that its response was read."""
+
+    def close(self) -> None:
+        if self.connection is not None and self.connection.transport is not None:
+            self.connection.transport.abort()
+        super().close()
 
 
 class _ClaimLine:
@@ -93,7 +209,9 @@ class _ClaimLine:
 
     def __init__(self) -> None:
         self.socket: socket.socket | None = None
-        self.session = aiohttp.ClientSession(connector=_AbortingConnector(limit=1, socket_factory=self._made))
+        self.session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=1, socket_factory=self._made), response_class=_AbortingResponse
+        )
 
     def _made(self, address: tuple[Any, ...]) -> socket.socket:
         self.socket = socket.socket(family=address[0], type=address[1], proto=address[2])
@@ -102,26 +220,3 @@ class _ClaimLine:
 
     async def close(self) -> None:
         await self.session.close()
-
-
-async def _exchange(
-    session: aiohttp.ClientSession, address: Address, request: Request, tls: ssl.SSLContext | bool
-) -> tuple[int, Headers, bytes]:
-    url, body, headers = address.url + request.target, request.body, dict(request.headers)
-    if address.authorization is not None:
-        headers["Authorization"] = address.authorization
-    # aiohttp writes bytes in one piece, and streams a file: a batch of 32 MiB is not to hold up the loop.
-    data = io.BytesIO(body) if body is not None and len(body) > _STREAMED_BYTES_MIN else body
-    timeout = aiohttp.ClientTimeout(total=request.timeout_s, sock_connect=min(request.timeout_s, CONNECT_S_MAX))
-    try:
-        async with session.request(
-            request.method, URL(url, encoded=True), data=data, headers=headers, timeout=timeout, allow_redirects=False, ssl=tls
-        ) as response:
-            content = await response.read()
-    except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
-        raise Unreachable(f"cannot connect to {address.url}: {error or type(error).__name__}") from error
-    except aiohttp.InvalidURL as error:
-        raise ValueError(f"{url} is not a URL") from error
-    except (aiohttp.ClientError, TimeoutError, OSError) as error:
-        raise unanswered(address, request, error) from error
-    return response.status, response.headers, content

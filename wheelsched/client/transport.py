@@ -1,16 +1,21 @@
 """One call and its repetitions. Here and nowhere else is decided what is safe to send twice.
 
 How a call gets to the node is another's to say: `aiohttp` beside an event loop (`pooled.py`), sockets that block (`blocking.py`).
+
+A client with several addresses starts at a random one, and moves to the next when a node is unreachable, answers 503 or 504, or is silent.
+A long poll is silent on purpose, so a request that has waited `QUIET_S` is not given up: the node is sent a `PROBE` on another connection,
+and counts as silent only if that times out too. The nodes' half of this rule is in `leaders/reach.py`.
 """
 
 from __future__ import annotations
 
+import errno
 import math
 import os
 import socket
 import struct
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
@@ -39,17 +44,22 @@ from wheelsched.core.errors import (
 # A wait the server asks for beyond this is the caller's to plan: the error says how long (`retry_after_s`).
 RETRY_AFTER_S_MAX: Final = 30.0
 CONNECT_S_MAX: Final = 5.0
+# The next three apply only if there is another address to try. A silent node is left after `QUIET_S + PROBE_S` at most.
+CONNECT_S_WITH_FALLBACK: Final = 2.0
+QUIET_S: Final = 3.0
+PROBE_S: Final = 4.0
 
-# What a proxy in front of a node answers without a problem document.
+# What a proxy in front of a node answers without a problem document. Its 503 may come after it has forwarded the request.
 _CODE_BY_STATUS: Final = {
     401: Unauthenticated.code,
     403: Forbidden.code,
     413: PayloadTooLarge.code,
     429: QuotaExceeded.code,
     502: OutcomeUnknown.code,
-    503: Unavailable.code,
+    503: OutcomeUnknown.code,
     504: OutcomeUnknown.code,
 }
+READ_METHODS: Final = frozenset({"GET", "HEAD"})
 
 
 def urls_of(given: str | Sequence[str] | None) -> list[str]:
@@ -61,6 +71,13 @@ def urls_of(given: str | Sequence[str] | None) -> list[str]:
 
 class Unreachable(Unavailable):
     """Nobody took a connection, so nothing was accepted."""
+
+
+class Silent(TimeoutError):
+    """The node answered neither a request nor the probe that followed it."""
+
+    def __init__(self) -> None:
+        super().__init__(f"the node is silent, and did not answer /livez within {PROBE_S:g} s either")
 
 
 class Repeat(Enum):
@@ -100,11 +117,12 @@ class Backoff(msgspec.Struct, frozen=True):
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """A 2xx answer. `after_unknown`: an earlier try of the same call may have been accepted as well."""
+    """A 2xx answer. `after_unknown`: an earlier try of the same call may have been accepted as well. `url`: the node that gave it."""
 
     status: int
     body: bytes
     after_unknown: bool = False
+    url: str = ""
 
 
 class Request(msgspec.Struct, frozen=True):
@@ -116,6 +134,10 @@ class Request(msgspec.Struct, frozen=True):
     headers: Mapping[str, str]
     timeout_s: float
     is_claim: bool
+
+
+# Any response shows that the node is alive, whatever its status.
+PROBE: Final = Request("GET", "/livez", None, {}, PROBE_S, is_claim=False)
 
 
 class Transport(ABC):
@@ -141,16 +163,32 @@ class Transport(ABC):
         self._access = access or Access(environment={})
         if self._access.is_token_given and (named := [address.url for address in self._addresses if address.authorization]):
             raise ValueError(f"the address of {named[0]} has a user, and a token is given as well; choose one")
-        self._base_index = 0
         self.timeout_s = timeout_s
         self.retries = retries
         self.backoff = backoff
         self._rng: _Random = rng or Random()
+        self._has_fallback = len(self._addresses) > 1
+        self._base_index = first_index(len(self._addresses))
 
     @property
     def url(self) -> str:
         """The node that is asked next."""
         return self._addresses[self._base_index].url
+
+    def leave(self, url: str) -> None:
+        """Turn from this node to the next. Many calls fail together when a node goes, and only the first of them turns."""
+        if self.url == url:
+            self._base_index = (self._base_index + 1) % len(self._addresses)
+
+    def leave_if_unavailable(self, answer: Answer, results: Iterable[object]) -> None:
+        """Turn to the next node if this one could not reach the leader for some item of a batch."""
+        if self._has_fallback and any(isinstance(result, Unavailable | OutcomeUnknown) for result in results):
+            self.leave(answer.url)
+
+    def _connect_s(self, request: Request) -> float:
+        if request is PROBE:
+            return request.timeout_s
+        return min(request.timeout_s, CONNECT_S_WITH_FALLBACK if self._has_fallback else CONNECT_S_MAX)
 
     @abstractmethod
     async def exchange(self, address: Address, request: Request) -> tuple[int, Headers, bytes]:
@@ -183,7 +221,8 @@ class Transport(ABC):
         A token that is refused is read anew from its file, and the call made once more with another one.
 
         `path` is escaped already. `echo` is how the server refuses what it has done already (a lease given back twice): after a
-        try with unknown outcome that refusal is an answer, with an empty body. Raises the error of the last try.
+        try with unknown outcome that refusal is an answer, with an empty body. Raises the error of the last try, except that
+        `Unavailable` always means that no try was accepted.
         """
         target = path + ("?" + urlencode(query, quote_via=quote, errors="backslashreplace") if query else "")
         # Bodies are small and the node is near: compressing them costs more than sending them.
@@ -192,22 +231,27 @@ class Transport(ABC):
             sent.setdefault("Content-Type", "application/json")
         if parent := tracing.traceparent():
             sent.setdefault("traceparent", parent)
-        tries, unknown, renewed = 0, False, False
+        tries, renewed = 0, False
+        unknown: OutcomeUnknown | None = None
         while True:
             tries += 1
             token = self._access.token
             request = Request(method, target, body, self._access.headers() | sent, timeout_s or self.timeout_s, is_claim)
+            address = self._addresses[self._base_index]
             try:
-                status, content = await self._try(request)
-                return Answer(status, content, after_unknown=unknown)
+                status, content = await self._try(address, request)
+                return Answer(status, content, unknown is not None, address.url)
             except WheelschedError as error:
                 if isinstance(error, Unauthenticated) and not renewed and self._access.renew(token):
                     renewed = True
                     continue
-                if unknown and echo is not None and isinstance(error, echo):
+                if unknown is not None and echo is not None and isinstance(error, echo):
                     return Answer(error.status, b"", after_unknown=True)
-                unknown = unknown or isinstance(error, OutcomeUnknown)
+                if isinstance(error, OutcomeUnknown):
+                    unknown = error
                 if tries > self.retries or not is_repeatable(error, repeat):
+                    if unknown is not None and isinstance(error, Unavailable) and method not in READ_METHODS:
+                        raise OutcomeUnknown(f"{unknown.detail}; then: {error.detail}", retry_after_s=error.retry_after_s) from error
                     raise
                 if isinstance(error, Unreachable) and tries < len(self._addresses):
                     continue  # the next one is not known to be away
@@ -220,18 +264,20 @@ class Transport(ABC):
         """Seconds to wait after the given number of failed tries."""
         return self.backoff.wait_s(tries, self._rng, retry_after_s=retry_after_s)
 
-    async def _try(self, request: Request) -> tuple[int, bytes]:
-        base_index = self._base_index
+    async def _try(self, address: Address, request: Request) -> tuple[int, bytes]:
         try:
-            status, headers, content = await self.exchange(self._addresses[base_index], request)
+            status, headers, content = await self.exchange(address, request)
             if 200 <= status < 300:
                 return status, content
             raise _error_of(request, status, headers, content)
         except (Unavailable, OutcomeUnknown):
-            # Many calls fail together when a node goes; only the first of them turns to the next node.
-            if self._base_index == base_index:
-                self._base_index = (base_index + 1) % len(self._addresses)
+            self.leave(address.url)
             raise
+
+
+def first_index(count: int) -> int:
+    """Return the address at which a client starts. It is random, so that clients with the same list spread over the nodes."""
+    return Random().randrange(count)
 
 
 def reset_on_close(connection: socket.socket | None, *, on: bool) -> None:
@@ -239,6 +285,12 @@ def reset_on_close(connection: socket.socket | None, *, on: bool) -> None:
     if connection is not None:
         with suppress(OSError):  # closed meanwhile
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", on, 0))
+
+
+def is_silence(error: BaseException | None) -> bool:
+    """Return whether a probe that failed with this error found nobody there. A node that is shutting down refuses or closes new
+    connections, but still answers the requests that it has accepted."""
+    return isinstance(error, TimeoutError) or (isinstance(error, OSError) and error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH))
 
 
 def unanswered(address: Address, request: Request, error: Exception) -> OutcomeUnknown:
@@ -264,7 +316,8 @@ def _error_of(request: Request, status: int, headers: Headers, content: bytes) -
     except msgspec.DecodeError:
         problem = {}
     if problem.get("code") not in BY_CODE and status in _CODE_BY_STATUS:
-        problem = {**problem, "code": _CODE_BY_STATUS[status]}
+        is_refused_read = status == Unavailable.status and request.method in READ_METHODS  # it changed nothing, wherever it got to
+        problem = {**problem, "code": Unavailable.code if is_refused_read else _CODE_BY_STATUS[status]}
     if not problem.get("detail") and not problem.get("title"):
         shown = content[:200].decode(errors="replace")
         problem["detail"] = f"{request.method} {request.target} was answered {status}: {shown}"

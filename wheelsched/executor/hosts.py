@@ -109,6 +109,8 @@ def _context(folder: Path, client: bytes | None, authority: bytes | None) -> ssl
     if client is None and authority is None:
         return None
     context = ssl.create_default_context(cafile=None if authority is None else str(folder / _AUTHORITY))
+    # Python 3.13 changed both defaults. Trust the same authorities on every version, as the SDK does.
+    context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
     context.set_alpn_protocols(("http/1.1",))
     if client is not None:
         context.load_cert_chain(folder / _CLIENT, password="")  # without one it would ask at the terminal

@@ -21,6 +21,7 @@ import msgspec
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import BY_CODE, NotFound, NotLeader, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.leaders.calls import Call, encode
+from wheelsched.leaders.reach import SILENT_AFTER_S, Leads, Reach
 from wheelsched.model.commands import AnyCommand, Backfill, Create, CreateFlow, Discard, PutSchedule, Reply, StartRun
 from wheelsched.model.keys import META_GROUP
 from wheelsched.replica import RaftReplicas, propose_each
@@ -38,6 +39,9 @@ FORWARD_BYTES_MAX: Final = 4 * 1024 * 1024
 CALL_MS: Final = 10_000
 # Who leads what is told to all nodes when it changes, and again each second: those without a replica of a group learn it only so.
 GOSSIP_S: Final = 1.0
+# A leader that has missed its gossip and has been replaced will not answer: calls to it end without waiting for the connection to fail.
+REPLACED_AFTER_S: Final = 1.25 * GOSSIP_S
+WATCH_S: Final = 0.25
 # A follower hears of what was committed with the next heartbeat.
 CATCH_UP_MS: Final = 2_000
 
@@ -57,12 +61,6 @@ class Answer(msgspec.Struct, array_like=True, frozen=True, gc=False):
     reply: Reply | None
     code: str = ""
     detail: str = ""
-
-
-class Leads(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The groups that a node leads, with their terms."""
-
-    groups: list[tuple[int, int]]
 
 
 LEADS: Final[Call[None]] = Call("leads", tuple[Leads], None, is_safe=True)
@@ -90,12 +88,13 @@ class Leaders:
         self._replicas = replicas
         self.group_count = group_count
         self._clock = clock
-        self._led = led
         self._request = request
         self.peers = peers
         self.own_id = replicas.node_id
         self.is_left = False  # this node was removed, and nobody answers it
-        self._told: dict[int, tuple[int, int]] = {}  # group -> (term, node)
+        self.reach = Reach(replicas, group_count, led, peers)
+        self._told: dict[int, tuple[int, int | None]] = {}  # group -> (term, node); None once that node is silent or gives the group up
+        self._calls: dict[asyncio.Timeout, int] = {}  # calls that wait for a response, and the node that each went to
         self._here: dict[str, Callable[..., Awaitable[Any]]] = {}
         self._answerers: dict[str, Answerer] = {}
         self._later: dict[int, deque[AnyCommand]] = {}  # by group, proposed by a task for each
@@ -120,9 +119,20 @@ class Leaders:
                 raise NotLeader(f"group {group} is led by another node", leader=self.leader_of(group))
 
     def on_leads(self, node: int, groups: Sequence[tuple[int, int]]) -> None:
+        """Record that a node leads these groups and no others."""
+        for group, (term, leader) in self._told.items():
+            if leader == node:
+                self._told[group] = (term, None)
         for group, term in groups:
             if term >= self._told.get(group, (0, 0))[0]:
                 self._told[group] = (term, node)
+
+    def _on_gossip(self, node: int, leads: Leads) -> None:
+        now_s = _now_s()
+        if self.reach.silent_s(node, now_s) >= SILENT_AFTER_S:
+            self._gossip_wake.set()  # it has just started or come back, and is not ready until it hears from this node
+        self.reach.on_gossip(node, leads, now_s)
+        self.on_leads(node, leads.groups)
 
     def on_changed(self) -> None:
         """This node leads another group, or one less."""
@@ -132,7 +142,28 @@ class Leaders:
         """Tell the other nodes who leads, and propose what nobody waits for, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._gossip(), name="gossip")
+            tasks.create_task(self._watch_peers(), name="watch peers")
             tasks.create_task(self._propose_what_waits(), name="proposals")
+
+    async def _watch_peers(self) -> None:
+        """Keep `reach` current, forget what silent nodes claimed to lead, and end the calls to leaders that were replaced."""
+        while True:
+            now_s = _now_s()
+            self.reach.look(now_s)
+            for node in self.reach.unreached:
+                if self.reach.silent_s(node, now_s) >= SILENT_AFTER_S:
+                    self.on_leads(node, ())
+            replaced = {node for node in set(self._calls.values()) if self._is_replaced(node, now_s)}
+            for scope in [scope for scope, node in self._calls.items() if node in replaced]:
+                del self._calls[scope]
+                scope.reschedule(now_s)
+            await asyncio.sleep(WATCH_S)
+
+    def _is_replaced(self, node: int, now_s: float) -> bool:
+        if self.reach.silent_s(node, now_s) < REPLACED_AFTER_S:
+            return False
+        groups = self.reach.groups_led_by(node)
+        return bool(groups) and all(self.leader_of(group) not in (node, None) for group in groups)
 
     async def _gossip(self) -> None:
         """Each node is told by itself: when there is news, one that has died is still being told the last."""
@@ -149,11 +180,12 @@ class Leaders:
 
     async def _tell_leads(self, node: int) -> None:
         """What this node leads, and again what it leads by the time that this was answered."""
-        told: list[tuple[int, int]] | None = None
-        while told != (led := [(group, self._replicas.term_of(group)) for group in self._led()]):
-            told = led
+        told: Leads | None = None
+        while told != (leads := self.reach.own_gossip()):
+            told = leads
             with suppress(WheelschedError):  # it is told again in a second
-                await self._request(node, LEADS.name, LEADS.encode((Leads(led),)), 1_000)
+                await self._request(node, LEADS.name, LEADS.encode((leads,)), 1_000)
+                self.reach.on_answered(node, _now_s())
 
     # What is answered here.
 
@@ -173,8 +205,7 @@ class Leaders:
     async def answer(self, sender: int, method: str, body: bytes) -> bytes:
         """A call of another node. Raises `WheelschedError`, for a method that is none too."""
         if method == LEADS.name:
-            (leads,) = LEADS.decode(body)
-            self.on_leads(sender, leads.groups)
+            self._on_gossip(sender, *LEADS.decode(body))
             return encode(None)
         answerer = self._answerers.get(method)
         if answerer is None:
@@ -223,11 +254,21 @@ class Leaders:
         if node == self.own_id:
             result: Result = await self._here[call.name](*arguments)
             return result
-        return call.decode_result(await self._request(node, call.name, call.encode(arguments), timeout_ms))
+        return call.decode_result(await self.request(node, call.name, call.encode(arguments), timeout_ms))
 
     async def request(self, node: int, method: str, body: bytes, timeout_ms: int) -> bytes:
-        """The bare answer of another node."""
-        return await self._request(node, method, body, timeout_ms)
+        """Return another node's raw response. Raise `OutcomeUnknown` early if that node goes silent and others take over its groups."""
+        scope = asyncio.timeout(None)
+        try:
+            async with scope:
+                self._calls[scope] = node
+                return await self._request(node, method, body, timeout_ms)
+        except TimeoutError:
+            if not scope.expired():
+                raise
+            raise OutcomeUnknown(f"the leader went silent during {method} and was replaced; repeat it with the same key") from None
+        finally:
+            self._calls.pop(scope, None)
 
     async def ask_all(
         self, call: Call[Result], arguments: Callable[[list[int]], tuple[Any, ...]], *, also: Sequence[int] = ()

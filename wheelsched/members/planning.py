@@ -55,6 +55,11 @@ class Picture:
         report = self.reports.get(node)
         return not self.has_to_go(node) and (report is None or not report.is_clock_off)
 
+    def has_broken_link(self, node: int) -> bool:
+        """Return whether the node cannot reach another node that is up. Groups that it led would be out of that node's reach."""
+        health = self.reports[node].health
+        return health is not None and any(peer in self.reports for peer in health.unreached)
+
     def is_gone(self, node: int) -> bool:
         row = self.members.get(node)
         return row is None or row.is_gone
@@ -338,7 +343,7 @@ def plan_transfer(picture: Picture) -> Order | None:
         if group == META_GROUP or leader not in led or (row is not None and row.change is not None):
             continue
         for node in seen.voters:
-            if node not in led or led[leader] - led[node] < 2:
+            if node not in led or led[leader] - led[node] < 2 or picture.has_broken_link(node):
                 continue
             if seen.is_level(node, LEVEL_ENTRIES):
                 candidate = (led[node] - led[leader], node != _preferred(picture, group), group, node)

@@ -65,12 +65,13 @@ class GroupReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Health(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """How a node is, by its own word. `reasons`: why it is not ready; none where it is."""
+    """How a node is, by its own word. `reasons`: why it is not ready; none where it is. `unreached`: peers to which its link is down."""
 
     reasons: tuple[str, ...]
     disk_free_bytes: int
     dispatch_lag_ms: int
     time_zone_data: str
+    unreached: tuple[int, ...] = ()
 
 
 class NodeReport(msgspec.Struct, array_like=True, frozen=True, gc=False):

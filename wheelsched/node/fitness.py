@@ -8,6 +8,7 @@ from typing import Final
 
 import structlog
 
+from wheelsched.leaders.reach import Standing
 from wheelsched.node.parts import Parts
 from wheelsched.store.failure import exit_now
 
@@ -27,7 +28,9 @@ log = structlog.get_logger()
 
 async def stay_fit(node: Parts) -> None:
     """A node whose clock is wrong hands over what it leads, again whenever it was elected nevertheless; and so does one whose disk
-    hangs or whose link is slow: the others need it for nothing. Where all are slow, that comes once in ten seconds."""
+    hangs or whose link is slow: the others need it for nothing. Where all are slow, that comes once in ten seconds.
+
+    A node that cannot reach a leader whom its peers reach hands over too, because that leader's workers cannot reach this node's groups."""
     assert node.network is not None
     guard, again_ms = node.network.clock_guard, 0
     while True:
@@ -43,10 +46,19 @@ async def stay_fit(node: Parts) -> None:
             log.warning("disk_slow", fsync_takes_ms=pending_ms, groups_handed_over=len(node.dispatcher.led))
         if is_slow:
             again_ms = now_ms + SLOW_AGAIN_MS
-        if (is_slow or (guard is not None and guard.is_off and node.dispatcher.led)) and await node.replicas.hand_over():
+        is_clock_off = guard is not None and guard.is_off and node.dispatcher.led
+        if (is_slow or is_clock_off or node.leaders.reach.standing is Standing.BEHIND) and await node.replicas.hand_over():
             # A group takes nothing while it is being handed over, and behind a slow link that may fail again and again.
             await asyncio.sleep(HAND_OVER_AGAIN_S)
         await asyncio.sleep(FITNESS_LOOK_S)
+
+
+async def release_workers(node: Parts) -> None:
+    """End the long polls of a node that is cut off, so that their workers move to another node."""
+    while True:
+        if node.leaders.reach.is_cut_off:
+            node.access.end_polls(node.access.polls)
+        await asyncio.sleep(UPKEEP_INTERVAL_S)
 
 
 async def watch_disk(node: Parts, stop: Callable[[], None]) -> None:

@@ -27,7 +27,7 @@ from wheelsched.members.reports import Health
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, ReleaseHold, Reply
-from wheelsched.node.fitness import stay_fit, watch_disk
+from wheelsched.node.fitness import release_workers, stay_fit, watch_disk
 from wheelsched.node.parts import Network, Parts
 from wheelsched.replica import RaftReplicas
 from wheelsched.replica.batches import with_groups
@@ -72,7 +72,7 @@ class Node(Parts):
         self.started_at_s = time.time()
         self.chores["disk"] = partial(watch_disk, self, self.stop)
         if network is not None:
-            self.chores |= {"fitness": partial(stay_fit, self), "membership": self._keep_members}
+            self.chores |= {"fitness": partial(stay_fit, self), "polls": partial(release_workers, self), "membership": self._keep_members}
 
     def join(self, membership: MembershipParts) -> None:
         """Who else belongs to the cluster; before `run`."""
@@ -219,6 +219,7 @@ class Node(Parts):
         return not self.clock_is_virtual and self.clock.mono_ms() - self.dispatcher.firing.swept_at_mono_ms > STUCK_MS
 
     def readiness(self) -> Readiness:
+        """Return whether this node can serve requests as well as any other could (see `leaders/reach.py`), and if not, why."""
         reasons = []
         if self._draining:
             reasons.append("the node is shutting down")
@@ -232,14 +233,15 @@ class Node(Parts):
             reasons.append(HELD)
         if self.network is not None and self.network.clock_guard is not None:
             reasons += self.network.clock_guard.reasons()
-        if missing := [group for group in (keys.META_GROUP, *range(self.group_count)) if self.leaders.leader_of(group) is None]:
-            reasons.append(f"{len(missing)} groups have no leader that this node knows of")
+        if self.network is not None and (reason := self.leaders.reach.reason()):
+            reasons.append(reason)
         return Readiness(not reasons, tuple(reasons))
 
     def health(self) -> Health:
         """What any node shows of this one."""
         free_bytes = self.store.statistics().disk_free_bytes
-        return Health(self.readiness().reasons, free_bytes, self.dispatcher.firing.lag_ms(), self.zones.version)
+        lag_ms = self.dispatcher.firing.lag_ms()
+        return Health(self.readiness().reasons, free_bytes, lag_ms, self.zones.version, self.leaders.reach.unreached)
 
 
 async def _end_with(transport: asyncio.Task[None] | None) -> None:

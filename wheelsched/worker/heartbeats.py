@@ -26,6 +26,8 @@ REPETITIONS: Final = 5
 _TIMEOUT_S_MIN: Final = 0.2
 # Nothing in a heartbeat but its news can be too large or not as it should be; a proxy may allow less than the server.
 _NEWS_REFUSED: Final = (400, 413)
+# Another node may reach the leader that this one does not.
+_LEADER_NOT_REACHED: Final = (503, 504)
 
 
 class HeartbeatOwner(Protocol):
@@ -138,7 +140,8 @@ class Heartbeats:
         sent_at_ms = mono_ms()
         try:
             call = self._transport.call("POST", "/v1/attempts:heartbeat", body=_body(beats), timeout_s=self._timeout_s(sent_at_ms))
-            results = msgspec.json.decode(finished(call).body, type=_Beats).results
+            answer = finished(call)
+            results = msgspec.json.decode(answer.body, type=_Beats).results
             if len(results) != len(beats):
                 raise ValueError(f"{len(results)} results for {len(beats)} heartbeats")
         except (WheelschedError, ValueError) as error:
@@ -158,6 +161,8 @@ class Heartbeats:
                 missed = True
                 if result.status in _NEWS_REFUSED:
                     self._drop_progress((token,))
+        if any(result.status in _LEADER_NOT_REACHED for result in results):
+            self._transport.leave(answer.url)
         if missed:
             self._on_missed()
 

@@ -1,0 +1,169 @@
+"""Which leaders this node can reach, and whether another node would serve its callers better.
+
+**A node that cannot serve says so, and callers move on.** A node is *cut off* if, for `CUT_OFF_AFTER_S`, some group has had no leader that
+it can reach, and either
+
+- a peer reaches the leaders of more groups (`Standing.BEHIND`), or
+- it reaches no leader at all, or fewer than half of the nodes, so the others may be working without it (`Standing.ISOLATED`).
+
+A group that has no leader anywhere cuts nobody off: every node misses it alike, and the other groups go on.
+
+A node that is cut off is not ready (`node/node.py`) and never answers a claim with "no jobs" (`api/claims.py`). If it is behind, it also
+hands its groups over (`node/fitness.py`): the node at the other end of a broken link cannot reach them. The SDK leaves a node that answers
+503 or stays silent (`client/transport.py`).
+
+All evidence comes from the gossip that every node sends to every other once a second.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from enum import Enum
+from typing import Final
+
+import msgspec
+import structlog
+
+from wheelsched.model.keys import META_GROUP
+from wheelsched.replica import RaftReplicas
+
+# One round of gossip may be lost without consequence.
+SILENT_AFTER_S: Final = 2.5
+# Longer than an election, and longer than two nodes can disagree about a third that died: they notice its silence up to a second apart,
+# and tell each other up to a second later.
+CUT_OFF_AFTER_S: Final = 2.5
+# A node that has just started is not ready until it reaches every leader, or has had this long to compare itself with its peers.
+STARTING_S: Final = 5.0
+
+_NEVER: Final = float("-inf")
+
+log = structlog.get_logger()
+
+
+class Leads(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The gossip of one node.
+
+    `groups`: the groups with jobs that it leads, with their terms.
+    `missed_count`: how many groups have no leader that it can reach. Release 0.1 sends neither this nor `leads_meta`.
+    """
+
+    groups: list[tuple[int, int]]
+    leads_meta: bool = False
+    missed_count: int | None = None
+
+
+class Standing(Enum):
+    """How well this node can serve, compared with the others."""
+
+    SERVING = "serving"
+    BEHIND = "behind"
+    ISOLATED = "isolated"
+
+
+class Reach:
+    """Tracks the gossip of the peers and derives this node's `standing` from it. Times are monotonic seconds."""
+
+    def __init__(
+        self, replicas: RaftReplicas, group_count: int, led: Callable[[], Sequence[int]], peers: Callable[[], Sequence[int]]
+    ) -> None:
+        self._replicas = replicas
+        self._groups = frozenset((*range(group_count), META_GROUP))
+        self._led = led
+        self._peers = peers
+        self._gossip: dict[int, Leads] = {}
+        self._heard_s: dict[int, float] = {}  # when each peer last called this node
+        self._answered_s: dict[int, float] = {}  # when each peer last answered this node
+        self._first_look_s: float | None = None
+        self._worse_since_s: float | None = None
+        self._missed_count = len(self._groups)
+        self._is_starting = True
+        self.standing = Standing.SERVING
+        self.unreached: tuple[int, ...] = ()  # peers that calls do not get through to, or do not arrive from
+
+    @property
+    def is_cut_off(self) -> bool:
+        return self.standing is not Standing.SERVING
+
+    def reason(self) -> str:
+        """Return why callers should use another node, or "" if this one serves as well as any."""
+        if self.standing is Standing.BEHIND:
+            return f"this node cannot reach the leaders of {self._missed_count} groups, and another node reaches more of them"
+        if self.standing is Standing.ISOLATED:
+            return f"this node cannot reach {len(self.unreached)} of its peers, nor the leaders of {self._missed_count} groups"
+        return f"{self._missed_count} groups have no leader that this node knows of" if self._is_starting else ""
+
+    def on_gossip(self, node: int, leads: Leads, now_s: float) -> None:
+        self._gossip[node], self._heard_s[node] = leads, now_s
+        self._recover(now_s)
+
+    def on_answered(self, node: int, now_s: float) -> None:
+        self._answered_s[node] = now_s
+        self._recover(now_s)
+
+    def _recover(self, now_s: float) -> None:
+        """Let a node that is starting or cut off become ready at once, without waiting for the next periodic look."""
+        if self._is_starting or self.is_cut_off:
+            self.look(now_s)
+
+    def silent_s(self, node: int, now_s: float) -> float:
+        """Return how long ago the peer's last gossip arrived; infinity if none ever did."""
+        return now_s - self._heard_s.get(node, _NEVER)
+
+    def groups_led_by(self, node: int) -> list[int]:
+        """Return the groups that a peer led according to its last gossip, including the meta group."""
+        leads = self._gossip.get(node)
+        if leads is None:
+            return []
+        leads_meta = leads.leads_meta if leads.missed_count is not None else self._replicas.leader_of(META_GROUP) == node
+        return [group for group, _ in leads.groups] + [META_GROUP] * leads_meta
+
+    def own_gossip(self) -> Leads:
+        replicas = self._replicas
+        return Leads([(group, replicas.term_of(group)) for group in self._led()], replicas.leads(META_GROUP), self._missed_count)
+
+    def look(self, now_s: float) -> None:
+        """Bring `standing` up to date."""
+        peers = self._peers()
+        # Both directions count: a leader offers its jobs by calling the node at which the workers wait.
+        reached = [node for node in peers if max(self.silent_s(node, now_s), now_s - self._answered_s.get(node, _NEVER)) < SILENT_AFTER_S]
+        self.unreached = tuple(node for node in peers if node not in reached)
+        missed = self._groups.difference(self._led(), *map(self.groups_led_by, reached))
+        if self._replicas.leads(META_GROUP):
+            missed -= {META_GROUP}
+        self._missed_count = len(missed)
+
+        if self._first_look_s is None:
+            self._first_look_s = now_s
+        if not missed or now_s - self._first_look_s >= STARTING_S:
+            self._is_starting = False
+
+        standing = self._compare(missed, reached, node_count=len(peers) + 1)
+        if standing is Standing.SERVING:
+            self._worse_since_s = None
+        elif self._worse_since_s is None:
+            self._worse_since_s = now_s
+        if self._worse_since_s is None or now_s - self._worse_since_s >= CUT_OFF_AFTER_S:
+            self._set_standing(standing)
+
+    def _compare(self, missed: Collection[int], reached: Sequence[int], *, node_count: int) -> Standing:
+        if not missed:
+            return Standing.SERVING
+        if any(self._reaches_more(node, missed, reached) for node in reached):
+            return Standing.BEHIND
+        if len(missed) == len(self._groups) or 2 * (len(reached) + 1) < node_count:
+            return Standing.ISOLATED
+        return Standing.SERVING
+
+    def _reaches_more(self, node: int, missed: Collection[int], reached: Sequence[int]) -> bool:
+        if (missed_count := self._gossip[node].missed_count) is not None:
+            return missed_count < len(missed)
+        # An older peer does not say. If most voters of a missed group are up and elect nobody, they follow a leader out of our reach.
+        up = {self._replicas.node_id, *reached}
+        return any(2 * len(up.intersection(voters := self._replicas.configuration(group).voters)) > len(voters) for group in missed)
+
+    def _set_standing(self, standing: Standing) -> None:
+        was_cut_off, self.standing = self.is_cut_off, standing
+        if self.is_cut_off and not was_cut_off:
+            log.warning("node_cut_off", reason=self.reason(), remedy="check the network between this node and its peers")
+        elif was_cut_off and not self.is_cut_off:
+            log.info("node_reconnected")
