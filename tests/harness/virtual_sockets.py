@@ -180,7 +180,10 @@ class Pipe(asyncio.Transport):
     def close(self) -> None:
         """Once all is written."""
         self._is_closing = self._ends = True
-        self._move_soon()
+        if self.other.context is not None and not self._out:  # the other end may never be there to hear of it
+            self._loop.call_soon(self._end, None)
+        else:
+            self._move_soon()
 
     def abort(self) -> None:
         """What was written is with the system already, and arrives if the other side reads."""

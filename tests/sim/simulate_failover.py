@@ -46,7 +46,8 @@ CREATE_EVERY_S: Final = 0.5
 LEASE_S: Final = 15.0
 FAULT_S: Final = 18.0
 RECOVER_S: Final = 3.0
-# As the transport between real nodes.
+ROUND_S_MAX: Final = 120.0
+# After this long the transport between real nodes gives up a silent connection, and the calls on it.
 NOTICED_MS: Final = 5_000
 
 
@@ -99,7 +100,8 @@ class FailoverSimulation:
             await asyncio.sleep(RECOVER_S)
             for fault in self.faults:
                 try:
-                    await self._round(fault)
+                    async with asyncio.timeout(ROUND_S_MAX):
+                        await self._round(fault)
                 except ExceptionGroup as group:
                     raise (group.subgroup(ClusterBroken) or group).exceptions[0] from None
             for failure in self.loop.failures:
@@ -139,7 +141,7 @@ class FailoverSimulation:
             await asyncio.wait(running)
             ended = await producer.complete_many(Completion(job.lease_token, "succeeded") for job in held)
             ensure(not any(isinstance(result, WheelschedError) for result in ended), "leases_are_kept", fault=fault, ended=ended)
-        self._heal()
+            self._heal()
         await asyncio.sleep(RECOVER_S)
         for node_id, node in self.cluster.nodes.items():
             ensure(node.face_now.readiness().ready, "all_recover", fault=fault, node=node_id, reasons=node.face_now.readiness().reasons)
@@ -165,6 +167,8 @@ class FailoverSimulation:
             self.loop.ports.drop(self.servers[home].port)
         if fault == "frozen":
             self.loop.pause(home)
+        for link in self.cluster.network.cuts():
+            self.loop.call_later(NOTICED_MS / 1_000, self.cluster.network.reset, *link)
         self.note(f"{fault} at n{home}; cut {self.cluster.network.cuts()}")
 
     def _heal(self) -> None:
