@@ -1,6 +1,5 @@
-# Three nodes: the same file on every machine, `wheelsched serve -c cluster.yaml --node n1` (n2, n3) on each.
-# As it stands all three run on this machine; give every node an address of its own for three, and cluster.secret_file or cluster.tls
-# (see reference.yaml): nodes that others can reach have to prove to each other that they are nodes.
+# A three-node cluster on one machine, for trying things out. Run `wheelsched serve -c cluster.yaml --node n1`, then n2 and n3.
+# For separate machines, start from three-machines.yaml, which adds the required TLS and authentication.
 cluster:
   name: wheelsched
   replication_factor: 3
@@ -9,4 +8,4 @@ cluster:
     - {id: n2, http: "127.0.0.1:8082", peer: "127.0.0.1:7082"}
     - {id: n3, http: "127.0.0.1:8083", peer: "127.0.0.1:7083"}
 node:
-  data_dir: "./wheelsched-cluster/{id}" # {id}: one file serves every node
+  data_dir: "./wheelsched-cluster/{id}" # {id} is replaced by the node's name

@@ -105,9 +105,9 @@ metadata:
 spec:
   replicas: 3
   serviceName: wheelsched-nodes
-  # At the first start no node is ready before all are there.
+  # On the first start, no node is ready until all of them are running.
   podManagementPolicy: Parallel
-  # Time for a node that is back to catch up before the next one goes.
+  # Gives a restarted node time to catch up before the next one stops.
   minReadySeconds: 10
   selector:
     matchLabels:
@@ -154,7 +154,7 @@ spec:
           ports:
             - {name: api, containerPort: 8080}
             - {name: peer, containerPort: 7080}
-          # The port opens when the log is replayed, and at the first start when all nodes have met.
+          # The port opens once the log has been replayed and, on the first start, once all nodes have connected.
           startupProbe:
             httpGet: {path: /livez, port: api, scheme: HTTP}
             periodSeconds: 2
@@ -166,7 +166,7 @@ spec:
             httpGet: {path: /readyz, port: api, scheme: HTTP}
             periodSeconds: 3
             timeoutSeconds: 3
-          # Kubernetes removes the pod from its Service while it stops the pod, not before. Keep serving until that has spread.
+          # Kubernetes removes the pod from its Service while it stops the pod, not before. Keep serving until that has propagated.
           lifecycle:
             preStop:
               exec: {command: [sleep, "10"]}

@@ -1,12 +1,12 @@
-# One machine that others can reach: `wheelsched serve -c production.yaml`, in a folder that also has the files named here. They are made as
-# docs/deploying.md makes them for three. Every other setting and its default: reference.yaml.
+# A single node that other machines can reach. Run `wheelsched serve -c production.yaml` in a directory that has the certificate and token
+# files below; docs/deploying.md shows how to create them. reference.yaml lists every setting with its default.
 cluster:
   name: production
 node:
   data_dir: data
 http:
   host: 0.0.0.0
-  # Where a proxy or a mesh ends TLS before the node: `behind_proxy: true` instead.
+  # If a proxy or service mesh terminates TLS, set `behind_proxy: true` instead.
   tls: {cert_file: tls.pem, key_file: tls.key}
 auth:
   mode: token

@@ -1,5 +1,5 @@
-# Three machines that others can reach, the same file on each: `wheelsched serve -c three-machines.yaml --node n1` (n2, n3), in a folder that
-# also has the files named here. docs/deploying.md makes them, command by command.
+# A production cluster on three machines. Use the same file on each: `wheelsched serve -c three-machines.yaml --node n1` (or n2, n3).
+# Run it in a directory that has the certificate and token files below; docs/deploying.md shows how to create them.
 cluster:
   name: production
   nodes:

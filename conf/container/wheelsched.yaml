@@ -1,6 +1,6 @@
-# The settings in the image: one node. It starts once the token is mounted and either http.tls or http.behind_proxy is set.
+# The image's default configuration: a single node. To start it, mount the admin token and set http.tls or http.behind_proxy.
 node:
-  data_dir: /var/lib/wheelsched/data # not the volume's root, which may hold lost+found
+  data_dir: /var/lib/wheelsched/data # not the volume's root, which may contain lost+found
 http:
   host: 0.0.0.0
 auth:

@@ -1,7 +1,7 @@
 # Alerting rules for one cluster, scraped as the job "wheelsched". Tested by: promtool test rules alerts_test.yaml
 #
-# Two links are yours to adapt. Put the address of your copy of the documentation before "docs/runbooks.md". The console is linked at
-# a node that is up, by the address that is scraped: replace that if people reach it by https or through a proxy.
+# Adapt the two links. Prefix "docs/runbooks.md" with the URL of your copy of the documentation. console_url uses the scrape
+# address of a live node; replace it if people reach the console over HTTPS or through a proxy.
 groups:
   - name: wheelsched
     rules:
@@ -10,11 +10,11 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: '{{ $labels.instance }} does not answer (up is {{ $value }})'
+          summary: '{{ $labels.instance }} cannot be scraped (up is {{ $value }})'
           console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelscheddown
 
-      # Not for the causes that have an alert of their own.
+      # Excludes the causes that have their own alerts.
       - alert: WheelschedNotReady
         expr: |
           wheelsched_ready == 0
@@ -24,7 +24,7 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: '{{ $labels.instance }} runs and is not ready (ready is {{ $value }})'
+          summary: '{{ $labels.instance }} is running but not ready (ready is {{ $value }})'
           console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelschednotready
 
@@ -33,7 +33,7 @@ groups:
         for: 30s
         labels: {severity: page}
         annotations:
-          summary: 'A node reaches no leader of {{ $value | printf "%.0f" }} groups'
+          summary: 'A node cannot reach a leader for {{ $value | printf "%.0f" }} groups'
           console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelschednoleader
 
@@ -42,7 +42,7 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: 'One precise job in a hundred starts more than {{ $value | humanizeDuration }} late'
+          summary: '1% of precise jobs start more than {{ $value | humanizeDuration }} late'
           console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/'
           runbook_url: docs/runbooks.md#wheelschedlate
 
@@ -51,7 +51,7 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: '{{ $labels.instance }} fires its timers {{ $value | humanizeDuration }} late'
+          summary: '{{ $labels.instance }} is firing timers {{ $value | humanizeDuration }} late'
           console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelscheddispatchlate
 
@@ -63,16 +63,16 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: 'Jobs of {{ $labels.tenant }}/{{ $labels.queue }} have waited for {{ $value | humanizeDuration }}, and no worker asks'
+          summary: 'Jobs in {{ $labels.tenant }}/{{ $labels.queue }} have waited for {{ $value | humanizeDuration }}, and no worker is polling'
           console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/queues'
           runbook_url: docs/runbooks.md#wheelschednoworker
 
-      # Two and a half times scheduler.canary_interval_s.
+      # The threshold is 2.5 times scheduler.canary_interval_s.
       - alert: WheelschedCanary
         expr: time() - max by (group) (wheelsched_canary_success_timestamp_seconds) > 150
         labels: {severity: page}
         annotations:
-          summary: 'No canary of group {{ $labels.group }} has succeeded for {{ $value | humanizeDuration }}'
+          summary: 'No canary job in group {{ $labels.group }} has succeeded for {{ $value | humanizeDuration }}'
           console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelschedcanary
 
@@ -80,7 +80,7 @@ groups:
         expr: wheelsched_store_writable == 0
         labels: {severity: page}
         annotations:
-          summary: 'The disk of {{ $labels.instance }} is nearly full, and it refuses new jobs (writable is {{ $value }})'
+          summary: 'The disk of {{ $labels.instance }} is nearly full, and new jobs are rejected (writable is {{ $value }})'
           console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelscheddiskfull
 
@@ -91,7 +91,7 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: 'The oldest job of {{ $labels.tenant }}/{{ $labels.queue }} has waited for {{ $value | humanizeDuration }}'
+          summary: 'The oldest job in {{ $labels.tenant }}/{{ $labels.queue }} has waited for {{ $value | humanizeDuration }}'
           console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/queues'
           runbook_url: docs/runbooks.md#wheelschedqueuegrows
 
@@ -99,7 +99,7 @@ groups:
         expr: sum by (tenant, queue) (increase(wheelsched_jobs_finished_total{status="DEAD"}[15m])) > 10
         labels: {severity: ticket}
         annotations:
-          summary: '{{ $value | printf "%.0f" }} jobs of {{ $labels.tenant }}/{{ $labels.queue }} died within 15 minutes'
+          summary: '{{ $value | printf "%.0f" }} jobs in {{ $labels.tenant }}/{{ $labels.queue }} died within 15 minutes'
           console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/dead-letters'
           runbook_url: docs/runbooks.md#wheelschedjobsdie
 
@@ -108,7 +108,7 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: '{{ $value | humanizePercentage }} of all attempts end because no heartbeat comes'
+          summary: '{{ $value | humanizePercentage }} of attempts end with an expired lease'
           console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/jobs?status=RETRYING'
           runbook_url: docs/runbooks.md#wheelschedleasesexpire
 
@@ -117,7 +117,7 @@ groups:
         for: 1h
         labels: {severity: ticket}
         annotations:
-          summary: 'At this rate {{ $labels.instance }} has {{ $value | humanize1024 }}B of disk left in a day'
+          summary: 'At this rate {{ $labels.instance }} will have {{ $value | humanize1024 }}B of disk left in a day'
           console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelscheddiskfills
 
@@ -126,7 +126,7 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: 'One fsync in a hundred takes more than {{ $value | humanizeDuration }} on {{ $labels.instance }}'
+          summary: '1% of fsyncs take more than {{ $value | humanizeDuration }} on {{ $labels.instance }}'
           console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelscheddiskslow
 
@@ -152,7 +152,7 @@ groups:
         expr: increase(wheelsched_audit_repairs_total[1h]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: '{{ $labels.instance }} had lost {{ $value | printf "%.0f" }} jobs from memory and found them again; a bug, please report it'
+          summary: '{{ $labels.instance }} reloaded {{ $value | printf "%.0f" }} jobs that were missing from memory; please report this bug'
           console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelschedauditrepairs
 

@@ -1,5 +1,5 @@
 # promtool test rules alerts_test.yaml
-# First, for every alert, series that come close and fire nothing. Then, for each, series that fire it and no other.
+# The first test stays just below every threshold and expects no alerts. Each later test fires exactly one alert.
 rule_files: [alerts.yaml]
 tests:
   - name: nothing
@@ -198,6 +198,6 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, tenant: acme, queue: mail}
             exp_annotations:
-              summary: The oldest job of acme/mail has waited for 11m 40s
+              summary: The oldest job in acme/mail has waited for 11m 40s
               console_url: http://n1:8080/ui/#/queues
               runbook_url: docs/runbooks.md#wheelschedqueuegrows

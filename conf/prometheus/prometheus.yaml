@@ -1,4 +1,4 @@
-# Watches the three nodes of conf/cluster.yaml:  prometheus --config.file conf/prometheus/prometheus.yaml
+# Scrapes the three nodes of conf/cluster.yaml:  prometheus --config.file conf/prometheus/prometheus.yaml
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

@@ -452,7 +452,7 @@ async def test_it_tells_of_a_leader_that_dies_and_is_replaced(page: Page, cluste
     await ask_now(page)
     await user.sees("changed, seen at", "all led · 5 replicas down", "live")
     await user.follow("Overview")
-    await user.sees(f"node down node {name} does not answer")
+    await user.sees(f"node down node {name} is not responding")
     await cluster.nodes["n1"].cluster.replace(name, "", "")
     await user.follow("Open cluster →")
     old = page.get_by_role("table", name="Nodes").get_by_role("row").filter(has_text=f"{name}/1")

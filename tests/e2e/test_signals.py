@@ -123,7 +123,7 @@ def test_sighup_takes_up_what_a_running_node_can(make_node: MakeNode, tmp_path: 
         write(10, "loud", 3)
         node.signal(signal.SIGHUP)
         wait_until(lambda: "settings_not_reloaded" in node.log())
-        assert "logging.level 'loud' is not one of" in node.log()
+        assert "logging.level 'loud' must be info or" in node.log()
         assert http.call("POST", "/v1/jobs", large).status == 201
     assert node.terminate()[0] == 0
 

@@ -104,7 +104,7 @@ def test_a_first_start_says_whom_it_waits_for(make_node: MakeNode, manager: Mana
     file = tmp_path / "cluster.yaml"
     file.write_text(str({"cluster": {"nodes": nodes, "replication_factor": 1}, "node": {"data_dir": str(tmp_path / "n1")}}))
     make_node(command=("serve", "-c", str(file)), environment=manager.environment).spawn()
-    assert manager.hear() == ["STATUS=waits for n2"]
+    assert manager.hear() == ["STATUS=waiting for n2"]
 
 
 async def test_a_dispatcher_that_stands_still_starves_the_watchdog(manager: Manager, monkeypatch: pytest.MonkeyPatch) -> None:

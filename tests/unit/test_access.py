@@ -157,7 +157,7 @@ async def test_what_the_command_line_says_wins_over_the_application(
         ({"token": OLD, "token_file": "x"}, "token and token_file are both given"),
         ({"token": OLD + "\n"}, "is there a line end in it"),
         ({"token_file": "gone"}, "token_file gone cannot be read: No such file"),
-        ({"token_file": __file__}, "line 1 is no token"),
+        ({"token_file": __file__}, "line 1 is not a token"),
         ({"tenant": "a b"}, "tenant has ' ' at position 1"),
         ({"ca_file": "gone"}, "ca_file gone cannot be used: No such file"),
         ({"ca_file": __file__}, "test_access.py cannot be used"),

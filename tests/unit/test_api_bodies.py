@@ -273,3 +273,23 @@ def test_no_request_model_has_a_default_but_unset() -> None:
     for model in vars(shapes).values():
         if isinstance(model, type) and issubclass(model, shapes.Model):
             assert set(model.__struct_defaults__) <= {UNSET, msgspec.NODEFAULT}, model
+
+
+@pytest.mark.parametrize(
+    ("fields", "detail"),
+    [
+        ({"delay": 5}, "unknown field delay; did you mean delay_s?"),
+        ({"runAt": "x"}, "unknown field runAt; did you mean run_at?"),
+        ({"retry": {"attempts": 3}}, "unknown field retry.attempts; did you mean max_attempts?"),
+        ({"timing": {"class": "flexible", "window": 5}}, "unknown field timing.window; did you mean window_s?"),
+        (
+            {"timing": {"class": "precise", "window_s": 5}},
+            "unknown field timing.window_s; remove it, or see /openapi.json for the allowed fields",
+        ),
+        ({"retry": {"colour": 1}}, "unknown field retry.colour; remove it, or see /openapi.json for the allowed fields"),
+    ],
+)
+def test_an_unknown_field_is_rejected_with_the_nearest_field_allowed_in_its_place(fields: dict, detail: str) -> None:
+    with pytest.raises(InvalidRequest) as caught:
+        bodies.decode(shapes.JobCreate, json.dumps({"queue": "mail", **fields}).encode())
+    assert caught.value.detail == detail

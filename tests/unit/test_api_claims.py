@@ -108,7 +108,7 @@ async def test_heartbeats() -> None:
             answer = await api.call("POST", path, b'{"progress":"%b"}' % (b"x" * (size - 2)))
             assert answer.status == status
         assert (await api.call("POST", path, {"lease_s": 50_000})).json["detail"] == (
-            "lease_s 50000 is above 43200; heartbeat to extend a lease instead"
+            "lease_s 50000 is above 43200; send heartbeats to extend the lease instead"
         )
 
 

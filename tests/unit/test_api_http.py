@@ -228,7 +228,7 @@ async def test_lines_without_an_end_are_not_collected(begun: bytes, status: int)
         wire = await api.wire()
         wire.send(begun + b"X: %b\r\n" % (b"x" * 8_000) * 100)
         answer = await wire.answer()
-        assert answer.status == status and "more than 16384 bytes" in answer.json["detail"]
+        assert answer.status == status and "exceed the limit of 16384 bytes" in answer.json["detail"]
 
 
 async def test_little_is_read_of_what_waits_behind_a_long_poll() -> None:

@@ -120,32 +120,32 @@ async def test_the_answer_to_a_create_is_what_a_read_gives(fields: dict[str, Any
     ("fields", "pointer", "part"),
     [
         ({"queue": "a/b"}, "/queue", '"/" (U+002F)'),
-        ({"queue": 5}, "/queue", "queue 5 is an integer; it has to be a string"),
+        ({"queue": 5}, "/queue", "queue 5 is an integer; expected a string"),
         ({"queue": None}, "/queue", "null"),
-        ({"frobnicate": 1}, "/frobnicate", "frobnicate is not a field"),
-        ({"idempotency_key": "k"}, "/idempotency_key", "header Idempotency-Key"),
-        ({"run_at": NOW, "delay_s": 1}, "/run_at", "both"),
-        ({"run_at": "2027-01-15T08:00:00"}, "/run_at", "no offset"),
+        ({"frobnicate": 1}, "/frobnicate", "unknown field frobnicate"),
+        ({"idempotency_key": "k"}, "/idempotency_key", "Idempotency-Key header"),
+        ({"run_at": NOW, "delay_s": 1}, "/run_at", "cannot be combined"),
+        ({"run_at": "2027-01-15T08:00:00"}, "/run_at", "no UTC offset"),
         ({"run_at": 1793849652}, "/run_at", "string"),
         ({"delay_s": -0.001}, "/delay_s", "delay_s -0.001 is below 0"),
-        ({"delay_s": True}, "/delay_s", "true is true or false; it has to be a number"),
+        ({"delay_s": True}, "/delay_s", "true is true or false; expected a number"),
         ({"delay_s": "5"}, "/delay_s", "a number"),
-        ({"timing": {"class": "flexible"}}, "/timing/window_s", "missing"),
+        ({"timing": {"class": "flexible"}}, "/timing/window_s", "is required"),
         ({"timing": {"class": "flexible", "window_s": 86_401}}, "/timing/window_s", "above 86400"),
         ({"timing": {"class": "loose"}}, "/timing/class", "precise, flexible"),
-        ({"timing": {"class": "precise", "window_s": 5}}, "/timing/window_s", "not a field"),
+        ({"timing": {"class": "precise", "window_s": 5}}, "/timing/window_s", "unknown field"),
         ({"priority": "urgent"}, "/priority", "critical, default, bulk"),
         ({"target": {"type": "grpc", "url": "https://example.org"}}, "/target/type", "task, http"),
-        ({"target": {"type": "task", "url": "x"}}, "/target/url", "not a field"),
+        ({"target": {"type": "task", "url": "x"}}, "/target/url", "unknown field"),
         ({"payload_ref": "blob_1"}, "/payload_ref", "no"),
         ({"retry": {"max_attempts": 0}}, "/retry/max_attempts", "retry.max_attempts 0 is below 1"),
         ({"retry": {"max_attempts": 101}}, "/retry/max_attempts", "above 100"),
         ({"retry": {"max_attempts": 1.5}}, "/retry/max_attempts", "integer"),
         ({"retry": {"max_attempts": True}}, "/retry/max_attempts", "integer"),
-        ({"retry": {"jitter": 1}}, "/retry/jitter", "not a field"),
+        ({"retry": {"jitter": 1}}, "/retry/jitter", "unknown field"),
         ({"timeout_s": 0.05}, "/timeout_s", "below 0.1"),
         ({"timeout_s": 43_200.001}, "/timeout_s", "above 43200"),
-        ({"labels": {str(n): "" for n in range(17)}}, "/labels", "17 members, above 16"),
+        ({"labels": {str(n): "" for n in range(17)}}, "/labels", "17 entries, above 16"),
         ({"labels": {"a": 1}}, "/labels/a", "string"),
         ({"labels": {"": "x"}}, "/labels", "0 characters"),
         ({"labels": {"k" * 64: "x"}}, "/labels", "64 characters"),
@@ -205,7 +205,7 @@ async def test_the_payload_limit_counts_bytes_as_received_and_is_inclusive(lette
         (b'{"queue":"mail","payload":"\xff"}', "UTF-8"),
         (b"[" * 20_000, "deeper than 128"),
         (b'{"queue":"mail","payload":' + b'{"a":' * 5_000 + b"1" + b"}" * 5_000 + b"}", "deeper than 128"),
-        (b"{}", "queue is missing"),
+        (b"{}", "queue is required"),
     ],
 )
 async def test_a_bad_body_is_told_its_fault(body: bytes, part: str) -> None:
@@ -724,4 +724,4 @@ async def test_a_large_batch_with_anything_odd_lets_others_have_their_turn(end: 
             await asyncio.sleep(0)
             longest_s = max(longest_s, time.thread_time() - began_s)
     assert longest_s < 0.2
-    assert isinstance(call.exception(), InvalidRequest) or b"is a string; it has to be an object" in call.result().body
+    assert isinstance(call.exception(), InvalidRequest) or b"is a string; expected an object" in call.result().body

@@ -171,8 +171,8 @@ async def test_who_is_not_let_in_harms_nothing(
             if wire is not None:
                 wire.close()
         for said, told in (
-            (b"GET /livez HTTP/1.1\r\nHost: a\r\n\r\n", b"this port speaks TLS; call it by https://"),
-            (b"\x00\x01\r\n\r\n", b"this is no HTTP request"),
+            (b"GET /livez HTTP/1.1\r\nHost: a\r\n\r\n", b"this port requires TLS; use an https:// URL"),
+            (b"\x00\x01\r\n\r\n", b"malformed HTTP request"),
             (b"\x16\x03\x01\xff\xff" + bytes(2_000), b""),
             (b"", b""),
         ):

@@ -230,7 +230,7 @@ async def test_a_restored_node_does_not_join_a_cluster_that_exists(tmp_path: Pat
     for node in nodes:
         node.answers.table = FakeTable("n4")
     async with network(*nodes, late, names=four):
-        with pytest.raises(StartRefused, match="could only join with an empty data directory"):
+        with pytest.raises(StartRefused, match="can only join with an empty data directory"):
             await late.bootstrap()
     assert late.identity.is_blank
 
@@ -282,7 +282,7 @@ async def test_a_data_directory_is_made_and_a_node_starts_on_it(tmp_path: Path) 
         await asyncio.to_thread(restore, folder, manifest, settings, ["n1"])
     node.stop()
     await running
-    with pytest.raises(StoreError, match=r"is not empty: it holds ballast, db"):
+    with pytest.raises(StoreError, match=r"is not empty: it contains ballast, db"):
         await asyncio.to_thread(restore, folder, manifest, settings, ["n1"])
 
 

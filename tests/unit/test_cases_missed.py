@@ -331,7 +331,7 @@ async def test_zone_data_that_cannot_be_read_changes_nothing(tmp_path: Path) -> 
     async with open_test_node(start_ms=ms("2026-01-05T20:00:00"), read_zones=lambda: ZoneData.of_folder(folder)) as node:
         await node.put_schedule(cron="0 9 * * *", zone="Europe/Berlin")
         (folder / "tzdata.zi").write_text("")
-        with pytest.raises(Unavailable, match="the one in memory stays in use"):
+        with pytest.raises(Unavailable, match="the previous data stays in use"):
             await node.node.zones.reload_everywhere()
         (folder / "tzdata.zi").unlink()
         with pytest.raises(Unavailable, match="cannot be read"):

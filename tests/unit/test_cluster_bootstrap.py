@@ -88,7 +88,7 @@ async def test_an_operator_may_leave_one_out_that_never_ran() -> None:
     async with network(*(MeetingNode(node.name, node.store.crash()) for node in (n1, n2)), n3):
         await n3.bootstrap()
     assert n3.identity.cluster_id == n1.identity.cluster_id
-    with pytest.raises(StartRefused, match="names n9"):
+    with pytest.raises(StartRefused, match="lists n9"):
         await MeetingNode("n1").bootstrap(without=["n9"])
 
 
@@ -137,7 +137,9 @@ async def test_a_node_of_the_cluster_refuses_another_incarnation_of_a_member() -
 async def test_two_lists_make_no_cluster() -> None:
     n1, n2 = MeetingNode("n1", names=("n1", "n2")), MeetingNode("n2", names=("n1", "n2"), replication_factor=1)
     async with network(n1, n2, names=("n1", "n2")):
-        with pytest.raises(StartRefused, match=r"n1 and n2 are to make one cluster of two minds: cluster.replication_factor 3 and 1"):
+        with pytest.raises(
+            StartRefused, match=r"n1 and n2 cannot form a cluster because they differ in: cluster.replication_factor 3 and 1"
+        ):
             await n1.bootstrap()
 
 
@@ -255,7 +257,7 @@ async def test_the_answer_names_what_a_blank_node_would_make() -> None:
     question = msgspec.msgpack.encode(Question("n2", raft_ids(NAMES)["n2"], b"a" * 16))
     answer = msgspec.msgpack.decode(await node.answers.answer("bootstrap", question), type=BootstrapAnswer)
     assert answer == BootstrapAnswer("n1", b"", b"", Founding.of(node.settings))
-    with pytest.raises(InvalidRequest, match="cannot be read"):
+    with pytest.raises(InvalidRequest, match="cannot be decoded"):
         await node.answers.answer("bootstrap", b"\x01")
     with pytest.raises(Unavailable):
         await node.answers.answer("join", question)

@@ -151,7 +151,7 @@ async def test_a_dead_node_is_replaced_under_a_new_raft_id() -> None:
     assert cluster.state_of(row.raft_id) is MemberState.ACTIVE
     for group in cluster.groups.values():
         assert group.configuration.voters == tuple(sorted((raft_id_of("n1"), raft_id_of("n2"), row.raft_id)))
-    with pytest.raises(InvalidRequest, match="no place for n3"):
+    with pytest.raises(InvalidRequest, match="n3 is not a member of the cluster"):
         await bound(cluster, "n3", raft_id_of("n3"))
 
 
@@ -164,7 +164,7 @@ async def test_with_force_a_cluster_may_shrink_below_its_factor() -> None:
     cluster = await a_cluster(3)
     cluster.min_voters = 2
     changes = cluster.node("n1").changes
-    with pytest.raises(InvalidRequest, match=r"2 nodes would be left and cluster\.replication_factor is 3"):
+    with pytest.raises(InvalidRequest, match=r"2 nodes would remain, but cluster\.replication_factor is 3"):
         await changes.remove("n3")
     cluster.kill("n3")
     await changes.remove("n3", force=True)
@@ -204,9 +204,9 @@ async def test_a_node_is_not_given_up_where_a_group_needs_it_for_its_majority() 
     cluster.kill("n3")
     await changes.replace("n3")
     cluster.kill("n2")
-    with pytest.raises(InvalidRequest, match="without n2 group 0 would have no majority: n3/1 was given up as well"):
+    with pytest.raises(InvalidRequest, match="without n2, group 0 would have no majority: n3/1 was also lost"):
         await changes.replace("n2")
-    with pytest.raises(InvalidRequest, match="without n2 group 0 would have no majority"):
+    with pytest.raises(InvalidRequest, match="without n2, group 0 would have no majority"):
         await changes.remove("n2", force=True)
 
 
@@ -259,11 +259,11 @@ async def test_no_leadership_goes_to_one_that_lags() -> None:
 async def test_names_and_addresses_are_given_once() -> None:
     cluster = await a_cluster(3)
     changes = cluster.any_node().changes
-    with pytest.raises(NameTaken, match=r"n2 is a member at n2:70 \(http n2:80\), state active"):
+    with pytest.raises(NameTaken, match=r"n2 is already a member at n2:70 \(http n2:80\), in state active"):
         await changes.add("n2", "elsewhere:80", "elsewhere:70")
-    with pytest.raises(InvalidRequest, match="n2 is at n2:70"):
+    with pytest.raises(InvalidRequest, match="n2 already uses n2:70"):
         await changes.add("n4", "n4:80", "n2:70")
-    with pytest.raises(NotFound, match="the cluster has no node n9; it has n1, n2, n3"):
+    with pytest.raises(NotFound, match="node n9 not found; the cluster's nodes are: n1, n2, n3"):
         await changes.drain("n9")
     assert (await changes.add("n2", "n2:80", "n2:70")).state == MemberState.ACTIVE, "said twice is said once"
 

@@ -73,7 +73,7 @@ def test_nothing_is_changed_before_the_first_rows() -> None:
 @pytest.mark.parametrize("fields", [{"incarnation": b"x" * 16}, {"name": "n9"}, {"incarnation": b""}])
 def test_a_raft_id_means_one_data_directory(meta: EngineGroup, fields: dict[str, Any]) -> None:
     reply = change(meta, a_member(2, **fields))
-    assert reply.refusal == "invalid-request" and "another one needs another id" in reply.detail
+    assert reply.refusal == "invalid-request" and "a new node needs a different id" in reply.detail
     assert member_of(meta, 2) == a_member(2)
 
 

@@ -85,7 +85,7 @@ async def test_a_large_call_is_let_in_whole_and_owed_for() -> None:
         await limit(cluster, creates_per_s=10)
         node = cluster.nodes["n1"]
         await create(node, 100)
-        with pytest.raises(QuotaExceeded, match=r"may create 10 jobs a second \(creates_per_s\)"):
+        with pytest.raises(QuotaExceeded, match=r"is limited to 10 jobs per second \(creates_per_s\)"):
             await create(node)
         await asyncio.sleep(8.9)
         with pytest.raises(QuotaExceeded):
@@ -225,7 +225,7 @@ async def test_results_count_as_stored_until_they_are_purged() -> None:
         (job,) = (await post(two, "queues/mail:claim", {"wait_s": 5}))["jobs"]
         assert await usage(three) == {"running": 1, "creates_per_s": 1, "pending": 1, "stored_bytes": pytest.approx(2_050, abs=50)}
         await succeed(two, job, result="y" * 1_000)
-        with pytest.raises(QuotaExceeded, match=r"has 30\d\d bytes .* may have 3000 \(max_stored_bytes\)"):
+        with pytest.raises(QuotaExceeded, match=r"has 30\d\d bytes .* its limit is 3000 \(max_stored_bytes\)"):
             await create(three)
         await call(three, "POST", "/v1/jobs", JOB)  # another tenant's
         await asyncio.sleep(61 + one.settings.scheduler.purge_interval_s)
@@ -281,7 +281,7 @@ async def test_a_full_minute_refuses_single_items_and_no_other_minute() -> None:
         results = (await post(node, "jobs:batch", {"jobs": [due] * 900 + [JOB]}))["results"]
         assert Counter(result["status"] for result in results[:-1]) == {201: 175, 429: 725} and results[-1]["status"] == 201
         assert results[-2]["problem"]["quota"] == "max_due_per_minute"
-        with pytest.raises(QuotaExceeded, match=rf"160 jobs due in the minute from {first['fire_at'][:17]}00.* window"):
+        with pytest.raises(QuotaExceeded, match=rf"160 jobs due in the minute starting {first['fire_at'][:17]}00.*window_s"):
             await post(node, "jobs", due)
         assert not problem.headers(node.quotas.minute_is_full("acme", "")), "waiting does not help"
         await call(node, "POST", "/v1/jobs", JOB | {"delay_s": 600}, Wheelsched_Tenant="acme", Idempotency_Key="k")

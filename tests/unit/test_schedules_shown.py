@@ -20,7 +20,7 @@ async def test_a_pattern_is_put_into_words() -> None:
         ({"every_s": 900}, "Every 15 minutes"),
         ({"every_s": 3600}, "Every hour"),
         ({"every_s": 1.5}, "Every 1.5 seconds"),
-        ({}, "By hand only"),
+        ({}, "Manual runs only"),
     ]
     async with open_test_node() as node:
         for options, words in cases:

@@ -39,7 +39,7 @@ def test_nothing_given_is_the_defaults() -> None:
     ("line", "fault"),
     [
         ("allow_networks: [10.0.0.0/8, 10.1.0.0]", "2: executor.allow_networks[1] '10.1.0.0' is not an address with its prefix length"),
-        ("allow_networks: [10.0.0.1/8]", "2: executor.allow_networks '10.0.0.1/8' is no network: 10.0.0.1/8 has host bits set"),
+        ("allow_networks: [10.0.0.1/8]", "2: executor.allow_networks '10.0.0.1/8' is not a valid network: 10.0.0.1/8 has host bits set"),
         ("proxy: https://proxy.example.org", "2: executor.proxy 'https://proxy.example.org' is not an http:// address"),
         ("max_concurrency: 5", "2: executor.max_concurrency 5 is below 10"),
     ],
@@ -97,14 +97,14 @@ def test_all_faults_come_together_in_order_of_lines(write) -> None:
     assert [line.split(":")[0] for line in found] == ["2", "3", "5", "6", "7", "environment WHEELSCHED_CLUSTER__GROUP_COUNT"]
     assert "http.port 70000 is above 65,535" in found[0]
     assert "auth.mode is none" in found[1]
-    assert "scheduler.horizon_s -1 is not above 0" in found[2]
-    assert "store.kind 'disk' is not one of rocksdb or memory" in found[4]
-    assert "not a power of two; take 32 or 64" in found[5]
+    assert "scheduler.horizon_s -1 must be above 0" in found[2]
+    assert "store.kind 'disk' must be rocksdb or memory" in found[4]
+    assert "not a power of two; use 32 or 64" in found[5]
 
 
 def test_duplicate_keys_are_refused(write) -> None:
-    assert faults_of(write("http:\n  port: 1\n  port: 2\n")) == ["3: http.port stands here twice, first in line 2; remove one"]
-    assert faults_of(write("node: {id: a}\nnode: {id: b}\n")) == ["2: node stands here twice, first in line 1; remove one"]
+    assert faults_of(write("http:\n  port: 1\n  port: 2\n")) == ["3: http.port is set twice, first on line 2; remove one"]
+    assert faults_of(write("node: {id: a}\nnode: {id: b}\n")) == ["2: node is set twice, first on line 1; remove one"]
 
 
 @pytest.mark.parametrize(
@@ -112,8 +112,8 @@ def test_duplicate_keys_are_refused(write) -> None:
     [
         ("node: {id: !!python/name:os.system x}", "1: the tag"),
         ("http: &a {port: 1}\nlimits: *a", "1: anchors and aliases"),
-        ("http: [1, 2]", "1: http must hold keys and values"),
-        ("- http", "1: the file must hold keys and values"),
+        ("http: [1, 2]", "1: http must contain keys and values"),
+        ("- http", "1: the file must contain keys and values"),
         ("http:\n  port: {a: 1}", "2: http.port takes one value, not a mapping"),
         ("http:\n  port: eighty", "2: http.port 'eighty' is not a whole number"),
         ("http:\n  port: 80.5", "2: http.port '80.5' is not a whole number"),
@@ -122,8 +122,8 @@ def test_duplicate_keys_are_refused(write) -> None:
         ("scheduler:\n  horizon_s: nan", "2: scheduler.horizon_s nan is not a number"),
         ("node:\n  id: a b", "2: node.id 'a b' is not 1 to 128 of"),
         ("node:\n  data_dir: ''", "2: node.data_dir is empty"),
-        ("http: {port: 1", "1: is not YAML"),
-        ("http:\n\tport: 1", "2: is not YAML"),
+        ("http: {port: 1", "1: is not valid YAML"),
+        ("http:\n\tport: 1", "2: is not valid YAML"),
     ],
 )
 def test_what_a_file_must_not_hold(write, text: str, told: str) -> None:
@@ -183,8 +183,8 @@ def test_mistyped_environment_variable_of_a_section_is_refused() -> None:
     ("overrides", "told"),
     [
         ({"clock.start": "2026-11-01T00:00:00Z"}, "set clock.kind to virtual"),
-        ({"clock.kind": "virtual", "clock.start": "2026-11-01T00:00:00"}, "has no offset; add Z"),
-        ({"store.free_bytes_min": 1, "store.free_bytes_stop": 2}, "before it refuses"),
+        ({"clock.kind": "virtual", "clock.start": "2026-11-01T00:00:00"}, "has no UTC offset; add Z"),
+        ({"store.free_bytes_min": 1, "store.free_bytes_stop": 2}, "before it starts rejecting"),
         ({"http.host": "example.org"}, "reachable from other machines"),
     ],
 )
@@ -250,9 +250,9 @@ def test_nodes_can_come_from_one_environment_variable() -> None:
     assert settings.cluster.nodes == (NodeAddress(id="n1", http="127.0.0.1:8081", peer="127.0.0.1:7081"),)
     assert load_settings(None, environment={"WHEELSCHED_CLUSTER__NODES": ""}) == Settings()
     told = faults_of(None, environment={"WHEELSCHED_CLUSTER__NODES": "[{id: n1"})
-    assert told == ["environment WHEELSCHED_CLUSTER__NODES: cluster.nodes is not YAML; write it in one line, like [{id: n1, …}, …]"]
+    assert told == ["environment WHEELSCHED_CLUSTER__NODES: cluster.nodes is not valid YAML; write it on one line, like [{id: n1, …}, …]"]
     told = faults_of(None, environment={"WHEELSCHED_CLUSTER__NODES": "[{id: n1}]"})
-    assert told == ["environment WHEELSCHED_CLUSTER__NODES: cluster.nodes[0] lacks http and peer; it needs id, http, peer"]
+    assert told == ["environment WHEELSCHED_CLUSTER__NODES: cluster.nodes[0] is missing http and peer; it needs id, http, peer"]
 
 
 def test_lists_of_texts_are_read_from_file_and_environment(write) -> None:
@@ -286,7 +286,7 @@ def test_nested_section_is_read(write) -> None:
     assert faults_of(write("cluster:\n  tls:\n    cert: a.pem\n"))[0].startswith(
         "3: cluster.tls.cert is not a setting; did you mean cluster.tls.cert_file?"
     )
-    assert faults_of(write("cluster:\n  tls: on\n"))[0].startswith("2: cluster.tls must hold keys and values")
+    assert faults_of(write("cluster:\n  tls: on\n"))[0].startswith("2: cluster.tls must contain keys and values")
 
 
 N1 = '{id: n1, http: "127.0.0.1:8081", peer: "127.0.0.1:7081"}'
@@ -296,16 +296,22 @@ N1 = '{id: n1, http: "127.0.0.1:8081", peer: "127.0.0.1:7081"}'
     ("nodes", "told"),
     [
         ("n1", "4: cluster.nodes takes a list of {id: …, http: …, peer: …}, not a scalar"),
-        ("[n1]", "4: cluster.nodes[0] must hold keys and values"),
-        ('[{id: n1, http: "127.0.0.1:8081"}]', "4: cluster.nodes[0] lacks peer; it needs id, http, peer"),
+        ("[n1]", "4: cluster.nodes[0] must contain keys and values"),
+        ('[{id: n1, http: "127.0.0.1:8081"}]', "4: cluster.nodes[0] is missing peer; it needs id, http, peer"),
         ('[{id: n1, htp: "127.0.0.1:8081"}]', "4: cluster.nodes[0].htp is not a setting; did you mean http?"),
         ('[{id: n1, http: "127.0.0.1", peer: "127.0.0.1:7081"}]', "4: cluster.nodes[0].http '127.0.0.1' is not host:port"),
         ('[{id: n 1, http: "127.0.0.1:1", peer: "127.0.0.1:7081"}]', "4: cluster.nodes[0].id 'n 1' is not 1 to 128 of"),
-        ('[{id: n1, http: "127.0.0.1:0", peer: "127.0.0.1:7081"}]', "4: cluster.nodes[0].http 127.0.0.1:0 has no port that others"),
-        ('[{id: n1, http: "127.0.0.1:7", peer: "127.0.0.1:70000"}]', "4: cluster.nodes[0].peer 127.0.0.1:70000 has no port that others"),
-        ('[{id: n1, http: "127.0.0.1:7", peer: "127.0.0.1:7"}]', "4: cluster.nodes[0].peer 127.0.0.1:7 is already cluster.nodes[0].http"),
-        (f'[{N1},\n   {{id: n1, http: "127.0.0.1:1", peer: "127.0.0.1:2"}}]', "5: cluster.nodes[1].id n1 stands here twice"),
-        ('[{id: n2, http: "127.0.0.1:1", peer: "127.0.0.1:2"}]', "node.id n1 is not among cluster.nodes (n2); say which one"),
+        ('[{id: n1, http: "127.0.0.1:0", peer: "127.0.0.1:7081"}]', "4: cluster.nodes[0].http 127.0.0.1:0 has an invalid port"),
+        ('[{id: n1, http: "127.0.0.1:7", peer: "127.0.0.1:70000"}]', "4: cluster.nodes[0].peer 127.0.0.1:70000 has an invalid port"),
+        (
+            '[{id: n1, http: "127.0.0.1:7", peer: "127.0.0.1:7"}]',
+            "4: cluster.nodes[0].peer 127.0.0.1:7 is already used by cluster.nodes[0].http",
+        ),
+        (
+            f'[{N1},\n   {{id: n1, http: "127.0.0.1:1", peer: "127.0.0.1:2"}}]',
+            "5: cluster.nodes[1].id n1 is already used by cluster.nodes[0]",
+        ),
+        ('[{id: n2, http: "127.0.0.1:1", peer: "127.0.0.1:2"}]', "node.id n1 is not in cluster.nodes (n2); select one of them"),
     ],
 )
 def test_faults_in_nodes_are_told_with_line_and_way_out(write, nodes: str, told: str) -> None:
@@ -315,7 +321,11 @@ def test_faults_in_nodes_are_told_with_line_and_way_out(write, nodes: str, told:
 
 @pytest.mark.parametrize(
     ("factor", "told"),
-    [("4", "is above the 3 of cluster.nodes; set it to 3"), ("2", "survives no more failures than 1; take 1 or 3"), ("8", "is above 7")],
+    [
+        ("4", "is more than the number of cluster.nodes (3); set it to 3"),
+        ("2", "survives no more failures than 1; use 1 or 3"),
+        ("8", "is above 7"),
+    ],
 )
 def test_replication_factor_fits_the_nodes(write, factor: str, told: str) -> None:
     assert told in faults_of(write(THREE), overrides={"cluster.replication_factor": factor})[0]
@@ -355,15 +365,15 @@ def test_what_would_be_open_by_mistake_is_refused_with_its_remedy(token_file: Pa
     (told,) = faults_of(None, overrides={"http.host": "10.0.0.1"})
     assert "http.host 10.0.0.1 is reachable from other machines and auth.mode is none; set auth.mode to token" in told
     found = faults_of(None, overrides=token_mode(token_file, http__host="10.0.0.1"))
-    assert any("tokens would travel in clear; set http.tls, or http.behind_proxy" in told for told in found)
+    assert any("tokens would be sent unencrypted; set http.tls, or set http.behind_proxy" in told for told in found)
 
 
 @pytest.mark.parametrize(
     ("content", "told"),
     [
         (None, "cannot be read: No such file or directory"),
-        ("", "it holds no token; `wheelsched tokens new` makes one"),
-        ("wst_short", "line 1 is no token, which is 32 to 256 visible ASCII characters"),
+        ("", "it contains no token; generate a token with `wheelsched tokens new`"),
+        ("wst_short", "line 1 is not a token; each line must be 32 to 256 visible ASCII characters"),
     ],
 )
 def test_an_admin_token_file_that_lets_nobody_or_anybody_in_is_refused(tmp_path: Path, content: str | None, told: str) -> None:
@@ -376,15 +386,15 @@ def test_an_admin_token_file_that_lets_nobody_or_anybody_in_is_refused(tmp_path:
 
 
 def test_token_mode_needs_a_file() -> None:
-    assert any("auth.mode token needs auth.admin_token_file" in fault for fault in faults_of(None, overrides={"auth.mode": "token"}))
+    assert any("auth.mode token requires auth.admin_token_file" in fault for fault in faults_of(None, overrides={"auth.mode": "token"}))
 
 
 def test_a_certificate_that_cannot_be_used_is_refused() -> None:
-    assert "http.tls.cert_file is of no use without http.tls.key_file" in faults_of(None, overrides={"http.tls.cert_file": "a.pem"})[0]
-    assert "http.tls.key_file is of no use without http.tls.cert_file" in faults_of(None, overrides={"http.tls.key_file": "a.pem"})[0]
+    assert "http.tls.cert_file requires http.tls.key_file" in faults_of(None, overrides={"http.tls.cert_file": "a.pem"})[0]
+    assert "http.tls.key_file requires http.tls.cert_file" in faults_of(None, overrides={"http.tls.key_file": "a.pem"})[0]
     told = faults_of(None, overrides={"http.tls.cert_file": "a.pem", "http.tls.key_file": "a.key"})
     assert told == ["command line: http.tls.cert_file a.pem with http.tls.key_file a.key cannot be used: No such file or directory"]
-    assert "there is no TLS; set http.tls.cert_file" in faults_of(None, overrides={"http.tls.client_ca_file": "a.pem"})[0]
+    assert "requires TLS; set http.tls.cert_file" in faults_of(None, overrides={"http.tls.client_ca_file": "a.pem"})[0]
 
 
 def test_a_check_looks_at_every_node_that_the_file_names(write) -> None:
@@ -396,14 +406,14 @@ def test_a_check_looks_at_every_node_that_the_file_names(write) -> None:
     peer, client = map(str, caught.value.faults)
     assert "x.yaml:6: cluster.nodes[2].peer 10.0.0.3:7083 is reachable" in peer and "http.host 10.0.0.3 is reachable" in client
     assert check_settings(write(text.replace("10.0.0.3", "127.0.0.1")), environment={}).node.id == "m1"
-    with pytest.raises(SettingsError, match=r"node\.id n1 is not among cluster\.nodes"):
+    with pytest.raises(SettingsError, match=r"node\.id n1 is not in cluster\.nodes"):
         check_settings(write("node: {id: n1}\n" + text.replace("10.0.0.3", "127.0.0.1")), environment={})
 
 
 @pytest.mark.parametrize(("text", "value"), [("true", True), ("Yes", True), ("false", False), ("off", False)])
 def test_what_is_true_or_false(write, text: str, value: bool) -> None:
     assert load_settings(write(f"http: {{open_metrics: {text}}}\n"), environment={}).http.open_metrics is value
-    assert "http.open_metrics '1' is neither true nor false" in faults_of(None, overrides={"http.open_metrics": "1"})[0]
+    assert "http.open_metrics '1' must be true or false" in faults_of(None, overrides={"http.open_metrics": "1"})[0]
 
 
 def test_raft_ids_are_stable_and_collisions_are_refused() -> None:

@@ -147,7 +147,7 @@ async def test_keys_and_cursors_are_the_tenants_own(tmp_path: Path) -> None:
         page = await callers.ok("GET", "/v1/jobs?limit=1", token=tokens["acme"])
         assert (await callers.call("GET", f"/v1/jobs?limit=1&cursor={page['next_cursor']}", token=tokens["acme"])).status == 200
         theirs = await callers.call("GET", f"/v1/jobs?limit=1&cursor={page['next_cursor']}", token=tokens["bolt"])
-        assert theirs.status == 400 and "was not given by this listing" in theirs.text
+        assert theirs.status == 400 and "belongs to a different list or filter" in theirs.text
         for tenant, token in tokens.items():
             listed = (await callers.ok("GET", "/v1/jobs?queue=mail", token=token))["jobs"]
             assert {job["payload"][:4] for job in listed} == {tenant}

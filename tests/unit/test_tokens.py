@@ -199,13 +199,13 @@ async def test_a_tenants_token_is_told_at_once_that_a_call_is_not_for_tenants(tm
     """And not first that it lacks a scope, which would not help."""
     async with open_callers(tmp_path) as callers:
         called = await callers.call("GET", "/v1/cluster", token=await callers.token("produce"))
-        assert called.status == 403 and "use a cluster token" in called.json["detail"]
+        assert called.status == 403 and "needs a cluster token" in called.json["detail"]
 
 
 async def test_who_names_no_scope_is_told_which_there_are(tmp_path: Path) -> None:
     async with open_callers(tmp_path) as callers:
         called = await callers.call("POST", "/v1/tokens", {"name": "t", "scopes": ["all"]})
-        assert ": produce, work, read, operate, admin" in called.json["detail"]
+        assert "expected one of produce, work, read, operate, admin" in called.json["detail"]
 
 
 async def test_a_tenants_admin_makes_and_takes_tokens_of_its_tenant_alone(tmp_path: Path) -> None:

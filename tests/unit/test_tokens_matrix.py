@@ -28,7 +28,7 @@ NAMES = {
 }
 # Told by the node itself: no call is behind the token's checks with these.
 REFUSED = (401, 403)
-NO_TOKEN = "this call needs a token that is valid now; send it as `Authorization: Bearer TOKEN`"
+NO_TOKEN = "the token is missing or invalid; send a valid one as `Authorization: Bearer TOKEN`"
 
 
 def path_of(route: Route) -> str:

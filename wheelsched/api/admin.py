@@ -28,7 +28,7 @@ async def readyz(node: Node, request: Request) -> Response:
     is_ready = found.ready
     if request.front.draining:
         is_ready = False
-        reasons.append("draining: the node is shutting down")
+        reasons.append("the node is shutting down")
     return Response(200 if is_ready else 503, encode(shapes.Ready(ready=is_ready, reasons=reasons)))
 
 
@@ -58,13 +58,13 @@ async def advance(node: Node, request: Request) -> Response:
 def demand_virtual(node: Node) -> None:
     """Of both calls on the clock, before anything else is looked at."""
     if not node.clock_is_virtual:
-        raise NotFound("this node has a real clock; start it with `wheelsched dev --clock virtual` to travel in time")
+        raise NotFound("this node uses the real clock; start it with `wheelsched dev --clock virtual` to control time")
 
 
 def _advance_to_ms(node: Node, model: shapes.ClockAdvance) -> int:
     now_ms = node.clock.wall_ms()
     if isinstance(model.by_s, UnsetType) == isinstance(model.to, UnsetType):
-        raise invalid("/by_s", "give either by_s or to")
+        raise invalid("/by_s", "send exactly one of by_s and to")
     faults: list[Fault] = []
     to_ms = now_ms
     if not isinstance(model.to, UnsetType):
@@ -74,12 +74,12 @@ def _advance_to_ms(node: Node, model: shapes.ClockAdvance) -> int:
             faults.append({"pointer": "/to", "detail": f"to {bodies.shown(model.to)} {error}"})
         else:
             if to_ms < now_ms:
-                detail = f"to {model.to} lies before the clock's now, {instants.format_instant(now_ms)}; it only goes forward"
+                detail = f"to {model.to} is before the current time, {instants.format_instant(now_ms)}; the clock can only move forward"
                 faults.append({"pointer": "/to", "detail": detail})
     elif not isinstance(model.by_s, UnsetType):
         to_ms = now_ms + instants.to_ms(min(model.by_s, instants.INSTANT_MS_MAX))
         if to_ms > instants.INSTANT_MS_MAX:
-            faults.append({"pointer": "/by_s", "detail": f"by_s {model.by_s!r} leads past the year 9999"})
+            faults.append({"pointer": "/by_s", "detail": f"by_s {model.by_s!r} would move the clock past the year 9999"})
     if faults:
         raise refuse(faults)
     return to_ms

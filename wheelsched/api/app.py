@@ -199,7 +199,7 @@ class Api:
                 self._accepts.clear()
             allows = self._accepts[accept] = _allows_json(accept)
         if not allows:
-            raise NotAcceptable(f"Accept {shown(accept)} excludes application/json, which is what there is")
+            raise NotAcceptable(f"Accept {shown(accept)} excludes application/json, the only supported type; omit the header")
 
 
 def is_urgent(method: str, target: str) -> bool:
@@ -211,7 +211,7 @@ def is_urgent(method: str, target: str) -> bool:
 
 
 def _internal(request_id: str) -> WheelschedError:
-    return WheelschedError(f"an error of the server, recorded in its log under request_id {request_id}; please report it")
+    return WheelschedError(f"internal server error; please report it with the node's log entry for request_id {request_id}")
 
 
 async def _check_preconditions(route: Route, request: Request, headers: MultiMapping[str]) -> None:
@@ -245,13 +245,13 @@ def _route(method: str, path: str) -> tuple[int, Route, str]:
         path = re.sub(r"%3[Aa](?=[a-z]+\Z)", ":", path)
     methods, name = find(path)
     if methods is None:
-        raise NotFound(f"no such path: {shown(path)}; /openapi.json lists them")
+        raise NotFound(f"unknown path {shown(path)}; /openapi.json lists all endpoints")
     found = methods.get(method)
     if found is None and method == "HEAD":
         found = methods.get("GET")
     if found is None:
         allowed = sorted({*methods, *(("HEAD",) if "GET" in methods else ())})
-        raise MethodNotAllowed(f"{method} is not a method of {path}; it has {', '.join(allowed)}", allowed=allowed)
+        raise MethodNotAllowed(f"{path} does not support {method}; use {', '.join(allowed)}", allowed=allowed)
     return (*found, name)
 
 
@@ -259,7 +259,7 @@ def _decoded(name: str) -> str:
     try:
         return unquote(name, errors="strict")
     except UnicodeDecodeError:
-        raise InvalidRequest(f"{shown(name)} in the path is not UTF-8 in percent-encoding") from None
+        raise InvalidRequest(f"{shown(name)} in the path is not valid percent-encoded UTF-8") from None
 
 
 def _query(text: str, route: Route) -> dict[str, list[str]]:
@@ -273,11 +273,11 @@ def _query(text: str, route: Route) -> dict[str, list[str]]:
         try:
             name, value = unquote_plus(name, errors="strict"), unquote_plus(value, errors="strict")
         except UnicodeDecodeError:
-            raise InvalidRequest(f"the query holds {shown(pair)}, which is not UTF-8 in percent-encoding") from None
+            raise InvalidRequest(f"{shown(pair)} in the query is not valid percent-encoded UTF-8") from None
         param = allowed.get(name)
         if param is None:
-            known = f"it has {', '.join(allowed)}" if allowed else "it has none"
-            raise invalid(f"?{name}", f"{shown(name)} is not a query parameter of this call; {known}")
+            known = f"expected one of {', '.join(allowed)}" if allowed else "this endpoint takes no query parameters"
+            raise invalid(f"?{name}", f"unknown query parameter {shown(name)}; {known}")
         if name in query and not param.repeats:
             raise invalid(f"?{name}", f"{name} is given more than once; give it once")
         query.setdefault(name, []).append(value)
@@ -298,7 +298,7 @@ def _check_media_type(headers: MultiMapping[str]) -> None:
 def _check_content_encoding(headers: MultiMapping[str]) -> None:
     encoding = next((given for given in headers.getall("Content-Encoding", ()) if given.lower() != "identity"), None)
     if encoding is not None:
-        raise UnsupportedMediaType(f"Content-Encoding {shown(encoding)} is not supported; send the body as it is")
+        raise UnsupportedMediaType(f"Content-Encoding {shown(encoding)} is not supported; send the body uncompressed")
 
 
 def _allows_json(accept: str) -> bool:

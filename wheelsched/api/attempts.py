@@ -48,7 +48,7 @@ _BATCH_OPAQUE: Final = frozenset({"heartbeats", "completions"})
 def _token(text: str) -> Token:
     token = ids.parse_token(text)
     if token is None:
-        raise StaleLease(f"{bodies.shown(text)} is no lease token of this cluster; claim again")
+        raise StaleLease(f"{bodies.shown(text)} is not a valid lease token; use the lease_token from the claim response")
     return token
 
 
@@ -211,7 +211,7 @@ def _cut_error(raw: bytes) -> bytes:
     first = raw[:1]
     if first not in (b'"', b"{"):
         start = raw[:_SHOWN_BYTES_MAX].decode("utf-8", "ignore") + "…" * (len(raw) > _SHOWN_BYTES_MAX)
-        raise invalid("/error", f"error {start} is neither text nor an object; send one of them")
+        raise invalid("/error", f"error {start} must be a string or an object")
     most = limits.ERROR_BYTES_MAX
     if len(raw) <= most:
         return raw

@@ -22,7 +22,7 @@ async def upload(node: Node, request: Request) -> Response:
     assert request.pieces is not None
     (by_content,) = request.query.get("by_content", ("false",))
     if by_content not in ("true", "false"):
-        raise invalid("?by_content", f"by_content {shown(by_content)} is neither true nor false")
+        raise invalid("?by_content", f"by_content {shown(by_content)} must be true or false")
     ref, size = await node.blobs.put(request.tenant, request.pieces, by_content=by_content == "true")
     return Response(201, encode(shapes.BlobInfo(payload_ref=ref, size=size)), headers=(b"Location: /v1/blobs/%b\r\n" % ref.encode(),))
 
@@ -35,7 +35,7 @@ async def with_blob(node: Node, tenant: str, ref: str, headers: tuple[bytes, ...
     """An answer whose body is a blob."""
     found = await node.blobs.open(tenant, ref)
     if found is None:
-        raise NotFound(f"no blob {shown(ref)[1:-1]}")
+        raise NotFound(f"blob {shown(ref)[1:-1]} not found")
     return Response(200, b"", OCTETS, headers, download=found)
 
 

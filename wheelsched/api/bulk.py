@@ -71,7 +71,7 @@ async def discard_many(node: Node, request: Request) -> Response:
 
 async def _do(node: Node, request: Request, verb: _Verb, model: BulkRequest, spread_ms: int = 0) -> Response:
     if (model.job_ids is UNSET) == (model.filter is UNSET):
-        raise invalid("/filter", "give either job_ids or filter")
+        raise invalid("/filter", "send exactly one of job_ids and filter")
     job_ids, result = await (_named if model.filter is UNSET else _filtered)(node, request, verb, model)
     if job_ids and model.dry_run is not True:
         await node.audit.note(request.author, request.tenant, f"{len(job_ids)} jobs")
@@ -163,19 +163,19 @@ def _position(seal: cursors.Seal, model: BulkRequest, kind: type[T]) -> T | None
 
 
 def _foreign() -> InvalidRequest:
-    return invalid("/cursor", "the cursor was not given by this call with these jobs or this filter; start again without one")
+    return invalid("/cursor", "the cursor is invalid or belongs to a different action or selection of jobs; start again without a cursor")
 
 
 def _filter(request: Request, verb: _Verb, model: BulkFilter) -> JobFilter:
     if replace(model, labels=model.labels or UNSET) == BulkFilter():
-        raise invalid("/filter", "filter is empty, and would take every job; give queue, status, labels, schedule, from, to or error_group")
+        raise invalid("/filter", "filter is empty and would match every job; set queue, status, labels, schedule, from, to or error_group")
     for member, name in (("queue", model.queue), ("schedule", model.schedule)):
         if isinstance(name, str):
             shapes.check_name(name, f"/filter/{member}", member)
     if isinstance(model.queue, str):
         request.check_queue(model.queue)
     elif request.caller.queues is not None:
-        raise Forbidden(f"the token is good for some queues alone ({', '.join(request.caller.queues)}); name one with filter.queue")
+        raise Forbidden(f"the token is restricted to some queues ({', '.join(request.caller.queues)}); select one with filter.queue")
     return JobFilter(
         request.tenant,
         given(model.queue, ""),

@@ -31,7 +31,7 @@ async def list_targets(node: Node, request: Request) -> Response:
     limit = cursors.limit_of(request.query)
     state = request.query.get("state", [""])[0]
     if "state" in request.query and state not in STATE_NAMES.values():
-        raise invalid("?state", f"state {bodies.shown(state)} is none; it is one of {', '.join(STATE_NAMES.values())}")
+        raise invalid("?state", f"unknown state {bodies.shown(state)}; expected one of {', '.join(STATE_NAMES.values())}")
     seal = cursors.Seal(node.settings.cluster.name, f"targets {state}", request.tenant)
     position = cursors.position_of(request.query, seal)
     after = position.decode() if position else ""
@@ -61,14 +61,14 @@ async def reset(node: Node, request: Request) -> Response:
         raise invalid("/target", f"target {bodies.shown(model.target)} {error}") from None
     view = await node.targets.reset(request.tenant, target)
     if view is None:
-        raise NotFound(f"no target {target}: nobody called it lately, and no job waits for it")
+        raise NotFound(f"target {target} not found; it has no recent callbacks and no waiting jobs")
     await node.audit.note(request.author, request.tenant, target)
     return ok(_target(view))
 
 
 async def signing_secrets(node: Node, request: Request) -> Response:
     if "host" not in request.query:
-        raise invalid("?host", "host is missing: each host has a secret of its own; ?host=api.example.com")
+        raise invalid("?host", "host is required, because each host has its own secret; for example ?host=api.example.com")
     text = request.query["host"][0]
     try:
         host = host_of(text)

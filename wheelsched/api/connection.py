@@ -262,7 +262,7 @@ class Connection(BaseProtocol):
         elif not (has_moved or self._reading_paused):  # a parser that is paused keeps a body back, too
             self._unfinished_bytes += size
             if self._unfinished_bytes > _UNFINISHED_BYTES_MAX:
-                self._on_unreadable(PayloadTooLarge(f"the headers have more than {limits.HEADER_BYTES_MAX} bytes"))
+                self._on_unreadable(PayloadTooLarge(f"the headers exceed the limit of {limits.HEADER_BYTES_MAX} bytes"))
 
     def _take_plain(self, data: bytes) -> bool:
         """A request begins here: take it if that is all of a plain one."""
@@ -279,7 +279,7 @@ class Connection(BaseProtocol):
     def eof_received(self) -> bool | None:
         """True keeps the writing half open."""
         self._ended = True
-        self._fail_bodies("the connection ended before the body did")
+        self._fail_bodies("the connection closed before the whole body arrived")
         if self._gone is not None and not self._gone.done():
             self._gone.set_result(None)
         if self._is_tls:
@@ -493,7 +493,7 @@ class Connection(BaseProtocol):
         """Raise `Unavailable` unless the body may grow to this size. Small ones pass: a heartbeat does not wait for somebody's import."""
         held, more = self._server.body_bytes, size - self._room
         if size > _READ_BUFFER_BYTES and held[self._tenant] + more > BODIES_BYTES_MAX - held.total() - more:
-            raise Unavailable("too many large requests are on their way already; nothing was accepted, try again soon", retry_after_s=1)
+            raise Unavailable("too many large requests are in progress; nothing was accepted, so retry shortly", retry_after_s=1)
 
     def _take_room(self, size: int) -> None:
         if size > _READ_BUFFER_BYTES:
@@ -648,9 +648,9 @@ def _bytes_to_come(message: RawRequestMessage, data: bytes) -> int:
 
 def _unreadable(error: HttpProcessingError) -> WheelschedError:
     if isinstance(error, LineTooLong):
-        return PayloadTooLarge(f"a line of the headers is above {limits.HEADER_BYTES_MAX} bytes")
+        return PayloadTooLarge(f"a header line exceeds the limit of {limits.HEADER_BYTES_MAX} bytes")
     what = error.message.strip().splitlines()[0].rstrip(":") if error.message.strip() else "malformed"
-    return InvalidRequest(f"this is no HTTP request: {what}")
+    return InvalidRequest(f"malformed HTTP request: {what}")
 
 
 def _fault_of_headers(message: RawRequestMessage) -> WheelschedError | None:
@@ -661,11 +661,15 @@ def _fault_of_headers(message: RawRequestMessage) -> WheelschedError | None:
         return UnsupportedMediaType(f"Transfer-Encoding {shown(codings)} is not supported; only chunked is")
     # Each line as received: a name, a colon and a space, a value, CRLF.
     size = sum(map(len, chain.from_iterable(message.raw_headers))) + 4 * len(message.raw_headers)
-    return PayloadTooLarge(f"the headers have {size} bytes, above {limits.HEADER_BYTES_MAX}") if size > limits.HEADER_BYTES_MAX else None
+    return (
+        PayloadTooLarge(f"the headers have {size} bytes, but the limit is {limits.HEADER_BYTES_MAX}")
+        if size > limits.HEADER_BYTES_MAX
+        else None
+    )
 
 
 def _body_too_large(size: str, bytes_max: int) -> PayloadTooLarge:
-    return PayloadTooLarge(f"the body has {size} bytes, above {bytes_max}; send less at once")
+    return PayloadTooLarge(f"the body has {size} bytes, but the limit is {bytes_max}; split it into smaller requests")
 
 
 def http_date(now_s: int) -> bytes:

@@ -55,7 +55,7 @@ async def log_out(node: Node, request: Request) -> Response:
 
 def _require_console(node: Node) -> None:
     if not node.settings.http.console:
-        raise NotFound("this node has no console: http.console is false")
+        raise NotFound("the console is disabled on this node (http.console is false)")
 
 
 def _set_cookie(node: Node, token: str, age_s: int) -> tuple[bytes, ...]:

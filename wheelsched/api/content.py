@@ -77,11 +77,12 @@ def time_of(node: Node, run_at: str | UnsetType, delay_s: float | UnsetType, fau
             return -1, 0
         if delay_s > limits.DELAY_S_MAX:
             raise _too_far(
-                "/delay_s", f"delay_s {delay_s!r} is above {limits.DELAY_S_MAX} (366 days); use a schedule, or create the job later"
+                "/delay_s",
+                f"delay_s {delay_s!r} is above the maximum of {limits.DELAY_S_MAX} (366 days); use a schedule, or create the job later",
             )
         return -1, instants.to_ms(delay_s)
     if not isinstance(delay_s, UnsetType):
-        detail = "run_at and delay_s are both given; send one of them"
+        detail = "run_at and delay_s cannot be combined; send only one of them"
         faults += ({"pointer": "/run_at", "detail": detail}, {"pointer": "/delay_s", "detail": detail})
         return -1, 0
     try:
@@ -102,7 +103,7 @@ def payload_of(node: Node, model: shapes.JobContent | shapes.JobPatch | shapes.R
     """Empty where the body has a `payload_ref` instead, None where it has neither."""
     if not isinstance(model.payload_ref, UnsetType):
         if not isinstance(model.payload, UnsetType):
-            raise invalid("/payload_ref", "payload and payload_ref are both given; send one of them")
+            raise invalid("/payload_ref", "payload and payload_ref cannot be combined; send only one of them")
         if REF.fullmatch(model.payload_ref) is None:
             raise invalid("/payload_ref", cannot_be_named(bodies.shown(model.payload_ref)[1:-1]))
         return b""
@@ -117,7 +118,7 @@ def payload_of(node: Node, model: shapes.JobContent | shapes.JobPatch | shapes.R
 
 def too_large(field: str, size: int, most: int) -> PayloadTooLarge:
     way_out = "upload it with POST /v1/blobs and send payload_ref" if field == "payload" else "store it elsewhere and send a reference"
-    detail = f"{field} has {size} bytes, above {most}; {way_out}"
+    detail = f"{field} has {size} bytes, but the limit is {most}; {way_out}"
     return PayloadTooLarge(detail, errors=({"pointer": "/" + field, "detail": detail},))
 
 

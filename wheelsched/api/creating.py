@@ -77,7 +77,7 @@ async def _lone_draft(node: Node, request: Request) -> Draft:
 
 async def create_batch(node: Node, request: Request) -> Response:
     if "Idempotency-Key" in request.headers:
-        raise InvalidRequest("the header Idempotency-Key does not apply to a batch; give each job its own idempotency_key")
+        raise InvalidRequest("the Idempotency-Key header does not apply to a batch; give each job its own idempotency_key")
     bodies.check_utf8(request.body)
     drafts = await _scanned(node, request) or await _decoded(node, request)
     good = [draft.command for draft in drafts if type(draft) is Draft]
@@ -210,7 +210,7 @@ async def _check_blobs(node: Node, request: Request, items: list[Draft | Wheelsc
 def _item_draft(node: Node, request: Request, body: bytes, spread_ms: int, order: int) -> Draft | WheelschedError:
     if len(body) > limits.REQUEST_BYTES_MAX:
         # As where it is sent alone: nothing of it is looked at.
-        return PayloadTooLarge(f"the job has {len(body)} bytes, above {limits.REQUEST_BYTES_MAX}; store its payload elsewhere")
+        return PayloadTooLarge(f"the job has {len(body)} bytes, but the limit is {limits.REQUEST_BYTES_MAX}; store its payload elsewhere")
     # Too deep is a fault of the request, as it is with a body that the parser gave up on; all else is the item's own.
     bodies.check_depth(body, around=2)
     try:
@@ -302,7 +302,7 @@ async def made_before(request: Request, job_id: bytes) -> Response:
         response: Response = await request.front.ask(request, "GET", f"/v1/jobs/{name}")
     except NotFound:
         # It was purged or discarded between the reply and the read; its key is free or refused from now on.
-        raise IdempotencyKeyReused(f"{name}, made with this Idempotency-Key, is gone; use another key") from None
+        raise IdempotencyKeyReused(f"{name} was created with this Idempotency-Key and has since been deleted; use a new key") from None
     response.headers = (_location(name), *response.headers, b"Idempotent-Replayed: true\r\n")
     return response
 

@@ -57,7 +57,7 @@ class Seal:
 
 
 def _foreign(cursor: str) -> InvalidRequest:
-    return invalid("?cursor", f"cursor {shown(cursor)} was not given by this listing with this filter; start again without one")
+    return invalid("?cursor", f"cursor {shown(cursor)} is invalid or belongs to a different list or filter; start again without a cursor")
 
 
 def position_of(query: Query, seal: Seal) -> bytes | None:
@@ -73,5 +73,5 @@ def count_of(query: Query, name: str, most: int, *, advice: str) -> int | None:
         return None
     text = query[name][0]
     if not (text.isascii() and text.isdigit() and len(text) <= 9 and 1 <= int(text) <= most):
-        raise invalid(f"?{name}", f"{name} {shown(text)} is out of its bounds: a whole number of 1 to {most}; {advice}")
+        raise invalid(f"?{name}", f"{name} {shown(text)} must be an integer from 1 to {most}; {advice}")
     return int(text)

@@ -72,13 +72,13 @@ async def _start(node: Node, query: cursors.Query, seal: cursors.Seal) -> list[P
             return await node.feed.heads()
         return [(max(jobs.bound_of(query, "from", 0), 0), UNBEGUN)] * group_count
     if "from" in query:
-        raise invalid("?from", "from and cursor both say where to begin; leave from out to go on, or cursor to begin anew")
+        raise invalid("?from", "from and cursor cannot be combined; send cursor to continue, or from to start over")
     try:
         identity, positions = _decode_cursor(seal.open(query["cursor"][0]))
     except msgspec.DecodeError:
-        raise invalid("?cursor", "this is no cursor of the feed; send next_cursor as it was answered") from None
+        raise invalid("?cursor", "invalid event cursor; send next_cursor from the previous response unchanged") from None
     if identity != await node.feed.identity() or len(positions) != group_count:
-        raise CursorExpired(f"the cursor is of another cluster, or from before a restore; {BEGIN_AGAIN}")
+        raise CursorExpired(f"the cursor comes from another cluster or from before a restore; {BEGIN_AGAIN}")
     return positions
 
 
@@ -86,9 +86,13 @@ def _filter(query: cursors.Query) -> EventFilter:
     types, queues = (tuple(dict.fromkeys(query.get(name, ()))) for name in ("type", "queue"))
     for kind in types:
         if kind not in get_args(EventTypeName):
-            raise invalid("?type", f"type {shown(kind)} is none; it is one of {', '.join(get_args(EventTypeName))}")
+            raise invalid("?type", f"unknown type {shown(kind)}; expected one of {', '.join(get_args(EventTypeName))}")
     if len(queues) > limits.FILTER_NAMES_MAX:
-        raise invalid("?queue", f"{len(queues)} queues are more than {limits.FILTER_NAMES_MAX}; read all, and choose by data.queue")
+        raise invalid(
+            "?queue",
+            f"the filter has {len(queues)} queues, but the limit is {limits.FILTER_NAMES_MAX}; read all events and filter on "
+            "data.queue instead",
+        )
     for queue in queues:
         check_name(queue, "?queue", "queue")
     return EventFilter(types, queues)
@@ -99,4 +103,4 @@ def _wait_s(query: cursors.Query) -> float:
     try:
         return _decode_wait(text)
     except msgspec.DecodeError:
-        raise invalid("?wait_s", f"wait_s {shown(text)} is out of its bounds: a number of 0 to {limits.WAIT_S_MAX}") from None
+        raise invalid("?wait_s", f"wait_s {shown(text)} must be a number from 0 to {limits.WAIT_S_MAX}") from None

@@ -27,7 +27,7 @@ _OF_TASKS: Final = ("target", "retry", "timeout_s", "start_deadline_s")
 def misplaced(model: shapes.JobTemplate | shapes.JobPatch) -> list[Fault]:
     """What is wrong with a body if its job is a flow."""
     return [
-        {"pointer": f"/{name}", "detail": f"{name} does not apply to a job that has tasks; give it to each task that needs it"}
+        {"pointer": f"/{name}", "detail": f"{name} does not apply to a job that has tasks; set it on each task that needs it"}
         for name in _OF_TASKS
         if getattr(model, name, UNSET) is not UNSET
     ]
@@ -47,7 +47,7 @@ def graph_of(tasks: bytes, read_content: ReadContent) -> bytes:
         TopologicalSorter({place: task.after for place, task in enumerate(graph)}).prepare()
     except CycleError as error:
         cycle = " → ".join(graph[place].name for place in error.args[1])
-        raise invalid("/tasks", f"tasks wait for each other in a cycle: {cycle}; take one of them out of the next one's after") from None
+        raise invalid("/tasks", f"the tasks form a dependency cycle: {cycle}; remove one of these dependencies from after") from None
     return encode_graph(graph)
 
 
@@ -57,8 +57,8 @@ def _task(name: str, model: contract.FlowTask, places: Mapping[str, int], read_c
     after: dict[str, int] = {}
     for index, other in enumerate(model.after or ()):
         if other == name or other in after or other not in places:
-            fault = "is the task itself" if other == name else "is given twice" if other in after else "is no task of this flow"
-            raise invalid(f"/after/{index}", f"{bodies.shown(other)} in after {fault}; name other tasks of the flow, each once")
+            fault = "is the task itself" if other == name else "is listed twice" if other in after else "is not a task of this flow"
+            raise invalid(f"/after/{index}", f"{bodies.shown(other)} in after {fault}; list other tasks of the flow, each once")
         after[other] = places[other]
     faults: list[Fault] = []
     priority, payload, spec = read_content(model, faults)
@@ -79,7 +79,7 @@ async def propose_in_turns(node: Node, commands: Sequence[Create]) -> list[Reply
             if not replies:
                 raise
             replies += [Reply(error.code, error.detail)] * len(turn)
-            return replies + [Reply("unavailable", "not accepted; send it again")] * (len(commands) - len(replies))
+            return replies + [Reply("unavailable", "the job was not accepted; send it again")] * (len(commands) - len(replies))
     return replies
 
 

@@ -31,10 +31,10 @@ async def forecast(node: Node, request: Request) -> Response:
     from_ms -= from_ms % _MINUTE_MS
     to_ms = -(-to_ms // _MINUTE_MS) * _MINUTE_MS
     if to_ms <= from_ms:
-        raise invalid("?to", "to is not after from")
+        raise invalid("?to", "to must be later than from")
     if to_ms - from_ms > limits.FORECAST_S_MAX * 1000:
-        raise invalid("?to", f"to is more than {limits.FORECAST_S_MAX // 86_400} days after from; ask for a shorter stretch")
-    top = cursors.count_of(request.query, "top", TOP_MAX, advice="leave it out for all queues")
+        raise invalid("?to", f"to is more than {limits.FORECAST_S_MAX // 86400} days after from; request a shorter time range")
+    top = cursors.count_of(request.query, "top", TOP_MAX, advice="omit it to get all queues")
     # A virtual clock may be a year further within that minute.
     key = ("forecast", repr(sorted(request.query.items())), now_ms if node.clock_is_virtual else 0)
     return await privacy.cached(node, request, key, _KEEP_S, lambda: _make(node, request.tenant, from_ms, to_ms, top))

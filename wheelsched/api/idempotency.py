@@ -25,7 +25,7 @@ def header_key(request: Request) -> str:
 def checked_key(key: str, pointer: str, what: str) -> str:
     if _KEY.match(key) is None:
         bad = next((letter for letter in key if not "!" <= letter <= "~"), None)
-        fault = f"holds {bad!a} (U+{ord(bad):04X})" if bad else f"has {len(key)} characters"
+        fault = f"contains {bad!a} (U+{ord(bad):04X})" if bad else f"has {len(key)} characters"
         raise invalid(pointer, f"{what} {fault}; use 1 to {limits.IDEMPOTENCY_KEY_LENGTH_MAX} visible ASCII characters")
     return key
 

@@ -23,7 +23,7 @@ _DEAD_KEEP_S: Final = 10.0
 async def payload(node: Node, request: Request) -> Response:
     record = await _open(node, request)
     if privacy.hides_inherited_payload(node, request, record):
-        raise Forbidden(f"{request.name} has the payload of a flow in a private queue; it needs a token with the scope operate")
+        raise Forbidden(f"{request.name} inherits its payload from a flow in a private queue; use a token with the operate scope")
     return _attachment(request, "payload", record.payload, record.spec.payload_ref)
 
 
@@ -34,7 +34,7 @@ async def result(node: Node, request: Request) -> Response:
 async def _open(node: Node, request: Request) -> JobRecord:
     record = await jobs.record_of(node, request, jobs.job_id_of(request))
     if privacy.hides(node, request, record.state.queue, record.spec):
-        raise Forbidden(f"{request.name} is of a private queue; what it holds needs a token with the scope operate")
+        raise Forbidden(f"{request.name} is in a private queue; use a token with the operate scope to read its payload or result")
     return record
 
 
@@ -48,7 +48,7 @@ def _attachment(request: Request, what: str, content: bytes, payload_ref: str = 
 async def waiting(node: Node, request: Request) -> Response:
     wait = await node.waits.read(request.tenant, jobs.job_id_of(request))
     if wait is None or not request.may_name(wait.queue):
-        raise NotFound(f"no job {request.name}")
+        raise NotFound(f"job {request.name} not found")
     return ok(
         insight.Waiting(
             status=answers.STATUS_NAMES[wait.status],

@@ -36,14 +36,14 @@ _SHOWN_AT_ONCE: Final = 100
 def job_id_of(request: Request) -> bytes:
     job_id = ids.parse_job_id(request.name)
     if job_id is None:
-        raise NotFound(f"no job {bodies.shown(request.name)[1:-1]}")
+        raise NotFound(f"job {bodies.shown(request.name)[1:-1]} not found")
     return job_id
 
 
 async def record_of(node: Node, request: Request, job_id: bytes) -> JobRecord:
     record = await node.jobs.read(request.tenant, job_id)
     if record is None:
-        raise NotFound(f"no job {ids.format_job_id(job_id)}")
+        raise NotFound(f"job {ids.format_job_id(job_id)} not found")
     return record
 
 
@@ -52,7 +52,7 @@ async def _record_after(node: Node, request: Request, job_id: bytes) -> JobRecor
     try:
         return await record_of(node, request, job_id)
     except Unavailable as error:
-        raise OutcomeUnknown(f"{ids.format_job_id(job_id)} was changed, and cannot be read at the moment: {error.detail}") from error
+        raise OutcomeUnknown(f"{ids.format_job_id(job_id)} was changed, but cannot be read back right now: {error.detail}") from error
 
 
 async def get(node: Node, request: Request) -> Response:
@@ -80,7 +80,7 @@ async def _history(node: Node, request: Request) -> tuple[JobRecord, list[tuple[
     job_id = job_id_of(request)
     found = await node.jobs.attempts(request.tenant, job_id)
     if found is None:
-        raise NotFound(f"no job {ids.format_job_id(job_id)}")
+        raise NotFound(f"job {ids.format_job_id(job_id)} not found")
     return found
 
 
@@ -105,13 +105,13 @@ def _filter(request: Request) -> JobFilter:
     for text in query.get("status", ()):
         status = Status.__members__.get(text)
         if status is None or status is Status.DISCARDED:
-            raise invalid("?status", f"status {bodies.shown(text)} is none; it is one of {', '.join(get_args(StatusName))}")
+            raise invalid("?status", f"unknown status {bodies.shown(text)}; expected one of {', '.join(get_args(StatusName))}")
         statuses.append(status)
     labels = []
     for text in query.get("label", ()):
         key, colon, value = text.partition(":")
         if not colon or not key:
-            raise invalid("?label", f"label {bodies.shown(text)} is no pair; write it name:value")
+            raise invalid("?label", f"label {bodies.shown(text)} must have the form name:value")
         labels.append((key, value))
     from_ms, to_ms = bound_of(query, "from", 0), bound_of(query, "to", 2**62)
     return JobFilter(
@@ -140,7 +140,7 @@ def choice_in(request: Request, parameter: str, *choices: str) -> str:
     """Which of these the query gives; the first where it gives none."""
     (text,) = request.query.get(parameter, choices[:1])
     if text not in choices:
-        raise invalid(f"?{parameter}", f"{parameter} {bodies.shown(text)} is none; it is {' or '.join(choices)}")
+        raise invalid(f"?{parameter}", f"unknown {parameter} {bodies.shown(text)}; expected {' or '.join(choices)}")
     return text
 
 
@@ -151,7 +151,7 @@ def bound_of(query: dict[str, list[str]], name: str, default: int) -> int:
     try:
         return instants.parse_instant(text)
     except ValueError as error:
-        hint = " (a + in a query is written %2B)" if " " in text else ""
+        hint = " (encode + as %2B in a query string)" if " " in text else ""
         raise invalid(f"?{name}", f"{name} {bodies.shown(text)} {error}{hint}") from None
 
 
@@ -253,10 +253,10 @@ async def clear(node: Node, request: Request) -> Response:
     model = bodies.decode(FlowClear, request.body)
     graph = (await record_of(node, request, job_id)).spec.graph
     if not graph:
-        raise InvalidRequest(f"{request.name} has no tasks to clear; :redrive runs a DEAD job again")
+        raise InvalidRequest(f"{request.name} is not a flow, so it has no tasks to clear; use :redrive to run a DEAD job again")
     for index, name in enumerate(model.tasks or ()):
         if name not in decode_graph(graph).places:
-            raise invalid(f"/tasks/{index}", f"{request.name} has no task {bodies.shown(name)}; GET shows those it has")
+            raise invalid(f"/tasks/{index}", f"{request.name} has no task {bodies.shown(name)}; fetch the job to see its tasks")
     command = Clear(job_id, request.tenant, given(model.tasks, None), given(model.following, True), request.author, request.number)
     return await _changed(node, request, job_id, await node.propose(command))
 

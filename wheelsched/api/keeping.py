@@ -20,7 +20,7 @@ async def queue(node: Node, request: Request) -> None:
 async def query(node: Node, request: Request) -> None:
     """The query has to."""
     if "queue" not in request.query:
-        raise Forbidden(f"the token is good for some queues alone ({', '.join(request.caller.queues or ())}); name one with ?queue=")
+        raise Forbidden(f"the token is restricted to some queues ({', '.join(request.caller.queues or ())}); select one with ?queue=")
     request.check_queue(request.query["queue"][0])
 
 
@@ -28,7 +28,7 @@ async def job(node: Node, request: Request) -> None:
     """Of one job, where its group is led."""
     job_id = jobs.job_id_of(request)
     if not request.may_name((await jobs.record_of(node, request, job_id)).state.queue):
-        raise NotFound(f"no job {format_job_id(job_id)}")
+        raise NotFound(f"job {format_job_id(job_id)} not found")
 
 
 async def job_elsewhere(node: Node, request: Request) -> None:
@@ -43,7 +43,7 @@ async def schedule(node: Node, request: Request) -> None:
     if found is None or request.may_name(found.definition.queue):
         return
     if request.method == "PUT":
-        raise Forbidden(f"schedule {name} is of a queue that the token is not good for; take another name")
+        raise Forbidden(f"schedule {name} exists in a queue that the token cannot access; choose another name")
     raise schedules.missing(name)
 
 

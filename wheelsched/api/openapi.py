@@ -76,9 +76,9 @@ _EXAMPLES: Final[dict[str, Any]] = {
         "type": "urn:wheelsched:problem:invalid-request",
         "title": "Invalid request",
         "status": 400,
-        "detail": "max 500 is out of its bounds: at most 100; claim again for more",
+        "detail": "max 500 is above 100; claim again for more",
         "code": "invalid-request",
-        "errors": [{"pointer": "/max", "detail": "max 500 is out of its bounds: at most 100; claim again for more"}],
+        "errors": [{"pointer": "/max", "detail": "max 500 is above 100; claim again for more"}],
         "request_id": "req_3f9a1c77e2000001",
     },
 }
@@ -86,13 +86,15 @@ _OCTETS: Final = {"application/octet-stream": {"schema": {"type": "string", "for
 _TOKEN_SCHEME: Final = {
     "type": "http",
     "scheme": "bearer",
-    "description": "A call names the scope that its token needs; admin includes the others. With auth.mode none, no call needs a token.",
+    "description": (
+        "Each operation lists the scope that its token needs; admin includes all others. With auth.mode none, no token is needed."
+    ),
 }
 _PATH_NAMES: Final[dict[str, dict[str, Any]]] = {
     "job_id": {"schema": {"type": "string", "maxLength": 64}, "example": _JOB_ID, "description": "A job's id."},
     "queue": {"schema": {"type": "string", "pattern": shapes.NAME_PATTERN}, "example": "mail", "description": "A queue's name."},
     "tenant": {"schema": {"type": "string", "pattern": shapes.NAME_PATTERN}, "example": "acme", "description": "A tenant's name."},
-    "token_id": {"schema": {"type": "string", "maxLength": 64}, "example": _TOKEN_ID, "description": "A token's id, which is no secret."},
+    "token_id": {"schema": {"type": "string", "maxLength": 64}, "example": _TOKEN_ID, "description": "A token's id, which is not secret."},
     "schedule": {"schema": {"type": "string", "pattern": shapes.NAME_PATTERN}, "example": "invoices", "description": "A schedule's name."},
     "sink": {"schema": {"type": "string", "pattern": shapes.NAME_PATTERN}, "example": "oncall", "description": "A sink's name."},
     "node": {"schema": {"type": "string", "pattern": shapes.NAME_PATTERN}, "example": "n4", "description": "A node's id."},
@@ -101,7 +103,7 @@ _PATH_NAMES: Final[dict[str, dict[str, Any]]] = {
     "lease_token": {
         "schema": {"type": "string", "maxLength": 64},
         "example": _TOKEN,
-        "description": "A lease token, as the claim gave it.",
+        "description": "The lease token from a claim response.",
     },
 }
 
@@ -121,7 +123,7 @@ def as_dict() -> dict[str, Any]:
         "info": {
             "title": "wheelsched",
             "version": _version(),
-            "description": "A durable job scheduler. Errors are problem details (RFC 9457); `code` tells them apart.",
+            "description": "A durable job scheduler. Errors are problem documents (RFC 9457), identified by `code`.",
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
         "servers": [{"url": "/"}],
@@ -209,11 +211,20 @@ def _parameter(param: Param, place: str) -> dict[str, Any]:
     return parameter
 
 
-_TITLES: Final = {200: "Done.", 201: "Created.", 202: "Accepted: it will happen.", 204: "Done; there is no body.", 503: "Not now."}
+_TITLES: Final = {
+    200: "Done.",
+    201: "Created.",
+    202: "Accepted; the change completes in the background.",
+    204: "Done; the response has no body.",
+    503: "Not now.",
+}
 _HEADERS: Final[dict[str, Any]] = {
-    "ETag": {"schema": {"type": "string"}, "description": "The version, for If-Match."},
-    "Location": {"schema": {"type": "string"}, "description": "Where it is."},
-    "Idempotent-Replayed": {"schema": {"type": "string"}, "description": "`true`: the key was seen before; this is what it made."},
+    "ETag": {"schema": {"type": "string"}, "description": "The resource's version, for use in If-Match."},
+    "Location": {"schema": {"type": "string"}, "description": "The URL of the new resource."},
+    "Idempotent-Replayed": {
+        "schema": {"type": "string"},
+        "description": "`true` if the key was used before and this is the original result.",
+    },
 }
 
 

@@ -97,7 +97,7 @@ class Passing:
         """What another node passes on to this one as the leader."""
         route = _ROUTES.get((passed.method, passed.path))
         if route is None or route.group is None:
-            raise InvalidRequest(f"{passed.method} {passed.path} is no call here: the nodes run different releases")
+            raise InvalidRequest(f"the leader does not support {passed.method} {passed.path}; upgrade all nodes to the same release")
         request = Request(
             self._front,
             passed.method,

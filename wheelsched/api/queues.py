@@ -73,7 +73,7 @@ async def get(node: Node, request: Request) -> Response:
     queue = _queue(request)
     view = await node.queues.view(request.tenant, queue)
     if view is None:
-        raise NotFound(f"no queue {queue}; it exists from its first job, claim or setting")
+        raise NotFound(f"queue {queue} not found; a queue is created by its first job, claim or settings update")
     return ok(answers.queue(view))
 
 
@@ -126,7 +126,7 @@ async def dead_letters(node: Node, request: Request) -> Response:
     position = cursors.position_of(request.query, seal)
     found = await node.jobs.page(wanted, cursor=position, limit=limit)
     if not found.jobs and position is None and await node.queues.view(request.tenant, wanted.queue) is None:
-        raise NotFound(f"no queue {wanted.queue}; it exists from its first job, claim or setting")
+        raise NotFound(f"queue {wanted.queue} not found; a queue is created by its first job, claim or settings update")
     return await page_of(node, request, found, seal)
 
 
@@ -198,10 +198,10 @@ async def _change_chosen(
 def _check_selection(model: shapes.DeadSelection) -> None:
     by_ids, by_all = not isinstance(model.job_ids, UnsetType), not isinstance(model.all, UnsetType)
     if by_ids == by_all:
-        raise invalid("/job_ids", 'give either job_ids or "all": true')
+        raise invalid("/job_ids", 'send exactly one of job_ids and "all": true')
     for name in ("error_contains", "limit"):
         if by_ids and not isinstance(getattr(model, name), UnsetType):
-            raise invalid(f"/{name}", f'{name} narrows "all": true; with job_ids, name the jobs')
+            raise invalid(f"/{name}", f'{name} applies only with "all": true; remove it when you send job_ids')
 
 
 async def _chosen(node: Node, request: Request, queue: str, model: shapes.DeadSelection, until_ms: int) -> AsyncIterator[list[bytes]]:

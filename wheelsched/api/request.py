@@ -50,7 +50,7 @@ class Request(msgspec.Struct, gc=False):
 
     def check_queue(self, queue: str) -> None:
         if not self.may_name(queue):
-            raise Forbidden(f"the token is not good for queue {queue}; it has {', '.join(self.caller.queues or ())}")
+            raise Forbidden(f"the token cannot access queue {queue}; it is restricted to {', '.join(self.caller.queues or ())}")
 
 
 class Response(msgspec.Struct, gc=False):

@@ -130,12 +130,14 @@ async def _change(
             )
         except (NameTaken, NotFound, VersionMismatch):
             continue
-    raise Unavailable(f"schedule {name} is being changed by others all the time; nothing of this change was made", retry_after_s=1)
+    raise Unavailable(f"schedule {name} is being changed concurrently; this change was not applied, so retry it", retry_after_s=1)
 
 
 async def put_batch(node: Node, request: Request) -> Response:
     if "Idempotency-Key" in request.headers:
-        raise InvalidRequest("the header Idempotency-Key does not apply to a batch; a batch that is repeated changes nothing")
+        raise InvalidRequest(
+            "the Idempotency-Key header does not apply to a batch of schedules; omit it, because the request is already idempotent"
+        )
     bodies.check_utf8(request.body)
     batch = await decode_envelope(shapes.ScheduleBatch, request.body, _BATCH_OPAQUE)
     shapes.check_item_count(batch.schedules, "schedules")
@@ -218,7 +220,7 @@ def _definition(node: Node, request: Request, model: Model, base: Definition) ->
         raise refuse(faults)
     definition = replace(base, **changes)
     if definition.max_concurrency >= 0 and task_queues(definition.spec):
-        raise invalid("/max_concurrency", "max_concurrency counts leases, and a flow holds none; use overlap, or cap the tasks' queues")
+        raise invalid("/max_concurrency", "max_concurrency does not apply to a schedule of flows; use overlap, or limit the tasks' queues")
     return definition
 
 
@@ -226,7 +228,7 @@ def _timing(model: Model, base: Definition, faults: list[Fault]) -> dict[str, ob
     """Cron in a zone, or elapsed time from an anchor, or neither: one of them given takes the other's place."""
     gives_cron, gives_every = _is_given(model.cron), _is_given(model.every_s)
     if model.cron == "":
-        detail = "cron is empty; write five fields: minute hour day-of-month month day-of-week, or leave it out"
+        detail = "cron is empty; write five fields (minute hour day-of-month month day-of-week), or omit it"
         raise InvalidSchedule(detail, errors=({"pointer": "/cron", "detail": detail},))
     if gives_cron and gives_every:
         _contradict("cron", "every_s", faults)
@@ -264,7 +266,7 @@ def _misplaced(field: str, belongs_to: str, there_is: str, faults: list[Fault]) 
     if there_is:
         _contradict(field, there_is, faults)
     else:
-        detail = f"{field} belongs to {belongs_to}, and there is none; send both or neither"
+        detail = f"{field} requires {belongs_to}; send both or neither"
         faults.append({"pointer": f"/{field}", "detail": detail})
 
 
@@ -276,7 +278,7 @@ def _bounds(model: Model, base: Definition, faults: list[Fault]) -> dict[str, ob
         end_ms = -1 if model.end_at is None else _instant(model.end_at, "end_at", faults)
     if 0 <= end_ms <= start_ms:
         start, end = instants.format_instant(start_ms), instants.format_instant(end_ms)
-        detail = f"start_at {start} is not before end_at {end}; no run would lie between them"
+        detail = f"start_at {start} must be before end_at {end}"
         faults += ({"pointer": "/start_at", "detail": detail}, {"pointer": "/end_at", "detail": detail})
     return {"start_ms": start_ms, "end_ms": end_ms}
 
@@ -307,9 +309,7 @@ def _instant(text: str, field: str, faults: list[Fault], *, latest_ms: int = ins
     try:
         at_ms = instants.parse_instant(text)
         if at_ms > latest_ms:
-            raise ValueError(
-                f"is later than {instants.format_instant(latest_ms)}, and no run can be; leave it out or choose an earlier one"
-            )
+            raise ValueError(f"is later than the maximum of {instants.format_instant(latest_ms)}; omit it or choose an earlier time")
     except ValueError as error:
         faults.append({"pointer": f"/{field}", "detail": f"{field} {bodies.shown(text)} {error}"})
         return -1
@@ -360,11 +360,13 @@ def name_of(request: Request) -> str:
 
 def _check_same_name(given: str | UnsetType, name: str) -> None:
     if not isinstance(given, UnsetType) and given != name:
-        raise invalid("/name", f"name {bodies.shown(given)} is not {name}, which the path names; leave it out, a schedule keeps its name")
+        raise invalid(
+            "/name", f"name {bodies.shown(given)} does not match {name} in the path; omit it, because a schedule cannot be renamed"
+        )
 
 
 def missing(name: str) -> NotFound:
-    return NotFound(f"no schedule {name}")
+    return NotFound(f"schedule {name} not found")
 
 
 def _answer(node: Node, request: Request, status: int, record: ScheduleRecord, *headers: bytes) -> Response:
@@ -403,7 +405,7 @@ async def list_schedules(node: Node, request: Request) -> Response:
 def _recent_of(request: Request) -> int:
     text = request.query.get("recent", ["0"])[0]
     if text not in map(str, range(limits.RECENT_RUNS_MAX + 1)):
-        raise invalid("?recent", f"recent {bodies.shown(text)} is not a number from 0 to {limits.RECENT_RUNS_MAX}")
+        raise invalid("?recent", f"recent {bodies.shown(text)} must be an integer from 0 to {limits.RECENT_RUNS_MAX}")
     return int(text)
 
 
@@ -489,7 +491,7 @@ def _interval(model: shapes.Interval) -> tuple[int, int]:
     faults: list[Fault] = []
     from_ms, to_ms = _instant(model.from_, "from", faults), _instant(model.to, "to", faults)
     if not faults and from_ms >= to_ms:
-        detail = f"from {model.from_} is not before to {model.to}; from is inclusive, to exclusive"
+        detail = f"from {model.from_} must be before to {model.to}; from is inclusive and to is exclusive"
         faults += ({"pointer": "/from", "detail": detail}, {"pointer": "/to", "detail": detail})
     if faults:
         raise refuse(faults)

@@ -103,7 +103,7 @@ class Server:
             make = self._door = TlsDoor(
                 make,
                 lambda: followed.value,
-                make_plain=partial(make, InvalidRequest("this port speaks TLS; call it by https://")),
+                make_plain=partial(make, InvalidRequest("this port requires TLS; use an https:// URL")),
                 room=self._room_for_greetings,
                 greeting_s=self.arrive_s,
                 farewell_s=LINGER_S,

@@ -40,7 +40,7 @@ async def get(node: Node, request: Request) -> Response:
     name = _name(request)
     sink = node.sinks.of(request.tenant).get(name)
     if sink is None:
-        raise NotFound(f"no sink {name}")
+        raise NotFound(f"sink {name} not found")
     (info,) = await _infos(node, request.tenant, {name: sink})
     return ok(info)
 

@@ -63,7 +63,7 @@ class Sites:
     def _check_host(self, host: str) -> None:
         name = _name(_split(host)[0])
         if "." in name and name not in self._names and not _is_address(name):
-            raise Forbidden(f"anybody could let the name {shown(name)} point to this node; if it is yours, add it to http.host_names")
+            raise Forbidden(f"the host name {shown(name)} is not allowed without authentication; if it is yours, add it to http.host_names")
         if len(self._good_hosts) >= _HOSTS_KEPT_MAX:
             self._good_hosts.clear()
         self._good_hosts.add(host)
@@ -77,8 +77,8 @@ class Sites:
         is_own = site in ("same-origin", "none") if site else origin is not None and origin == _origin(f"{origin[0]}://{host}")
         if not is_own:
             raise Forbidden(
-                f"a page of another site ({shown(text or site)}) may not change anything here; "
-                "if it is yours, add its origin to http.allowed_origins"
+                f"cross-site requests ({shown(text or site)}) cannot make changes; if the site is yours, add its origin to "
+                "http.allowed_origins"
             )
 
     def preflight(self, headers: MultiMapping[str], methods: Sequence[str]) -> Response | None:

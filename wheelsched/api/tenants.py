@@ -29,7 +29,7 @@ def _name(request: Request) -> str:
 async def put(node: Node, request: Request) -> Response:
     name = _name(request)
     if name == SYSTEM:
-        raise InvalidRequest(f"tenant {SYSTEM} is the cluster's own; take another name")
+        raise InvalidRequest(f"the tenant name {SYSTEM} is reserved; choose another name")
     told = asdict(bodies.decode(TenantPut, request.body))
     row = TenantRow(**{field: value for field, value in told.items() if isinstance(value, int)})
     is_new = await node.tenants.put(name, row, author=request.author)
@@ -60,7 +60,7 @@ async def delete(node: Node, request: Request) -> Response:
     """From now on nobody knows it; what it has goes in the background."""
     name = _name(request)
     if name in (SYSTEM, DEFAULT):
-        raise InvalidRequest(f"tenant {name} is always there; delete another")
+        raise InvalidRequest(f"tenant {name} is built in and cannot be deleted")
     await node.tenants.delete(name, author=request.author)
     row = await node.tenants.get(name) or TenantRow()
     return await _changed(node, 202, _told(name, replace(row, deleted_at_ms=1)))

@@ -43,16 +43,16 @@ def _tenant_of(request: Request, wanted: str | UnsetType | None) -> str:
         shapes.check_name(wanted, "/tenant", "tenant")
     own = request.caller.tenant
     if own and wanted != own:
-        raise Forbidden(f"a token of tenant {own} makes tokens of that tenant alone; leave tenant out")
+        raise Forbidden(f"a token of tenant {own} can only create tokens for that tenant; omit tenant")
     if wanted == SYSTEM:
-        raise invalid("/tenant", f"tenant {SYSTEM} is the cluster's own and has no tokens; read it with a cluster token")
+        raise invalid("/tenant", f"tenant {SYSTEM} is reserved and cannot have tokens; read it with a cluster token")
     return wanted or ""
 
 
 def _scopes(model: TokenCreate) -> int:
     scopes = [_SCOPES[name] for name in model.scopes]
     if len(set(scopes)) < len(scopes):
-        raise invalid("/scopes", "a scope is named twice; name each once")
+        raise invalid("/scopes", "scopes contains a duplicate; list each scope once")
     return sum(scopes)
 
 
@@ -60,7 +60,9 @@ def _queues(model: TokenCreate) -> tuple[str, ...] | None:
     if model.queues is None or isinstance(model.queues, UnsetType):
         return None
     if "admin" in model.scopes:
-        raise invalid("/queues", "the scope admin concerns the whole tenant; leave queues out, or take other scopes")
+        raise invalid(
+            "/queues", "the admin scope covers the whole tenant and cannot be restricted to queues; omit queues, or use other scopes"
+        )
     for place, name in enumerate(model.queues):
         if name != "*":
             shapes.check_name(name.removesuffix("*"), f"/queues/{place}", "queue")
@@ -78,7 +80,7 @@ def _expiry(node: Node, text: str | UnsetType | None) -> int | None:
     except ValueError as error:
         raise invalid("/expires_at", f"expires_at {shown(text)} {error}") from None
     if at_ms <= node.clock.wall_ms():
-        raise invalid("/expires_at", f"expires_at {text} has passed; name an instant ahead, or null for never")
+        raise invalid("/expires_at", f"expires_at {text} is in the past; send a future time, or null for no expiry")
     return at_ms
 
 

@@ -89,8 +89,8 @@ def _check_empty(path: Path) -> None:
     found = sorted(name for name in os.listdir(path) if name not in _MAY_BE_THERE)
     if found:
         raise StoreError(
-            f"data directory {path} is not empty: it holds {', '.join(found[:3])}; a backup is restored into an empty one only, so move it "
-            "away or name another node.data_dir"
+            f"data directory {path} is not empty: it contains {', '.join(found[:3])}; move it away, or choose another node.data_dir to "
+            "restore into"
         )
 
 

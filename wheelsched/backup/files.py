@@ -117,19 +117,19 @@ def read_manifest(folder: Path) -> Manifest:
     try:
         version = msgspec.json.decode(data, type=_Version).format
     except msgspec.MsgspecError as error:
-        raise BackupUnusable(f"{path} cannot be read: {error}; take another copy of the backup") from error
+        raise BackupUnusable(f"{path} cannot be read: {error}; use another copy of the backup") from error
     if version > FORMAT:
-        raise BackupUnusable(f"{path} has format {version}, this release reads format {FORMAT}; use the release that wrote it")
+        raise BackupUnusable(f"{path} has format {version}, but this release reads format {FORMAT}; use the release that wrote it")
     try:
         manifest = msgspec.json.decode(data, type=Manifest)
     except msgspec.MsgspecError as error:
-        raise BackupUnusable(f"{path} cannot be read: {error}; take another copy of the backup") from error
+        raise BackupUnusable(f"{path} cannot be read: {error}; use another copy of the backup") from error
     # Byte by byte, so that no change of it goes unnoticed, be it a blank.
     if data != _encoded(_sealed(manifest)):
-        raise BackupUnusable(f"{path} is not as it was written: its checksum does not match; take another copy of the backup")
+        raise BackupUnusable(f"{path} is corrupt: its checksum does not match; use another copy of the backup")
     named = [entry.group for entry in manifest.groups]
     if sorted(named) != [*range(manifest.group_count), META_GROUP]:
-        raise BackupUnusable(f"{path} does not name each of {manifest.group_count} groups and the meta group once")
+        raise BackupUnusable(f"{path} does not list each of the {manifest.group_count} groups and the meta group exactly once")
     return manifest
 
 
@@ -230,7 +230,7 @@ class GroupFile:
     def chunks(self) -> Iterator[RowsChunk]:
         """Its rows, in order. Raises `BackupUnusable` at the first fault, at the end for what only the whole can show."""
         if self._entry.file != file_name(self._entry.group):
-            raise BackupUnusable(f"{self._path} is not where the rows of group {group_name(self._entry.group)} belong")
+            raise BackupUnusable(f"{self._path} is not the expected file for group {group_name(self._entry.group)}")
         try:
             with self._path.open("rb") as file:
                 yield from self._read(file)
@@ -253,29 +253,29 @@ class GroupFile:
             return data
 
         if take(len(_MAGIC)) != _MAGIC:
-            raise self._fault("does not begin as a group's file does")
+            raise self._fault("does not have a valid header")
         while frame := take(_FRAME.size):
             if len(frame) < _FRAME.size:
-                raise self._fault("is cut short")
+                raise self._fault("is truncated")
             length, crc = _FRAME.unpack(frame)
             place = size
             chunk = take(length) if length <= _CHUNK_BYTES_MAX else b""
             if len(chunk) < length or crc32(chunk) != crc:
-                raise self._fault(f"is damaged: the chunk at byte {place:,} does not match its checksum, or is cut short")
+                raise self._fault(f"is damaged: the chunk at byte {place:,} does not match its checksum or is truncated")
             rows = self._reader.take(chunk)
             if rows is not None:
                 yield rows
         if not self._reader.is_complete:
-            raise self._fault("is cut short: its last chunk is missing")
+            raise self._fault("is truncated: its last chunk is missing")
         self._check_totals(size, digest.hexdigest())
 
     def _check_totals(self, size: int, checksum: str) -> None:
         entry, state = self._entry, self._reader.state
         if (size, checksum) != (entry.bytes, entry.checksum):
-            raise self._fault(f"is not the one that {MANIFEST} names: size or checksum differ")
+            raise self._fault(f"does not match the size or checksum in {MANIFEST}")
         found = (state.applied_index, state.applied_term, state.watermark_ms, state.fencing, self._reader.row_count)
         if found != (entry.index, entry.term, entry.watermark_ms, entry.fencing, entry.rows):
-            raise self._fault(f"holds another state than {MANIFEST} says")
+            raise self._fault(f"does not contain the state that {MANIFEST} describes")
 
     def _fault(self, what: str) -> BackupUnusable:
-        return BackupUnusable(f"{self._path} {what}; take another copy of the backup, or another backup")
+        return BackupUnusable(f"{self._path} {what}; use another copy of the backup, or another backup")

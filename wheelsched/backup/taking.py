@@ -98,7 +98,7 @@ class Views:
     def _open(self, place: tuple[bytes, int]) -> _View:
         self._forget(place)
         if len(self._views) >= VIEWS_MAX:
-            raise Unavailable(f"{VIEWS_MAX} groups are being read for backups here; try again in a minute", retry_after_s=60)
+            raise Unavailable(f"this node is already reading {VIEWS_MAX} groups for backups; retry in a minute", retry_after_s=60)
         group = place[1]
         # The row `A` and the cursors in one turn: nothing is written in between. Nobody is sent this message.
         state = read_group_state(self._store, group)
@@ -167,7 +167,7 @@ async def _take_group(
         try:
             if await _copy(writer, group, reader, read, pace, progress, check):
                 return await asyncio.to_thread(writer.finish)
-            reason = "its leader does not have the view any more"
+            reason = "its leader no longer has the snapshot"
         except (Unavailable, OutcomeUnknown) as error:
             check()
             reason = error.detail
@@ -175,7 +175,9 @@ async def _take_group(
             reason = str(error)
         finally:
             writer.close()
-    raise Unavailable(f"group {group_name(group)} could not be read {TRIES_MAX} times, the last time: {reason}", retry_after_s=10)
+    raise Unavailable(
+        f"group {group_name(group)} could not be read after {TRIES_MAX} attempts; the last error was: {reason}", retry_after_s=10
+    )
 
 
 async def _copy(

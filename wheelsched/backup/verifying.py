@@ -71,7 +71,7 @@ def _verify_group(folder: Path, entry: GroupEntry) -> None:
             _read_rows(chunk)
         except Exception as error:  # whatever a decoder makes of it
             raise BackupUnusable(
-                f"{folder / entry.file} holds a row of {chunk.family} that this release cannot read: {error}; use the release that wrote it"
+                f"{folder / entry.file} contains a {chunk.family} row that this release cannot read: {error}; use the release that wrote it"
             ) from error
 
 

@@ -13,7 +13,11 @@ from wheelsched.core import limits
 _QUEUES: Final = {"pattern": r"^([A-Za-z0-9][A-Za-z0-9._-]*)?\*?$", "minLength": 1, "maxLength": limits.NAME_LENGTH_MAX}
 
 ExpiresAt = Annotated[
-    str, Meta(description="RFC 3339 with an offset or Z, ahead of now; never by default.", extra_json_schema={"format": "date-time"})
+    str,
+    Meta(
+        description="A future RFC 3339 timestamp with an offset or Z. By default the token never expires.",
+        extra_json_schema={"format": "date-time"},
+    ),
 ]
 
 
@@ -25,7 +29,11 @@ class TokenCreate(Model, kw_only=True):
     queues: (
         Annotated[
             list[Annotated[str, Meta(extra_json_schema=_QUEUES)]],
-            Meta(min_length=1, max_length=limits.TOKEN_QUEUES_MAX, description="The only ones it is good for; each may end in `*`."),
+            Meta(
+                min_length=1,
+                max_length=limits.TOKEN_QUEUES_MAX,
+                description="Restricts the token to these queues. Each name may end in `*`.",
+            ),
         ]
         | UnsetType
         | None
@@ -43,7 +51,7 @@ class TokenRotate(Model, kw_only=True):
             Meta(
                 ge=0,
                 le=limits.OVERLAP_S_MAX,
-                description="How long the old token goes on.",
+                description="How long the old token stays valid, in seconds.",
                 extra_json_schema={"default": limits.OVERLAP_S_DEFAULT},
             ),
         ]
@@ -116,7 +124,7 @@ class AuditPage(Answer, kw_only=True):
 
 
 def _limit(what: str, *, ge: int = 0, le: int = 1 << 53) -> Meta:
-    return Meta(ge=ge, le=le, description=f"{what}, on all nodes together; null: no limit.")
+    return Meta(ge=ge, le=le, description=f"{what}, across the whole cluster. Null means no limit.")
 
 
 class TenantPut(Model, kw_only=True):
@@ -124,16 +132,22 @@ class TenantPut(Model, kw_only=True):
 
     weight: (
         Annotated[
-            int, Meta(ge=1, le=1_000, description="Its part of what tenants share while it is short.", extra_json_schema={"default": 1})
+            int,
+            Meta(
+                ge=1,
+                le=1_000,
+                description="The tenant's share of request processing and callback slots under contention.",
+                extra_json_schema={"default": 1},
+            ),
         ]
         | UnsetType
     ) = UNSET
-    max_concurrency: Annotated[int, _limit("Jobs that may run at once, callbacks included", le=1_000_000)] | UnsetType | None = UNSET
-    creates_per_s: Annotated[int, _limit("Jobs that it may create a second", le=1_000_000)] | UnsetType | None = UNSET
-    max_pending: Annotated[int, _limit("Unfinished jobs from which on it may create none")] | UnsetType | None = UNSET
-    max_stored_bytes: Annotated[int, _limit("Bytes in jobs from which on it may create none")] | UnsetType | None = UNSET
+    max_concurrency: Annotated[int, _limit("Maximum running jobs, including callbacks", le=1_000_000)] | UnsetType | None = UNSET
+    creates_per_s: Annotated[int, _limit("Maximum jobs created per second", le=1_000_000)] | UnsetType | None = UNSET
+    max_pending: Annotated[int, _limit("Number of unfinished jobs at which creates are rejected")] | UnsetType | None = UNSET
+    max_stored_bytes: Annotated[int, _limit("Bytes of stored job data at which creates are rejected")] | UnsetType | None = UNSET
     # Each group keeps its part of it, and below that chance makes the parts too uneven.
-    max_due_per_minute: Annotated[int, _limit("Jobs that it may create for one UTC minute", ge=20_000)] | UnsetType | None = UNSET
+    max_due_per_minute: Annotated[int, _limit("Maximum jobs due in one UTC minute", ge=20_000)] | UnsetType | None = UNSET
 
 
 class TenantSettings(Answer, kw_only=True):

@@ -7,6 +7,7 @@ limit only. Each has a test here that costs next to nothing unless it finds some
 
 from __future__ import annotations
 
+import difflib
 import json
 import re
 from collections.abc import Sequence
@@ -14,7 +15,7 @@ from functools import cache
 from typing import Any, Final, TypeVar
 
 import msgspec
-from msgspec import UNSET, Raw, Struct, UnsetType
+from msgspec import UNSET, Raw, Struct, UnsetType, inspect
 from msgspec.structs import astuple, replace
 
 from wheelsched.contract.problem import Fault, refuse
@@ -46,7 +47,7 @@ def check_utf8(body: bytes) -> None:
     try:
         body.decode()
     except UnicodeDecodeError as error:
-        raise InvalidRequest(f"the body is not UTF-8: byte {body[error.start]:#04x} at {error.start}; JSON is sent in UTF-8") from None
+        raise InvalidRequest(f"the body is not UTF-8: byte {body[error.start]:#04x} at {error.start}; send JSON as UTF-8") from None
 
 
 def decode(kind: type[T], body: bytes) -> T:
@@ -76,12 +77,12 @@ def decode_part(kind: type[T], body: bytes, opaque: frozenset[str] = OPAQUE) -> 
     """The same for a body whose UTF-8 was checked and whose depth is checked apart, part by part. Members named in `opaque` are
     not looked into for duplicates."""
     if _has_too_many_values(body):
-        raise PayloadTooLarge(f"this part of the request has {len(body)} bytes, above {REQUEST_BYTES_MAX}; send less")
+        raise PayloadTooLarge(f"this part of the request has {len(body)} bytes, but the limit is {REQUEST_BYTES_MAX}; send less")
     decoder: msgspec.json.Decoder[T] = _decoder(kind)
     try:
         model = decoder.decode(body)
     except msgspec.ValidationError as error:
-        raise refuse([explain(str(error), body)]) from None
+        raise refuse([explain(str(error), body, kind)]) from None
     except RecursionError:
         raise InvalidRequest(_TOO_DEEP) from None
     except msgspec.DecodeError as error:
@@ -104,7 +105,7 @@ def decode_batch(kind: type[T], body: bytes, opaque: frozenset[str]) -> T:
     try:
         outline = decoder.decode(body)
     except msgspec.ValidationError as error:
-        raise _refusal(error, body, field) from None
+        raise _refusal(error, body, decoder.type, field) from None
     except RecursionError:
         raise InvalidRequest(_TOO_DEEP) from None
     except msgspec.DecodeError as error:
@@ -118,7 +119,7 @@ def decode_batch(kind: type[T], body: bytes, opaque: frozenset[str]) -> T:
             quoted = f'"{name}"'.encode()
             if body.count(quoted) > 1 + sum(bytes(value).count(quoted) for value in values):
                 raise refuse([_fault([name], f"{name} is given more than once; send it once")])
-        raise InvalidRequest("a member of the body is given more than once; send each once")
+        raise InvalidRequest("a field is given more than once; send each once")
     if field not in members:
         return decode(kind, encode(members))
     return replace(decode(kind, encode(members | {field: [None] * len(items)})), **{field: items})
@@ -134,10 +135,10 @@ def _outline_of(kind: type[Struct], field: str) -> type[Struct]:
     return msgspec.defstruct("Outline", members, forbid_unknown_fields=True)
 
 
-def _refusal(error: msgspec.ValidationError, body: bytes, field: str) -> InvalidRequest | PayloadTooLarge:
+def _refusal(error: msgspec.ValidationError, body: bytes, kind: type[Struct], field: str) -> InvalidRequest | PayloadTooLarge:
     """Return the error to raise for a body that does not fit its model. `field` names the items of a batch, if the model is an outline."""
     if not (field and str(error).startswith(f"Expected `array` of at most length {BATCH_ITEMS_MAX}")):
-        return refuse([explain(str(error), body)])
+        return refuse([explain(str(error), body, kind)])
     detail = f"{field} has more than {BATCH_ITEMS_MAX} items; send several batches"
     return PayloadTooLarge(detail, errors=(_fault([field], detail),))
 
@@ -149,14 +150,12 @@ def _decode_with_halves(decoder: msgspec.json.Decoder[T], body: bytes, error: ms
     try:
         return decode_with_halves(decoder.decode, body)
     except msgspec.ValidationError as other:
-        raise _refusal(other, body, field) from None
+        raise _refusal(other, body, decoder.type, field) from None
     except RecursionError:
         raise InvalidRequest(_TOO_DEEP) from None
     except msgspec.DecodeError as other:
         if "UTF-8" in str(other):
-            raise InvalidRequest(
-                "half a surrogate pair stands outside payload, result, error and progress; send whole characters"
-            ) from None
+            raise InvalidRequest("a lone surrogate is allowed only in payload, result, error and progress; send valid Unicode") from None
         raise _malformed(other, body) from None
 
 
@@ -240,19 +239,19 @@ _WORDS: Final = {
 }
 _KINDS: Final = {str: "str", int: "int", float: "float", bool: "bool", dict: "object", list: "array", type(None): "null"}
 _WAYS_OUT: Final = {
-    "lease_s": "heartbeat to extend a lease instead",
-    "wait_s": "claim again when it runs out",
+    "lease_s": "send heartbeats to extend the lease instead",
+    "wait_s": "claim again when the wait ends",
     "max": "claim again for more",
     "payload": "store it elsewhere and send a reference",
-    "idempotency_key": "send it as the header Idempotency-Key of a single create",
+    "idempotency_key": "for a single job, send the Idempotency-Key header instead",
     "window_s": "choose a smaller window",
     "attempt": "it is counted by the server",
 }
 # What a job has and its template has not.
 _OF_ONE_RUN: Final = {
-    "run_at": "the schedule gives its runs their times",
-    "delay_s": "the schedule gives its runs their times; jitter_s makes all of them later",
-    "idempotency_key": "each run has a key of its own, made of its job id and its instant",
+    "run_at": "the schedule gives its runs their times, so remove it",
+    "delay_s": "the schedule gives its runs their times, so remove it; use jitter_s to delay all runs",
+    "idempotency_key": "each run has a key of its own, derived from its job id and time, so remove it",
 }
 _VALUE_LENGTH_MAX: Final = 60
 _MISSING: Final = object()
@@ -264,18 +263,18 @@ def _malformed(error: msgspec.DecodeError, body: bytes) -> InvalidRequest:
     if not body.strip():
         return InvalidRequest("the body is empty; send a JSON object")
     if match is None:
-        return InvalidRequest(f"the body is no JSON: {text[0].lower()}{text[1:]}")
+        return InvalidRequest(f"the body is not valid JSON: {text[0].lower()}{text[1:]}")
     at = int(match[1])
     # The place of a minus is before the byte that msgspec names.
     for start in (max(0, at - 1), at):
         word = next((word for word in _NOT_JSON if body.startswith(word, start)), None)
         if word is not None and (start == at or word[:1] == b"-"):
-            return InvalidRequest(f"{word.decode()} at byte {start} is no JSON; send null or a string instead")
-    return InvalidRequest(f"the body is no JSON: {text.removeprefix('JSON is malformed: ')}")
+            return InvalidRequest(f"{word.decode()} at byte {start} is not valid JSON; send null or a string instead")
+    return InvalidRequest(f"the body is not valid JSON: {text.removeprefix('JSON is malformed: ')}")
 
 
-def explain(message: str, body: bytes) -> Fault:
-    """A fault, with pointer and words, from what msgspec says about a body that is JSON but no such model."""
+def explain(message: str, body: bytes, model: type[Struct]) -> Fault:
+    """Turn msgspec's message about valid JSON that does not fit `model` into a pointer and a detail for the caller."""
     match = _PATH.search(message)
     in_key, path = (bool(match[1]), match[2]) if match else (False, "")
     what = message[: match.start()] if match else message
@@ -283,12 +282,12 @@ def explain(message: str, body: bytes) -> Fault:
     steps, value = _follow(document, path, message)
     if what.startswith("Object contains unknown field"):
         steps.append(what.split("`")[1])
-        return _fault(steps, f"{_place(steps)} is not a field of this call; remove it{_near(steps)}")
+        return _fault(steps, f"unknown field {_place(steps)}; {_unknown_field_remedy(model, document, steps)}")
     if what.startswith("Object missing required field"):
         steps.append(what.split("`")[1])
-        return _fault(steps, f"{_place(steps)} is missing; it is required")
+        return _fault(steps, f"{_place(steps)} is required")
     if what.startswith(("Invalid enum value", "Invalid value")):
-        return _fault(steps, f"{_place(steps)} {_shown(value)} is not one of the values it may have{_choices(steps, value)}")
+        return _fault(steps, f"{_place(steps)} {_shown(value)} is not an allowed value{_choices(steps, value)}")
     if what.startswith("Number out of range"):
         return _fault(steps, f"{_place(steps)} {_shown(value)} is out of range; send a number that a double can hold")
     expected = _EXPECTED.match(what)
@@ -301,17 +300,17 @@ def explain(message: str, body: bytes) -> Fault:
         kinds = " or ".join(_WORDS.get(word, word) for word in kind.split(" | "))
         # msgspec says what it got, but for the tag of a union.
         got = rest.split("`")[1] if rest.startswith(", got") else _KINDS.get(type(value), "")
-        return _fault(steps, f"{place} {_shown(value)} is {_WORDS.get(got, 'something else')}; it has to be {kinds}")
+        return _fault(steps, f"{place} {_shown(value)} is {_WORDS.get(got, 'something else')}; expected {kinds}")
     return _fault(steps, f"{place} {_bound(kind, bound, value)}{_way_out(steps)}")
 
 
 def _bound(kind: str, bound: re.Match[str], value: Any) -> str:
-    """`50000 is above 43200`, `has 1001 items, above 1000`."""
+    """Describe a broken limit: `50000 is above 43200`, or `has 17 entries, above 16`."""
     sign, number = bound[1], bound[2].removesuffix(".0")
     word = {">=": "below", "<=": "above", ">": "not above", "<": "not below"}[sign]
     if kind in ("int", "float") or value is _MISSING:
         return f"{_shown(value)} is {word} {number}"
-    noun = {"str": "characters", "array": "items"}.get(kind, "members")
+    noun = {"str": "characters", "array": "items"}.get(kind, "entries")
     return f"has {len(value)} {noun}, {word} {number}"
 
 
@@ -369,11 +368,45 @@ def shown(value: object) -> str:
     return _shown(value)
 
 
-def _near(steps: Sequence[str]) -> str:
-    way = _WAYS_OUT.get(steps[-1])
-    if "job_template" in steps[:-1] and steps[-1] in _OF_ONE_RUN:
-        return f"; {_OF_ONE_RUN[steps[-1]]}"
-    return f"; {way}" if way and steps[-1] == "idempotency_key" else ""
+def _unknown_field_remedy(model: type[Struct], document: Any, steps: Sequence[str]) -> str:
+    """Say what to do about the unknown field at `steps`, suggesting the most similar field that is allowed in its place."""
+    *parents, name = steps
+    if "job_template" in parents and name in _OF_ONE_RUN:
+        return _OF_ONE_RUN[name]
+    if name == "idempotency_key":
+        return _WAYS_OUT[name]
+    known = _field_names(_type_of(model), document, parents)
+    # Comparing takes time in proportion to the name's length, and a long name resembles no field anyway.
+    close = difflib.get_close_matches(name.lower(), known, n=1, cutoff=0.7) if len(name) <= _VALUE_LENGTH_MAX else []
+    if close:
+        return f"did you mean {close[0]}?"
+    return "remove it, or see /openapi.json for the allowed fields"
+
+
+@cache
+def _type_of(model: type[Struct]) -> inspect.Type:
+    return inspect.type_info(model)
+
+
+def _field_names(kind: inspect.Type, value: Any, steps: Sequence[str]) -> set[str]:
+    """Return the fields allowed in the object at `steps` below `value`. In a tagged union, only the variant that was sent counts."""
+    members = value if isinstance(value, dict) else {}
+    match kind:
+        case inspect.Metadata():
+            return _field_names(kind.type, value, steps)
+        case inspect.UnionType():
+            return {name for variant in kind.types for name in _field_names(variant, value, steps)}
+        case inspect.StructType() if kind.tag_field is None or members.get(kind.tag_field, kind.tag) == kind.tag:
+            fields = {field.encode_name: field.type for field in kind.fields}
+            if not steps:
+                return {*fields, kind.tag_field} if kind.tag_field else set(fields)
+            if steps[0] in fields:
+                return _field_names(fields[steps[0]], members.get(steps[0]), steps[1:])
+        case inspect.ListType() if steps:
+            return _field_names(kind.item_type, None, steps[1:])
+        case inspect.DictType() if steps:
+            return _field_names(kind.value_type, members.get(steps[0]), steps[1:])
+    return set()
 
 
 def _way_out(steps: Sequence[str]) -> str:
@@ -397,7 +430,7 @@ _CHOICES: Final[dict[str, str]] = {
 def _choices(steps: Sequence[str], value: object) -> str:
     # Of an item of a list, those of the list.
     choices = next((_CHOICES.get(step) for step in reversed(steps) if not step.isdecimal()), None)
-    return f": {choices}" if choices else ""
+    return f"; expected one of {choices}" if choices else ""
 
 
 def escape_pointer(step: str) -> str:

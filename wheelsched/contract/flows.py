@@ -15,10 +15,21 @@ class FlowTask(JobContent, kw_only=True):
     """A task of a flow. Its queue is its own name by default; payload and priority are the flow's."""
 
     queue: Name | UnsetType = UNSET
-    after: Annotated[list[Name], Meta(max_length=FLOW_TASKS_MAX, description="Tasks of this flow that come first.")] | UnsetType = UNSET
-    when: Annotated[WhenName, Meta(description="Start if all of those succeeded (the default), or once they have ended.")] | UnsetType = (
-        UNSET
-    )
+    after: (
+        Annotated[list[Name], Meta(max_length=FLOW_TASKS_MAX, description="The tasks of this flow that must come first.")] | UnsetType
+    ) = UNSET
+    when: (
+        Annotated[
+            WhenName,
+            Meta(
+                description=(
+                    "`succeeded` (the default) starts the task if all tasks in `after` succeeded. `ended` starts it once they have "
+                    "all finished."
+                )
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
 
 
 class FlowTasks(Model, kw_only=True):
@@ -31,4 +42,7 @@ class FlowClear(Model, kw_only=True):
     """Which tasks run again; without `tasks` all that ended otherwise than SUCCEEDED."""
 
     tasks: Annotated[list[Name], Meta(min_length=1, max_length=FLOW_TASKS_MAX)] | UnsetType = UNSET
-    following: Annotated[bool, Meta(description="And all that come after them.", extra_json_schema={"default": True})] | UnsetType = UNSET
+    following: (
+        Annotated[bool, Meta(description="Also rerun every task downstream of the listed ones.", extra_json_schema={"default": True})]
+        | UnsetType
+    ) = UNSET

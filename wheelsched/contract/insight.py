@@ -18,7 +18,7 @@ class TroubleInfo(Answer, kw_only=True):
     code: TroubleCode
     severity: Literal["error", "warning"]
     queue: str | None
-    count: Annotated[int, Meta(description="Jobs; of the cluster, nodes or groups.")]
+    count: Annotated[int, Meta(description="The number of jobs affected or, for a cluster problem, of nodes or groups.")]
     since: Instant
     detail: str
 
@@ -54,7 +54,7 @@ class Overview(Answer, kw_only=True):
     oldest_ready_age_s: float | None
     lateness: LatenessByTiming
     jobs: JobSums
-    trouble: Annotated[list[TroubleInfo], Meta(description="Errors first, then the oldest; at most 50.")]
+    trouble: Annotated[list[TroubleInfo], Meta(description="Up to 50 problems, errors first and then oldest first.")]
     history: HistoryInfo
 
 
@@ -65,10 +65,10 @@ class WaitReason(Answer):
 
 class Waiting(Answer, kw_only=True):
     status: StatusName
-    since: Annotated[Instant, Meta(description="When it came to this status.")]
-    until: Annotated[Instant, Meta(description="The instant that it waits for.")] | None
+    since: Annotated[Instant, Meta(description="When the job entered this status.")]
+    until: Annotated[Instant, Meta(description="The time that the job is waiting for.")] | None
     reasons: list[WaitReason]
-    ahead: Annotated[int, Meta(description="QUEUED jobs that come first, counted to 1,000.")]
+    ahead: Annotated[int, Meta(description="The number of QUEUED jobs ahead of this one, up to 1,000.")]
 
 
 class DeadLetterGroup(Answer, kw_only=True):
@@ -100,7 +100,9 @@ class BulkFilter(Model, kw_only=True):
     schedule: Name | UnsetType = UNSET
     from_: Instant | UnsetType = msgspec.field(name="from", default=UNSET)
     to: Instant | UnsetType = UNSET
-    error_group: Annotated[str, Meta(min_length=1, max_length=64, description="As `GET /v1/dead-letters` gives it.")] | UnsetType = UNSET
+    error_group: (
+        Annotated[str, Meta(min_length=1, max_length=64, description="An `error_group` from `GET /v1/dead-letters`.")] | UnsetType
+    ) = UNSET
 
 
 class BulkRequest(Model, kw_only=True):
@@ -108,14 +110,15 @@ class BulkRequest(Model, kw_only=True):
 
     job_ids: Annotated[list[str], Meta(min_length=1, max_length=BATCH_ITEMS_MAX)] | UnsetType = UNSET
     filter: BulkFilter | UnsetType = UNSET
-    dry_run: Annotated[bool, Meta(description="Count all that match, to 100,000, and change nothing.")] | UnsetType = UNSET
+    dry_run: Annotated[bool, Meta(description="Count the matching jobs, up to 100,000, and change nothing.")] | UnsetType = UNSET
     limit: Annotated[int, Meta(ge=1, le=BATCH_ITEMS_MAX, extra_json_schema={"default": BATCH_ITEMS_MAX})] | UnsetType = UNSET
-    cursor: Annotated[str, Meta(description="`next_cursor` of the call before.")] | UnsetType | None = UNSET
+    cursor: Annotated[str, Meta(description="`next_cursor` from the previous response.")] | UnsetType | None = UNSET
 
 
 class BulkRedrive(BulkRequest, kw_only=True):
     spread_s: (
-        Annotated[float, Meta(ge=0, le=WINDOW_S_MAX, description="The jobs of this call come due in even steps over so long.")] | UnsetType
+        Annotated[float, Meta(ge=0, le=WINDOW_S_MAX, description="Make this request's jobs due at even intervals over this many seconds.")]
+        | UnsetType
     ) = UNSET
 
 

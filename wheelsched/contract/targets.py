@@ -93,28 +93,28 @@ def decode_target(row: bytes) -> StoredTarget:
 def origin_of(url: str) -> Origin:
     """Of a URL that may be called; ValueError, which says why, for another."""
     if _VISIBLE.match(url) is None:
-        raise ValueError("holds what is no visible ASCII; write it percent-encoded, and a host in its xn-- form")
+        raise ValueError("contains a character that is not visible ASCII; percent-encode it, and write a host name in its xn-- form")
     found = _URL.match(url)
     if found is None:
         raise ValueError(_fault_of(url))
     scheme, host = found["scheme"].lower(), found["host"].lower()
     port = _PORTS[scheme] if found["port"] is None else int(found["port"])
     if not 1 <= port <= _PORT_MAX:
-        raise ValueError(f"has port {port}; it is 1 to {_PORT_MAX}")
+        raise ValueError(f"has port {port}; the port must be 1 to {_PORT_MAX}")
     if host[0] != "[":
         return Origin(f"{scheme}://{host}:{port}", host)
     address, percent, zone = host[1:-1].partition("%25")
     try:
         host = ipaddress.IPv6Address(address).compressed + (f"%{zone}" if percent else "")
     except ValueError:
-        raise ValueError(f"has {shown(address)} as its IPv6 address, which is none") from None
+        raise ValueError(f"has an invalid IPv6 address, {shown(address)}") from None
     return Origin(f"{scheme}://[{host}]:{port}", host)
 
 
 def host_of(text: str) -> str:
     """A host alone, as `Origin` has it; ValueError, which says why, for what is none."""
     if _HOST.match(text) is None:
-        raise ValueError("is no host; write it without scheme, port and path, like api.example.com")
+        raise ValueError("is not a host name; omit the scheme, port and path, like api.example.com")
     return origin_of(f"http://[{text.strip('[]')}]/" if ":" in text else f"http://{text}/").host
 
 
@@ -122,15 +122,15 @@ def _fault_of(url: str) -> str:
     """Why the pattern does not read it."""
     scheme, separator, rest = url.partition("://")
     if not separator or scheme.lower() not in _PORTS:
-        return "is not absolute; it begins with http:// or https://"
+        return "is not an absolute URL; it must start with http:// or https://"
     if "#" in url:
-        return "has a fragment, which is never sent; leave it out"
+        return "has a fragment, which is never sent; remove it"
     if "\\" in url:
-        return "holds a backslash; write it %5C"
+        return "contains a backslash; encode it as %5C"
     authority = re.split(r"[/?]", rest, maxsplit=1)[0]
     if "@" in authority:
-        return "has a user or password; send them as a header, from a secret"
-    return f"has {shown(authority)} in the place of host and port"
+        return "contains a user name or password; send credentials in a header that references a secret"
+    return f"has an invalid host or port, {shown(authority)}"
 
 
 def store_target(target: HttpTarget, timeout_s: float | UnsetType, faults: list[Fault]) -> tuple[bytes, float]:
@@ -142,7 +142,7 @@ def store_target(target: HttpTarget, timeout_s: float | UnsetType, faults: list[
 
 def _timeout_s(own: float | UnsetType, job: float | UnsetType, faults: list[Fault]) -> float:
     if not isinstance(own, UnsetType) and not isinstance(job, UnsetType) and own != job:
-        detail = f"timeout_s {job:g} and target.timeout_s {own:g} are one value; send it in one place"
+        detail = f"timeout_s {job:g} conflicts with target.timeout_s {own:g}; send only one of them"
         faults += ({"pointer": "/target/timeout_s", "detail": detail}, {"pointer": "/timeout_s", "detail": detail})
     return given(own, given(job, limits.CALL_TIMEOUT_S_DEFAULT))
 
@@ -162,24 +162,27 @@ def check_target(target: StoredTarget, faults: list[Fault], within: str) -> None
             faults.append({"pointer": f"{pointer}headers/{escape_pointer(name)}", "detail": f"the header {shown(name)} {fault}"})
         seen.add(name.lower())
     if size > limits.TARGET_HEADERS_BYTES_MAX:
-        detail = f"{within}headers have {size} bytes, above {limits.TARGET_HEADERS_BYTES_MAX}; send the rest in the payload"
+        detail = f"{within}headers have {size} bytes, but the limit is {limits.TARGET_HEADERS_BYTES_MAX}; send the rest in the payload"
         faults.append({"pointer": f"{pointer}headers", "detail": detail})
 
 
 def _fault_of_name(name: str, seen: set[str]) -> str:
     lower = name.lower()
     if _TOKEN.match(name) is None:
-        return "is no name of a header"
+        return "has an invalid name"
     if lower in seen:
-        return "is given more than once; names are the same in any case"
+        return "is given more than once; header names are case-insensitive"
     if lower in _REFUSED or lower.startswith(_REFUSED_PREFIXES):
-        return "is set by the scheduler; leave it out"
+        return "is set by the scheduler; remove it"
     return ""
 
 
 def _fault_of_value(value: str | SecretHeader) -> str:
     if isinstance(value, SecretHeader):
         if _SECRET.match(value.secret) is None or value.secret.endswith(".pem"):
-            return f"names the secret {shown(value.secret)}; use 1 to 128 of A-Z a-z 0-9 . _ -, starting with a letter or digit, not .pem"
+            return (
+                f"references the invalid secret name {shown(value.secret)}; use 1 to 128 characters from A-Z a-z 0-9 . _ -, starting "
+                "with a letter or digit and not ending in .pem"
+            )
         return ""
-    return "" if _VALUE.match(value) else "holds what is no visible ASCII and no space"
+    return "" if _VALUE.match(value) else "has a value with a character other than visible ASCII or a space"

@@ -39,7 +39,7 @@ def parse_address(url: str) -> Address:
         raise ValueError(f"{url} is not a URL ({error})") from None
     proof, _, host = parts.netloc.rpartition("@")
     if parts.scheme not in ("http", "https") or not parts.hostname:
-        raise ValueError(f"{url} is not an http URL; give one like {DEFAULT_URL}")
+        raise ValueError(f"{url} is not an http URL; use one like {DEFAULT_URL}")
     authorization = None
     if proof:
         user, _, password = proof.partition(":")
@@ -57,6 +57,6 @@ def parse_addresses(urls: Sequence[str]) -> tuple[Address, ...]:
 def check_store_url(url: str) -> None:
     """Raises ValueError for what names no folder or bucket. The message never has the URL, which may hold a secret."""
     if not url.startswith(("file:///", "s3://", "gs://", "az://")) or not (url.startswith("file:") or urlsplit(url).netloc):
-        raise ValueError("is none of file:///folder, s3://bucket/prefix, gs://bucket/prefix and az://container/prefix")
+        raise ValueError("must have the form file:///folder, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix")
     if "?" in url or "#" in url or ("@" in url and not url.startswith("file:")):
-        raise ValueError("holds credentials or options; give them by the provider's environment variables, such as AWS_ACCESS_KEY_ID")
+        raise ValueError("contains credentials or options; set them in the provider's environment variables, such as AWS_ACCESS_KEY_ID")

@@ -23,10 +23,10 @@ def parse_instant(text: str) -> int:
     """
     match = _INSTANT.fullmatch(text)
     if match is None:
-        raise ValueError("is no RFC 3339 instant; write it like 2026-11-05T03:34:12Z")
+        raise ValueError("is not an RFC 3339 timestamp; write it like 2026-11-05T03:34:12Z")
     year, month, day, hour, minute, second, fraction, zulu, sign, offset_hour, offset_minute = match.groups()
     if zulu is None and sign is None:
-        raise ValueError("has no offset; add Z or one like +01:00")
+        raise ValueError("has no UTC offset; add Z or an offset like +01:00")
     leap = second == "60"
     try:
         wall = datetime(int(year), int(month), int(day), int(hour), int(minute), 59 if leap else int(second))
@@ -44,7 +44,7 @@ def parse_instant(text: str) -> int:
         # Padded to 18 digits, so that integers compare: no float touches an instant.
         ms -= -int(fraction.ljust(18, "0")) // 10**15
     if not 0 <= ms <= INSTANT_MS_MAX:
-        raise ValueError("lies outside the years 1970 to 9999")
+        raise ValueError("is outside the years 1970 to 9999")
     return ms
 
 

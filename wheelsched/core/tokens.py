@@ -24,8 +24,8 @@ def tokens_of(content: bytes) -> tuple[str, ...]:
         if not text:
             continue
         if _TOKEN.match(text) is None:
-            raise ValueError(f"line {number} is no token, which is 32 to 256 visible ASCII characters and nothing else")
+            raise ValueError(f"line {number} is not a token; each line must be 32 to 256 visible ASCII characters")
         tokens.append(text.decode())
     if not tokens:
-        raise ValueError("it holds no token")
+        raise ValueError("it contains no token")
     return tuple(tokens)

@@ -14,11 +14,11 @@ _UNITS: Final = (("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), (
 
 
 def in_words(timing: Timing) -> str:
-    """`At 07:30, Monday through Friday`, `Every 15 minutes` or `By hand only`."""
+    """`At 07:30, Monday through Friday`, `Every 15 minutes` or `Manual runs only`."""
     if timing.expression is not None:
         return _of_cron(timing.expression.resolved)
     if not timing.every_ms:
-        return "By hand only"
+        return "Manual runs only"
     unit, unit_ms = next((pair for pair in _UNITS if timing.every_ms % pair[1] == 0), _UNITS[-1])
     return f"Every {unit}" if timing.every_ms == unit_ms else f"Every {timing.every_ms / unit_ms:.12g} {unit}s"
 

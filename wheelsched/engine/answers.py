@@ -22,7 +22,7 @@ def keep_answer(context: Context, command: KeepAnswer) -> Reply:
         before = None
     if before is not None:
         if before.fingerprint != command.fingerprint:
-            return Reply("idempotency-key-reused", "this Idempotency-Key came with another body before; use another key", before)
+            return Reply("idempotency-key-reused", "this Idempotency-Key was already used with a different body; use a new key", before)
         row = context.txn.get(keys.DONE, done_key_of(context.group, before))
         answer = b"" if row is None else decode_done(row).result
         if answer or not command.answer:

@@ -91,7 +91,7 @@ def complete(context: Context, command: Complete) -> Reply:
     if before is None:
         return _complete_again(context, command)
     if outcome not in _REPORTED:
-        return Reply("invalid-request", f"outcome {outcome} cannot be reported")
+        return Reply("invalid-request", f"a worker cannot report the outcome {outcome}")
     after = _end_attempt(
         context, before, outcome, command.jitter, error=command.error, result=command.result, retry_after_ms=command.retry_after_ms
     )
@@ -203,8 +203,7 @@ def _leased(context: Context, token: _Token, tenant: str = "") -> JobState | Non
 
 def _stale(token: _Token) -> Reply:
     return Reply(
-        "stale-lease",
-        f"attempt {token.attempt} of {format_job_id(token.job_id)} is no longer the current one; drop its work and claim again",
+        "stale-lease", f"attempt {token.attempt} of {format_job_id(token.job_id)} is no longer the current attempt; stop working on the job"
     )
 
 

@@ -345,21 +345,21 @@ def placed(job_id: bytes, base_ms: int, window_ms: int) -> tuple[int, int]:
 
 def created_again(existing: JobState, fingerprint: bytes) -> Reply:
     """The answer to a create whose idempotency key has made a job before."""
-    made = f"{format_job_id(existing.job_id)} was made with this Idempotency-Key"
+    made = f"{format_job_id(existing.job_id)} was created with this Idempotency-Key"
     if existing.status == DISCARDED:
-        return Reply("job-finished", f"{made} and discarded; use another key")
+        return Reply("job-finished", f"{made} and has been discarded; use a new key")
     if existing.fingerprint != fingerprint:
-        return Reply("idempotency-key-reused", f"{made} and another body; use another key")
+        return Reply("idempotency-key-reused", f"{made} and a different body; resend the original body, or use a new key")
     return Reply(state=existing, replayed=True)
 
 
 def not_found(job_id: bytes) -> Reply:
-    return Reply(_NOT_FOUND, f"no job {format_job_id(job_id)}")
+    return Reply(_NOT_FOUND, f"job {format_job_id(job_id)} not found")
 
 
 def finished(state: JobState, verb: str) -> Reply:
     """The refusal of a command that the job's status rules out."""
     status = status_of(state, 0)
     why = "has finished" if is_final(state) else "is being cancelled" if status == CANCEL_REQUESTED else "is not dead"
-    detail = f"{format_job_id(state.job_id)} {why} ({status.name}): it cannot be {verb}"
+    detail = f"{format_job_id(state.job_id)} {why} ({status.name}), so it cannot be {verb}"
     return Reply("job-finished", detail, state)

@@ -21,7 +21,7 @@ def put_tenant(context: Context, command: PutTenant) -> Reply:
     tenant = command.tenant
     existing = _tenant(context, tenant)
     if existing is not None and existing.deleted_at_ms:
-        return Reply("name-taken", f"tenant {tenant} is being deleted; make it again once it is gone")
+        return Reply("name-taken", f"tenant {tenant} is being deleted; create it again once the deletion has finished")
     if existing is None and tenant == access.DEFAULT:
         existing = TenantRow()
     row = replace(command.settings, created_at_ms=context.time_ms if existing is None else existing.created_at_ms)
@@ -37,7 +37,7 @@ def drop_tenant(context: Context, command: DropTenant) -> Reply:
     assert command.tenant != access.DEFAULT
     existing = _tenant(context, command.tenant)
     if existing is None:
-        return Reply("not-found", f"no tenant {command.tenant}")
+        return Reply("not-found", f"tenant {command.tenant} not found")
     if not existing.deleted_at_ms:
         _put_tenant(context, command.tenant, replace(existing, deleted_at_ms=context.time_ms))
         drop_sinks_of(context, command.tenant)
@@ -56,7 +56,7 @@ def create_token(context: Context, command: CreateToken) -> Reply:
     if _token(context, tenant, command.digest) is not None:
         return Reply(replayed=True)
     if tenant and not has_tenant(context, tenant):
-        return Reply("not-found", f"no tenant {tenant}")
+        return Reply("not-found", f"tenant {tenant} not found")
     if refusal := _make_room(context, tenant):
         return refusal
     lifetime_ms = command.expires_at_ms - now_ms if command.expires_at_ms else 0
@@ -128,7 +128,7 @@ def _token(context: Context, tenant: str, digest: bytes) -> TokenRow | None:
 
 
 def _no_token(digest: bytes) -> Reply:
-    return Reply("not-found", f"no token {access.format_token_id(digest)}")
+    return Reply("not-found", f"token {access.format_token_id(digest)} not found")
 
 
 def _make_room(context: Context, tenant: str) -> Reply | None:
@@ -141,7 +141,7 @@ def _make_room(context: Context, tenant: str) -> Reply | None:
     if len(rows) - len(expired) < TOKENS_MAX:
         return None
     whose = f"tenant {tenant} has" if tenant else "there are"
-    return Reply("quota-exceeded", f"{whose} {TOKENS_MAX} tokens already; revoke one that nobody uses")
+    return Reply("quota-exceeded", f"{whose} {TOKENS_MAX} tokens, which is the limit; revoke an unused one")
 
 
 def _put(context: Context, tenant: str, digest: bytes, row: TokenRow) -> None:

@@ -23,12 +23,15 @@ def change_members(context: Context, command: ChangeMembers) -> Reply:
     before = None if data is None else members.decode_cluster(data)
     if before is None:
         if command.if_version != 0:
-            return Reply(refusal="version-mismatch", detail="the cluster has no members on record yet; try again in a moment")
+            return Reply(refusal="version-mismatch", detail="the cluster has not recorded its members yet; retry shortly")
         after = ClusterRow(1, command.cluster_id, command.replication_factor)
     elif command.if_version == 0:
         return Reply(replayed=True)  # each leader of a new cluster proposes the first rows
     elif command.if_version != before.version:
-        detail = f"members are at version {before.version}, the change was decided on {command.if_version}; look again"
+        detail = (
+            f"the membership changed concurrently (version {before.version}, expected {command.if_version}); check the cluster status "
+            "and retry"
+        )
         return Reply(refusal="version-mismatch", detail=detail)
     else:
         after = ClusterRow(before.version + 1, before.cluster_id, before.replication_factor)
@@ -51,7 +54,7 @@ def _find_fault(context: Context, changed: Sequence[MemberRow], groups: Sequence
         if before is None:
             continue
         if after.name != before.name or (before.incarnation and after.incarnation != before.incarnation):
-            return f"raft id {after.raft_id} is that of {before.name} and its data directory; another one needs another id"
+            return f"raft id {after.raft_id} belongs to {before.name} and its data directory; a new node needs a different id"
         if after.state != before.state and MemberState(after.state) not in members.MOVES[MemberState(before.state)]:
             return f"{before.name} is {MemberState(before.state).name} and cannot become {MemberState(after.state).name}"
     removed = {member.raft_id: member.name for member in changed if member.state == MemberState.REMOVED}

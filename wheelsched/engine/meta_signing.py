@@ -12,7 +12,7 @@ from wheelsched.model.signing import SigningKey, SigningRow, decode_signing, enc
 def put_signing_key(context: Context, command: PutSigningKey) -> Reply:
     """A new key signs from now on, the one before it too for the overlap. `counts`: when the newest was made; `replayed`: it was there."""
     if not has_tenant(context, command.tenant):
-        return Reply("not-found", f"no tenant {command.tenant}")  # a later one of that name would inherit the key
+        return Reply("not-found", f"tenant {command.tenant} not found")  # a later one of that name would inherit the key
     row_key, now_ms = signing_row_key(command.tenant), context.stamp_ms
     row = context.txn.get(keys.META, row_key)
     live = () if row is None else live_keys(decode_signing(row), now_ms)

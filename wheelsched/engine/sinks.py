@@ -32,7 +32,7 @@ def put_sink(context: Context, command: PutSink) -> Reply:
 def drop_sink(context: Context, command: DropSink) -> Reply:
     key = key_of(context.group, SINKS, command.tenant, command.name)
     if context.txn.get(keys.META, key) is None:
-        return Reply("not-found", f"no sink {command.name}")
+        return Reply("not-found", f"sink {command.name} not found")
     context.txn.delete(keys.META, key)
     context.effects.append(SinkChanged(command.tenant, command.name))
     context.note(command.author, command.tenant, command.name)

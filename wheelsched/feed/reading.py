@@ -30,7 +30,7 @@ SLICE_EVENTS: Final = 200
 _LOOKED_AT_MAX, _ROW_COST = 1_500, 4
 # As the number of a position: reading has not begun, so nothing can have been lost.
 UNBEGUN: Final = -1
-BEGIN_AGAIN: Final = "begin again with from=now, list the jobs you care for, then go on from that cursor"
+BEGIN_AGAIN: Final = "start again with from=now, list jobs to find what you missed, then continue from the new cursor"
 # A leader that has not answered by then is being replaced.
 _ANSWER_MS: Final = 2_000
 # A group without a leader is waited for so long: in a healthy cluster it is only being handed over.
@@ -91,7 +91,7 @@ class Feed:
             if found.has_more or len(found.reached) == len(self._groups) or (found.reached and has_waited):
                 return found
             if loop.time() >= until_s:
-                raise Unavailable("no group has a leader that this node can reach; ask another one, or again in a second", retry_after_s=1)
+                raise Unavailable("this node cannot reach the leader of any group; try another node, or retry in a second", retry_after_s=1)
             await asyncio.sleep(_HAND_OVER_S)
             has_waited = True
 
@@ -126,7 +126,7 @@ class Feed:
         if after[1] == UNBEGUN:
             return max((after[0], 0), trimmed)
         if after < trimmed:
-            raise CursorExpired(f"events after this cursor, up to {format_instant(trimmed[0])}, are older than feed.keep_s; {BEGIN_AGAIN}")
+            raise CursorExpired(f"events after this cursor, up to {format_instant(trimmed[0])}, have expired (feed.keep_s); {BEGIN_AGAIN}")
         return after
 
     def trimmed(self, group: int, tenant: str) -> Position:

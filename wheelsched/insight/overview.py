@@ -26,7 +26,9 @@ from wheelsched.work.trouble import NEVER, Load, Trouble
 
 TROUBLE_MAX: Final = 50
 DISPATCH_LATE_MS: Final = 1_000
-HELD: Final = "restored and held: nothing is dispatched; look, then `wheelsched cluster release` (POST /v1/hold:release)"
+HELD: Final = (
+    "the restored cluster is held, so no jobs start; check the data, then run `wheelsched cluster release` (POST /v1/hold:release)"
+)
 # Also while nobody asks, or nobody could say since when a node is down.
 _WATCH_S: Final = 10.0
 
@@ -158,18 +160,23 @@ class Overviews:
         """(code, node or 0, count, detail)."""
         for node in self._leaders.peers():
             if node not in conditions:
-                yield "node-down", node, 1, f"node {self._name_of(node)} does not answer"
+                yield "node-down", node, 1, f"node {self._name_of(node)} is not responding"
         if unled := self._group_count - len({group for condition in conditions.values() for group in condition.led}):
-            yield "no-leader", 0, unled, f"no node leads {unled} of {self._group_count} groups; their jobs do not start and are not counted"
+            yield (
+                "no-leader",
+                0,
+                unled,
+                f"{unled} of {self._group_count} groups have no leader; their jobs cannot start and are not counted",
+            )
         if self._dispatcher.on_hold:
             yield "held", 0, self._group_count, HELD
         for node, condition in conditions.items():
             if condition.is_disk_low:
-                yield "disk-low", node, 1, f"the disk of node {self._name_of(node)} is nearly full; new jobs are refused"
+                yield "disk-low", node, 1, f"the disk of node {self._name_of(node)} is nearly full; it is rejecting new jobs"
             if condition.is_clock_off:
-                yield "clock-off", node, 1, f"the clock of node {self._name_of(node)} differs from most others; let NTP set it"
+                yield "clock-off", node, 1, f"the clock of node {self._name_of(node)} differs from the majority's; check NTP"
             if condition.lag_ms >= DISPATCH_LATE_MS:
-                yield "dispatch-late", node, 1, f"node {self._name_of(node)} fires its timers {condition.lag_ms / 1000:.1f} s late"
+                yield "dispatch-late", node, 1, f"node {self._name_of(node)} is firing timers {condition.lag_ms / 1000:.1f} s late"
 
 
 def _summed(parts: tuple[list[int], ...]) -> list[int | None]:

@@ -70,7 +70,7 @@ class Waits:
             if (state := self._jobs.state_here(tenant, job_id)) is None:
                 raise Unavailable(NO_LEADER, retry_after_s=1) from None
             status = self._jobs.status_here(state)
-            return _wait(state, status, [] if status in FINAL else [("no-leader", "no node that can be reached leads the job's group")])
+            return _wait(state, status, [] if status in FINAL else [("no-leader", "the job's group has no reachable leader")])
 
     async def _read_here(self, tenant: str, job_id: bytes) -> Wait | None:
         if (record := await self._jobs.read(tenant, job_id)) is None:
@@ -101,22 +101,22 @@ class Waits:
     def _lease_words(self, record: JobRecord) -> str:
         state = record.state
         if (lease := self._dispatcher.find_lease(state.job_id)) is None:
-            return "its tasks are under way"
+            return "its tasks are in progress"
         until = format_instant(self._clock.wall_ms() + lease.deadline_ms - self._clock.mono_ms())
-        return f"attempt {state.attempt} runs on {state.worker or 'a worker without a name'}, with a lease until {until}"
+        return f"attempt {state.attempt} is running on {state.worker or 'an unnamed worker'}, with a lease until {until}"
 
     def _of_time(self, state: JobState, status: Status) -> Iterator[_Reason]:
         now_ms, due = self._clock.wall_ms(), format_instant(due_at_ms(state))
         if state.run is not None and _is_buffered(state):
-            yield "overlap", f"an earlier run of schedule {state.run.schedule} has not ended (overlap)"
+            yield "overlap", f"an earlier run of schedule {state.run.schedule} has not finished (overlap)"
         elif due_at_ms(state) <= now_ms and self._dispatcher.on_hold:
             return
         elif status is Status.RETRYING:
             yield "backoff", f"attempt {state.attempt} failed, and the next is due at {due}"
         elif state.lane == Lane.FLEXIBLE and state.run_at_ms <= now_ms and not state.attempt:
-            yield "window", f"it is flexible, and its place in its window is {due}"
+            yield "window", f"it has a flexible window, and its assigned start time is {due}"
         else:
-            yield "not-due", f"it is not due before {due}"
+            yield "not-due", f"it is not due until {due}"
 
     def _of_limits(self, record: JobRecord, view: QueueView, tenant_running: int) -> Iterator[_Reason]:
         state, settings = record.state, view.settings
@@ -131,27 +131,30 @@ class Waits:
                 <= (limit := self._dispatcher.caps.read_limit(state.tenant, name))
                 <= self._dispatcher.leases.count_runs(state.tenant, name)
             ):
-                yield "schedule-cap", f"schedule {name} runs {limit} at once and no more (max_concurrency)"
+                yield "schedule-cap", f"schedule {name} is at its concurrency limit of {limit} (max_concurrency)"
         if state.callback:
             name = origin_of(decode_target(record.spec.target).url).name
             target = self._dispatcher.callbacks.targets.get(state.tenant, name)
             if target is not None and target.breaker.state in (BreakerState.OPEN, BreakerState.PROBING):
-                yield "breaker-open", f"calls to {name} fail; it is tried now and then, and the job uses no attempt meanwhile"
+                yield (
+                    "breaker-open",
+                    f"the circuit breaker for {name} is open because callbacks are failing; the job uses no attempts while it waits",
+                )
         cap = self._dispatcher.queues.get_capped(state.tenant, "")
         if cap is not None and tenant_running >= (limit := cap.settings.max_concurrency):
-            yield "quota", f"{tenant_running:,} of {limit:,} jobs of the tenant run (its max_concurrency)"
+            yield "quota", f"the tenant is at its concurrency limit, with {tenant_running:,} of {limit:,} jobs running (max_concurrency)"
 
 
 def _of_turn(state: JobState, view: QueueView, ahead: int) -> Iterator[_Reason]:
     """Of a job that nothing holds back."""
     load = view.load
     if not state.callback and not load.waiting_workers and (not ahead or load.is_deserted(view.settings, view.now_ms)):
-        last = f"; the last did at {format_instant(load.last_claim_at_ms)}" if load.last_claim_at_ms else ""
-        yield "no-worker", f"no worker asks for jobs of {state.queue}{last}"
+        last = f"; the last poll was at {format_instant(load.last_claim_at_ms)}" if load.last_claim_at_ms else ""
+        yield "no-worker", f"no worker is polling queue {state.queue}{last}"
     elif not ahead:
-        yield "behind-others", "other calls are under way, and it is not its turn yet" if state.callback else "it is being handed out"
+        yield "behind-others", "it is waiting behind other callbacks" if state.callback else "it is being delivered to a worker"
     if ahead:
-        yield "behind-others", "other jobs of the queue come first"
+        yield "behind-others", "other jobs in the queue are ahead of it"
 
 
 def _is_buffered(state: JobState) -> bool:

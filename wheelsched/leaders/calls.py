@@ -44,7 +44,9 @@ class Call(Generic[Result]):
         try:
             return self._result.decode(body)
         except _UNREADABLE as error:
-            raise OutcomeUnknown(f"the answer to {self.name} cannot be read, do the nodes run different releases? {error}") from None
+            raise OutcomeUnknown(
+                f"the response to {self.name} cannot be decoded; check that all nodes run the same release: {error}"
+            ) from None
 
 
 encode: Final = msgspec.msgpack.Encoder().encode

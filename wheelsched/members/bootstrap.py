@@ -117,14 +117,14 @@ class BootstrapAnswers:
         try:
             question = msgspec.msgpack.decode(body, type=Question)
         except msgspec.DecodeError as error:
-            raise InvalidRequest(f"the question {method} cannot be read: {error}") from error
+            raise InvalidRequest(f"the request {method} cannot be decoded: {error}") from error
         if method == JOIN:
             return msgspec.msgpack.encode(await self._join(question))
         identity, table = self._identity, self.table
         founders = {node.raft_id for node in identity.founding.nodes} if identity.founding is not None else set()
         if table is None and not identity.is_blank and question.raft_id not in founders:
             # It may have been added: there is no telling yet, and to be told no would end it.
-            raise Unavailable(f"{identity.name} is starting; ask again in a moment", retry_after_s=1)
+            raise Unavailable(f"{identity.name} is starting; retry shortly", retry_after_s=1)
         return msgspec.msgpack.encode(
             BootstrapAnswer(
                 identity.name,
@@ -137,7 +137,7 @@ class BootstrapAnswers:
 
     async def _join(self, question: Question) -> Joined:
         if self.table is None or self._identity.is_blank:
-            raise Unavailable(f"{self._identity.name} has no table of members yet", retry_after_s=1)
+            raise Unavailable(f"{self._identity.name} has no member list yet", retry_after_s=1)
         refusal = await self.table.bind(question.name, question.raft_id, question.incarnation)
         return Joined(self._identity.cluster_id, refusal, tuple(self.table.rows()))
 
@@ -160,9 +160,9 @@ async def bootstrap(
         return
     unknown = sorted(set(without) - {node.id for node in settings.cluster.nodes})
     if unknown:
-        raise StartRefused(f"--without names {', '.join(unknown)}, which cluster.nodes does not have")
+        raise StartRefused(f"--without lists {', '.join(unknown)}, which is not in cluster.nodes")
     if identity.name in without:
-        raise StartRefused(f"--without names {identity.name}, which is this node")
+        raise StartRefused(f"--without cannot list {identity.name}, because it is this node")
     await _Bootstrap(identity, identity.wanted_founding(settings), transport, clock, frozenset(without), report_ms, patience_ms).run()
 
 
@@ -237,7 +237,7 @@ class _Bootstrap:
         try:
             return msgspec.msgpack.decode(body, type=BootstrapAnswer)
         except msgspec.DecodeError as error:
-            raise Unavailable(f"the answer cannot be read: {error}") from error
+            raise Unavailable(f"the response cannot be decoded: {error}") from error
 
     def _question(self) -> bytes:
         identity = self._identity
@@ -255,11 +255,11 @@ class _Bootstrap:
         if answer.cluster_id:
             # It waited for all, this node among them; or for all but this one, which it meets for the first time.
             return answer.cluster_id == self._founding.cluster_id
-        differences = self._founding.differences(answer.founding) if answer.founding is not None else ["nothing is known of its list"]
+        differences = self._founding.differences(answer.founding) if answer.founding is not None else ["its list of nodes is unknown"]
         if differences:
             raise StartRefused(
-                f"{identity.name} and {answer.name} are to make one cluster of two minds: {'; '.join(differences)}. "
-                "Give both the same settings"
+                f"{identity.name} and {answer.name} cannot form a cluster because they differ in: {'; '.join(differences)}. Give both "
+                "the same settings"
             )
         return True
 
@@ -268,15 +268,16 @@ class _Bootstrap:
         identity = self._identity
         if identity.restored is not None and answer.cluster_id:
             raise StartRefused(
-                f"{identity.name} was restored from a backup and {answer.name} belongs to a cluster already, which {identity.name} could "
-                f"only join with an empty data directory. Is {answer.name} one of those that were restored together, and has it its data?"
+                f"{identity.name} was restored from a backup, but {answer.name} already belongs to a cluster, which {identity.name} "
+                f"can only join with an empty data directory. Check that {answer.name} was restored from the same backup and still has "
+                "its data"
             )
         if not answer.cluster_id:
-            raise Unavailable(f"{answer.name} belongs to no cluster yet")
+            raise Unavailable(f"{answer.name} does not belong to a cluster yet")
         if not answer.is_member:
             raise StartRefused(
-                f"{answer.name} belongs to a cluster that was made without {identity.name} as it is now; "
-                f"add it with `wheelsched cluster add {identity.name}`, or replace the node it was with `wheelsched cluster replace`"
+                f"{answer.name} belongs to a cluster that does not include this copy of {identity.name}; add it with `wheelsched "
+                f"cluster add {identity.name}`, or run `wheelsched cluster replace` if it lost its data"
             )
         body = await self._transport.request(node, JOIN, self._question(), ASK_MS)
         joined = msgspec.msgpack.decode(body, type=Joined)
@@ -304,9 +305,9 @@ class _Bootstrap:
     async def _report(self) -> None:
         """Tell every few seconds who is waited for: the usual reason is a node that was not started, or an address that is wrong."""
         while True:
-            notify_systemd(f"STATUS=waits for {', '.join(self._missing.values())}")
+            notify_systemd(f"STATUS=waiting for {', '.join(self._missing.values())}")
             await self._clock.sleep_until(self._clock.mono_ms() + self._report_ms)
             reasons = {peer.node: peer.last_refusal for peer in self._transport.statistics().peers}
-            missing = {name: reasons.get(node) or "no answer yet" for node, name in self._missing.items()}
-            advice = "start them, or leave one out that never ran with --without"
+            missing = {name: reasons.get(node) or "no response yet" for node, name in self._missing.items()}
+            advice = "start the missing nodes, or use --without to skip one that has never run"
             log.info("bootstrap_waits", node=self._identity.name, missing=missing, advice=advice)

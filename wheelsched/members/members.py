@@ -71,7 +71,9 @@ class MemberTable:
         """The member of that name: the one that is there, else the last that was not removed. Raises `NotFound`."""
         rows = [row for row in self.members.values() if row.name == name and row.state != MemberState.REMOVED]
         if not rows:
-            raise NotFound(f"the cluster has no node {name}; it has {', '.join(sorted({row.name for row in self.live()})) or 'none yet'}")
+            raise NotFound(
+                f"node {name} not found; the cluster's nodes are: {', '.join(sorted({row.name for row in self.live()})) or 'none yet'}"
+            )
         return next((row for row in rows if not row.is_gone), rows[-1])
 
     def name_of(self, raft_id: int) -> str:
@@ -121,8 +123,8 @@ class MemberChanges:
                 if row.name == name:
                     if (row.http, row.peer) != (http, peer) or row.leaves:
                         raise NameTaken(
-                            f"{name} is a member at {row.peer} (http {row.http}), state {state_name(row)}; "
-                            "remove it first, or replace it if its data is lost"
+                            f"{name} is already a member at {row.peer} (http {row.http}), in state {state_name(row)}; remove it first, "
+                            "or replace it if its data is lost"
                         )
                     return [msgspec.structs.replace(row, state=MemberState.ACTIVE)] if row.state == MemberState.DRAINING else [row]
             return [self._new_row(table, name, http, peer)]
@@ -148,15 +150,15 @@ class MemberChanges:
             row = table.named(name)
             left = [other for other in table.live() if other.raft_id != row.raft_id and not other.leaves]
             if not left:
-                raise InvalidRequest(f"{name} is the last node of the cluster")
+                raise InvalidRequest(f"{name} is the last node in the cluster; add another node first")
             if (
                 len(left) < table.replication_factor
                 and not force
                 and row.raft_id in {held for g in table.groups.values() for held in g.voters}
             ):
                 raise InvalidRequest(
-                    f"{len(left)} nodes would be left and cluster.replication_factor is {table.replication_factor}; "
-                    "add a node first, or accept fewer replicas with force"
+                    f"only {len(left)} nodes would remain, but cluster.replication_factor is {table.replication_factor}; add a node "
+                    "first, or use force to accept fewer replicas"
                 )
             if force:
                 _check_majorities(table, row)
@@ -174,7 +176,7 @@ class MemberChanges:
             if row.state == MemberState.JOINING and not row.incarnation:
                 if row.generation > 1 and (http or row.http, peer or row.peer) == (row.http, row.peer):
                     return [row]  # said twice
-                raise InvalidRequest(f"{name} has not joined yet, so its place is free: start it with an empty node.data_dir")
+                raise InvalidRequest(f"{name} has not joined yet, so it does not need replacing; start it with an empty node.data_dir")
             _check_majorities(table, row)
             gone = msgspec.structs.replace(row, state=MemberState.DRAINING, leaves=True, is_gone=True)
             return [gone, self._new_row(table, name, http or row.http, peer or row.peer, instead=row.raft_id)]
@@ -184,10 +186,10 @@ class MemberChanges:
     def _new_row(self, table: MemberTable, name: str, http: str, peer: str, *, instead: int = 0) -> MemberRow:
         for row in table.live():
             if row.raft_id != instead and (row.peer == peer or row.http == http):
-                raise InvalidRequest(f"{row.name} is at {row.peer} (http {row.http}); give {name} an address of its own")
+                raise InvalidRequest(f"{row.name} already uses {row.peer} (http {row.http}); give {name} a different address")
         for field, address in (("http", http), ("peer", peer)):
             if not 0 < split_address(address)[1] < 65_536:
-                raise InvalidRequest(f"{field} {address} has a port that is none; ports are 1 to 65,535")
+                raise InvalidRequest(f"{field} {address} has an invalid port; the port must be 1 to 65,535")
         generation = 1 + max((row.generation for row in table.members.values() if row.name == name), default=0)
         raft_id = raft_id_of_generation(name, generation)
         if raft_id in table.members:
@@ -205,11 +207,10 @@ class MemberChanges:
         def decide(table: MemberTable) -> list[MemberRow]:
             row = table.members.get(raft_id)
             if row is None or row.name != name or row.leaves:
-                raise InvalidRequest(f"the cluster has no place for {name}; make one with `wheelsched cluster add {name}`")
+                raise InvalidRequest(f"{name} is not a member of the cluster; add it with `wheelsched cluster add {name}`")
             if not _may_join(row, incarnation):
                 raise InvalidRequest(
-                    f"{name} has joined with another data directory; bring that back, or give {name} a new place with "
-                    f"`wheelsched cluster replace {name}`"
+                    f"{name} joined with a different data directory; put that directory back, or run `wheelsched cluster replace {name}`"
                 )
             return [msgspec.structs.replace(row, incarnation=incarnation)]
 
@@ -230,7 +231,7 @@ class MemberChanges:
         while True:
             table.refresh()
             if table.cluster is None:
-                raise Unavailable("the cluster is being made; try again in a second", retry_after_s=1)
+                raise Unavailable("the cluster is still forming; retry in a second", retry_after_s=1)
             wanted = decide(table)
             if all(table.members.get(row.raft_id) == row for row in wanted):
                 return wanted
@@ -254,10 +255,14 @@ def _check_majorities(table: MemberTable, row: MemberRow) -> None:
         left = [node for node in group.voters if node != row.raft_id and node in table.members and not table.members[node].is_gone]
         if 2 * len(left) <= len(group.voters):
             given_up = [table.name_of(node) for node in group.voters if node not in left and node != row.raft_id]
-            also = f"{' and '.join(given_up)} was given up as well and still has to be replaced in it" if given_up else "no copy would do"
+            also = (
+                f"{' and '.join(given_up)} was also lost and has not been replaced in that group yet"
+                if given_up
+                else "too few replicas would remain"
+            )
             raise InvalidRequest(
-                f"without {row.name} group {group_name(group.group)} would have no majority: {also}; "
-                "wait for that, or bring the node back, or restore the last backup to a new cluster"
+                f"without {row.name}, group {group_name(group.group)} would have no majority: {also}; wait, bring the node back, or "
+                "restore the last backup to a new cluster"
             )
 
 

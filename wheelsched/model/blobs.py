@@ -47,4 +47,4 @@ def naming_key(group: int, ref: str, owner: bytes = b"") -> bytes:
 
 def cannot_be_named(ref: str) -> str:
     """The same words for one that is too old, another tenant's, and one that never was."""
-    return f"payload_ref {ref} is no blob of the last 24 hours; upload it with POST /v1/blobs"
+    return f"payload_ref {ref} is unknown or more than 24 hours old; upload the payload with POST /v1/blobs"

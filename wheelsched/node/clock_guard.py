@@ -40,7 +40,7 @@ class ClockGuard:
             self.is_off = is_off
             offset_ms = self.offsets.majority_offset_ms(wall_ms=clock.wall_ms(), mono_ms=mono_ms)
             event = "clock_off" if is_off else "clock_agrees"
-            log.warning(event, majority_is_ahead_ms=offset_ms, remedy="let NTP set this machine's clock")
+            log.warning(event, majority_is_ahead_ms=offset_ms, remedy="synchronise this machine's clock with NTP")
 
     async def settle(self) -> None:
         """At the start of a node, before it may lead: hear what time the others have. A machine that comes up with its clock ahead would
@@ -61,11 +61,15 @@ class ClockGuard:
         known = sorted([0, *offsets])
         offset_ms = known[0] if len(known) == 2 else known[(len(known) - 1) // 2]
         if offset_ms < -self.clock.LEAP_MS:
-            log.warning("clock_ahead", by_ms=-offset_ms, remedy="let NTP set this machine's clock; the other nodes' time is used")
+            log.warning(
+                "clock_ahead",
+                by_ms=-offset_ms,
+                remedy="synchronise this machine's clock with NTP; the other nodes' time is used until then",
+            )
             self.clock.follow(offset_ms)
 
     def reasons(self) -> tuple[str, ...]:
         """For `/readyz`."""
         if not self.is_off:
             return ()
-        return ("the clock of this machine is more than 250 ms from those of most nodes; let NTP set it",)
+        return ("this machine's clock is more than 250 ms from the majority's; synchronise it with NTP",)

@@ -34,7 +34,7 @@ class Gate:
         if method in BootstrapAnswers.METHODS:
             return await self.bootstrap.answer(method, body)
         if self.node is None:
-            raise Unavailable("the node is starting; try again in a moment", retry_after_s=1)
+            raise Unavailable("the node is starting; retry shortly", retry_after_s=1)
         return await self.node.leaders.answer(sender, method, body)
 
     async def on_chunk(self, sender: int, group: int, snapshot_id: int, sequence: int, data: bytes, last: bool) -> bool:

@@ -40,7 +40,7 @@ class TimeTravel:
         """Fire everything on the way, each at its instant; return the new now. Raises `NotFound` with a real clock."""
         clock = self._clock
         if not isinstance(clock, VirtualClock):
-            raise NotFound("the clock of this node is real; start it with --clock virtual to move time")
+            raise NotFound("this node uses the real clock; start it with --clock virtual to control time")
         async with self._advancing:
             for at_ms in sorted({to_ms}.union(*(work.stops(to_ms) for work in self._timed))):
                 await self._go_to(clock, at_ms)

@@ -93,8 +93,9 @@ def compare(group: int, state: GroupState, note: Note, window: int) -> None:
     """Raise `ReplicasDiffer` where this replica put another checksum aside."""
     if (state.checked_index, window) == (note.index, note.window) and state.checked_digest != note.digest:
         raise ReplicasDiffer(
-            f"applied_agrees: the rows of group {group} differ from its leader's after entries {note.index - window + 1} to {note.index} "
-            f"(checksum {state.checked_digest:08x}, the leader's is {note.digest:08x}); this node stops. If it is the only one that does, "
-            "give it a new place: `wheelsched cluster replace` its name, then start it with an empty node.data_dir. If others of the group "
-            "stop as well, it is the leader that differs: stop it, replace it instead, and start these again"
+            f"applied_agrees: the rows of group {group} differ from its leader's after entries {note.index - window + 1} to "
+            f"{note.index} (checksum {state.checked_digest:08x}, the leader's is {note.digest:08x}), so this node is stopping. If it "
+            "is the only node that stops, run `wheelsched cluster replace` with its name, then start it with an empty node.data_dir. "
+            "If other nodes in the group stop as well, the leader is the one that differs: stop and replace the leader instead, then "
+            "restart the others"
         )

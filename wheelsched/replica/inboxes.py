@@ -34,7 +34,7 @@ class Inboxes:
         factor = 4 if urgent else 1
         full = self.count + count > INBOX_COMMANDS_MAX * factor or self.bytes + size > INBOX_BYTES_MAX * factor
         if full and not own:
-            raise Unavailable("too many changes wait for the disk; try again in a second", retry_after_s=1)
+            raise Unavailable("too many writes are waiting for the disk; retry in a second", retry_after_s=1)
 
     def add(self, member: RaftMember, proposal: Proposal | ProposalRun, count: int, size: int) -> None:
         if type(proposal) is Proposal and type(proposal.command) is Fire:

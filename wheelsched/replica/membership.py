@@ -23,7 +23,7 @@ def check_change(
 
     `matches`: by node id, the last entry each member is known to hold. `force`: an operator takes the group below `voters_min`."""
     if configuration.is_joint:
-        raise Unavailable("the group is in the middle of another change; try again in a moment", retry_after_s=1)
+        raise Unavailable("the group is in the middle of another membership change; retry shortly", retry_after_s=1)
     before = set(configuration.voters)
     after = set(before)
     for change in changes:

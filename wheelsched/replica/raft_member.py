@@ -160,7 +160,7 @@ class RaftMember(Member):
 
     def not_leader(self) -> NotLeader:
         leader = self.leader
-        where = f"node {leader} does" if leader and leader != self.raft.node_id else "nobody is known to at the moment"
+        where = f"node {leader} does" if leader and leader != self.raft.node_id else "no leader is known right now"
         return NotLeader(f"this node does not lead group {self.group}, {where}; nothing was changed", leader=leader)
 
     def is_alone(self) -> bool:

@@ -270,10 +270,10 @@ def _items_of(text: str, file: str, faults: list[Fault]) -> Iterator[_Item]:
         root = yaml.compose(text, Loader=yaml.SafeLoader)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
-        faults.append(Fault(f"{file}:{mark.line + 1}" if mark else file, f"is not YAML: {error.problem or error.context}"))
+        faults.append(Fault(f"{file}:{mark.line + 1}" if mark else file, f"is not valid YAML: {error.problem or error.context}"))
         return
     except yaml.YAMLError as error:
-        faults.append(Fault(file, f"is not YAML: {error}"))
+        faults.append(Fault(file, f"is not valid YAML: {error}"))
         return
     if root is not None:
         yield from _items_below(root, "", file, fault)
@@ -343,7 +343,7 @@ def _texts(element: yaml.Node, name: str, fields: Mapping[str, str], complaints:
             texts[field] = _text(pair.value, dotted, pattern, complaints)
     missing = [field for field in fields if field not in texts]
     if missing and not complaints:
-        complaints.append((element, f"{name} lacks {' and '.join(missing)}; it needs {', '.join(fields)}"))
+        complaints.append((element, f"{name} is missing {' and '.join(missing)}; it needs {', '.join(fields)}"))
     return texts
 
 
@@ -354,7 +354,7 @@ def _rows_of_text(key: SettingKey, text: str, where: str, faults: list[Fault]) -
         node = yaml.compose(text, Loader=yaml.SafeLoader)
     except yaml.YAMLError:
         example = "{id: n1, …}" if key.fields else "…"
-        faults.append(Fault(where, f"{key.name} is not YAML; write it in one line, like [{example}, …]"))
+        faults.append(Fault(where, f"{key.name} is not valid YAML; write it on one line, like [{example}, …]"))
         return ()
     if extras:
         faults += [Fault(where, message) for message in extras]
@@ -374,7 +374,7 @@ class _Pair:
 def _pairs(node: yaml.Node, prefix: str, fault: _Fault) -> Iterator[tuple[str, _Pair]]:
     if not isinstance(node, yaml.MappingNode):
         what = prefix.rstrip(".") or "the file"
-        fault(node, f"{what} must hold keys and values, like `{prefix or 'http.'}{'port: 8080' if not prefix else '…'}`")
+        fault(node, f"{what} must contain keys and values, like `{prefix or 'http.'}{'port: 8080' if not prefix else '…'}`")
         return
     lines: dict[str, int] = {}
     for key, value in node.value:
@@ -383,7 +383,7 @@ def _pairs(node: yaml.Node, prefix: str, fault: _Fault) -> Iterator[tuple[str, _
             continue
         name = prefix + key.value
         if name in lines:
-            fault(key, f"{name} stands here twice, first in line {lines[name]}; remove one")
+            fault(key, f"{name} is set twice, first on line {lines[name]}; remove one")
             continue
         lines[name] = key.start_mark.line + 1
         yield name, _Pair(key, value)
@@ -459,11 +459,11 @@ def _read_value(key: SettingKey, given: Value) -> Value | _Refusal:
         case inspect.BoolType():
             # As YAML 1.1 has it, for whoever writes `yes` there by habit.
             known = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
-            return known.get(text.lower(), _Refusal(f"{key.name} {text!r} is neither true nor false"))
+            return known.get(text.lower(), _Refusal(f"{key.name} {text!r} must be true or false"))
         case inspect.LiteralType(values=values) if text not in values:
-            return _Refusal(f"{key.name} {text!r} is not one of {key.bounds}")
+            return _Refusal(f"{key.name} {text!r} must be {key.bounds}")
     if not text and key.default:
-        return _Refusal(f"{key.name} is empty; give a value or remove the line (default {key.default})")
+        return _Refusal(f"{key.name} is empty; set a value or remove the line (default {key.default})")
     try:
         msgspec.convert(text, _annotated(key))
     except msgspec.ValidationError:
@@ -482,7 +482,7 @@ def _read_number(key: SettingKey, text: str, kind: Callable[[str], int | float],
     if key.type.ge is not None and value < key.type.ge:
         return _Refusal(f"{key.name} {text} is below {key.type.ge:,}; allowed: {key.bounds}")
     if key.type.gt is not None and value <= key.type.gt:
-        return _Refusal(f"{key.name} {text} is not above {key.type.gt:g}")
+        return _Refusal(f"{key.name} {text} must be above {key.type.gt:g}")
     if key.type.le is not None and value > key.type.le:
         return _Refusal(f"{key.name} {text} is above {key.type.le:,}; allowed: {key.bounds}")
     return value
@@ -519,7 +519,7 @@ def _contradictions(settings: Settings) -> Iterator[tuple[str, str]]:
     groups = settings.cluster.group_count
     if groups & (groups - 1):
         below = 1 << (groups.bit_length() - 1)
-        yield "cluster.group_count", f"cluster.group_count {groups} is not a power of two; take {below} or {below * 2}"
+        yield "cluster.group_count", f"cluster.group_count {groups} is not a power of two; use {below} or {below * 2}"
     yield from _cluster_contradictions(settings)
     yield from _open_to_clients(settings)
     yield from _open_to_peers(settings)
@@ -527,7 +527,7 @@ def _contradictions(settings: Settings) -> Iterator[tuple[str, str]]:
         try:
             ipaddress.ip_network(text)
         except ValueError as error:
-            yield f"executor.allow_networks[{number}]", f"executor.allow_networks {text!r} is no network: {error}"
+            yield f"executor.allow_networks[{number}]", f"executor.allow_networks {text!r} is not a valid network: {error}"
     for key, url in (("blobs.url", settings.blobs.url), ("archive.url", settings.archive.url)):
         try:
             if url:
@@ -539,12 +539,12 @@ def _contradictions(settings: Settings) -> Iterator[tuple[str, str]]:
         yield (
             "store.free_bytes_stop",
             (
-                f"store.free_bytes_stop {store.free_bytes_stop:,} is above store.free_bytes_min {store.free_bytes_min:,}; "
-                "the node would stop before it refuses new jobs"
+                f"store.free_bytes_stop {store.free_bytes_stop:,} is above store.free_bytes_min {store.free_bytes_min:,}; lower it, or "
+                "the node would stop before it starts rejecting new jobs"
             ),
         )
     if settings.clock.start and settings.clock.kind != "virtual":
-        yield "clock.start", "clock.start is for a virtual clock; set clock.kind to virtual or remove it"
+        yield "clock.start", "clock.start applies only to a virtual clock; set clock.kind to virtual, or remove clock.start"
     if settings.clock.start:
         try:
             parse_instant(settings.clock.start)
@@ -556,10 +556,10 @@ def _open_to_clients(settings: Settings) -> Iterator[tuple[str, str]]:
     """What would let in anybody, or nobody."""
     auth, http = settings.auth, settings.http
     if http.tls.client_ca_file and not http.tls.cert_file:
-        yield "http.tls.client_ca_file", "http.tls.client_ca_file asks for certificates and there is no TLS; set http.tls.cert_file"
+        yield "http.tls.client_ca_file", "http.tls.client_ca_file requires TLS; set http.tls.cert_file"
     if bool(http.tls.cert_file) != bool(http.tls.key_file):
         given, empty = ("cert_file", "key_file") if http.tls.cert_file else ("key_file", "cert_file")
-        yield f"http.tls.{given}", f"http.tls.{given} is of no use without http.tls.{empty}; set both"
+        yield f"http.tls.{given}", f"http.tls.{given} requires http.tls.{empty}; set both"
     elif http.tls.cert_file:
         try:
             client_port_context(http.tls)
@@ -570,10 +570,16 @@ def _open_to_clients(settings: Settings) -> Iterator[tuple[str, str]]:
         if auth.mode == "none":
             yield "http.host", f"{reachable} and auth.mode is none; set auth.mode to token, or listen on 127.0.0.1"
         elif not http.tls.cert_file and not http.behind_proxy:
-            yield "http.host", f"{reachable} and tokens would travel in clear; set http.tls, or http.behind_proxy where TLS ends before it"
+            yield (
+                "http.host",
+                f"{reachable} and tokens would be sent unencrypted; set http.tls, or set http.behind_proxy if a proxy terminates TLS",
+            )
     if auth.mode == "token":
         if not auth.admin_token_file:
-            yield ("auth.mode", "auth.mode token needs auth.admin_token_file, or nobody gets in; `wheelsched tokens new` makes a token")
+            yield (
+                "auth.mode",
+                "auth.mode token requires auth.admin_token_file; create the file with `wheelsched tokens new > admin-token`",
+            )
             return
         try:
             read_admin_tokens(auth)
@@ -589,7 +595,7 @@ def read_admin_tokens(auth: AuthSettings) -> tuple[str, ...]:
     except OSError as error:
         raise ValueError(f"auth.admin_token_file {file} cannot be read: {error.strerror}") from error
     except ValueError as error:
-        raise ValueError(f"auth.admin_token_file {file}: {error}; `wheelsched tokens new` makes one") from None
+        raise ValueError(f"auth.admin_token_file {file}: {error}; generate a token with `wheelsched tokens new`") from None
 
 
 def _open_to_peers(settings: Settings) -> Iterator[tuple[str, str]]:
@@ -602,10 +608,7 @@ def _open_to_peers(settings: Settings) -> Iterator[tuple[str, str]]:
     name = place if settings.node.peer_listen else f"{place}.peer"
     yield (
         place,
-        (
-            f"{name} {listener} is reachable from other machines and nobody has to prove there that it is a node; "
-            "set cluster.secret_file or cluster.tls"
-        ),
+        (f"{name} {listener} is reachable from other machines, but peers are not authenticated; set cluster.secret_file or cluster.tls"),
     )
 
 
@@ -622,13 +625,13 @@ def _cluster_contradictions(settings: Settings) -> Iterator[tuple[str, str]]:
     for number, node in enumerate(cluster.nodes):
         place = f"cluster.nodes[{number}]"
         if node.id in ids[:number]:
-            yield place, f"{place}.id {node.id} stands here twice, first as cluster.nodes[{ids.index(node.id)}]; every node needs its own"
+            yield place, f"{place}.id {node.id} is already used by cluster.nodes[{ids.index(node.id)}]; every node needs a unique id"
         for kind, address in (("http", node.http), ("peer", node.peer)):
             port = split_address(address)[1]
             if not 1 <= port <= 65_535:
-                yield place, f"{place}.{kind} {address} has no port that others could reach; allowed: 1 to 65,535"
+                yield place, f"{place}.{kind} {address} has an invalid port; allowed: 1 to 65,535"
             elif address in seen:
-                yield place, f"{place}.{kind} {address} is already {seen[address]}; every address needs its own port"
+                yield place, f"{place}.{kind} {address} is already used by {seen[address]}; every address must be unique"
             else:
                 seen[address] = f"{place}.{kind}"
     try:
@@ -638,20 +641,20 @@ def _cluster_contradictions(settings: Settings) -> Iterator[tuple[str, str]]:
     if settings.node.id not in ids:
         yield (
             "node.id",
-            f"node.id {settings.node.id} is not among cluster.nodes ({', '.join(ids)}); say which one this is with --node or node.id",
+            f"node.id {settings.node.id} is not in cluster.nodes ({', '.join(ids)}); select one of them with --node or node.id",
         )
     if cluster.replication_factor > len(ids):
         fitting = len(ids) - 1 + len(ids) % 2
         yield (
             "cluster.replication_factor",
-            f"cluster.replication_factor {cluster.replication_factor} is above the {len(ids)} of cluster.nodes; "
-            f"set it to {fitting} or add nodes",
+            f"cluster.replication_factor {cluster.replication_factor} is more than the number of cluster.nodes ({len(ids)}); set it to "
+            f"{fitting} or add nodes",
         )
     elif cluster.replication_factor % 2 == 0:
         below = cluster.replication_factor - 1
         yield (
             "cluster.replication_factor",
-            f"cluster.replication_factor {below + 1} survives no more failures than {below}; take {below} or {below + 2}",
+            f"cluster.replication_factor {below + 1} survives no more failures than {below}; use {below} or {below + 2}",
         )
 
 

@@ -40,7 +40,9 @@ class Followed(Generic[T]):
             value = self._make()
         except (OSError, ValueError) as error:
             told = str(error)
-            return lambda: log.error("file_unusable", files=self.paths, error=told, remedy="mend it; what it held before stays in force")
+            return lambda: log.error(
+                "file_unusable", files=self.paths, error=told, remedy="fix the file; its previous content is still in use"
+            )
         return lambda: self._use(value)
 
     def _use(self, value: T) -> None:

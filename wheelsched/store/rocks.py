@@ -43,7 +43,7 @@ _NEAR_BYTES = 10
 # Three seconds of a purge make one file, where the disk is low.
 _FLUSH_AFTER_CHECKS = 12
 DEFAULT_IDENTITY = DirectoryIdentity()
-_REMEDY = "Restore a backup, or move {} away and let this node join anew"
+_REMEDY = "Restore a backup, or move {} away and replace this node (`wheelsched cluster replace`)"
 
 
 class RocksStore(WritesBehind):
@@ -499,7 +499,7 @@ def _family_options(family: str, settings: StoreSettings, cache: Any) -> Any:
 
 def _open_error(path: Path, message: str) -> StoreError:
     if "Column families not opened" in message:
-        return StoreRefused(f"{path} holds column families this release does not know ({message}); start the release that wrote it")
+        return StoreRefused(f"{path} has column families that this release does not know ({message}); start the release that wrote it")
     if "Corruption" in message or "Invalid argument" in message:
         return StoreCorrupt(
             f"{path} cannot be read back: {message} (WAL files: {_wal_files(path)}); synced data may be lost. {_REMEDY.format(path.parent)}"

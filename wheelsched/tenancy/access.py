@@ -51,7 +51,7 @@ SECURE_COOKIE: Final = "__Host-wheelsched"
 _LOOPBACK_COOKIE: Final = "wheelsched"
 
 # One text for all: nobody is to learn whether a token ever was one.
-_NO_TOKEN: Final = "this call needs a token that is valid now; send it as `Authorization: Bearer TOKEN`"
+_NO_TOKEN: Final = "the token is missing or invalid; send a valid one as `Authorization: Bearer TOKEN`"
 
 
 class Level(Enum):
@@ -197,7 +197,7 @@ class Access:
     async def _tenant(self, route: Demand, caller: Principal, named: str | None) -> str:
         if caller.tenant:
             if named is not None and named != caller.tenant:
-                raise Forbidden(f"the token is tenant {caller.tenant}'s, and no other's; leave Wheelsched-Tenant out")
+                raise Forbidden(f"the token can only access tenant {caller.tenant}; omit the Wheelsched-Tenant header")
             return caller.tenant
         if route.level in _OF_CLUSTER or route.scope is None:
             return DEFAULT
@@ -205,7 +205,7 @@ class Access:
             return DEFAULT if route.level is Level.TENANT else ""
         await self.require_tenant(named)
         if named == SYSTEM and route.method not in ("GET", "HEAD"):
-            raise InvalidRequest(f"tenant {SYSTEM} is the cluster's own, and can only be read")
+            raise InvalidRequest(f"tenant {SYSTEM} is reserved and read-only")
         return named
 
     async def require_tenant(self, tenant: str) -> None:
@@ -355,16 +355,16 @@ class Access:
 def _check(route: Demand, caller: Principal) -> None:
     """Raise `Forbidden` for what the token is not good for, whatever the tenant."""
     if caller.tenant and route.level in _OF_CLUSTER:
-        raise Forbidden(f"this call concerns the whole cluster, and the token is tenant {caller.tenant}'s; use a cluster token")
+        raise Forbidden(f"this request needs a cluster token, but the token belongs to tenant {caller.tenant}")
     if route.scope and not caller.scopes & route.scope:
         has = ", ".join(_names(caller.scopes))
-        raise Forbidden(f"this call needs the scope {scope_name(route.scope)}, and the token has {has}")
+        raise Forbidden(f"this request needs the scope {scope_name(route.scope)}, but the token has {has}")
     if caller.queues is not None and not route.heeds_queues:
-        raise Forbidden("this call concerns more than the queues of the token; use one without queues")
+        raise Forbidden("this request covers the whole tenant; use a token that is not restricted to queues")
 
 
 def no_tenant(tenant: str) -> NotFound:
-    return NotFound(f"no tenant {tenant}")
+    return NotFound(f"tenant {tenant} not found")
 
 
 def _names(scopes: int) -> list[str]:

@@ -143,11 +143,14 @@ class Quotas:
         if row.max_pending >= 0 or row.max_stored_bytes >= 0:
             _check_stock(tenant, row, await self._stock(tenant))
         if row.creates_per_s == 0:
-            detail = f"tenant {tenant} may create no jobs now (creates_per_s is 0)"
+            detail = f"tenant {tenant} is not allowed to create jobs (creates_per_s is 0)"
             raise QuotaExceeded(detail, quota="creates_per_s", retry_after_s=RETRY_AFTER_S)
         if row.creates_per_s > 0 and (wait_s := await self._take(tenant, count)):
             used = row.creates_per_s - 1 + math.ceil(round(wait_s * row.creates_per_s, 6))
-            detail = f"tenant {tenant} may create {row.creates_per_s} jobs a second (creates_per_s), and has just created {used}"
+            detail = (
+                f"tenant {tenant} is limited to {row.creates_per_s} jobs per second (creates_per_s) and has just created {used}; retry "
+                "later"
+            )
             raise QuotaExceeded(detail, quota="creates_per_s", retry_after_s=wait_s)
 
     async def check_stored(self, tenant: str) -> None:
@@ -168,8 +171,8 @@ class Quotas:
         """What a group's refusal stands for. Waiting does not help."""
         most = (self._limits_of(tenant) or TenantRow()).max_due_per_minute
         return QuotaExceeded(
-            f"tenant {tenant} has about {most} jobs due in the minute from {minute}, which is all it may have (max_due_per_minute); "
-            "spread them over a window, by a flexible timing with window_s or a batch's spread_s",
+            f"tenant {tenant} has reached its limit of about {most} jobs due in the minute starting {minute} (max_due_per_minute); "
+            "spread the jobs with a flexible timing (window_s) or a batch's spread_s",
             quota="max_due_per_minute",
         )
 
@@ -231,11 +234,13 @@ class Quotas:
 def _check_stock(tenant: str, row: TenantRow, stock: Stock) -> None:
     for quota, most, used, what in (
         ("max_pending", row.max_pending, stock.pending, "unfinished jobs"),
-        ("max_stored_bytes", row.max_stored_bytes, stock.stored_bytes, "bytes in jobs, finished ones included"),
+        ("max_stored_bytes", row.max_stored_bytes, stock.stored_bytes, "bytes of job data, including finished jobs"),
     ):
         if 0 <= most <= used:
             raise QuotaExceeded(
-                f"tenant {tenant} has {used} {what}, and may have {most} ({quota})", quota=quota, retry_after_s=RETRY_AFTER_S
+                f"tenant {tenant} has {used} {what}, and its limit is {most} ({quota}); retry later, or raise the limit",
+                quota=quota,
+                retry_after_s=RETRY_AFTER_S,
             )
 
 

@@ -81,7 +81,7 @@ class Tenants:
         await self._known.catch_up()
         row = self._store.get(keys.META, access.token_key(command.tenant, command.digest))
         if row is None:
-            raise NotFound(f"token {access.format_token_id(command.digest)} was revoked at once")
+            raise NotFound(f"token {access.format_token_id(command.digest)} was revoked immediately after it was created")
         return command.tenant, command.digest, access.decode_token(row)
 
     async def revoke_token(self, tenant: str, token_id: str, *, author: Author = NOBODY) -> None:
@@ -92,7 +92,7 @@ class Tenants:
         await self._known.catch_up()
         found = self._known.find_token(token_id)
         if found is None or tenant not in ("", found.tenant):
-            raise NotFound(f"no token {token_id}")
+            raise NotFound(f"token {token_id} not found")
         return found.tenant, found.digest
 
     async def _do(self, command: AnyCommand) -> Reply:

@@ -102,7 +102,9 @@ class Attempts:
             return HeartbeatReply(Unavailable.code, f"group {group} is led by another node")
         lease = self._live_lease(job_id, attempt, fencing, tenant)
         if lease is None:
-            return HeartbeatReply(StaleLease.code, f"attempt {attempt} of {format_job_id(job_id)} is not the current one; claim again")
+            return HeartbeatReply(
+                StaleLease.code, f"attempt {attempt} of {format_job_id(job_id)} is not the current attempt; stop working on the job"
+            )
         expires_at_ms = self._dispatcher.leases.heartbeat(lease, lease.claim_ms if lease_ms is None else lease_ms, progress)
         return HeartbeatReply("", "", expires_at_ms, lease.cancel_requested)
 

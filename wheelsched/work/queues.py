@@ -86,10 +86,12 @@ class QueueAdmin:
         names = self._recorded[tenant]
         if name not in names:
             if len(names) >= QUEUES_OF_TENANT_MAX:
-                detail = f"there are {QUEUES_OF_TENANT_MAX} queues already; use labels to tell jobs of one queue apart"
+                detail = f"the tenant has {QUEUES_OF_TENANT_MAX} queues, which is the limit; share a queue and tell jobs apart with labels"
                 raise QuotaExceeded(detail, quota="queues", retry_after_s=60)
             if len(self._dispatcher.queues) >= QUEUES_MAX:
-                raise QuotaExceeded(f"the cluster has {QUEUES_MAX} queues already, and takes no other", quota="queues", retry_after_s=60)
+                raise QuotaExceeded(
+                    f"the cluster has {QUEUES_MAX} queues, which is the limit; use an existing queue", quota="queues", retry_after_s=60
+                )
             self._leaders.propose_later(keys.META_GROUP, PutQueue(tenant, name))
             names.add(name)
             self._dispatcher.queues.ensure(tenant, name)
@@ -246,7 +248,7 @@ class QueueAdmin:
         # The change is made, and is not refused because somebody cannot say how many jobs there are: they are counted where that is known.
         view = await self.glance(tenant, queue)
         if row is None or view is None:
-            raise NotFound(f"no queue {queue}")
+            raise NotFound(f"queue {queue} not found")
         # The other nodes learn it by their replica of the meta group, within a moment; the caller sees it now.
         return replace(view, settings=decode_queue(row))
 

@@ -131,7 +131,9 @@ class Schedules:
         if count * self._group_count < CROWD_MIN:
             return ()
         more = "more than " if count >= self._crowd_look else "about "
-        return (f"{more}{count * self._group_count:,} jobs are due in the minute of its next run; jitter_s or another minute spreads them",)
+        return (
+            f"{more}{count * self._group_count:,} jobs are due in the same minute as the next run; set jitter_s or choose another minute",
+        )
 
     async def put(
         self, definition: Definition, *, create: bool = False, if_version: int = 0, paused: bool | None = None, author: Author = NOBODY
@@ -318,7 +320,7 @@ class Schedules:
             timing = self._timetable.timing(definition)
             until_ms = min(to_ms, self._clock.wall_ms() + 1)
             if done_ms < from_ms and (count := timing.count(from_ms, until_ms)) > BACKFILL_MAX:
-                detail = f"the range holds {count} occurrences, above {BACKFILL_MAX}; backfill it in parts"
+                detail = f"the range has {count} occurrences, but the limit is {BACKFILL_MAX}; backfill it in parts"
                 raise InvalidRequest(detail, errors=({"pointer": "/to", "detail": detail},))
             if dry_run:
                 return await self._count_backfill(*found, from_ms, until_ms)
@@ -429,8 +431,8 @@ class Schedules:
 
 
 def _busy() -> Unavailable:
-    return Unavailable("the schedule changes faster than this call could follow; try again in a moment", retry_after_s=1)
+    return Unavailable("the schedule is being changed concurrently; retry shortly", retry_after_s=1)
 
 
 def _no_schedule(name: str) -> NotFound:
-    return NotFound(f"no schedule {name}")
+    return NotFound(f"schedule {name} not found")

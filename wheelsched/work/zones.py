@@ -78,7 +78,7 @@ class Zones:
             try:
                 await self._look()
             except (OSError, ValueError) as error:
-                log.warning("zones_unreadable", error=str(error), remedy="repair the time-zone data; the one in memory stays in use")
+                log.warning("zones_unreadable", error=str(error), remedy="repair the time zone data; the previous data is still in use")
 
     async def reload_everywhere(self) -> ZonesReloaded:
         """Let every node read its time-zone data again and move the waiting occurrences of zones that changed."""
@@ -92,7 +92,7 @@ class Zones:
         try:
             fresh = await asyncio.to_thread(self._read)
         except (OSError, ValueError) as error:
-            detail = f"the time-zone data cannot be read ({error}); repair it, the one in memory stays in use"
+            detail = f"the time zone data cannot be read ({error}); repair it, and the previous data stays in use until then"
             raise Unavailable(detail, retry_after_s=60) from error
         async with self._turn:
             self._use(fresh)
@@ -128,7 +128,7 @@ class Zones:
                 # Led elsewhere by now: then that node looks. Else again with the next look; what was moved stays so.
                 if group in self._led:
                     self._unseen.setdefault(group, forced)
-                    log.warning("zones_not_followed", group=group, error=str(error), remedy="none: it is tried again")
+                    log.warning("zones_not_followed", group=group, error=str(error), remedy="none; it is retried automatically")
         if moved:
             log.info("occurrences_moved", version=self.version, zones=sorted(changed), moved=moved)
         return ZonesReloaded(self.version, tuple(sorted(changed)), moved)
@@ -146,7 +146,7 @@ class Zones:
         if not forced and zones.version <= course.zone_version:
             return False
         if course.zone not in zones.names:
-            log.error("zone_unknown", zone=course.zone, version=zones.version, remedy="install time-zone data that has it")
+            log.error("zone_unknown", zone=course.zone, version=zones.version, remedy="install time zone data that includes this zone")
             return False
         return zones.zone(course.zone).digest != course.zone_digest
 
@@ -165,4 +165,4 @@ class Zones:
             reply = await self._propose(group, Rezone(tenant, name, definition.version, course.next_at_ms, following))
             if not reply.refusal:  # else it has moved on
                 return not reply.replayed
-        raise Unavailable(f"schedule {name} changes faster than its zone could follow", retry_after_s=1)
+        raise Unavailable(f"schedule {name} kept changing while its next run was being recomputed; retry the reload", retry_after_s=1)

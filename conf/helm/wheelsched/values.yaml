@@ -1,31 +1,31 @@
-# Nodes. Changing this later takes `wheelsched cluster add` or `remove` as well: docs/deploying.md.
+# Number of nodes. To change it later, also run `wheelsched cluster add` or `remove`; see docs/deploying.md.
 replicas: 3
 
 image:
-  # No image is published. Build one with `make image` and push it to a registry of yours.
+  # No image is published. Build one with `make image` and push it to your own registry.
   repository: registry.example.org/wheelsched
-  tag: "" # the chart's appVersion
+  tag: "" # defaults to the chart's appVersion
   pullSecrets: []
 
-# A Secret that you create, with the keys admin-token and cluster-secret. Empty: named like the StatefulSet.
+# A Secret that you create, with the keys admin-token and cluster-secret. Defaults to the StatefulSet's name.
 secret: ""
-# A Secret with tls.crt, tls.key and ca.crt: TLS for clients and between nodes. Empty: both travel in clear inside Kubernetes.
+# A Secret with tls.crt, tls.key and ca.crt, for TLS to clients and between nodes. If empty, all traffic is unencrypted.
 tlsSecret: ""
 clusterDomain: cluster.local
 
-# Anything of conf/reference.yaml. It wins over what the chart sets.
+# Any setting from conf/reference.yaml. These override the chart's own settings.
 settings: {}
 
 storage:
   size: 20Gi
-  className: "" # the default class. Every write waits for an fsync, so take a fast one.
+  className: "" # empty uses the default class. Choose a fast one, because every write waits for an fsync.
 
-# No limit on CPU: a node that is throttled starts its jobs late.
+# There is no CPU limit, because a throttled node starts jobs late.
 resources:
   requests: {cpu: "1", memory: 1Gi}
   limits: {memory: 2Gi}
 
-# DoNotSchedule or ScheduleAnyway, where the nodes cannot be spread evenly over hosts.
+# What to do if the nodes cannot be spread evenly over hosts: DoNotSchedule or ScheduleAnyway.
 whenHostsAreShort: ScheduleAnyway
 nodeSelector: {}
 tolerations: []
@@ -43,7 +43,7 @@ ingress:
 
 networkPolicy:
   enabled: false
-  # Who may call the API, beside the chart's own pods. Remember the ingress controller and Prometheus.
+  # Who may reach the API, besides the chart's own pods. Include the ingress controller and Prometheus.
   clients:
     - podSelector: {}
 
@@ -54,10 +54,10 @@ podMonitor:
   labels: {}
 prometheusRule:
   enabled: false
-  runbooksUrl: docs/runbooks.md # where your people can read that page
+  runbooksUrl: docs/runbooks.md # the URL of your copy of the runbooks
   labels: {}
 
-# A Deployment for each:
+# Worker applications, each run as a Deployment:
 #   mailer:
 #     image: registry.example.org/shop:1.4   # your code, with wheelsched installed
 #     app: shop.tasks:app

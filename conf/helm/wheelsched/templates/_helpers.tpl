@@ -1,4 +1,4 @@
-{{/* Short enough for the suffixes of pods and revisions. */}}
+{{/* Truncated to leave room for pod and revision suffixes. */}}
 {{- define "wheelsched.name" -}}
 {{- ternary .Release.Name (printf "%s-wheelsched" .Release.Name) (contains "wheelsched" .Release.Name) | trunc 50 | trimSuffix "-" -}}
 {{- end }}
@@ -21,7 +21,7 @@ labels: {{- include "wheelsched.labels" . | nindent 2 }}
 
 {{- define "wheelsched.scheme" }}{{ if .Values.tlsSecret }}https{{ else }}http{{ end }}{{ end }}
 
-{{/* The name by which clients call, and what follows a pod's name in its own. */}}
+{{/* The host name that clients use, and the domain of each pod's host name. */}}
 {{- define "wheelsched.host" }}{{ include "wheelsched.name" . }}.{{ .Release.Namespace }}.svc{{ end }}
 {{- define "wheelsched.domain" }}{{ include "wheelsched.name" . }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}{{ end }}
 
@@ -52,7 +52,7 @@ securityContext:
 {{- $name := include "wheelsched.name" . }}
 {{- $domain := include "wheelsched.domain" . }}
 {{- $replicas := int .Values.replicas }}
-{{- if or (lt $replicas 1) (eq $replicas 2) }}{{ fail "replicas must be 1, or 3 and more: two nodes survive no failure" }}{{ end }}
+{{- if or (lt $replicas 1) (eq $replicas 2) }}{{ fail "replicas must be 1 or at least 3, because two nodes cannot survive a failure" }}{{ end }}
 cluster:
   name: {{ $name }}
   {{- if gt $replicas 1 }}

@@ -4,7 +4,7 @@ kind: PodMonitor
 metadata: {{- include "wheelsched.metadata" . | nindent 2 }}
   {{- with .Values.podMonitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
-  # The alerts ask for job="wheelsched".
+  # The alerts select job="wheelsched".
   jobLabel: app.kubernetes.io/name
   selector:
     matchLabels: {{- include "wheelsched.nodeLabels" . | nindent 6 }}

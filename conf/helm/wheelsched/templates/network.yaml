@@ -32,7 +32,7 @@ spec:
   {{- with .Values.ingress.className }}
   ingressClassName: {{ . }}
   {{- end }}
-  # Always: calls carry tokens. Without a Secret the controller shows its own certificate.
+  # TLS is always on, because requests carry tokens. Without a Secret, the controller uses its default certificate.
   tls:
     - hosts: [{{ $host }}]
       {{- with .Values.ingress.tlsSecret }}

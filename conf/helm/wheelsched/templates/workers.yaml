@@ -22,7 +22,7 @@ spec:
           image: {{ required (printf "workers.%s.image is missing" $name) .image }}
           command: [wheelsched, worker, {{ required (printf "workers.%s.app is missing" $name) .app | quote }}, --log-format, json]
           env:
-            # The second also reaches nodes that are not ready: with a full disk it is the workers who make room.
+            # The second address also reaches nodes that are not ready, so workers can drain a node whose disk is full.
             - name: WHEELSCHED_URL
               {{- $scheme := include "wheelsched.scheme" $ }}
               value: {{ $scheme }}://{{ include "wheelsched.host" $ }}:8080,{{ $scheme }}://{{ include "wheelsched.name" $ }}-nodes:8080
@@ -45,7 +45,7 @@ spec:
             sources:
               - secret: {name: {{ required (printf "workers.%s.tokenSecret is missing" $name) .tokenSecret }}}
               {{- with $.Values.tlsSecret }}
-              # Without the key, by which a worker could pass for a node.
+              # Omits the private key, which would let a worker impersonate a node.
               - secret: {name: {{ . }}, items: [{key: ca.crt, path: ca.crt}]}
               {{- end }}
 {{- end }}
