@@ -13,7 +13,7 @@ from msgspec.structs import astuple, replace
 from wheelsched.api import answers, blobs, flows
 from wheelsched.api.batches import BATCHES
 from wheelsched.api.content import DELAY_MS_MAX, PLAIN, Spec, check_queues, content_of, shown, time_of
-from wheelsched.api.idempotency import checked_key, digest, fingerprint, header_key
+from wheelsched.api.idempotency import checked_key, digest, fingerprint, header_key, job_exists, unquoted_key
 from wheelsched.api.items import decode_envelope, in_turns, refused, results_json
 from wheelsched.api.request import Request, Response
 from wheelsched.contract import bodies, shapes
@@ -61,14 +61,16 @@ async def create(node: Node, request: Request) -> Response:
 
 async def _lone_draft(node: Node, request: Request) -> Draft:
     """Read in one pass as an item of a batch is, where nothing about it is unusual."""
-    body, order, item = request.body, request.front.orders.take(), None
+    body, order, item, key = request.body, request.front.orders.take(), None, header_key(request)
+    if key.startswith('"'):
+        key = await unquoted_key(node, key, lambda quoted: job_exists(request, ids.keyed_job_id(request.tenant, quoted)))
     if BATCHES is not None and not request.traceparent:
         bodies.check_utf8(body)
         item = BATCHES.scan_job(body, node.settings.limits.payload_bytes, node.clock.wall_ms() + DELAY_MS_MAX, _specs)
         if item is not None and len(item) == 6:
-            return _new_draft(node, request, item, body, header_key(request), 0, order)
+            return _new_draft(node, request, item, body, key, 0, order)
     model = bodies.decode(shapes.JobCreate, body)
-    draft = _draft(node, request, model, body, header_key(request), spread_ms=0, order=order)
+    draft = _draft(node, request, model, body, key, spread_ms=0, order=order)
     await blobs.check(node, request.tenant, draft.spec.row)
     if item is not None and item[1]:
         _keep_spec(item[1], draft.spec)

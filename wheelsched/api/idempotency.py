@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from wheelsched.api.canonical import canonical
 from wheelsched.api.request import Request
 from wheelsched.contract.problem import invalid
 from wheelsched.core import limits
+from wheelsched.core.errors import NotFound
+from wheelsched.core.ids import format_job_id
+from wheelsched.model.keys import META_GROUP
+from wheelsched.node import Node
 
 _KEY: Final = re.compile(r"[!-~]{1,255}\Z")
+# A string as a structured header writes it (RFC 8941, 3.3.3), which is the form that the IETF draft gives for Idempotency-Key.
+_QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])+)"')
 # Without its time, the reference of a blob that was uploaded `by_content` stands for its bytes; any other is still one of a kind.
 _UPLOADED_AT: Final = re.compile(rb'(?<="payload_ref":"blob_)[0-9a-f]{12}')
 
@@ -20,6 +27,31 @@ def header_key(request: Request) -> str:
     """The Idempotency-Key, empty: none."""
     key = request.headers.get("Idempotency-Key")
     return "" if key is None else checked_key(key, "", "Idempotency-Key")
+
+
+async def unquoted_key(node: Node, key: str, is_in_use: Callable[[str], Awaitable[bool]]) -> str:
+    """Return `abc` for the header value `"abc"`, and any other value as it is.
+
+    Format 1 releases take the quotes for a part of the key. So they stay while such a node could get the retry, and for as long as
+    `is_in_use` finds something that was created under the quoted key.
+    """
+    match = _QUOTED.fullmatch(key)
+    if match is None or _cluster_format(node) < 2 or await is_in_use(key):
+        return key
+    return re.sub(r"\\(.)", r"\1", match[1])
+
+
+def _cluster_format(node: Node) -> int:
+    return node.replicas.group_state(META_GROUP).format
+
+
+async def job_exists(request: Request, job_id: bytes) -> bool:
+    """Return whether the caller can read this job, wherever its group is led."""
+    try:
+        await request.front.ask(request, "GET", f"/v1/jobs/{format_job_id(job_id)}")
+    except NotFound:
+        return False
+    return True
 
 
 def checked_key(key: str, pointer: str, what: str) -> str:

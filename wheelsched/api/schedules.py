@@ -11,7 +11,7 @@ from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import replace
 
 from wheelsched.api import answers, blobs, content, creating, cursors, jobs, preconditions, privacy
-from wheelsched.api.idempotency import fingerprint, header_key
+from wheelsched.api.idempotency import fingerprint, header_key, job_exists, unquoted_key
 from wheelsched.api.items import decode_envelope, in_turns, refused
 from wheelsched.api.request import Request, Response, ok
 from wheelsched.contract import bodies, shapes
@@ -57,7 +57,12 @@ async def create(node: Node, request: Request) -> Response:
     model = bodies.decode(shapes.ScheduleCreate, request.body)
     shapes.check_name(model.name, "/name", "schedule")
     definition = _definition(node, request, model, _empty(request.tenant, model.name))
-    if key := header_key(request):
+
+    async def is_in_use(key: str) -> bool:
+        found = await node.schedules.read(request.tenant, model.name)
+        return found is not None and found.definition.key_digest == _digest(key)
+
+    if key := await unquoted_key(node, header_key(request), is_in_use):
         definition = replace(definition, key_digest=_digest(key), fingerprint=fingerprint(request.body))
     definition = _anchored(definition, node.clock.wall_ms())
     await _check(node, definition)
@@ -452,7 +457,7 @@ async def preview(node: Node, request: Request) -> Response:
 async def start_run(node: Node, request: Request) -> Response:
     name = name_of(request)
     model = bodies.decode(shapes.RunCreate, request.body)
-    key = header_key(request)
+    key = await unquoted_key(node, header_key(request), lambda quoted: job_exists(request, keyed_run_id(request.tenant, name, quoted)))
     faults: list[Fault] = []
     run_at_ms, delay_ms = content.time_of(node, model.run_at, model.delay_s, faults)
     payload = content.payload_of(node, model)
