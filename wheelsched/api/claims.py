@@ -48,7 +48,9 @@ async def claim_queues(node: Node, request: Request) -> Response:
 
 async def _claim(node: Node, request: Request, queues: Sequence[str], model: shapes.ClaimRequest, ends: list[End]) -> Response:
     if not ends and len(request.body) > REQUEST_BYTES_MAX:
-        raise PayloadTooLarge(f"the body has {len(request.body)} bytes, above {REQUEST_BYTES_MAX}; only completions may make it larger")
+        raise PayloadTooLarge(
+            f"the body has {len(request.body)} bytes, but the limit is {REQUEST_BYTES_MAX} for a claim without completions"
+        )
     reach = node.leaders.reach
     if reach.standing is Standing.BEHIND:
         raise _cut_off(node)

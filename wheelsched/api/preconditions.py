@@ -30,7 +30,7 @@ def versions_in(request: Request, header: str) -> list[int] | None:
         return None
     tags = _TAG.findall(text)
     if not tags or _TAG.sub("", text).replace(",", "").strip():
-        raise InvalidRequest(f'{header} {shown(text)} is no list of entity tags; write it "v3", as ETag gave it')
+        raise InvalidRequest(f'{header} {shown(text)} is not a list of entity tags; copy the ETag header with its quotes, like "v3"')
     return [int(match[1]) for weak, tag in tags if (not weak or header == IF_NONE_MATCH) and (match := _VERSION.fullmatch(tag))]
 
 
@@ -39,7 +39,7 @@ def check(request: Request, what: str, version: int | None) -> None:
     if (wanted := request.headers.get(IF_MATCH)) is not None:
         versions = versions_in(request, IF_MATCH)
         if version is None:
-            raise VersionMismatch(f"no {what}, not {wanted}; read it again")
+            raise VersionMismatch(f"{what} does not exist, so If-Match {wanted} does not match; create it without If-Match")
         if versions is not None and version not in versions:
             raise VersionMismatch(_why_not_matched(what, version, wanted))
     if (unwanted := request.headers.get(IF_NONE_MATCH)) is not None:
@@ -50,10 +50,10 @@ def check(request: Request, what: str, version: int | None) -> None:
 
 def _why_not_matched(what: str, version: int, wanted: str) -> str:
     if version == _UNVERSIONED:
-        return f"{what} has no ETag, so it cannot match {wanted}; leave If-Match out"
+        return f"{what} has no ETag, so it cannot match {wanted}; omit If-Match"
     if f'W/"v{version}"' in wanted:
         return f'If-Match has a weak tag, which never matches; a proxy that compresses responses adds the W/, so send "v{version}"'
-    return f"{what} is at version {version}, not {wanted}; read it again"
+    return f"{what} is at version {version}, not {wanted}; fetch it again and retry"
 
 
 async def check_first(request: Request, path: str | None) -> None:

@@ -22,7 +22,7 @@ ExpiresAt = Annotated[
 
 
 class TokenCreate(Model, kw_only=True):
-    """`tenant`: that of the call by default; null, of cluster tokens alone: a cluster token."""
+    """A new token. `tenant` defaults to the request's tenant. A cluster token can set it to null to create another cluster token."""
 
     name: Name
     scopes: Annotated[list[ScopeName], Meta(min_length=1, max_length=5, extra_json_schema={"uniqueItems": True})]
@@ -43,7 +43,7 @@ class TokenCreate(Model, kw_only=True):
 
 
 class TokenRotate(Model, kw_only=True):
-    """`expires_at` left out: the new token lives as long as the old one was meant to."""
+    """Options for a rotation. Without `expires_at`, the new token gets the same lifetime as the old one."""
 
     overlap_s: (
         Annotated[
@@ -61,7 +61,8 @@ class TokenRotate(Model, kw_only=True):
 
 
 class TokenInfo(Answer, kw_only=True):
-    """`tenant` null: a cluster token. `last_used_at`: the hour, known within a minute."""
+    """A token without its secret. `tenant` is null for a cluster token. `last_used_at` is rounded to the hour and updated within a
+    minute."""
 
     token_id: str
     name: Name
@@ -74,7 +75,7 @@ class TokenInfo(Answer, kw_only=True):
 
 
 class TokenMade(TokenInfo, kw_only=True):
-    """`token`: shown here and never again."""
+    """A newly created token. The secret, `token`, is shown only in this response."""
 
     token: str
 
@@ -89,7 +90,7 @@ class Login(Model, kw_only=True):
 
 
 class SessionInfo(Answer, kw_only=True):
-    """Who calls. `tenant` null: a cluster token. `expires_at`: of the token."""
+    """The caller's identity. `tenant` is null for a cluster token, and `expires_at` is the token's expiry."""
 
     auth: Literal["none", "token"]
     tenant: Name | None
@@ -100,15 +101,15 @@ class SessionInfo(Answer, kw_only=True):
 
 
 class AuditActor(Answer, kw_only=True):
-    """`token_id` null: of a token in a file."""
+    """Who made a change. `token_id` is null for a token from the admin token file."""
 
     token_id: str | None
     name: str
 
 
 class AuditEntry(Answer, kw_only=True):
-    """`tenant` null: it concerned the cluster. `actor` null: nobody had to say who they are. `object`: name or id of what was changed.
-    `detail`: the call's body without payloads and headers, cut at 2 KiB."""
+    """One audited change. `tenant` is null for a change to the cluster, and `actor` is null if authentication was off. `object` is the name
+    or id of what changed. `detail` is the request body without payloads and headers, truncated to 2 KiB."""
 
     at: Instant
     tenant: Name | None
@@ -128,7 +129,7 @@ def _limit(what: str, *, ge: int = 0, le: int = 1 << 53) -> Meta:
 
 
 class TenantPut(Model, kw_only=True):
-    """What is left out has its default."""
+    """A tenant's settings. Omitted settings return to their defaults."""
 
     weight: (
         Annotated[
@@ -160,8 +161,8 @@ class TenantSettings(Answer, kw_only=True):
 
 
 class TenantUsage(Answer, kw_only=True):
-    """`pending`: unfinished jobs, those that run and the next occurrences of schedules included. `stored_bytes`: of specs, payloads,
-    results and errors, until their jobs are purged."""
+    """A tenant's current usage. `pending` counts unfinished jobs, including running ones and each schedule's next occurrence.
+    `stored_bytes` counts job definitions, payloads, results and errors until their retention ends."""
 
     running: int
     creates_per_s: int
@@ -170,7 +171,7 @@ class TenantUsage(Answer, kw_only=True):
 
 
 class TenantInfo(Answer, kw_only=True):
-    """`usage`: left out while a group has no leader. `deleting`: it is known to no other call, and what it had is going."""
+    """A tenant. `usage` is omitted while a group has no leader. `deleting` is true while its data is being deleted."""
 
     name: Name
     settings: TenantSettings

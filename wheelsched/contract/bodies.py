@@ -86,7 +86,7 @@ def decode_part(kind: type[T], body: bytes, opaque: frozenset[str] = OPAQUE) -> 
     except RecursionError:
         raise InvalidRequest(_TOO_DEEP) from None
     except msgspec.DecodeError as error:
-        model = _decode_with_halves(decoder, body, error)
+        model = _decode_with_halves(kind, decoder, body, error)
     # Each member has its colon. More of them than the model accounts for: look closely.
     # An escaped one could hide that, in text; around items there is none.
     if body.count(b":") != _colons(model) or (opaque is OPAQUE and _COLON_ESCAPED.search(body) is not None):
@@ -105,11 +105,11 @@ def decode_batch(kind: type[T], body: bytes, opaque: frozenset[str]) -> T:
     try:
         outline = decoder.decode(body)
     except msgspec.ValidationError as error:
-        raise _refusal(error, body, decoder.type, field) from None
+        raise _refusal(error, body, kind, field) from None
     except RecursionError:
         raise InvalidRequest(_TOO_DEEP) from None
     except msgspec.DecodeError as error:
-        outline = _decode_with_halves(decoder, body, error, field)
+        outline = _decode_with_halves(kind, decoder, body, error, field)
     members = {name: value for name in outline.__struct_fields__ if (value := getattr(outline, name)) is not UNSET}
     items = [item for item in astuple(members[field]) if len(item)] if field in members else []
     values = [*items, *(value for name, value in members.items() if name != field)]
@@ -143,14 +143,16 @@ def _refusal(error: msgspec.ValidationError, body: bytes, kind: type[Struct], fi
     return PayloadTooLarge(detail, errors=(_fault([field], detail),))
 
 
-def _decode_with_halves(decoder: msgspec.json.Decoder[T], body: bytes, error: msgspec.DecodeError, field: str = "") -> T:
+def _decode_with_halves(
+    kind: type[Struct], decoder: msgspec.json.Decoder[T], body: bytes, error: msgspec.DecodeError, field: str = ""
+) -> T:
     """The client's own values may hold half a surrogate pair; names and labels have to be text."""
     if b"\\u" not in body:
         raise _malformed(error, body) from None
     try:
         return decode_with_halves(decoder.decode, body)
     except msgspec.ValidationError as other:
-        raise _refusal(other, body, decoder.type, field) from None
+        raise _refusal(other, body, kind, field) from None
     except RecursionError:
         raise InvalidRequest(_TOO_DEEP) from None
     except msgspec.DecodeError as other:

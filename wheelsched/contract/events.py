@@ -12,7 +12,7 @@ from wheelsched.core import limits
 
 
 class JobEventData(Answer, kw_only=True):
-    """`from` null: the job was created; `to` null: it was removed."""
+    """A job's transition. `from` is null if the job was created, and `to` is null if it was removed."""
 
     job_id: str
     queue: Name
@@ -33,7 +33,7 @@ class JobEventData(Answer, kw_only=True):
 
 
 class TroubleEventData(Answer, kw_only=True):
-    """`until` null: it begins. The event of its end has the same `since`."""
+    """A queue problem. `until` is null when it begins. The event for its end has the same `since`."""
 
     queue: Name
     code: str
@@ -50,7 +50,7 @@ _EventData = Annotated[Any, Meta(extra_json_schema={"oneOf": [{"$ref": f"#/compo
 
 
 class CloudEvent(Answer, kw_only=True):
-    """CloudEvents 1.0. `id` is the same however often the event is delivered; `subject` is the job, of trouble the queue."""
+    """A CloudEvents 1.0 event. `id` is the same on every delivery. `subject` is the job id, or the queue for a trouble event."""
 
     specversion: str
     id: str
@@ -62,7 +62,8 @@ class CloudEvent(Answer, kw_only=True):
 
 
 class EventPage(Answer, kw_only=True):
-    """`next_cursor` is never null: the feed has no last page. `has_more`: the page is short only because its filter passed over so much."""
+    """A page of events. `next_cursor` is never null, because the feed has no end. `has_more` is true if the page ended early because the
+    filter skipped many events."""
 
     events: list[CloudEvent]
     next_cursor: str
@@ -70,7 +71,7 @@ class EventPage(Answer, kw_only=True):
 
 
 class SinkPut(Model, kw_only=True):
-    """`types`, `queues` left out or null: all."""
+    """A sink's settings. If `types` or `queues` is omitted or null, it does not filter."""
 
     url: TargetUrl
     types: Annotated[list[EventTypeName], Meta(min_length=1, max_length=limits.FILTER_NAMES_MAX)] | UnsetType | None = UNSET
@@ -80,8 +81,8 @@ class SinkPut(Model, kw_only=True):
 
 
 class SinkInfo(Answer, kw_only=True):
-    """`lag_s`: the age of the oldest event that waits. `last_error`: of a batch that is still to be delivered. `missed_until`: events up
-    to this instant were no longer kept when their turn came."""
+    """A sink and its delivery state. `lag_s` is the age of the oldest undelivered event. `last_error` is the error of a batch that is still
+    being retried. Events up to `missed_until` expired before they could be delivered."""
 
     name: Name
     url: str

@@ -12,7 +12,7 @@ from wheelsched.core.limits import FLOW_TASKS_MAX
 
 
 class FlowTask(JobContent, kw_only=True):
-    """A task of a flow. Its queue is its own name by default; payload and priority are the flow's."""
+    """One step of a flow. Its queue defaults to its name, and its payload and priority default to the flow's."""
 
     queue: Name | UnsetType = UNSET
     after: (
@@ -39,7 +39,7 @@ class FlowTasks(Model, kw_only=True):
 
 
 class FlowClear(Model, kw_only=True):
-    """Which tasks run again; without `tasks` all that ended otherwise than SUCCEEDED."""
+    """The tasks to rerun. Without `tasks`, every task that finished without succeeding is rerun."""
 
     tasks: Annotated[list[Name], Meta(min_length=1, max_length=FLOW_TASKS_MAX)] | UnsetType = UNSET
     following: (

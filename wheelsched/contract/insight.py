@@ -13,7 +13,7 @@ from wheelsched.core.limits import BATCH_ITEMS_MAX, WINDOW_S_MAX
 
 
 class TroubleInfo(Answer, kw_only=True):
-    """`queue` null: of the cluster."""
+    """A current problem. `queue` is null if it concerns the cluster."""
 
     code: TroubleCode
     severity: Literal["error", "warning"]
@@ -37,8 +37,8 @@ class LatenessByTiming(Answer):
 
 
 class HistoryInfo(Answer):
-    """The last hour, a value a step; null where nothing is known. `ready`, `running`: how many there were; the others: how many attempts
-    started and failed, and how many jobs died, in that step."""
+    """The last hour, with one value per step, or null if unknown. `ready` and `running` count jobs. The other series count the attempts
+    started, the attempts failed and the jobs that died in each step."""
 
     from_: Instant = msgspec.field(name="from")
     step_s: int
@@ -72,7 +72,8 @@ class Waiting(Answer, kw_only=True):
 
 
 class DeadLetterGroup(Answer, kw_only=True):
-    """`error`: with # for numbers and ids, null where the caller may not see it. `job_id`: of the one that died last."""
+    """Dead letters with a similar error. `error` has numbers and ids replaced by #, and is null if the caller may not see it. `job_id` is
+    the job that died last."""
 
     error_group: str
     queue: str
@@ -84,7 +85,7 @@ class DeadLetterGroup(Answer, kw_only=True):
 
 
 class DeadLetterSummary(Answer, kw_only=True):
-    """`jobs`: of all these groups. `is_exact` false: there are more."""
+    """Dead letters grouped by error. `jobs` is the total of all groups, and `is_exact` is false if there are more."""
 
     groups: list[DeadLetterGroup]
     jobs: int
@@ -92,7 +93,7 @@ class DeadLetterSummary(Answer, kw_only=True):
 
 
 class BulkFilter(Model, kw_only=True):
-    """At least one member. `status` left out: those that the verb applies to. `from` (inclusive) and `to` bound `fire_at`."""
+    """Set at least one field. `status` defaults to those that the action applies to. `from` (inclusive) and `to` bound `fire_at`."""
 
     queue: Name | UnsetType = UNSET
     status: Annotated[list[StatusName], Meta(min_length=1)] | UnsetType = UNSET
@@ -106,7 +107,7 @@ class BulkFilter(Model, kw_only=True):
 
 
 class BulkRequest(Model, kw_only=True):
-    """Either `job_ids` or `filter`."""
+    """Selects the jobs for a bulk action, with either `job_ids` or `filter`."""
 
     job_ids: Annotated[list[str], Meta(min_length=1, max_length=BATCH_ITEMS_MAX)] | UnsetType = UNSET
     filter: BulkFilter | UnsetType = UNSET
@@ -123,7 +124,7 @@ class BulkRedrive(BulkRequest, kw_only=True):
 
 
 class BulkResult(Answer, kw_only=True):
-    """Of this call alone. `refused`: how many by the code of their problem."""
+    """The counts for this request only. `refused` maps error codes to numbers of jobs."""
 
     matched: int
     is_exact: bool

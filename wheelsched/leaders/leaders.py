@@ -70,7 +70,7 @@ PROPOSE: Final[Call[list[Answer]]] = Call("propose", tuple[list[tuple[int, AnyCo
 
 async def nobody(node: int, method: str, _body: bytes, _timeout_ms: int) -> bytes:
     """The `request` of a node that is alone."""
-    raise AssertionError(f"{method} to node {node}, and there is none")
+    raise AssertionError(f"cannot send {method} to node {node}: this is a single node")
 
 
 class Leaders:
@@ -210,7 +210,7 @@ class Leaders:
         answerer = self._answerers.get(method)
         if answerer is None:
             # Also where its API is not open yet: whoever asks comes again.
-            raise Unavailable(f"no call {method}: that node is just starting, or runs another release", retry_after_s=1)
+            raise Unavailable(f"the node does not support {method}; it is still starting or runs another release", retry_after_s=1)
         return await answerer(sender, method, body)
 
     # Questions.
@@ -224,7 +224,7 @@ class Leaders:
             leader = self.leader_of(group)
             try:
                 if leader is None:
-                    raise NotLeader(f"group {group} has no leader at the moment; try again in a second")
+                    raise NotLeader(f"group {group} has no leader right now; retry in a second")
                 if leader != self.own_id:
                     return await there(leader)
                 self.require(group)
@@ -266,7 +266,9 @@ class Leaders:
         except TimeoutError:
             if not scope.expired():
                 raise
-            raise OutcomeUnknown(f"the leader went silent during {method} and was replaced; repeat it with the same key") from None
+            raise OutcomeUnknown(
+                f"the leader stopped responding during {method} and was replaced; retry with the same idempotency key"
+            ) from None
         finally:
             self._calls.pop(scope, None)
 
@@ -281,7 +283,7 @@ class Leaders:
                 by_leader.setdefault(self.leader_of(group), []).append(group)
             try:
                 if None in by_leader:
-                    raise Unavailable(f"{len(by_leader[None])} groups have no leader at the moment; try again in a second", retry_after_s=1)
+                    raise Unavailable(f"{len(by_leader[None])} groups have no leader right now; retry in a second", retry_after_s=1)
                 asked = [self.ask_node(node, call, *arguments(groups)) for node, groups in by_leader.items() if node is not None]
                 return list(await asyncio.gather(*asked))
             except (Unavailable, OutcomeUnknown):
@@ -429,7 +431,7 @@ class Leaders:
         until_ms = self._clock.mono_ms() + CATCH_UP_MS
         while self._replicas.applied_index(META_GROUP) < index:
             if self._clock.mono_ms() >= until_ms:
-                raise Unavailable("this node is behind the others; ask another one, or again in a moment", retry_after_s=1)
+                raise Unavailable("this node is behind the others; try another node, or retry shortly", retry_after_s=1)
             await asyncio.sleep(LOOK_AGAIN_S)
 
     async def _meta_index(self) -> int:
@@ -439,10 +441,10 @@ class Leaders:
 
 # What came to nothing, or may have: it is asked again.
 AGAIN: Final = frozenset({NOT_LEADER, Unavailable.code, OutcomeUnknown.code})
-_UNKNOWN: Final = Answer(None, OutcomeUnknown.code, "no node answered in time; it may have been done all the same")
+_UNKNOWN: Final = Answer(None, OutcomeUnknown.code, "no node responded in time; the request may still have taken effect")
 # As `_NO_LEADER`, of what was sent before: to be proposed again, which does no harm.
 _MAYBE: Final = Answer(None, NOT_LEADER, "not answered")
-NO_LEADER: Final = "no node leads the job's group at the moment; try again in a second"
+NO_LEADER: Final = "the job's group has no leader right now; retry in a second"
 _NO_LEADER: Final = Answer(None, NOT_LEADER, NO_LEADER)
 _command_of: Final = itemgetter(1)
 _NEW_WORK: Final = frozenset({Create, CreateFlow, PutSchedule})

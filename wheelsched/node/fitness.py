@@ -40,7 +40,7 @@ async def stay_fit(node: Parts) -> None:
         is_slow = False
         if now_ms >= again_ms and node.replicas.is_answered_late:
             is_slow = True
-            log.warning("peers_slow", remedy="look at this node's network and load; it hands over what it leads")
+            log.warning("peers_slow", remedy="check this node's network and load; it is transferring its leaderships")
         elif now_ms >= again_ms and pending_ms >= SLOW_SYNC_MS and node.dispatcher.led:
             is_slow = True
             log.warning("disk_slow", fsync_takes_ms=pending_ms, groups_handed_over=len(node.dispatcher.led))
@@ -66,7 +66,10 @@ async def watch_disk(node: Parts, stop: Callable[[], None]) -> None:
     while True:
         node.store.check_disk()
         if node.store.sync_pending_ms() > SYNC_STALL_MS:
-            exit_now(f"wheelsched: the disk has not answered an fsync for {SYNC_STALL_MS // 1000} s; the node stops, nothing was lost")
+            exit_now(
+                f"wheelsched: an fsync has not finished after {SYNC_STALL_MS // 1000} s; the node is stopping, and no acknowledged "
+                "data was lost"
+            )
         ranges = node.heads.trim(TRIM_PREFIXES)
         if ranges:
             node.store.write({}, ranges)
