@@ -66,3 +66,19 @@ def test_a_private_address_is_refused_and_a_follower_goes_on_from_its_cursor(mak
         third = client.jobs.create("mail")
         assert next(client.follow(cursor=client.cursor)).data["job_id"] == third.job_id
     assert node.terminate()[0] == 0
+
+
+async def test_an_error_with_half_a_surrogate_pair_reaches_a_sink(url: str) -> None:
+    taken: asyncio.Queue[bytes] = asyncio.Queue()
+
+    async def receive(request: web.BaseRequest) -> web.Response:
+        taken.put_nowait(await request.read())
+        return web.Response(status=204)
+
+    async with RawTestServer(receive) as server, AsyncClient(url) as client, asyncio.timeout(20):
+        await client.sinks.put("dead", str(server.make_url("/")), types=["dead"])
+        await client.jobs.create("mail")
+        (job,) = await client.claim("mail", wait_s=5)
+        await client.complete(job.lease_token, "fatal_failure", error="cannot open caf\udce9.txt")
+        (event,) = json.loads(await taken.get())
+    assert event["data"]["error"] == "cannot open caf\udce9.txt"

@@ -134,6 +134,8 @@ class FakeNode:
         self.beats: list[str] = []
         self.stale: set[str] = set()
         self.unavailable = 0
+        self.batches: dict[int, object] = {}
+        self.batch_reports: dict[int, dict[str, Any]] = {}
         self.changed = asyncio.Condition()
 
     async def __aenter__(self) -> Self:
@@ -144,6 +146,8 @@ class FakeNode:
                 web.post("/v1/attempts:heartbeat", self._heartbeat),
                 web.post("/v1/attempts:complete", self._complete),
                 web.post("/v1/attempts/{token}", self._release),
+                web.post("/v1/batches:take", self._take_batches),
+                web.post("/v1/batches:report", self._report_batch),
             ]
         )
         self._runner = web.AppRunner(app, shutdown_timeout=0)
@@ -176,6 +180,26 @@ class FakeNode:
             jobs, self.due = self.due[: asked["max"]], self.due[asked["max"] :]
             self.changed.notify_all()
         return web.Response(body=msgspec.json.encode({"jobs": jobs}), content_type="application/json")
+
+    async def give_batches(self, batches: dict[int, object]) -> None:
+        async with self.changed:
+            self.batches |= batches
+            self.changed.notify_all()
+
+    async def _take_batches(self, _request: web.Request) -> web.Response:
+        async with self.changed:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0.1):
+                    await self.changed.wait_for(lambda: self.batches)
+            batches, self.batches = self.batches, {}
+        return web.Response(body=msgspec.json.encode(batches), content_type="application/json")
+
+    async def _report_batch(self, request: web.Request) -> web.Response:
+        report = await request.json()
+        async with self.changed:
+            self.batch_reports[report.pop("number")] = report
+            self.changed.notify_all()
+        return web.json_response({})
 
     async def _heartbeat(self, request: web.Request) -> web.Response:
         tokens = [beat["token"] for beat in (await request.json())["heartbeats"]]

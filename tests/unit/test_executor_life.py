@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
+import pkgutil
 import signal
 import sys
 import tempfile
@@ -16,17 +18,18 @@ from typing import Any
 import msgspec
 import pytest
 from receivers import OK, FakeNode, Receiver, a_callback, answer
+from structlog.testing import capture_logs
 
 from tests.harness.node import make_settings
 from wheelsched.api import Executors
-from wheelsched.callbacks.process import ExecutorProcess
+from wheelsched.callbacks.process import SILENT_CHECKS_MAX, ExecutorProcess
 from wheelsched.client import AsyncClient
 from wheelsched.core.instants import format_instant
 from wheelsched.executor.addresses import networks
 from wheelsched.executor.caller import Caller
 from wheelsched.executor.hosts import Hosts
 from wheelsched.executor.names import Names
-from wheelsched.executor.protocol import ExecutorSettings, NodeTransport
+from wheelsched.executor.protocol import ClaimedCallback, ExecutorSettings, NodeTransport
 from wheelsched.executor.runner import Executor
 from wheelsched.node.build import open_alone
 from wheelsched.store.memory import MemoryStore
@@ -139,6 +142,76 @@ async def test_at_the_end_calls_may_finish_and_the_rest_is_given_back(tmp_path: 
         assert len(receiver.received) <= 2, "what was claimed when it was asked to stop is not begun"
 
 
+async def test_a_batch_is_sent_byte_for_byte_and_its_report_has_the_status_and_retry_after(tmp_path: Path) -> None:
+    body = b'[{"error": "cannot open caf\\udce9.txt"}]'
+    async with FakeNode(tmp_path) as node, Receiver([answer(429, Retry_After="60")]) as receiver, executing(node):
+        await node.give_batches({1: a_callback(receiver.url, payload=msgspec.Raw(body))})
+        await node.until(lambda: bool(node.batch_reports))
+    assert [request.body for request in receiver.received] == [body]
+    assert node.batch_reports == {1: {"error": "http-status: answered 429", "http_status": 429, "retry_after_s": 60}}
+
+
+# One bad value affects only its own job
+
+BAD_VALUES = (None, -1, 1e308, "", "\0", [[]], {"url": "nowhere"}, msgspec.Raw(b'"\\udce9"'))
+
+
+async def test_no_value_of_any_field_affects_another_callback_or_batch(tmp_path: Path) -> None:
+    """The fields come from the struct, so a new one is covered too. All of them arrive in the same responses as the good job."""
+    async with FakeNode(tmp_path) as node, Receiver() as receiver, executing(node):
+        changes = itertools.product(sorted(set(ClaimedCallback.__struct_fields__) - {"job_id", "lease_token"}), BAD_VALUES)
+        jobs = [
+            msgspec.structs.replace(a_callback(receiver.url, number=number), **{name: value})
+            for number, (name, value) in enumerate(changes, 1)
+        ]
+        jobs.append(a_callback(receiver.url, number=0))
+        with capture_logs():
+            await node.give(*jobs)
+            await node.give_batches(dict(enumerate(jobs)))
+            await node.until(lambda: len(node.ends) == len(node.batch_reports) == len(jobs))
+    assert node.ends[jobs[-1].lease_token]["outcome"] == "succeeded"
+    assert node.batch_reports[len(jobs) - 1]["error"] == ""
+    internal = [end for end in node.ends.values() if end.get("error", {}).get("type") == "internal"]
+    assert internal and not any("endpoint" in end for end in internal), "the receiver's breaker does not count them"
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        "wheelsched.executor.runner.claim_callbacks",
+        "wheelsched.executor.runner.parse_instant",
+        "wheelsched.executor.runner.end_of",
+        "wheelsched.executor.caller.Caller.call",
+        "wheelsched.executor.outcomes.CallReport.body",
+        "wheelsched.executor.batches.requested_wait_s",
+        "wheelsched.client.AsyncClient.heartbeat_many",
+        "wheelsched.tracing.processed",
+    ],
+)
+async def test_an_exception_in_any_step_does_not_end_the_executor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
+    real, failed = pkgutil.resolve_name(step), []
+
+    def fail_once(*arguments: Any, **options: Any) -> Any:
+        if not failed:
+            failed.append(step)
+            raise RuntimeError("a bug")
+        return real(*arguments, **options)
+
+    monkeypatch.setattr(step, fail_once)
+    async with FakeNode(tmp_path) as node, Receiver() as receiver, Receiver([silence]) as slow, executing(node, drain_s=0):
+        with capture_logs() as logs:
+            await node.give(a_callback(receiver.url, number=1))
+            await node.give_batches({1: a_callback(receiver.url)})
+            await node.until(lambda: len(node.ends) == len(node.batch_reports) == 1)
+            if not failed:  # only a call that lasts needs a heartbeat
+                await node.give(a_callback(slow.url, number=2, lease_expires_at=format_instant(int(time.time() * 1000))))
+                await node.until(lambda: bool(node.beats))
+        await node.give(last := a_callback(receiver.url, number=3))
+        await node.until(lambda: last.lease_token in node.ends)
+    assert node.ends[last.lease_token]["outcome"] == "succeeded"
+    assert [line["event"] for line in logs] == ["work_failed"]
+
+
 # The process
 
 
@@ -199,6 +272,27 @@ async def test_a_process_that_was_just_being_started_when_the_node_stops_ends_to
 
         monkeypatch.setattr(asyncio, "create_subprocess_exec", start_slowly)
         await asyncio.wait_for(watched.run(), 10)
+
+
+async def test_a_frozen_process_is_replaced_and_a_responsive_one_is_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("wheelsched.callbacks.process.CHECK_S", 0.001)
+    ended, checks = asyncio.Event(), 0
+    responsive_checks = 3 * SILENT_CHECKS_MAX
+
+    def request_count() -> int:
+        nonlocal checks
+        checks += 1
+        if checks == responsive_checks and watched.pid:
+            os.kill(watched.pid, signal.SIGSTOP)
+        return min(checks, responsive_checks)
+
+    async with FakeNode(tmp_path) as node:
+        watched = ExecutorProcess(msgspec.to_builtins(settings(node)), ended.set, request_count)
+        running = asyncio.create_task(watched.run())
+        await asyncio.wait_for(ended.wait(), 20)
+        assert (checks, watched.restarts) == (responsive_checks + SILENT_CHECKS_MAX, 1)
+        watched.stop()
+        await running
 
 
 async def test_where_nothing_but_the_data_directory_can_be_written_there_is_an_executor_too(

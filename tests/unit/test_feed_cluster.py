@@ -23,7 +23,8 @@ from tests.harness.node import open_test_node
 from tests.harness.process import size
 from wheelsched.contract.targets import OutgoingCall
 from wheelsched.core.errors import Unavailable, WheelschedError
-from wheelsched.model import keys
+from wheelsched.feed.outbox import Delivery
+from wheelsched.model import feed, keys
 from wheelsched.node import Node
 
 pytestmark = pytest.mark.virtual_time
@@ -42,7 +43,7 @@ def _no_logs() -> Iterator[None]:
 class Receiver:
     """`answer(call)`: its error, empty for 2xx, None where it hangs. `events`: of those that were taken; `keys`: of all calls."""
 
-    def __init__(self, answer: Callable[[OutgoingCall], str | None]) -> None:
+    def __init__(self, answer: Callable[[OutgoingCall], str | Delivery | None]) -> None:
         self.answer = answer
         self.events: list[Any] = []
         self.keys: list[str] = []
@@ -55,9 +56,10 @@ class Receiver:
                 continue
             for number, sent in (await face.sinks.outbox.take(self, 0.5)).items():
                 self.keys.append(sent.idempotency_key)
-                if (error := self.answer(sent)) is not None:
+                if (answer := self.answer(sent)) is not None:
+                    error, http_status, retry_after_s = Delivery(answer) if isinstance(answer, str) else answer
                     self.events += [] if error else json.loads(bytes(sent.payload))
-                    face.sinks.outbox.report(number, error)
+                    face.sinks.outbox.report(number, error, http_status=http_status, retry_after_s=retry_after_s)
 
 
 @asynccontextmanager
@@ -289,3 +291,62 @@ async def test_a_hundred_dead_sinks_hold_up_no_other(error: str | None) -> None:
         await create(node, 20)
         await asyncio.sleep(2)
         assert len(receiver.events) == 20
+
+
+async def test_a_batch_that_is_too_large_is_halved_until_it_passes() -> None:
+    def answer(sent: OutgoingCall) -> str | Delivery:
+        sizes.append(len(sent.payload))
+        return Delivery("http-status: answered 413", 413) if sizes[-1] > 2_000 else ""
+
+    sizes: list[int] = []
+    receiver = Receiver(answer)
+    async with alone(receiver) as node:
+        await call(node, "PUT", "/v1/sinks/s", SINK)
+        job_ids = await create(node, 300)
+        await call(node, "POST", "/v1/jobs:cancel", {"job_ids": job_ids})
+        await asyncio.sleep(5)
+        assert (await call(node, "GET", "/v1/sinks/s"))["last_error"] is None
+    assert [[row["version"] for row in rows] for rows in by_job(receiver.events).values()] == [[1, 2]] * 300
+    assert 0 < sum(size > 2_000 for size in sizes) <= 6 * GROUP_COUNT, "the smaller size is remembered"
+
+
+async def test_a_single_event_that_is_too_large_is_retried_with_backoff() -> None:
+    receiver = Receiver(lambda _: Delivery("http-status: answered 413", 413))
+    async with alone(receiver) as node:
+        await call(node, "PUT", "/v1/sinks/s", SINK)
+        await create(node, 1)
+        await asyncio.sleep(60)
+        assert (await call(node, "GET", "/v1/sinks/s"))["last_error"] == "http-status: answered 413"
+    assert 3 < len(receiver.keys) < 15
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+async def test_retry_after_pauses_all_groups_of_a_sink_until_it_is_over_or_the_sink_is_changed(is_changed: bool) -> None:
+    receiver = Receiver(lambda _: Delivery("http-status: answered 429", 429, 60) if len(receiver.keys) == 1 else "")
+    async with alone(receiver) as node:
+        await call(node, "PUT", "/v1/sinks/s", SINK)
+        await create(node, 1)
+        await asyncio.sleep(1)
+        await create(node, 40)
+        await asyncio.sleep(10 if is_changed else 58)
+        assert len(receiver.keys) == 1
+        if is_changed:
+            await call(node, "PUT", "/v1/sinks/s", {"url": "https://example.org/other"})
+        await asyncio.sleep(3)
+    assert len(receiver.events) == 41
+
+
+@pytest.mark.parametrize("gap_s", [0, 0.3, 0.9])
+async def test_a_sink_that_is_deleted_and_put_again_at_once_keeps_its_new_progress(gap_s: float) -> None:
+    receiver = Receiver(lambda _: "")
+    async with alone(receiver) as node:
+        for is_first in (True, False):
+            await call(node, "PUT", "/v1/sinks/s", SINK)
+            await create(node, 100)
+            await asyncio.sleep(3)
+            if is_first:
+                await call(node, "DELETE", "/v1/sinks/s")
+                await asyncio.sleep(gap_s)
+        for group in range(GROUP_COUNT):
+            row = node.store.get(keys.META, feed.key_of(group, feed.PROGRESS, "default", "s"))
+            assert row is not None and feed.decode_progress(row).position > node.sinks.of("default")["s"].starts[group]

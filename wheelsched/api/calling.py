@@ -65,7 +65,7 @@ class Executors:
             service.end_all()
             node.sinks.outbox.on_gone(service)
 
-        process = ExecutorProcess(self._settings(path), on_end)
+        process = ExecutorProcess(self._settings(path), on_end, lambda: service.request_count)
         self._processes.append(process)
         return process
 

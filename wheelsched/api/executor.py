@@ -34,6 +34,7 @@ from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.signing import SigningKey, host_secret
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
+from wheelsched.runtime.containment import Contained
 
 log = structlog.get_logger(__name__)
 
@@ -82,6 +83,8 @@ class _Beats(msgspec.Struct, forbid_unknown_fields=True):
 class _BatchEnd(msgspec.Struct, forbid_unknown_fields=True):
     number: int
     error: str
+    http_status: int = 0
+    retry_after_s: float = 0.0
 
 
 class _Message(msgspec.Struct):
@@ -97,9 +100,6 @@ class CallbackInfo(shapes.ClaimedJobInfo, kw_only=True):
     tenant: str
     target: StoredTarget
     signing_secrets: list[str]
-
-
-_decode_message: Final = msgspec.json.Decoder(_Message).decode
 
 
 class ExecutorApi:
@@ -122,6 +122,7 @@ class ExecutorApi:
     async def handle(self, method: str, target: str, headers: MultiMapping[str], body: Body) -> tuple[Response, str]:
         """See `Api.handle`."""
         request_id = next(self._request_ids)
+        self._service.request_count += 1
         try:
             if target.startswith("/v1/batches:") and target in self._calls:
                 body.on_route(_CLAIMS)
@@ -155,14 +156,20 @@ class ExecutorApi:
         jobs = await self._service.claim(jobs_max=claim.max, wait_ms=ms_of(claim.wait_s, 0), worker=claim.worker)
         try:
             signing = await self._signing_keys({job.state.tenant for job in jobs})
-            signed = [job for job in jobs if job.state.tenant in signing]
-            body = b'{"jobs":[' + b",".join(encode(_shown(job, signing[job.state.tenant])) for job in signed) + b"]}"
         except BaseException:
             self._service.give_back(jobs)
             raise
-        if len(signed) < len(jobs):
-            self._service.give_back([job for job in jobs if job.state.tenant not in signing])
-        return Response(200, body, hand_out=signed or None)
+        if unsigned := [job for job in jobs if job.state.tenant not in signing]:
+            self._service.give_back(unsigned)
+        handed_out, encoded = [], []
+        for job in jobs:
+            if job.state.tenant in signing:
+                with Contained("callback encoding", tenant=job.state.tenant, queue=job.state.queue):
+                    encoded.append(encode(_shown(job, signing[job.state.tenant])))
+                    handed_out.append(job)
+                    continue
+                self._service.abandon(job.state.job_id, job.state.attempt, job.state.fencing)
+        return Response(200, b'{"jobs":[%b]}' % b",".join(encoded), hand_out=handed_out or None)
 
     async def _signing_keys(self, tenants: set[str]) -> dict[str, Sequence[SigningKey]]:
         """Of those that have some. One that is to get its first while nobody leads the meta group does not keep the others waiting."""
@@ -193,7 +200,7 @@ class ExecutorApi:
 
     async def _report_batch(self, _name: str, raw: bytes) -> Response:
         end = _decoded(raw, _BatchEnd)
-        self._node.sinks.outbox.report(end.number, end.error)
+        self._node.sinks.outbox.report(end.number, end.error, http_status=end.http_status, retry_after_s=end.retry_after_s)
         return Response(200, b"{}")
 
 
@@ -224,7 +231,7 @@ def _token(text: str) -> tuple[bytes, int, int]:
 
 def _end(end: _End) -> CallEnd:
     error = bytes(end.error)
-    said = _decode_message(error) if error else _Message()
+    said = _decoded(error, _Message) if error else _Message()
     return CallEnd(
         *_token(end.token),
         int(Outcome[end.outcome.upper()]),

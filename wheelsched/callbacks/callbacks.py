@@ -65,6 +65,7 @@ class CallbackService:
         self._held: dict[tuple[bytes, int], tuple[int, float]] = {}
         self._looked_at_s = 0.0
         self._uncounted: set[tuple[bytes, int]] = set()  # probes that failed, and whose release is not in the log yet
+        self.request_count = 0  # grows while the executor is responsive
 
     async def claim(self, *, jobs_max: int, wait_ms: int, worker: str) -> list[ClaimedJob]:
         """See `Callbacks.claim`."""
@@ -159,7 +160,12 @@ class CallbackService:
         held, self._held = self._held, {}
         self._uncounted.clear()
         for (job_id, fencing), (attempt, _) in held.items():
-            self._callbacks.end(job_id, fencing)
-            self._metrics.callbacks[Outcome.LEASE_EXPIRED] += 1
-            self._propose_later(Expire(job_id, attempt, fencing, int(Outcome.LEASE_EXPIRED), self._proposing.rng.getrandbits(32)))
+            self.abandon(job_id, attempt, fencing)
         return len(held)
+
+    def abandon(self, job_id: bytes, attempt: int, fencing: int) -> None:
+        """End an attempt that no executor will report, as if its lease had expired."""
+        self._held.pop((job_id, fencing), None)
+        self._callbacks.end(job_id, fencing)
+        self._metrics.callbacks[Outcome.LEASE_EXPIRED] += 1
+        self._propose_later(Expire(job_id, attempt, fencing, int(Outcome.LEASE_EXPIRED), self._proposing.rng.getrandbits(32)))

@@ -1,4 +1,4 @@
-"""The child process that makes HTTP callbacks: started, watched, and started again when it ends."""
+"""The child process that makes HTTP callbacks: started, watched, and started again when it ends or freezes."""
 
 from __future__ import annotations
 
@@ -17,14 +17,20 @@ AGAIN_S: Final = (0.1, 5.0)
 WORKS_S: Final = 30.0
 # Beyond the time that calls under way are given: reports, and jobs that are given back.
 END_S: Final = 6.0
+# A working executor polls for batches every five seconds. It is killed after this many checks in a row without a request. Checks are
+# counted instead of time, so that a stall of the node itself is not blamed on the executor.
+CHECK_S: Final = 1.0
+SILENT_CHECKS_MAX: Final = 30
 
 log = structlog.get_logger()
 
 
 class ExecutorProcess:
-    """`settings`: what the process reads as its first line. `on_end()` is told of each end, before the next start."""
+    """`settings`: what the process reads as its first line. `on_end()` is told of each end, before the next start.
+    `request_count()` returns how many requests the node has received from the executor."""
 
-    def __init__(self, settings: dict[str, Any], on_end: Callable[[], object]) -> None:
+    def __init__(self, settings: dict[str, Any], on_end: Callable[[], object], request_count: Callable[[], int] = lambda: 0) -> None:
+        self._request_count = request_count
         self._line = msgspec.json.encode(settings) + b"\n"
         self._on_end = on_end
         self._process: asyncio.subprocess.Process | None = None
@@ -70,12 +76,26 @@ class ExecutorProcess:
             with suppress(ConnectionError):
                 process.stdin.write(self._line)
                 await process.stdin.drain()
-            return await process.wait()
+            return await self._wait_or_kill(process)
         finally:
             self._process = None
             if process.returncode is None:
                 with suppress(ProcessLookupError):
                     process.kill()
+
+    async def _wait_or_kill(self, process: asyncio.subprocess.Process) -> int:
+        """Return the process's exit code. Kill it if it stops making requests."""
+        seen, silent_checks = self._request_count(), 0
+        while silent_checks < SILENT_CHECKS_MAX:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CHECK_S):
+                    return await process.wait()
+            count = self._request_count()
+            seen, silent_checks = count, silent_checks + 1 if count == seen else 0
+        log.error("executor_frozen", pid=process.pid, silent_s=SILENT_CHECKS_MAX * CHECK_S)
+        with suppress(ProcessLookupError):
+            process.kill()
+        return await process.wait()
 
     def reload(self) -> None:
         """Let it look at its files again."""

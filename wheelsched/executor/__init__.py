@@ -9,6 +9,7 @@ What it promises:
 - No connection to an address that may not be called, judged where it is dialled (`addresses.py`, `Caller._socket`).
 - A secret goes to the host in whose folder it lies, and over TLS only (`hosts.py`).
 - No receiver and no name server holds up the calls of others: nothing is shared between tenants but the loop (`names.py`).
+- One bad job or batch fails alone and never ends the process (`runtime/containment.py`).
 - Its node gone, it is gone within a second.
 
 Decided: a process of its own, because 3,000 calls a second make turns of an event loop of 59 ms, and every timer of the node would wait

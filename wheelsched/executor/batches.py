@@ -3,42 +3,47 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import suppress
 from typing import Final
 
 import msgspec
 
 from wheelsched.client import AsyncClient
+from wheelsched.client.encoding import decode, encode_json
 from wheelsched.client.transport import Repeat
 from wheelsched.contract.targets import OutgoingCall
 from wheelsched.core.errors import WheelschedError
 from wheelsched.executor.caller import Caller
-from wheelsched.executor.outcomes import HttpAnswer, NoAnswer
+from wheelsched.executor.outcomes import INTERNAL_ERROR, HttpAnswer, NoAnswer, requested_wait_s
+from wheelsched.runtime.containment import Contained
 
 _AGAIN_S: Final = 0.5
-_decode: Final = msgspec.json.Decoder(dict[int, OutgoingCall]).decode
 
 
 async def send_batches(client: AsyncClient, caller: Caller) -> None:
     """Take, call and report, until cancelled."""
 
-    async def send(number: int, call: OutgoingCall) -> None:
-        report = {"number": number, "error": _error(await caller.call(call))}
-        with suppress(WheelschedError):
-            await client.request("POST", "/v1/batches:report", msgspec.json.encode(report))
+    async def send(number: int, raw: msgspec.Raw) -> None:
+        report = _report(number, INTERNAL_ERROR)
+        with Contained("sink batch"):
+            report = _report(number, await caller.call(decode(bytes(raw), OutgoingCall)))
+        with Contained("sink report"), suppress(WheelschedError):
+            await client.request("POST", "/v1/batches:report", report)
 
     async with asyncio.TaskGroup() as calls:
         while True:
-            try:
-                taken = _decode(await client.request("POST", "/v1/batches:take", b"{}", repeat=Repeat.NEVER))
-            except WheelschedError:  # claims fail as well, and say why
-                await asyncio.sleep(_AGAIN_S)
+            with Contained("sink poll"), suppress(WheelschedError):  # claims fail as well, and say why
+                response = await client.request("POST", "/v1/batches:take", b"{}", repeat=Repeat.NEVER)
+                for number, raw in decode(response, dict[int, msgspec.Raw]).items():
+                    calls.create_task(send(number, raw), name=f"batch {number}")
                 continue
-            for number, call in taken.items():
-                calls.create_task(send(number, call), name=f"batch {number}")
+            await asyncio.sleep(_AGAIN_S)
 
 
-def _error(came: HttpAnswer | NoAnswer) -> str:
+def _report(number: int, came: HttpAnswer | NoAnswer) -> bytes:
     if isinstance(came, NoAnswer):
-        return f"{came.trouble}: {came.message[:200]}"
-    return "" if came.status < 300 else f"http-status: answered {came.status}"
+        return encode_json({"number": number, "error": f"{came.trouble}: {came.text[:200]}"})
+    error = "" if came.status < 300 else f"http-status: answered {came.status}"
+    wait_s = requested_wait_s(came, now_s=time.time()) or 0
+    return encode_json({"number": number, "error": error, "http_status": came.status, "retry_after_s": wait_s})

@@ -371,7 +371,7 @@ def _no_answer(error: Exception, job: OutgoingCall, status: int | None) -> NoAns
             return NoAnswer("connection", f"the connection was lost: {error}", status)
     # Ours. It ends this attempt and no other.
     log.error("callback_failed", idempotency_key=job.idempotency_key, exc_info=error)
-    return NoAnswer("connection", f"the call could not be made: {error}", status)
+    return NoAnswer("internal", f"the call could not be made: {error}", status)
 
 
 def _is_silent(error: aiohttp.ClientError) -> bool:

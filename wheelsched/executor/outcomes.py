@@ -22,11 +22,13 @@ KEPT_BYTES_MAX: Final = 4 * 1024
 
 Endpoint: TypeAlias = Literal["success", "failure", "alive"]
 Trouble: TypeAlias = Literal[
-    "timeout", "connection", "tls", "dns", "invalid-answer", "address-refused", "secret-missing", "blob-unavailable"
+    "timeout", "connection", "tls", "dns", "invalid-answer", "address-refused", "secret-missing", "blob-unavailable", "internal"
 ]
 
 _BUSY: Final = frozenset({408, 425, 429})
 _WITH_RETRY_AFTER: Final = (429, 503)
+# These say nothing about the receiver, so its breaker does not count them.
+_NOT_THE_RECEIVER: Final = ("address-refused", "secret-missing", "blob-unavailable", "internal")
 
 
 class HttpAnswer(msgspec.Struct, frozen=True):
@@ -45,6 +47,14 @@ class NoAnswer(msgspec.Struct, frozen=True):
     trouble: Trouble
     message: str
     status: int | None = None
+
+    @property
+    def text(self) -> str:
+        """The message as valid Unicode. It may quote bytes from a receiver or proxy that are not UTF-8."""
+        return self.message.encode(errors="replace").decode()
+
+
+INTERNAL_ERROR: Final = NoAnswer("internal", "an unexpected error in the executor, recorded in the node's log")
 
 
 class CallReport(Completion, frozen=True):
@@ -76,7 +86,7 @@ def end_of(token: str, came: HttpAnswer | NoAnswer, *, retry_on: Collection[int]
         return CallReport(token, "fatal_failure", error=error, http_status=status, endpoint="alive")
     error = _error("http-status", f"answered {status}", came)
     if status in _BUSY or status >= 500:
-        asked_s = retry_after(came.retry_after, now_s=now_s) if status in _WITH_RETRY_AFTER else None
+        asked_s = requested_wait_s(came, now_s=now_s)
         # Never earlier than asked, and those who were asked together do not come back together.
         retry_after_s = None if asked_s is None else min(asked_s * (1 + jitter / 10), BACKOFF_S_MAX)
         return CallReport(token, "retryable_failure", error=error, retry_after_s=retry_after_s, http_status=status, endpoint="failure")
@@ -85,12 +95,17 @@ def end_of(token: str, came: HttpAnswer | NoAnswer, *, retry_on: Collection[int]
 
 
 def _unanswered(token: str, came: NoAnswer) -> CallReport:
-    error = _error(came.trouble, came.message, came)
-    # None of these is the receiver's doing. A secret may be written later; an address does not become another one.
-    endpoint: Endpoint | None = None if came.trouble in ("address-refused", "secret-missing", "blob-unavailable") else "failure"
+    error = _error(came.trouble, came.text, came)
+    endpoint: Endpoint | None = None if came.trouble in _NOT_THE_RECEIVER else "failure"
+    # A secret may be written later; an address does not become another one.
     outcome: Final = "fatal_failure" if came.trouble == "address-refused" else "retryable_failure"
     has_timed_out = came.trouble == "timeout"
     return CallReport(token, outcome, error=error, http_status=came.status, endpoint=endpoint, has_timed_out=has_timed_out)
+
+
+def requested_wait_s(came: HttpAnswer, *, now_s: float) -> int | None:
+    """Return the seconds that a 429 or 503 response asks the sender to wait, if any."""
+    return retry_after(came.retry_after, now_s=now_s) if came.status in _WITH_RETRY_AFTER else None
 
 
 def retry_after(values: Sequence[str], *, now_s: float) -> int | None:

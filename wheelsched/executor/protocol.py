@@ -17,6 +17,8 @@ from wheelsched.client.encoding import encode_json
 from wheelsched.client.pooled import PooledTransport
 from wheelsched.client.transport import Repeat
 from wheelsched.contract.targets import OutgoingCall
+from wheelsched.core.errors import WheelschedError
+from wheelsched.runtime.containment import Contained
 
 # A claim that waits is not broken off when the executor stops, so that no job is on its way to nobody.
 WAIT_S: Final = 1.0
@@ -52,15 +54,35 @@ class ClaimedCallback(OutgoingCall, frozen=True, kw_only=True):
     traceparent: str | None = None
 
 
+class UnreadableCallback(msgspec.Struct, frozen=True):
+    """A claimed job that could not be decoded. Its attempt is reported as failed."""
+
+    job_id: str
+    lease_token: str
+
+
 class _Claimed(msgspec.Struct):
     jobs: tuple[ClaimedCallback, ...]
 
 
-async def claim_callbacks(client: AsyncClient, *, worker: str, jobs_max: int) -> tuple[ClaimedCallback, ...]:
+class _ClaimedRaw(msgspec.Struct):
+    jobs: tuple[msgspec.Raw, ...]
+
+
+async def claim_callbacks(client: AsyncClient, *, worker: str, jobs_max: int) -> tuple[ClaimedCallback | UnreadableCallback, ...]:
     """Callbacks that are due, with their leases; () where none became due within `WAIT_S`."""
     body = encode_json({"max": jobs_max, "wait_s": WAIT_S, "worker": worker})
     answer = await client.request("POST", "/v1/claims", body, repeat=Repeat.NEVER)
-    return decoded(answer, _Claimed).jobs
+    try:
+        return decoded(answer, _Claimed).jobs
+    except WheelschedError:
+        return tuple(map(_decode_one, decoded(answer, _ClaimedRaw).jobs))
+
+
+def _decode_one(raw: msgspec.Raw) -> ClaimedCallback | UnreadableCallback:
+    with Contained("callback decoding"):
+        return decoded(raw, ClaimedCallback)
+    return decoded(raw, UnreadableCallback)
 
 
 class NodeTransport(PooledTransport):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from random import Random
 from typing import Final
@@ -13,13 +14,14 @@ import structlog
 
 from wheelsched import tracing
 from wheelsched.client import AsyncClient, Backoff, Completion, Heartbeat
-from wheelsched.core.errors import NotFound, StaleLease, WheelschedError
+from wheelsched.core.errors import InvalidRequest, NotFound, StaleLease, WheelschedError
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import LEASE_MS_DEFAULT, LEASE_S_MIN
 from wheelsched.executor.batches import send_batches
 from wheelsched.executor.caller import Caller
-from wheelsched.executor.outcomes import end_of
-from wheelsched.executor.protocol import ClaimedCallback, ExecutorSettings, claim_callbacks
+from wheelsched.executor.outcomes import INTERNAL_ERROR, CallReport, end_of
+from wheelsched.executor.protocol import ClaimedCallback, ExecutorSettings, UnreadableCallback, claim_callbacks
+from wheelsched.runtime.containment import Contained
 from wheelsched.worker.reporter import Answer, Reporter
 
 log = structlog.get_logger("wheelsched.executor")
@@ -53,7 +55,7 @@ class Executor:
         self._client = client
         self._caller = caller
         self._worker = f"executor.{settings.node}"
-        self._reporter = Reporter(client.complete_many, self)
+        self._reporter = Reporter(self._send_reports, self)
         self._backoff = Backoff(initial_s=0.05, cap_s=1.0)
         self._rng = Random()
         # By lease token, until the node has taken the report.
@@ -89,28 +91,36 @@ class Executor:
                 continue
             asked_at_s = time.monotonic()
             self._asked_count += room
-            try:
-                jobs = await claim_callbacks(self._client, worker=self._worker, jobs_max=room)
-            except WheelschedError as error:
-                log.warning("claim_failed", error=str(error), code=error.code)
-                jobs = ()
+            jobs = await self._claim_once(room)
             self._asked_count -= room
             if self._stopping.is_set():
                 await self._release(jobs)
                 return
             for job in jobs:
-                self._begin(job, work)
+                if isinstance(job, ClaimedCallback):
+                    with Contained("callback", job_id=job.job_id):
+                        self._begin(job, work)
+                        continue
+                self._reporter.submit(_internal_failure(job.lease_token))
             if jobs or time.monotonic() - asked_at_s >= _EMPTY_ANSWER_S_MIN:
                 failures = 0
                 continue
             failures += 1
             await self._wait_stopping(self._backoff.wait_s(failures, self._rng))
 
+    async def _claim_once(self, jobs_max: int) -> Sequence[ClaimedCallback | UnreadableCallback]:
+        with Contained("callback claim"):
+            try:
+                return await claim_callbacks(self._client, worker=self._worker, jobs_max=jobs_max)
+            except WheelschedError as error:
+                log.warning("claim_failed", error=str(error), code=error.code)
+        return ()
+
     def _begin(self, job: ClaimedCallback, work: asyncio.TaskGroup) -> None:
         lease_s = self._lease_s(job)
         call = _Call(job, lease_s, time.monotonic() + lease_s / 3)
         self._calls[job.lease_token] = call
-        call.task = work.create_task((self._traced if tracing.is_on() else self._work_on)(call), name=f"call {job.job_id}")
+        call.task = work.create_task(self._work_on(call), name=f"call {job.job_id}")
 
     @staticmethod
     def _lease_s(job: ClaimedCallback) -> float:
@@ -118,17 +128,14 @@ class Executor:
         left_s = parse_instant(job.lease_expires_at) / 1000 - time.time()
         return min(max(left_s, LEASE_S_MIN), LEASE_MS_DEFAULT / 1000)
 
-    async def _traced(self, call: _Call) -> None:
-        with tracing.processing(call.job):
-            await self._work_on(call)
-
     async def _work_on(self, call: _Call) -> None:
-        job = call.job
-        came = await self._caller.call(job)
+        job, end = call.job, None
+        with Contained("callback", job_id=job.job_id), tracing.processing(job) if tracing.is_on() else nullcontext():
+            came = await self._caller.call(job)
+            end = end_of(job.lease_token, came, retry_on=job.target.retry_on, now_s=time.time(), jitter=self._rng.random())
+            tracing.processed("timed_out" if end.has_timed_out else end.outcome, end.error)
         call.task = None
-        end = end_of(job.lease_token, came, retry_on=job.target.retry_on, now_s=time.time(), jitter=self._rng.random())
-        tracing.processed("timed_out" if end.has_timed_out else end.outcome, end.error)
-        self._reporter.submit(end)
+        self._reporter.submit(end or _internal_failure(job.lease_token))
 
     # Leases
 
@@ -138,7 +145,8 @@ class Executor:
             now_s = time.monotonic()
             due = [call for call in self._calls.values() if call.beat_at_s <= now_s]
             if due:
-                await self._beat(due, now_s)
+                with Contained("callback heartbeat"):
+                    await self._beat(due, now_s)
 
     async def _beat(self, calls: list[_Call], now_s: float) -> None:
         answers = await self._client.heartbeat_many([Heartbeat(call.job.lease_token) for call in calls])
@@ -152,6 +160,12 @@ class Executor:
                 call.beat_at_s = now_s + call.lease_s / 3
 
     # Reports
+
+    async def _send_reports(self, completions: Sequence[Completion]) -> Sequence[Answer]:
+        with Contained("callback report"):
+            return await self._client.complete_many(completions)
+        # On this error the reporter sends each report alone, and then sends the bad one without its details.
+        return [InvalidRequest("the executor could not send the report")] * len(completions)
 
     def is_held(self, token: str) -> bool:
         """A report without an answer is given up when the reporter has had enough; the lease then ends by itself."""
@@ -178,17 +192,18 @@ class Executor:
         await self._release(call.job for call in broken_off)
         await self._wait_calls(_REPORTED_S)
 
-    async def _release(self, jobs: Iterable[ClaimedCallback]) -> None:
+    async def _release(self, jobs: Iterable[ClaimedCallback | UnreadableCallback]) -> None:
         async with asyncio.TaskGroup() as releasing:
             for job in jobs:
                 releasing.create_task(self._give_back(job), name=f"release {job.job_id}")
 
-    async def _give_back(self, job: ClaimedCallback) -> None:
-        try:
-            await self._client.release(job.lease_token)
-        except WheelschedError as error:
-            if not isinstance(error, StaleLease):
-                log.warning("release_failed", job_id=job.job_id, error=str(error))
+    async def _give_back(self, job: ClaimedCallback | UnreadableCallback) -> None:
+        with Contained("callback release", job_id=job.job_id):
+            try:
+                await self._client.release(job.lease_token)
+            except WheelschedError as error:
+                if not isinstance(error, StaleLease):
+                    log.warning("release_failed", job_id=job.job_id, error=str(error))
 
     async def _wait_calls(self, bound_s: float) -> None:
         """Return when every call has ended and is reported, or after `bound_s`."""
@@ -209,3 +224,7 @@ class Executor:
                 await self._stopping.wait()
         except TimeoutError:
             pass
+
+
+def _internal_failure(token: str) -> CallReport:
+    return end_of(token, INTERNAL_ERROR, retry_on=(), now_s=0, jitter=0)

@@ -5,13 +5,21 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from itertools import count, islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from wheelsched.contract.targets import OutgoingCall
 
 # Beyond the call's own time: for an executor to start, and for its report.
 _SLACK_S: Final = 10.0
 _TAKEN_MAX: Final = 16
+
+
+class Delivery(NamedTuple):
+    """The result of sending one batch. `error` is empty after a 2xx response; the numbers are 0 if there was no such value."""
+
+    error: str
+    http_status: int = 0
+    retry_after_s: float = 0.0
 
 
 class Outbox:
@@ -21,11 +29,11 @@ class Outbox:
         self._numbers = count()
         self._waiting: dict[int, OutgoingCall] = {}
         self._takers: dict[int, object] = {}
-        self._ends: dict[int, asyncio.Future[str]] = {}
+        self._ends: dict[int, asyncio.Future[Delivery]] = {}
         self._news = asyncio.Event()
 
-    async def send(self, call: OutgoingCall) -> str:
-        """Why it failed; empty where it was answered 2xx."""
+    async def send(self, call: OutgoingCall) -> Delivery:
+        """Hand a batch to an executor and wait for its report."""
         number = next(self._numbers)
         self._ends[number] = asyncio.get_running_loop().create_future()
         self._waiting[number] = call
@@ -34,7 +42,7 @@ class Outbox:
             async with asyncio.timeout(call.timeout_s + _SLACK_S):
                 return await self._ends[number]
         except TimeoutError:
-            return "timeout: the executor has not reported"
+            return Delivery("timeout: the executor has not reported")
         finally:
             for table in (self._waiting, self._takers, self._ends):
                 table.pop(number, None)
@@ -50,10 +58,10 @@ class Outbox:
         self._takers.update(dict.fromkeys(numbers, taker))
         return {number: self._waiting.pop(number) for number in numbers}
 
-    def report(self, number: int, error: str) -> None:
+    def report(self, number: int, error: str, *, http_status: int = 0, retry_after_s: float = 0.0) -> None:
         end = self._ends.get(number)
         if end is not None and not end.done():
-            end.set_result(error)
+            end.set_result(Delivery(error, http_status, retry_after_s))
 
     def on_gone(self, taker: object) -> None:
         """An executor has ended, and its calls with it."""

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
+from http import HTTPStatus
 from typing import Final
 
 import msgspec
@@ -37,8 +38,12 @@ _FAILING_GAP_S: Final = 0.01
 # Before that, those of one tenant that are down take turns: the more they are the slower, down to ten calls a second for a hundred.
 _DOWN_GAP_S, _DOWN_GAP_S_MAX = 0.001, 0.1
 _DOWN_AFTER_S: Final = 60.0  # without a success
-# A batch is not filled further beyond this.
+# The largest body of a batch. A single event is sent whatever its size.
 _BATCH_BYTES: Final = 1024 * 1024
+# After a 413 a sink's batches stay smaller for this long. Then a full one is tried again, in case the receiver's limit has been raised.
+_SMALLER_FOR_S: Final = 600.0
+# A longer Retry-After is cut to this, because events expire while they wait.
+_RETRY_AFTER_S_MAX: Final = 3_600.0
 _MEDIA_TYPE: Final = "application/cloudevents-batch+json"
 
 
@@ -73,9 +78,18 @@ class Sink:
     line: Line
     answers: bool | None = None
     down_from_s: float = 0.0
+    paused_until_s: float = 0.0  # by Retry-After, for all groups
+    smaller_bytes: int = _BATCH_BYTES  # half of the last batch that was rejected as too large
+    smaller_until_s: float = 0.0
     streams: dict[int, Stream] = field(default_factory=dict)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    def replace(self, row: SinkRow) -> None:
+        """Apply new settings. Forget the pause and size limit that the receiver asked for, and wake the streams that wait."""
+        self.changed.set()
+        self.row, self.changed = row, asyncio.Event()
+        self.paused_until_s = self.smaller_until_s = 0.0
 
 
 @dataclass(slots=True, eq=False)
@@ -95,6 +109,7 @@ class Stream:
 class _Batch:
     end: Position
     events: list[bytes] = field(default_factory=list)
+    is_full: bool = False
 
 
 class Sender:
@@ -150,23 +165,28 @@ class Sender:
                 self._move(stream, first.end, has_sent=False)
                 return False
         async with self._place(sink):
-            count = stream.failed_count or sink.row.batch_max
-            batch = await self._read(stream, count)
-            stream.error = await self._post(sink, batch) if batch.events else ""
+            batch = await self._read(stream, stream.failed_count or sink.row.batch_max)
+            error = await self._post(sink, batch) if batch.events else ""
+        if error is None:
+            stream.error, stream.failed_count = "", 0
+            return True
+        stream.error = error
         stream.failed_count = len(batch.events) if stream.error else 0
         if not stream.error:
             self._move(stream, batch.end, has_sent=bool(batch.events))
-        return len(batch.events) == count
+        return batch.is_full
 
     @asynccontextmanager
     async def _place(self, sink: Sink) -> AsyncIterator[None]:
         """One of the places that callbacks have too. Sinks that may hang count as one target, but for a call each that finds out."""
         async with sink.turn:  # so that sinks take turns, not their groups
+            await _wait_while_paused(sink)
             if sink.answers is False or (sink.answers is None and sink.places.in_flight):
                 is_down = sink.answers is False and asyncio.get_running_loop().time() >= sink.down_from_s
                 async with sink.line.turn() if is_down else nullcontext(), self._failing:
                     await asyncio.sleep(_FAILING_GAP_S)
             while True:
+                await _wait_while_paused(sink)  # another group may have been told to wait meanwhile
                 target = sink.places if sink.answers or not sink.places.in_flight else sink.doubted
                 if self._targets.take_place(target):
                     break
@@ -178,7 +198,8 @@ class Sender:
 
     async def _read(self, stream: Stream, count: int) -> _Batch:
         sink, group = stream.sink, stream.group
-        batch = _Batch(stream.progress.position)
+        batch, size = _Batch(stream.progress.position), 1
+        bytes_max = sink.smaller_bytes if asyncio.get_running_loop().time() < sink.smaller_until_s else _BATCH_BYTES
         while True:
             async with self._reading:  # one slice in a turn of the loop, however many streams there are
                 await asyncio.sleep(0)
@@ -187,12 +208,19 @@ class Sender:
             found = self._feed.read_here(sink.tenant, {group: after}, sink.row.wanted, min(count - len(batch.events), SLICE_EVENTS))
             if found.events and not batch.events:
                 self._move(stream, found.events[0].position_before, has_sent=False)
-            batch.events += [render(event, self._cluster) for event in found.events]
-            batch.end = found.reached[group]
-            if not found.has_more or len(batch.events) == count or sum(map(len, batch.events)) >= _BATCH_BYTES:
+            for event in found.events:
+                rendered = render(event, self._cluster)
+                size += len(rendered) + 1
+                if size > bytes_max and batch.events:
+                    batch.end, batch.is_full = event.position_before, True
+                    return batch
+                batch.events.append(rendered)
+            batch.end, batch.is_full = found.reached[group], len(batch.events) == count
+            if not found.has_more or batch.is_full:
                 return batch
 
-    async def _post(self, sink: Sink, batch: _Batch) -> str:
+    async def _post(self, sink: Sink, batch: _Batch) -> str | None:
+        """Send a batch and return its error, empty if it was delivered. Return None if it has to be sent again in smaller batches."""
         try:
             keys = await self._signing.live(sink.tenant)
         except WheelschedError as refusal:
@@ -207,12 +235,19 @@ class Sender:
             signing_secrets=tuple(host_secret(key.key, origin_of(target.url).host) for key in keys),
             payload=msgspec.Raw(body),
         )
-        error = await self.outbox.send(call)
+        row = sink.row
+        error, http_status, retry_after_s = await self.outbox.send(call)
+        now_s = asyncio.get_running_loop().time()
+        if retry_after_s and sink.row is row:
+            sink.paused_until_s = max(sink.paused_until_s, now_s + min(retry_after_s, _RETRY_AFTER_S_MAX))
+        if http_status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and len(batch.events) > 1:
+            sink.smaller_bytes, sink.smaller_until_s = len(body) // 2, now_s + _SMALLER_FOR_S
+            return None
         if error and not any(stream.error for stream in sink.streams.values()):
             log.warning("sink_failing", tenant=sink.tenant, sink=sink.name, error=error)
         sink.answers = not error
         if not error:
-            sink.down_from_s = asyncio.get_running_loop().time() + _DOWN_AFTER_S
+            sink.down_from_s = now_s + _DOWN_AFTER_S
         return error
 
     def _move(self, stream: Stream, position: Position, *, has_sent: bool) -> None:
@@ -222,3 +257,10 @@ class Sender:
 
     def _jitter(self) -> float:
         return self._rng.getrandbits(32) / 2**32
+
+
+async def _wait_while_paused(sink: Sink) -> None:
+    while (left_s := sink.paused_until_s - asyncio.get_running_loop().time()) > 0:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(left_s + 0.001):  # a timer may fire a fraction early
+                await sink.changed.wait()

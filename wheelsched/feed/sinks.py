@@ -111,8 +111,7 @@ class Sinks:
         row = None if data is None else feed.decode_sink(data)
         sink = self._sinks.get(tenant, {}).get(name)
         if sink is not None and row is not None and row.starts == sink.row.starts:
-            sink.changed.set()
-            sink.row, sink.changed = row, asyncio.Event()
+            sink.replace(row)
             return
         if sink is not None:
             self._remove(sink)
