@@ -9,16 +9,19 @@ import asyncio
 import hashlib
 import json
 import random
+import subprocess
+import sys
 import time
 from datetime import timedelta
 from pathlib import Path
-from threading import Timer
+from threading import Event, Timer
 
+import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from http_calls import wait_until
 
-from tests.harness.objects import archived, store_url
+from tests.harness.objects import archived, mock_bucket, store_url
 from tests.harness.process import MakeNode, size
 from wheelsched.client import Client, Completion, NewJob
 from wheelsched.core.errors import WheelschedError
@@ -113,3 +116,20 @@ def test_every_job_reaches_the_archive_whenever_its_node_is_killed(make_node: Ma
     assert {line.rpartition(b',"tenant":')[0] for line in lines} == set(shown)
     assert all(json.loads(line)["attempts"] for line in lines)
     print(f"{len(shown):,} jobs in {len(lines):,} lines; {broken_off} of {KILLS} kills broke an archiving off")
+
+
+def test_a_bucket_that_hangs_does_not_delay_the_exit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The requests time out after 30 s at the earliest, so an exit that waited for them would miss the bound by far."""
+    is_over = Event()
+    with mock_bucket(monkeypatch) as bucket:
+        bucket.intercept = lambda _: is_over.wait(120) and None
+        script = "import asyncio; from wheelsched.store.objects import ObjectStore as S\n"
+        script += "async def main(): task = asyncio.create_task(S('s3://bucket', '').size('a')); await asyncio.to_thread(input)\n"
+        with subprocess.Popen([sys.executable, "-c", script + "asyncio.run(main())"], stdin=subprocess.PIPE) as process:
+            try:
+                wait_until(lambda: bucket.requests)
+                process.communicate(b"\n", timeout=15)
+            finally:
+                process.kill()
+                is_over.set()
+    assert process.returncode == 0

@@ -10,12 +10,15 @@ from pathlib import Path
 from typing import IO
 
 import pytest
+from structlog.testing import capture_logs
 
 from tests.harness.cluster import open_test_cluster
 from tests.harness.node import DirectNode, open_test_node
 from tests.harness.objects import archived, names_in, out_of_reach
 from wheelsched.client import Completion, NewJob
 from wheelsched.contract.names import OutcomeName
+from wheelsched.core.ids import format_job_id
+from wheelsched.model.rows import JobState
 from wheelsched.store.objects import ObjectStore
 
 HOUR_S, DAY_S = 3_600, 86_400
@@ -113,7 +116,7 @@ async def test_a_low_disk_does_not_wait_for_a_store_that_is_down(node: DirectNod
 
 @pytest.mark.virtual_time
 async def test_the_next_leader_archives_what_a_dead_one_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.store.objects.ThreadPoolExecutor", lambda *_: None)  # a virtual loop has no threads
+    monkeypatch.setattr("wheelsched.store.objects.DaemonThreadPool", lambda *_: None)  # a virtual loop has no threads
     monkeypatch.setattr("wheelsched.blobs.archive.AGAIN_MS", 5_000)
     async with open_test_cluster(archive={"url": tmp_path.as_uri()}) as cluster:
         await cluster.call(1, "PUT", "/v1/queues/q", {"retention_s": 1})
@@ -125,3 +128,20 @@ async def test_the_next_leader_archives_what_a_dead_one_left(tmp_path: Path, mon
         await asyncio.sleep(12)
         assert not (await cluster.call(dead % 3 + 1, "GET", "/v1/jobs"))["jobs"]
     assert sorted(json.loads(line)["job_id"] for line in archived(tmp_path.as_uri())) == sorted(ids)
+
+
+async def test_a_job_that_cannot_be_written_stays_and_the_others_are_archived(node: DirectNode) -> None:
+    bad, *good = await finish(node, 20)
+    archive = node.node.archive
+    assert archive is not None and archive.line_of is not None
+    line_of = archive.line_of
+
+    def fail_for_one(state: JobState) -> bytes:
+        if format_job_id(state.job_id) == bad:
+            raise ValueError("a bad value")
+        return line_of(state)
+
+    archive.line_of = fail_for_one
+    with capture_logs():
+        await node.advance(s=31 * DAY_S)
+    assert (there(node), await here(node)) == (good, [bad])

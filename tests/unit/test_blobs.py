@@ -125,7 +125,7 @@ async def test_a_flow_keeps_the_blobs_of_tasks_that_have_not_started(node: Direc
 
 @pytest.mark.virtual_time
 async def test_the_sweep_asks_every_leader_and_deletes_nothing_without_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.store.objects.ThreadPoolExecutor", lambda *_: None)  # a virtual loop has no threads
+    monkeypatch.setattr("wheelsched.store.objects.DaemonThreadPool", lambda *_: None)  # a virtual loop has no threads
     url = store_url(tmp_path)
     async with open_test_cluster(blobs={"url": url}) as cluster:
         refs = [(await cluster.call(1, "POST", "/v1/blobs", 7))["payload_ref"] for _ in range(20)]

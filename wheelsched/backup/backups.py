@@ -15,7 +15,7 @@ import structlog
 
 from wheelsched import __version__
 from wheelsched.backup import Manifest, take_backup
-from wheelsched.backup.buckets import is_url
+from wheelsched.backup.buckets import CLAIM, is_url
 from wheelsched.backup.taking import BackupProgress, Read, Slice, Views
 from wheelsched.contract.problem import invalid
 from wheelsched.core.addresses import check_store_url
@@ -122,6 +122,8 @@ class Backups:
         return record
 
     async def _take_to(self, record: BackupRecord, objects: ObjectStore) -> None:
+        if not await objects.claim(CLAIM, record.id.encode()):
+            raise _bad_path(record.path, "is being used by another backup; name another prefix")
         # In a container nothing may be writable but the data directory.
         parent = data_dir(self._settings).absolute() if self._settings.store.kind == "rocksdb" else None
         with tempfile.TemporaryDirectory(prefix=".backup-", dir=parent) as folder:
@@ -154,6 +156,7 @@ class Backups:
                 check=self._check_running,
                 objects=objects,
             )
+            await asyncio.to_thread((folder / CLAIM).unlink)
         except OSError as error:
             await asyncio.to_thread(_clear, folder, made)
             raise _bad_path(path, f"cannot be written: {error.strerror or error}; free space there, or name another directory") from error
@@ -171,26 +174,32 @@ async def _empty_store(url: str) -> ObjectStore:
         check_store_url(url)
     except ValueError as error:
         raise invalid("/path", f"path {error}") from None
-    objects = ObjectStore(url, "the backup")
+    objects = ObjectStore(url, "the backup", is_patient=True)
     if await anext(objects.names(), None):
         raise _bad_path(url, "has objects already; name another prefix")
     return objects
 
 
 def _make_folder(path: str) -> tuple[Path, bool]:
-    """(the directory, whether it was made here). Raises `InvalidRequest`."""
+    """Claim an empty directory, and return it and whether it was made here. Raises `InvalidRequest`."""
     folder = Path(path)
     if not folder.is_absolute() or "\0" in path:
         raise _bad_path(path, "is not absolute; give the whole path of a directory on the node that takes this call")
+    in_use = _bad_path(path, "is there already and is no empty directory; name another one")
     try:
-        if folder.exists():
-            if not folder.is_dir() or any(folder.iterdir()):
-                raise _bad_path(path, "is there already and is no empty directory; name another one")
-            return folder, False
-        folder.mkdir(parents=True)
+        is_new = not folder.exists()
+        if not is_new and (not folder.is_dir() or any(folder.iterdir())):
+            raise in_use
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / CLAIM).touch(exist_ok=False)  # another node may share this directory
+        if any(file.name != CLAIM for file in folder.iterdir()):  # and may have finished a backup since the first check
+            (folder / CLAIM).unlink()
+            raise in_use
+    except FileExistsError:
+        raise in_use from None
     except OSError as error:
         raise _bad_path(path, f"cannot be made: {error.strerror or error}; name a directory that this node may write") from error
-    return folder, True
+    return folder, is_new
 
 
 def _bad_path(path: str, what: str) -> InvalidRequest:

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from typing import Final
 
 from wheelsched.store.objects import ObjectStore
+
+# Created exclusively by the node that writes a backup, so that two nodes cannot write to the same place.
+CLAIM: Final = ".claim"
+_PIECE_BYTES: Final = 8 * 1024 * 1024
 
 
 def is_url(path: str) -> bool:
@@ -22,7 +27,7 @@ async def fetch(objects: ObjectStore, folder: Path) -> None:
     """Copy a backup into a folder. For commands: it blocks."""
     async for names in objects.names():
         for name in names:
-            if "/" not in name:
+            if "/" not in name and name != CLAIM:
                 with (folder / name).open("wb") as file:
-                    async for piece in objects.pieces(name, await objects.size(name) or 0):
+                    async for piece in objects.pieces(name, await objects.size(name) or 0, piece_bytes=_PIECE_BYTES):
                         file.write(piece)

@@ -11,6 +11,7 @@ import gzip
 import io
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 import structlog
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import Unavailable
-from wheelsched.core.ids import new_job_id
+from wheelsched.core.ids import format_job_id, new_job_id
 from wheelsched.core.instants import format_instant
 from wheelsched.core.settings import Settings
 from wheelsched.dispatch import Dispatcher
@@ -28,6 +29,7 @@ from wheelsched.model.commands import Purge
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import Status
 from wheelsched.replica import RaftReplicas
+from wheelsched.runtime.containment import Contained
 from wheelsched.store import Store
 from wheelsched.store.objects import ObjectStore
 
@@ -50,7 +52,7 @@ class Archive(Purging):
         super().__init__(dispatcher.queues, store, replicas, clock, led=dispatcher.led, interval_s=EVERY_S)
         self.line_of: Callable[[JobState], bytes] | None = None
         self.dropped_count = 0
-        self._objects = ObjectStore(settings.archive.url, "archive.url")
+        self._objects = ObjectStore(settings.archive.url, "archive.url", is_patient=True)
         self._node_id = settings.node.id
         self._rng = rng
         self._files: dict[str, bytearray] = defaultdict(bytearray)  # by day
@@ -77,14 +79,15 @@ class Archive(Purging):
         if not self._is_failing:
             self._over_since_ms = now_ms
         self._is_dropping, self._is_unfinished, dropped_before = False, False, self.dropped_count
+        count, is_done = 0, False
         try:
-            count = await super()._sweep(now_ms)
-            await self._write_and_purge()
-            self._is_failing = False
-        except Unavailable:
-            count = 0
+            with Contained("archive sweep"), suppress(Unavailable):
+                found = await super()._sweep(now_ms)
+                await self._write_and_purge()
+                count, is_done = found, True
         finally:
-            self._is_unfinished |= bool(self._purges)
+            self._is_failing = not is_done
+            self._is_unfinished |= not is_done
             self._clear()
         if dropped := self.dropped_count - dropped_before:
             log.error("archive_dropped", jobs=dropped, remedy="the disk is low and archive.url out of reach; mend either")
@@ -105,7 +108,10 @@ class Archive(Purging):
 
     async def _collect(self, group: int, command: Purge, state: JobState) -> None:
         assert self.line_of is not None
-        if group not in self._led or not (line := self.line_of(state)):
+        line = b""
+        with Contained("archive line", job_id=format_job_id(state.job_id)):  # such a job is neither archived nor purged
+            line = self.line_of(state) if group in self._led else b""
+        if not line:
             return
         if sum(map(len, self._files.values())) + len(line) > FILE_BYTES_MAX:
             await self._write_and_purge()

@@ -22,6 +22,7 @@ from wheelsched.model import keys
 from wheelsched.model.blobs import KEPT_MS, make_ref, naming_key, uploaded_at_ms
 from wheelsched.replica import RaftReplicas
 from wheelsched.runtime.config import data_dir
+from wheelsched.runtime.containment import Contained
 from wheelsched.store import Store
 from wheelsched.store.objects import MEMORY_URL, PIECE_BYTES, ObjectStore
 
@@ -140,15 +141,18 @@ class Blobs:
     async def sweep(self, tenant: str, before_ms: int) -> bool:
         """Delete a tenant's blobs (empty: everybody's) that were uploaded before an instant and that nobody names. False where the store
         or a group did not answer."""
-        if self.objects is None:
-            return True
+        with Contained("blob sweep"):
+            return self.objects is None or await self._sweep(self.objects, tenant, before_ms)
+        return False
+
+    async def _sweep(self, objects: ObjectStore, tenant: str, before_ms: int) -> bool:
         count = 0
         try:
-            for day in await self.objects.folders():
+            for day in await objects.folders():
                 if day <= _day(max(before_ms, 0)):
-                    async for names in self.objects.names(f"{day}/{tenant}"):
+                    async for names in objects.names(f"{day}/{tenant}"):
                         unnamed = await self._unnamed(names, before_ms)
-                        await self.objects.delete(unnamed)
+                        await objects.delete(unnamed)
                         count += len(unnamed)
         except WheelschedError as error:
             log.warning("blob_sweep_postponed", deleted=count, error=error.detail)

@@ -10,8 +10,8 @@ import asyncio
 import io
 import os
 import shutil
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -22,6 +22,8 @@ from urllib.parse import unquote, urlsplit
 import structlog
 
 from wheelsched.core.errors import Unavailable
+from wheelsched.store.object_errors import ObjectStoreError, describe, environment_problem
+from wheelsched.store.threads import DaemonThreadPool
 
 if TYPE_CHECKING:
     from obstore.store import ObjectStore as Backend
@@ -31,6 +33,13 @@ T = TypeVar("T")
 MEMORY_URL: Final = "memory:///"
 # What a reader holds of an object at a time. Each piece is a request of its own, so a slow reader keeps nothing open.
 PIECE_BYTES: Final = 1024 * 1024
+# Pieces that are requested before they are needed: by one reader, and by all readers of a store together, which bounds their memory.
+_AHEAD_MAX, _AHEAD_TOTAL_MAX = 3, 24
+# S3 allows 10,000 parts in an upload, each of at least 5 MiB.
+_PARTS_MAX, _PART_BYTES_MIN = 10_000, 5 * 1024 * 1024
+# (retries, seconds) for one request. A caller who waits gets a quick failure. A patient store outlasts a spell of throttling, but stays
+# below the five minutes for which a signature may be reused. Until its first success it gives up sooner: the URL may simply be wrong.
+_RETRIES_QUICK, _RETRIES_FIRST, _RETRIES_PATIENT = (2, 3), (100, 20), (100, 240)
 _LISTED_AT_ONCE: Final = 1_000
 _SYNCED_BYTES: Final = 512 * 1024
 
@@ -63,17 +72,25 @@ class PartFile(io.BufferedRandom):
 
 
 class ObjectStore:
-    """The objects under one URL, by names with slashes. `setting`: what errors call it."""
+    """The objects under one URL, by names with slashes. `setting`: what errors call it.
 
-    def __init__(self, url: str, setting: str) -> None:
+    With `is_patient`, a request that fails is retried for minutes instead of seconds. That is for long work that is costly to repeat.
+    """
+
+    def __init__(self, url: str, setting: str, *, is_patient: bool = False) -> None:
         self._url = url
         self._setting = setting
         self._folder = Path(unquote(urlsplit(url).path)) if url.startswith("file:") else None
         self._backend: Backend | None = None
+        self._retries = _RETRIES_FIRST if is_patient else _RETRIES_QUICK
+        self._backend_retries = self._retries
+        self._ahead_count = 0
         self._is_failing = False
         # A large upload takes seconds and some 20 MiB: there are few at once, and nothing else waits for them.
-        self._large = ThreadPoolExecutor(2, "objects-large")
-        self._small = ThreadPoolExecutor(8, "objects")
+        self._large = DaemonThreadPool(2, "objects-large")
+        self._small = DaemonThreadPool(8, "objects")
+        if problem := environment_problem(url, os.environ):
+            self._note_failure(problem)  # at start-up, not only at the first use
 
     async def new_file(self, name: str, scratch: Path | None) -> IO[bytes]:
         """An empty file for `put`, to be written and closed on a thread. In a folder it lies beside `name`, where a crash may leave it, and
@@ -93,14 +110,40 @@ class ObjectStore:
     async def put(self, name: str, file: IO[bytes]) -> None:
         """Store all of a file. The object is there whole or not at all, and durable when this returns."""
 
+        size = file.seek(0, os.SEEK_END)
+
         def put(backend: Backend) -> None:
             file.seek(0)
             if self._folder is None:
-                backend.put(name, file, max_concurrency=2)
+                backend.put(name, file, chunk_size=max(_PART_BYTES_MIN, -(-size // _PARTS_MAX)), max_concurrency=2)
             else:
                 _write_durably(self._folder, Path(name), file)
 
-        await self._call(put, is_large=file.seek(0, os.SEEK_END) > PIECE_BYTES)
+        await self._call(put, is_large=size > PIECE_BYTES)
+
+    async def claim(self, name: str, owner: bytes) -> bool:
+        """Create a small object that holds `owner`, unless it exists. Return False if another owner has created it."""
+
+        def claim(backend: Backend) -> bool:
+            from obstore.exceptions import AlreadyExistsError
+
+            try:
+                backend.put(name, owner, mode="create")
+            except AlreadyExistsError:
+                pass  # perhaps by an earlier try of this request, whose response was lost
+            except Exception as error:
+                if not isinstance(error, NotImplementedError) and "501 Not Implemented" not in str(error):
+                    raise
+                backend.put(name, owner)  # this server has no conditional writes, so a close race goes unnoticed
+                return True
+            else:
+                return True
+            try:
+                return backend.get(name).bytes().to_bytes() == owner
+            except FileNotFoundError:  # the other write is still in progress
+                return False
+
+        return await self._call(claim)
 
     async def size(self, name: str) -> int | None:
         """In bytes; None where there is no such object."""
@@ -109,18 +152,40 @@ class ObjectStore:
             try:
                 return backend.head(name)["size"]
             except FileNotFoundError:
+                if self._folder is None:
+                    # The response to HEAD is the same for a missing bucket. A listing fails in that case.
+                    next(backend.list(name, chunk_size=1), None)
                 return None
 
         return await self._call(size)
 
-    async def pieces(self, name: str, size: int) -> AsyncIterator[bytes]:
-        """The content of an object of this size."""
+    async def pieces(self, name: str, size: int, *, piece_bytes: int = PIECE_BYTES) -> AsyncIterator[bytes]:
+        """The content of an object of this size. From a bucket a few pieces are read ahead, so that their round trips overlap."""
 
         def piece(start: int, backend: Backend) -> bytes:
-            return backend.get_range(name, start=start, end=min(start + PIECE_BYTES, size)).to_bytes()
+            return backend.get_range(name, start=start, end=min(start + piece_bytes, size)).to_bytes()
 
-        for start in range(0, size, PIECE_BYTES):
-            yield await self._call(partial(piece, start))
+        starts = deque(range(0, size, piece_bytes))
+        ahead: deque[asyncio.Task[bytes]] = deque()
+        ahead_max = 0 if self._folder is not None or self._url == MEMORY_URL else _AHEAD_MAX
+
+        def request_next() -> asyncio.Task[bytes]:
+            task = asyncio.create_task(self._call(partial(piece, starts.popleft())), name="object piece")
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # the reader may have left
+            return task
+
+        try:
+            while starts or ahead:
+                self._ahead_count -= bool(ahead)
+                current = ahead.popleft() if ahead else request_next()
+                while starts and len(ahead) < ahead_max and self._ahead_count < _AHEAD_TOTAL_MAX:
+                    ahead.append(request_next())
+                    self._ahead_count += 1
+                yield await current
+        finally:
+            self._ahead_count -= len(ahead)
+            for task in ahead:
+                task.cancel()
 
     async def folders(self) -> list[str]:
         """The first parts of all names."""
@@ -137,7 +202,9 @@ class ObjectStore:
         """Of all objects below a folder, up to 1,000 at a time and in no order."""
         pages = await self._call(lambda backend: backend.list(folder, chunk_size=_LISTED_AT_ONCE))
         while names := await self._call(lambda _: [found["path"] for found in next(pages, ())]):
-            yield names
+            # Consoles create a "folder" as an empty object named `prefix/`, which is listed with an empty name.
+            if names := [name for name in names if name]:
+                yield names
 
     async def delete(self, names: Sequence[str]) -> None:
         if names:
@@ -148,25 +215,37 @@ class ObjectStore:
             return call(self._open())
         threads = self._large if is_large else self._small
         try:
-            result = await asyncio.get_running_loop().run_in_executor(threads, lambda: call(self._open()))
-        except Exception as error:  # obstore raises its own, OSError and ValueError
-            if not self._is_failing:
-                log.warning("object_store_failed", setting=self._setting, error=str(error).partition("\n")[0])
-            self._is_failing = True
+            result = await asyncio.get_running_loop().run_in_executor(threads, self._call_on_thread, call)
+        except (ObjectStoreError, RuntimeError) as error:  # RuntimeError: no thread could be started
+            self._note_failure(str(error))
             # Buckets and paths are not for tenants to know.
             raise Unavailable(f"the store of {self._setting} is out of reach; the node's log says why", retry_after_s=1) from error
         self._is_failing = False
+        if self._retries == _RETRIES_FIRST:
+            self._retries = _RETRIES_PATIENT
         return result
 
+    def _call_on_thread(self, call: Callable[[Backend], T]) -> T:
+        try:
+            return call(self._open())
+        except BaseException as error:  # a panic in obstore is not an `Exception`, and nothing cancels or interrupts this thread
+            raise ObjectStoreError(describe(error, self._url, os.environ)) from None
+
+    def _note_failure(self, reason: str) -> None:
+        if not self._is_failing:
+            log.warning("object_store_failed", setting=self._setting, error=reason)
+        self._is_failing = True
+
     def _open(self) -> Backend:
-        if self._backend is None:
-            self._backend = _backend_of(self._url, self._folder)
+        retries = self._retries
+        if self._backend is None or (self._backend_retries != retries and self._folder is None):
+            self._backend, self._backend_retries = _backend_of(self._url, self._folder, *retries), retries
         elif self._folder is not None and not self._folder.is_dir():
             raise NotADirectoryError(f"{self._folder} is gone")  # a lost mount must not pass for an empty folder
         return self._backend
 
 
-def _backend_of(url: str, folder: Path | None) -> Backend:
+def _backend_of(url: str, folder: Path | None, retry_count: int, retry_s: int) -> Backend:
     from obstore import store
 
     if folder is not None:
@@ -174,8 +253,9 @@ def _backend_of(url: str, folder: Path | None) -> Backend:
             folder.mkdir(parents=True, exist_ok=True)
             _sync_folder(folder.parent)
         return store.LocalStore(folder, automatic_cleanup=True)
-    # By default it tries for three minutes. Here somebody waits for an answer, or comes again anyway.
-    return store.from_url(url, retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=3)})
+    if problem := environment_problem(url, os.environ):
+        raise ObjectStoreError(problem)
+    return store.from_url(url, retry_config={"max_retries": retry_count, "retry_timeout": timedelta(seconds=retry_s)})
 
 
 def _write_durably(folder: Path, name: Path, file: IO[bytes]) -> None:

@@ -1,0 +1,58 @@
+"""Why object storage cannot be used, in one line that is safe to log."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+from urllib.parse import urlsplit
+
+_CREDENTIALS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION")
+_ENDPOINTS: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+_VISIBLE_ASCII: Final = re.compile(r"[!-~]*")
+_CODE: Final = re.compile(r"<Code>([\w.-]{1,100})</Code>")
+_LINE_LENGTH_MAX: Final = 500
+
+
+class ObjectStoreError(Exception):
+    """The cause of an `Unavailable` from an `ObjectStore`. Its message is for operators: it may name buckets and paths."""
+
+
+def environment_problem(url: str, environment: Mapping[str, str]) -> str:
+    """Return what is wrong with the environment variables for `url`, or an empty string. The text never quotes a value.
+
+    obstore accepts these values and then panics while it signs a request.
+    """
+    if not url.startswith("s3:"):
+        return ""
+    for name in (*_CREDENTIALS, *_ENDPOINTS):
+        value = environment.get(name, "")
+        # The secret key is only hashed, and some servers allow spaces in it.
+        if not (value.isprintable() if name == "AWS_SECRET_ACCESS_KEY" else _VISIBLE_ASCII.fullmatch(value)):
+            return f"{name} contains a line break, a space or another invalid character; remove it"
+    for name in _ENDPOINTS:
+        if name in environment and not _is_http_url(environment[name]):
+            return f"{name} is not a URL; it must start with https:// or http://"
+    return ""
+
+
+def _is_http_url(text: str) -> bool:
+    try:
+        parts = urlsplit(text)
+        return parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
+    except ValueError:
+        return False
+
+
+def describe(error: BaseException, url: str, environment: Mapping[str, str]) -> str:
+    """Return the first line of an error from obstore, with the provider's error code.
+
+    The rest of the response is left out, because S3 echoes the signed request in it, including the session token.
+    """
+    text = str(error)
+    line = text.partition("\n")[0].partition("<")[0].rstrip(": ")[:_LINE_LENGTH_MAX] or type(error).__name__
+    if code := _CODE.search(text):
+        line += f": {code[1]}"
+    if url.startswith("s3:") and "AWS_PROFILE" in environment and "AWS_ACCESS_KEY_ID" not in environment:
+        line += " (AWS_PROFILE and ~/.aws are not read; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY)"
+    return line
