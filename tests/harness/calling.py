@@ -92,10 +92,11 @@ class Calling:
         delay_s: float = 0,
         window_s: float = 0,
         task: bool = False,
+        path: str = "/",
         **spec: Any,
     ) -> list[bytes]:
         """Ids of new callbacks to a host; `task`: of jobs for workers."""
-        target = b"" if task else encode(StoredTarget(f"http://{host}/"))
+        target = b"" if task else encode(StoredTarget(f"http://{host}{path}"))
         row = encode_spec(JobSpec(window_ms=int(window_s * 1000), target=target, **{"timeout_ms": 60_000, **spec}))
         made = [
             Create(

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import pytest
+from msgspec.structs import replace
 
 from tests.harness.calling import FAILS, GONE, HANGS, OK, Answer, on_virtual_loop, open_calling
 from tests.harness.http import call as ask
@@ -574,5 +575,81 @@ def test_claims_that_are_given_up_at_any_moment_keep_no_place_and_lose_no_job(se
                 await end(claimed, failing=0)
             assert known.statistics() == (0, 0)
             assert {(await calling.job(job, tenant)).status for tenant, job in jobs} == {Status.SUCCEEDED, Status.CANCELLED}
+
+    on_virtual_loop(story())
+
+
+# Routes of one host
+
+
+@pytest.mark.parametrize("failure", [FAILS, HANGS], ids=["fails", "hangs"])
+@pytest.mark.parametrize(("broken", "fine"), [("/broken", "/fine"), ("/orders/{}/paid", "/orders/1/refund"), ("/hook?to=a", "/hook?to=b")])
+def test_a_broken_url_does_not_hold_up_the_others_of_its_host(failure: Answer, broken: str, fine: str) -> None:
+    async def story() -> None:
+        bad: set[bytes] = set()
+        async with open_calling(lambda host, job, now: failure if job in bad else OK) as calling:
+            for number in range(20):
+                bad.update(await calling.create(count=10, path=broken.format(number), delay_s=1, max_attempts=1))
+            for wait_s in (2, 100):
+                await asyncio.sleep(wait_s)
+                jobs = await calling.create(count=50, path=fine)
+                await asyncio.sleep(2)
+                assert await calling.statuses(jobs) == {"SUCCEEDED": 50}
+            assert sum(call.job_id in bad for call in calling.calls) < 80, "the broken URL is still spared"
+
+    on_virtual_loop(story())
+
+
+def test_a_broken_url_leaves_the_route_that_it_shared() -> None:
+    async def story() -> None:
+        bad: set[bytes] = set()
+        async with open_calling(lambda host, job, now: FAILS if job in bad else OK) as calling:
+            for number in range(10):
+                await calling.create(path=f"/customers/{number}")
+            bad.update(await calling.create(count=200, path="/customers/50", delay_s=1))
+            jobs = await calling.create(count=20, path="/customers/51", delay_s=1.01)
+            await asyncio.sleep(5)
+            assert await calling.statuses(jobs) == {"SUCCEEDED": 20}
+
+    on_virtual_loop(story())
+
+
+@pytest.mark.parametrize("path", [str, lambda number: "x" * number, lambda number: "abcde"[number % 5]], ids=["ids", "names", "five"])
+def test_a_host_that_is_down_is_spared_however_many_urls_it_has(path: Callable[[int], str]) -> None:
+    async def story() -> None:
+        async with open_calling(lambda host, job, now: FAILS if now < 2 * MINUTE_S else OK) as calling:
+            jobs = [job for number in range(100) for job in await calling.create(path=f"/{path(number)}", delay_s=1)]
+            await asyncio.sleep(2 * MINUTE_S - 1)
+            assert 10 < len(calling.calls) <= 22 + 2
+            assert len(list(calling.node.dispatcher.callbacks.targets)) <= targets.ROUTES_MAX + 1
+            await asyncio.sleep(MINUTE_S)
+            assert await calling.statuses(jobs) == {"SUCCEEDED": 100}
+
+    on_virtual_loop(story())
+
+
+def test_a_url_that_stays_broken_after_an_outage_does_not_take_all_probes() -> None:
+    async def story() -> None:
+        bad: set[bytes] = set()
+        async with open_calling(lambda host, job, now: FAILS if job in bad or now < MINUTE_S else OK) as calling:
+            bad.update(await calling.create(count=200, path="/broken", delay_s=1))
+            jobs = await calling.create(count=50, path="/fine", delay_s=2)
+            await asyncio.sleep(MINUTE_S + 45)
+            assert await calling.statuses(jobs) == {"SUCCEEDED": 50}
+
+    on_virtual_loop(story())
+
+
+def test_failed_probes_are_recorded_without_the_response_body(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story() -> None:
+        async with open_calling(lambda host, job, now: FAILS) as calling:
+            complete, error = calling.service.complete_many, b'{"body": "%b"}' % (b"x" * 4_000)
+            monkeypatch.setattr(calling.service, "complete_many", lambda ends: complete([replace(end, error=error) for end in ends]))
+            open_api(calling.node)
+            (job,) = await calling.create(max_attempts=100, initial_backoff_ms=10, max_backoff_ms=10)
+            await asyncio.sleep(MINUTE_S)
+            attempts = (await ask(calling.node, "GET", f"/v1/jobs/job_{job.hex()}/attempts"))["attempts"]
+            probes = [attempt["error"] for attempt in attempts if attempt["outcome"] == "released"]
+            assert len(probes) > 3 and all(probe == {"type": "http-status", "message": "no"} for probe in probes)
 
     on_virtual_loop(story())

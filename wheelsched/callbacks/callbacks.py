@@ -22,6 +22,7 @@ from wheelsched.runtime.metrics import Metrics
 SILENT_S_MAX: Final = 60.0
 LOOK_S: Final = 1.0
 ADDRESS_REFUSED: Final = "address-refused"  # of an error
+_PROBE_MESSAGE_LENGTH_MAX: Final = 100
 
 
 class CallEnd(msgspec.Struct, frozen=True, gc=False):
@@ -116,7 +117,7 @@ class CallbackService:
                     )
                 )
             else:
-                commands.append(Release(end.job_id, end.attempt, end.fencing, error=end.error))
+                commands.append(Release(end.job_id, end.attempt, end.fencing, error=_probe_error(end)))
         replies = await self._proposing.propose_many(commands)
         for end, reply in zip(ends, replies, strict=True):
             if reply.refusal in ("", StaleLease.code, NotFound.code):  # else the executor says it again
@@ -169,3 +170,8 @@ class CallbackService:
         self._callbacks.end(job_id, fencing)
         self._metrics.callbacks[Outcome.LEASE_EXPIRED] += 1
         self._propose_later(Expire(job_id, attempt, fencing, int(Outcome.LEASE_EXPIRED), self._proposing.rng.getrandbits(32)))
+
+
+def _probe_error(end: CallEnd) -> bytes:
+    """Return a failed probe's error without the response body. One job may be probed 5,760 times in a day, and each adds a row."""
+    return msgspec.json.encode({"type": end.kind, "message": end.message[:_PROBE_MESSAGE_LENGTH_MAX]})

@@ -10,7 +10,7 @@ import msgspec
 from wheelsched.core.clock import Clock
 from wheelsched.dispatch.breaker import BreakerState
 from wheelsched.dispatch.callbacks import Callbacks
-from wheelsched.dispatch.targets import Target
+from wheelsched.dispatch.targets import Host
 from wheelsched.leaders.calls import Call
 from wheelsched.leaders.leaders import Leaders
 
@@ -53,16 +53,15 @@ class TargetAdmin:
         return _together(views) if views else None
 
     async def _views_here(self, tenant: str) -> list[TargetView]:
-        return [self._view(target) for target in self._callbacks.targets if target.tenant == tenant]
+        return [self._view(host) for host in self._callbacks.targets.hosts(tenant)]
 
-    def _view(self, target: Target) -> TargetView:
-        breaker = target.breaker
+    def _view(self, host: Host) -> TargetView:
+        breaker = host.worst_breaker
         next_at_ms = -1
         if breaker.state is BreakerState.OPEN:
             next_at_ms = self._clock.wall_ms() + max(breaker.opens_at_ms - self._callbacks.now_ms(), 0)
-        return TargetView(
-            target.name, int(breaker.state), target.in_flight, target.parked.count, breaker.failures, target.last_error, next_at_ms
-        )
+        waiting = sum(route.parked.count for route in host.routes.values())
+        return TargetView(host.name, int(breaker.state), host.in_flight, waiting, breaker.failures, host.last_error, next_at_ms)
 
     async def _reset_here(self, tenant: str, target: str) -> TargetView | None:
         found = self._callbacks.reset(tenant, target)

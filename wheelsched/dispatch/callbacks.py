@@ -18,12 +18,12 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final, NamedTuple, Protocol
 
-from wheelsched.contract.targets import Origin, decode_target, origin_of
+from wheelsched.contract.targets import decode_target, origin_of
 from wheelsched.dispatch.breaker import BreakerState, Endpoint
 from wheelsched.dispatch.found import ClaimedJob, Found
 from wheelsched.dispatch.parked import Place
 from wheelsched.dispatch.queues import PRIORITY_COUNT, QueueMemory, Taken, TakenCallbacks
-from wheelsched.dispatch.targets import PACE_MS, HeldPlace, Target, Targets
+from wheelsched.dispatch.targets import PACE_MS, HeldPlace, Host, Target, Targets
 from wheelsched.model.rows import CALLBACK_SHELF, TIMER, TIMER_BYTES, JobState, decode_spec, shelf_of_word, split_job
 from wheelsched.model.states import Lane
 from wheelsched.timers import DeficitRoundRobin, PriorityShares
@@ -243,10 +243,12 @@ class Callbacks:
         """Hold a place for the job's call; False where it was put aside instead."""
         if found.job_id in self._chosen:
             return True  # a record that is there twice: one of the two is refused by the log
-        origin = _origin_of(found)
-        call = self.targets.begin(queue.tenant, origin)
+        url = _url_of(found)
+        origin = origin_of(url)
+        call = self.targets.begin(queue.tenant, origin, url)
         if call is None:
-            self.targets.park(queue.tenant, origin, Place(queue, found.lane, shelf_of_word(TIMER.unpack(found.record)[3])), found.record)
+            place = Place(queue, found.lane, shelf_of_word(TIMER.unpack(found.record)[3]))
+            self.targets.park(queue.tenant, origin, place, found.record, url)
             return False
         self._chosen[found.job_id] = call
         self._in_vain[queue.tenant] -= 2  # from the one side to the other
@@ -286,12 +288,12 @@ class Callbacks:
         return self._end(call, endpoint, retry_after_ms, error), self.now_ms() - call.began_at_ms
 
     def _end(self, call: HeldPlace, endpoint: Endpoint, retry_after_ms: int = -1, error: str = "") -> bool:
-        breaker = call.target.breaker
-        epoch = breaker.epoch
+        epochs = [(breaker, breaker.epoch) for breaker in (call.target.breaker, call.target.host.breaker)]
         counts = self.targets.end(call, endpoint, retry_after_ms=retry_after_ms, error=error)
-        if breaker.epoch != epoch and breaker.state is BreakerState.OPEN:
-            # A millisecond more, for the loop may be one early.
-            self._loop.call_later((breaker.opens_at_ms - self.now_ms() + 1) / 1000, self._look_at, call.target)
+        for breaker, epoch in epochs:
+            if breaker.epoch != epoch and breaker.state is BreakerState.OPEN:
+                # A millisecond more, for the loop may be one early.
+                self._loop.call_later((breaker.opens_at_ms - self.now_ms() + 1) / 1000, self._look_at, call.target)
         self._let_back_soon()
         return counts
 
@@ -300,7 +302,7 @@ class Callbacks:
         self.targets.touch(target)
         self._let_back()
 
-    def reset(self, tenant: str, name: str) -> Target | None:
+    def reset(self, tenant: str, name: str) -> Host | None:
         """See `Targets.reset`."""
         found = self.targets.reset(tenant, name)
         self._let_back_soon()
@@ -320,8 +322,8 @@ class Callbacks:
             self._wake()  # a tenant may have room that had none
 
 
-def _origin_of(found: Found) -> Origin:
-    return origin_of(decode_target(decode_spec(split_job(found.row)[0]).target).url)
+def _url_of(found: Found) -> str:
+    return decode_target(decode_spec(split_job(found.row)[0]).target).url
 
 
 def _ready_in(queue: QueueMemory, lane: int) -> tuple[int, int, int]:

@@ -1,8 +1,12 @@
 """The targets of callbacks: how many calls each may have under way, and the jobs that wait until it may have more.
 
-A target is a tenant's `scheme://host:port`. Two bounds hold for it. Its breaker (`breaker.py`) follows how it answers. And a call begins
-only while its tenant holds fewer places than are free, and its target fewer than are free less its tenant's: so one tenant alone gets half
-of them, one target alone a third, and whoever comes next finds as much free, however many endpoints hang.
+A `Host` is a tenant's `scheme://host:port`, and a `Target` is one route of it: a URL, or URLs that differ only in ids. Each has a breaker
+(`breaker.py`), and a call needs room in both. The route's breaker holds back a broken URL, and the host's spares a host that is down.
+So that a broken route does not hold up the others, a route that has not failed may make one trial call regardless of the host's breaker.
+
+Places are a second bound. A call begins
+only while its tenant holds fewer places than are free, and its host fewer than are free less its tenant's: so one tenant alone gets half
+of them, one host alone a third, and whoever comes next finds as much free, however many endpoints hang.
 Targets that nobody has had an answer from yet, or lately, count as one: a thousand hosts that hang have ten calls each before they are
 known to, and would else fill their tenant's half. While another tenant has calls made, too, these begin at a pace: what begins at once
 also times out at once, and each time the executor would be busy with nothing else for tenths of a second.
@@ -13,14 +17,16 @@ the calls that it handed out, wherever the groups of their jobs have gone since.
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Iterator
+from copy import copy
 from itertools import islice
 from typing import Final
 
 from wheelsched.contract.targets import Origin
 from wheelsched.core.ids import PARTITION_COUNT
-from wheelsched.dispatch.breaker import FAILING_AFTER_MS, Breaker, BreakerState, Endpoint
+from wheelsched.dispatch.breaker import FAILING_AFTER_MS, FAILURES_MAX, Breaker, BreakerState, Endpoint
 from wheelsched.dispatch.parked import Parked, Place
 from wheelsched.dispatch.queues import PRIORITY_COUNT, QueueMemory
 from wheelsched.model.rows import CALLBACK_SHELF, TIMER_BYTES
@@ -48,16 +54,79 @@ PACE_MS, PACE_CALLS = 10, 3
 # It is kept while so many are under way, two new targets' worth, and for so long after a call of another tenant.
 UNPACED: Final = 20
 COMPANY_MS: Final = 10_000
+# The first URLs of a pattern get a route each, and later ones share one. Beyond `ROUTES_MAX`, all new URLs share one more route.
+OWN_ROUTES, ROUTES_MAX = 2, 32
+# A URL leaves a shared route if it caused this many of the failures that opened the route's breaker.
+SPLIT_AFTER: Final = 4
+# A host is taken to be down, and gets no trial calls, once this many of its routes have failed or are waiting for a response.
+SUSPECT_ROUTES_MAX: Final = 8
+# The epoch of a call that a breaker did not admit.
+_BYPASSED: Final = -1
+_ID_OR_QUERY: Final = re.compile(r"\?.*|(?<=/)(?!v[0-9]+/)[^/?0-9]*[0-9][^/?]*")
+
+
+class Host:
+    """One origin of one tenant. `routes` are by URL or pattern, least recently called first; `failed` since the host last responded."""
+
+    __slots__ = ("breaker", "failed", "in_flight", "last_error", "name", "routes")
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.breaker = Breaker()
+        self.routes: dict[str, Target] = {}
+        self.failed: set[str] = set()
+        self.in_flight = 0
+        self.last_error = ""
+
+    def route_of(self, url: str) -> tuple[str, str]:
+        """Return the key of the route that a URL belongs to, which may not exist yet, and the URL's pattern."""
+        if (route := self.routes.get(url)) is not None:
+            return url, route.pattern
+        pattern = _ID_OR_QUERY.sub("", "/" + url.partition("://")[2].partition("/")[2]) + " *"
+        if pattern in self.routes:
+            return pattern, pattern
+        if len(self.routes) >= ROUTES_MAX:
+            return " *", " *"
+        return (url if sum(route.pattern == pattern for route in self.routes.values()) < OWN_ROUTES else pattern), pattern
+
+    def allows_trial(self, target: Target) -> bool:
+        """Return whether a route may make one call although the host's breaker has no room."""
+        if target.in_flight or target.key in self.failed:
+            return False
+        return sum(route.in_flight > 0 or route.key in self.failed for route in self.routes.values()) < SUSPECT_ROUTES_MAX
+
+    @property
+    def worst_breaker(self) -> Breaker:
+        return max((self.breaker, *(route.breaker for route in self.routes.values())), key=lambda one: (one.state, one.failures))
 
 
 class Target:
-    """One target of one tenant."""
+    """One route of a host. `name` is the host's; `failed_urls` are those of the route's latest failures in a row."""
 
-    __slots__ = ("answers", "breaker", "called_at_ms", "in_flight", "last_error", "name", "parked", "returning", "shares", "tenant")
+    __slots__ = (
+        "answers",
+        "breaker",
+        "called_at_ms",
+        "failed_urls",
+        "has_responded",
+        "host",
+        "in_flight",
+        "key",
+        "name",
+        "parked",
+        "pattern",
+        "returning",
+        "shares",
+        "tenant",
+    )
 
-    def __init__(self, tenant: str, name: str, called_at_ms: int, *, answers: bool = False) -> None:
+    def __init__(self, tenant: str, name: str, called_at_ms: int, *, answers: bool = False, host: Host | None = None) -> None:
         self.tenant = tenant
         self.name = name
+        self.host = host or Host(name)
+        self.key = self.pattern = ""
+        self.failed_urls: tuple[str, ...] = ()
+        self.has_responded = False  # to the call that ended last
         self.breaker = Breaker()
         self.answers = answers
         self.in_flight = 0
@@ -67,7 +136,6 @@ class Target:
         self.returning = 0
         self.shares = PriorityShares()
         self.called_at_ms = called_at_ms
-        self.last_error = ""
 
     @property
     def line(self) -> tuple[str, bool]:
@@ -77,11 +145,13 @@ class Target:
 class HeldPlace:
     """A place that is held, from the moment in which a job is chosen to the report of how its call ended."""
 
-    __slots__ = ("began_at_ms", "epoch", "target")
+    __slots__ = ("began_at_ms", "epoch", "host_epoch", "is_trial", "target", "url")
 
-    def __init__(self, target: Target, epoch: int, began_at_ms: int) -> None:
+    def __init__(self, target: Target, url: str, began_at_ms: int) -> None:
         self.target = target
-        self.epoch = epoch
+        self.url = url
+        self.epoch = self.host_epoch = _BYPASSED
+        self.is_trial = False  # past a host's breaker that is not closed
         self.began_at_ms = began_at_ms
 
 
@@ -91,7 +161,9 @@ class Targets:
     def __init__(self, places: int, now_ms: Callable[[], int]) -> None:
         self._places = places
         self._now_ms = now_ms
-        self._by_name: dict[tuple[str, str], Target] = {}  # called or looked at longest ago first
+        self._hosts: dict[tuple[str, str], Host] = {}
+        self._known: dict[Target, None] = {}  # called or looked at longest ago first
+        self._unsorted: list[Target] = []  # shared routes that a URL has left; their jobs are to be assigned to routes again
         self._held: Counter[str] = Counter()  # places by tenant
         self._unanswered: Counter[str] = Counter()  # those among them of targets that do not answer
         self._touched: dict[Target, None] = {}  # there may be room again
@@ -112,10 +184,19 @@ class Targets:
         self.in_flight = 0
 
     def __iter__(self) -> Iterator[Target]:
-        return iter(self._by_name.values())
+        return iter(self._known)
 
-    def get(self, tenant: str, name: str) -> Target | None:
-        return self._by_name.get((tenant, name))
+    def hosts(self, tenant: str) -> list[Host]:
+        return [host for (owner, _), host in self._hosts.items() if owner == tenant]
+
+    def get(self, tenant: str, name: str, url: str | None = None) -> Host | Target | None:
+        """Return the route of a URL or its host, whichever has the worse breaker. Without a URL, consider all routes."""
+        host = self._hosts.get((tenant, name))
+        if host is None:
+            return None
+        routes = host.routes.values() if url is None else filter(None, [host.routes.get(host.route_of(url)[0])])
+        candidates: list[Host | Target] = [host, *routes]
+        return max(candidates, key=lambda one: one.breaker.state)
 
     @property
     def free(self) -> int:
@@ -127,30 +208,50 @@ class Targets:
         return max((self.free - self._held[tenant] + 1) // 2, 0)
 
     def statistics(self) -> tuple[int, int]:
-        """(jobs that wait, targets that are not called because they fail)."""
-        states = [target.breaker.state for target in self._by_name.values()]
-        return self._parked_count, states.count(BreakerState.OPEN) + states.count(BreakerState.PROBING)
+        """(jobs that wait, hosts that are not called, wholly or in part, because they fail)."""
+        held = (BreakerState.OPEN, BreakerState.PROBING)
+        return self._parked_count, len({one.host for one in self._known if one.breaker.state in held or one.host.breaker.state in held})
 
     # Calls.
 
-    def begin(self, tenant: str, origin: Origin) -> HeldPlace | None:
+    def _route(self, tenant: str, origin: Origin, url: str) -> Target:
+        host = self._hosts.get((tenant, origin.name))
+        if host is None:
+            host = self._hosts[tenant, origin.name] = Host(origin.name)
+        key, pattern = host.route_of(url)
+        return host.routes.get(key) or self._add_route(tenant, host, key, pattern)
+
+    def _add_route(self, tenant: str, host: Host, key: str, pattern: str) -> Target:
+        target = Target(tenant, host.name, self._now_ms(), answers=any(route.answers for route in host.routes.values()), host=host)
+        target.key, target.pattern = key, pattern
+        host.routes = {key: target} | host.routes
+        self._known[target] = None
+        return target
+
+    def begin(self, tenant: str, origin: Origin, url: str = "") -> HeldPlace | None:
         """Hold a place for a call, until `end`; None where the target has no room."""
-        target = self._by_name.get((tenant, origin.name))
-        if target is None:
-            target = self._by_name[tenant, origin.name] = Target(tenant, origin.name, self._now_ms())
+        target = self._route(tenant, origin, url)
         if target.returning:
             target.returning -= 1
             self._returning[tenant] = max(self._returning[tenant] - 1, 0)
         if self._room(target) <= 0:
             return None
         now_ms = target.called_at_ms = self._now_ms()
+        host, call = target.host, HeldPlace(target, url, now_ms)
+        # After a day of failures attempts count again. A breaker in that state overrides the other, which would keep jobs waiting.
+        if host.breaker.state is not BreakerState.FAILING:
+            call.epoch = target.breaker.begin()
+        if host.breaker.state is BreakerState.FAILING or target.breaker.state is not BreakerState.FAILING:
+            call.is_trial = host.breaker.state in (BreakerState.OPEN, BreakerState.PROBING) and not host.breaker.room(0, now_ms)
+            call.host_epoch = _BYPASSED if call.is_trial else host.breaker.begin()
+        host.routes[target.key] = host.routes.pop(target.key)
         self._hold(target, 1)
         if self._last_tenant not in ("", tenant):
             self._alone_from_ms = now_ms + COMPANY_MS
         self._last_tenant = tenant
         if self._is_paced(target):
             self._paced[tenant] += 1
-        return HeldPlace(target, target.breaker.begin(), now_ms)
+        return call
 
     def _is_paced(self, target: Target) -> bool:
         return not target.answers and self._now_ms() < self._alone_from_ms
@@ -176,15 +277,29 @@ class Targets:
     def _hold(self, target: Target, count: int) -> None:
         """Places more, or less where it is negative."""
         target.in_flight += count
+        target.host.in_flight += count
         self.in_flight += count
         for by_tenant in (self._held,) if target.answers else (self._held, self._unanswered):
             by_tenant[target.tenant] += count
             if not by_tenant[target.tenant]:
                 del by_tenant[target.tenant]
 
-    def _room(self, target: Target) -> int:
-        """How many calls to a target may begin. Notes where only places of others are in the way."""
-        room = target.breaker.room(target.in_flight, self._now_ms())
+    def _room(self, target: Target, promised: int = 0) -> int:
+        """How many calls to a target may begin. Notes where only places of others are in the way.
+
+        `promised` is the part of the host's room that jobs let back to its other routes will take.
+        """
+        host, now_ms = target.host, self._now_ms()
+        room = target.breaker.room(target.in_flight, now_ms)
+        host_room = host.breaker.room(host.in_flight, now_ms) - promised
+        if host_room <= 0:
+            host_room = int(host.allows_trial(target))
+        if target.has_responded and host.breaker.state is BreakerState.CLOSED:
+            host_room = room  # the host's window shrinks with the failures of other routes
+        if host.breaker.state is BreakerState.FAILING:
+            room = host_room
+        elif target.breaker.state is not BreakerState.FAILING:
+            room = min(room, host_room)
         if room <= 0:
             return 0
         left = self._left(target)
@@ -194,7 +309,8 @@ class Targets:
 
     def _left(self, target: Target) -> int:
         """How many places the others leave to a target."""
-        held = target.in_flight if target.answers else self._unanswered[target.tenant]
+        # An idle route is not charged for the places that the other routes of its host hold.
+        held = (target.in_flight and target.host.in_flight) if target.answers else self._unanswered[target.tenant]
         # Each call that begins takes from what is free, and adds to what its tenant and its target hold.
         left = (self.free - self._held[target.tenant] - held + 2) // 3
         if not self._is_paced(target):
@@ -203,19 +319,45 @@ class Targets:
 
     def end(self, call: HeldPlace, endpoint: Endpoint, *, retry_after_ms: int = -1, error: str = "") -> bool:
         """The call is over; False where its attempt is not to count (`Breaker.end`)."""
-        target = call.target
+        target, host = call.target, call.target.host
         self._hold(target, -1)
         if error:
-            target.last_error = error[:ERROR_LENGTH_MAX]
-        # Those called last stand last.
-        name = (target.tenant, target.name)
-        if self._by_name.get(name) is target:  # else its tenant is gone
-            self._by_name[name] = self._by_name.pop(name)
-        target.called_at_ms = self._now_ms()
-        counts = target.breaker.end(call.epoch, endpoint, self._now_ms(), retry_after_ms)
+            host.last_error = error[:ERROR_LENGTH_MAX]
+        now_ms = target.called_at_ms = self._now_ms()
+        counts = target.breaker.end(call.epoch, endpoint, now_ms, retry_after_ms)
+        counts &= host.breaker.end(call.host_epoch, endpoint, now_ms, retry_after_ms)
+        if endpoint is Endpoint.FAILURE:
+            counts &= not call.is_trial
+            host.failed.add(target.key)
+            target.has_responded = False
+            target.failed_urls = (*target.failed_urls[1 - FAILURES_MAX :], call.url)
+        elif endpoint is not Endpoint.UNKNOWN:
+            host.failed.clear()
+            target.failed_urls, target.has_responded = (), True
+            for breaker, epoch in ((target.breaker, call.epoch), (host.breaker, call.host_epoch)):
+                if epoch == _BYPASSED and (call.is_trial or endpoint is Endpoint.SUCCESS) and breaker.state is not BreakerState.CLOSED:
+                    breaker.reset()
+        if target in self._known:  # else its tenant is gone
+            self._known[target] = self._known.pop(target)  # those called last stand last
+            if target.key == target.pattern and target.breaker.state is BreakerState.OPEN:
+                self._split(target)
         self._judge(target, endpoint)
         self._touched[target] = None
         return counts
+
+    def _split(self, shared: Target) -> None:
+        """Give the URLs that opened a shared route's breaker routes of their own, and let its other URLs go on."""
+        host = shared.host
+        urls = [url for url, count in Counter(shared.failed_urls).items() if count >= SPLIT_AFTER and url not in host.routes]
+        if not urls or len(host.routes) >= 2 * ROUTES_MAX:
+            return
+        for url in urls:
+            self._add_route(shared.tenant, host, url, shared.pattern).breaker = copy(shared.breaker)
+            host.failed.add(url)
+        shared.breaker.reset()
+        shared.failed_urls = ()
+        host.failed.discard(shared.key)
+        self._unsorted.append(shared)
 
     def _judge(self, target: Target, endpoint: Endpoint) -> None:
         """Whether it answers. Its calls under way count as what it is now."""
@@ -235,27 +377,36 @@ class Targets:
         """There may be room: `let_back` looks at it."""
         self._touched[target] = None
 
-    def reset(self, tenant: str, name: str) -> Target | None:
-        """Close a target's breaker; None where there is no such target."""
-        target = self._by_name.get((tenant, name))
-        if target is not None:
-            target.breaker.reset()
-            self._touched[target] = None
-        return target
+    def reset(self, tenant: str, name: str) -> Host | None:
+        """Close the breakers of a host and its routes. Return None if there is no such host."""
+        host = self._hosts.get((tenant, name))
+        if host is not None:
+            host.breaker.reset()
+            host.failed.clear()
+            for target in host.routes.values():
+                target.breaker.reset()
+                self._touched[target] = None
+        return host
 
     def forget_tenant(self, tenant: str) -> None:
         """It is gone with all its jobs, and whoever gets its name is not to see whom it called."""
-        for target in [target for target in self._by_name.values() if target.tenant == tenant]:
-            del self._by_name[tenant, target.name]
+        for target in [target for target in self._known if target.tenant == tenant]:
+            self._forget(target)
             self._parked.pop(target, None)
             self._parked_count -= target.parked.count
             target.parked = Parked()
 
+    def _forget(self, target: Target) -> None:
+        del self._known[target], target.host.routes[target.key]
+        target.host.failed.discard(target.key)
+        if not target.host.routes:
+            del self._hosts[target.tenant, target.name]
+
     # Jobs that wait.
 
-    def park(self, tenant: str, origin: Origin, place: Place, record: bytes) -> None:
+    def park(self, tenant: str, origin: Origin, place: Place, record: bytes, url: str = "") -> None:
         """Put a job aside whose target had no room."""
-        target = self._by_name[tenant, origin.name]
+        target = self._route(tenant, origin, url)
         target.parked.add(place, record)
         self._parked[target] = None
         self._parked_count += 1
@@ -269,8 +420,11 @@ class Targets:
             return []
         touched, self._touched = self._touched, {}
         queues: dict[QueueMemory, None] = {}
-        for target in touched:
-            self._let_back(target, queues)
+        while self._unsorted:
+            self._let_back_all(self._unsorted.pop(), queues)
+        for host in {target.host: None for target in touched}:
+            for target in host.routes.values():  # least recently called first, so that routes take turns
+                self._let_back(target, queues)
         for line in list(islice(self._behind, LINES)):
             behind, vain = self._behind[line], 0
             for target in list(islice(behind, SWEPT)):
@@ -282,10 +436,17 @@ class Targets:
                 self._behind[line] = behind
         return list(queues)
 
+    def _let_back_all(self, target: Target, queues: dict[QueueMemory, None]) -> None:
+        for place in list(target.parked):
+            self._parked_count -= target.parked.let_back(place, len(target.parked[place]) // TIMER_BYTES)
+            queues[place.queue] = None
+        self._parked.pop(target, None)
+
     def _let_back(self, target: Target, queues: dict[QueueMemory, None]) -> bool:
         if not target.parked:
             return False
-        room = self._room(target) - target.returning
+        promised = sum(route.returning for route in target.host.routes.values()) - target.returning
+        room = self._room(target, promised) - target.returning
         if not target.answers:
             left = self._left(target) - self._returning[target.tenant]
             if left <= 0:
@@ -293,7 +454,7 @@ class Targets:
             room = min(room, left)
         if room <= 0:
             return False
-        if target.breaker.state is BreakerState.PROBING:
+        if BreakerState.PROBING in (target.breaker.state, target.host.breaker.state):
             count = self._let_back_probe(target, queues)
         else:
             count = self._let_back_lane(target, Lane.PRECISE, room, queues)
@@ -403,19 +564,21 @@ class Targets:
         """Look again at those for whom jobs wait, whatever was missed, so many in turn; forget who was not called for long."""
         self._returning.clear()
         self._answered.clear()
-        for target in self._find_oldest(SWEPT):
+        for target in self._expected:
             target.returning = 0
+        self._expected.clear()
+        for target in self._find_oldest(SWEPT):
             if target not in self._behind.get(target.line, ()):  # which are looked at in turn
                 self._touched[target] = None
         self._forget_unused()
 
     def _forget_unused(self) -> None:
-        now_ms, surplus = self._now_ms(), len(self._by_name) - KNOWN_MAX
-        for name, target in list(islice(self._by_name.items(), JUDGED)):
-            del self._by_name[name]
-            is_well = target.breaker.state is BreakerState.CLOSED
+        now_ms, surplus = self._now_ms(), len(self._known) - KNOWN_MAX
+        for target in list(islice(self._known, JUDGED)):
+            is_well = target.breaker.state is target.host.breaker.state is BreakerState.CLOSED
             is_old = target.called_at_ms <= now_ms - (KNOWN_MS if is_well else FAILED_KNOWN_MS)
             if target.in_flight or target.parked or not (is_old or (is_well and surplus > 0)):
-                self._by_name[name] = target  # behind the others
+                self._known[target] = self._known.pop(target)  # behind the others
             else:
+                self._forget(target)
                 surplus -= 1
