@@ -228,3 +228,14 @@ def test_an_instant_survives_the_way_to_local_text_and_back(zone: str, at_s: int
     text = ZONES.zone(zone).local_text(at_s * 1000)
     assert datetime.fromisoformat(text).timestamp() == at_s
     assert text == datetime.fromtimestamp(at_s, zone_info(zone)).isoformat()
+
+
+def test_a_link_without_a_file_uses_its_target_and_a_zone_without_one_is_rejected(tmp_path: Path) -> None:
+    (tmp_path / "America").mkdir()
+    for name in ("tzdata.zi", "America/Los_Angeles"):
+        shutil.copy(PACKAGE / "zoneinfo" / name, tmp_path / name)
+    zones = ZoneData.of_folder(tmp_path)
+    assert zones.zone("US/Pacific").offsets_s == ZONES.zone("US/Pacific").offsets_s
+    for name in ("US/Eastern", "America/New_York"):
+        with pytest.raises(InvalidSchedule, match="not installed"):
+            zones.zone(name)

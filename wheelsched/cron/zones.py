@@ -12,6 +12,7 @@ import hashlib
 import importlib.resources
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta, timezone
 from difflib import get_close_matches
@@ -94,7 +95,7 @@ class ZoneData:
         self._root = root
         self._zones: dict[str, Zone] = {}
         index = self._read_index_bytes()
-        self.version, self.names = _read_index(index.decode("utf-8"))
+        self.version, self.names, self._links = _read_index(index.decode("utf-8"))
         self._fingerprint = _fingerprint(self.version, index)
 
     @classmethod
@@ -129,9 +130,17 @@ class ZoneData:
             # Only names of the index reach the disk, so no path can.
             if name not in self.names:
                 raise _unknown_zone(name, self.names, self.version)
-            data = self._root.joinpath(*name.split("/")).read_bytes()
-            known = self._zones[name] = build_zone(name, data)
+            known = self._zones[name] = build_zone(name, self._read_file(name))
         return known
+
+    def _read_file(self, name: str) -> bytes:
+        """Read a zone's file, or that of the zone it links to: Debian lists `US/Pacific` but ships its file in another package."""
+        for candidate in (name, self._links.get(name, "")):
+            if candidate in self.names:
+                with suppress(FileNotFoundError, NotADirectoryError):
+                    return self._root.joinpath(*candidate.split("/")).read_bytes()
+        detail = f"time zone {name!a} is listed in the IANA database ({self.version}), but its file is not installed on this node"
+        raise InvalidSchedule(detail, errors=[{"pointer": "/time_zone", "detail": detail}])
 
 
 def build_zone(name: str, data: bytes) -> Zone:
@@ -166,7 +175,10 @@ def _has_changed(old: ZoneData, new: ZoneData, name: str, *, old_is_there: bool)
         return (name in old.names) != (name in new.names)
     if not (old_is_there or name in old._zones):
         return True
-    return old.zone(name).digest != new.zone(name).digest
+    try:
+        return old.zone(name).digest != new.zone(name).digest
+    except InvalidSchedule:  # listed, but not installed
+        return True
 
 
 def _fingerprint(version: str, index: bytes) -> str:
@@ -174,14 +186,15 @@ def _fingerprint(version: str, index: bytes) -> str:
 
 
 @lru_cache(maxsize=1)  # a test node would spend much of its start here
-def _read_index(text: str) -> tuple[str, frozenset[str]]:
-    """(version, names of zones and links) of a `tzdata.zi`."""
+def _read_index(text: str) -> tuple[str, frozenset[str], dict[str, str]]:
+    """(version, names of zones and links, the target of each link) of a `tzdata.zi`."""
     lines = text.splitlines()
     first = lines[0].split() if lines else []
     if first[:2] != ["#", "version"] or len(first) != 3:
         raise ValueError("tzdata.zi does not begin with its version")
     parts = [line.split() for line in lines if line[:2] in ("Z ", "L ")]
-    return first[2], frozenset(part[1] if part[0] == "Z" else part[2] for part in parts)
+    links = {part[2]: part[1] for part in parts if part[0] == "L"}
+    return first[2], frozenset(part[1] for part in parts if part[0] == "Z").union(links), links
 
 
 def _unknown_zone(name: str, names: frozenset[str], version: str) -> InvalidSchedule:
