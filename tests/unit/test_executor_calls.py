@@ -665,3 +665,29 @@ async def test_a_certificate_of_ours_is_shown_to_the_host_that_asks_for_it(tmp_p
             hosts.forget()
             end = await called(caller, a_callback(receiver.url))
             assert isinstance(end.error, dict) and end.error["type"] == "secret-missing", "never the system's authorities instead"
+
+
+async def test_an_authority_without_key_usage_is_trusted_under_the_defaults_of_python_3_13(
+    tmp_path: Path, folder: Path, certificates: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def strict_context(create: Any = ssl.create_default_context, **options: Any) -> ssl.SSLContext:
+        context = create(**options)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    monkeypatch.setattr(ssl, "create_default_context", strict_context)
+    plain = ["openssl", "req", "-x509", "-key", "ca.key", "-subj", "/CN=ca", "-out", str(folder / "ca.pem")]
+    await asyncio.to_thread(subprocess.run, plain, cwd=certificates, check=True, capture_output=True)
+    async with a_caller(hosts=Hosts(str(tmp_path))) as caller, Receiver(tls=tls_of(certificates)) as receiver:
+        assert (await called(caller, a_callback(receiver.url))).outcome == "succeeded"
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["aiohttp.connector.BaseConnector._get", "aiohttp.client_proto.ResponseHandler.set_response_params"],
+    ids=["connector", "handler"],
+)
+async def test_no_call_is_made_with_an_aiohttp_that_lacks_a_private_name(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    monkeypatch.delattr(name)
+    with pytest.raises(RuntimeError, match=f"has changed {name.rpartition('.')[2]};"):
+        await a_caller().__aenter__()

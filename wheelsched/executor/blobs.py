@@ -47,10 +47,15 @@ class BlobBody(aiohttp.Payload):
 
     def __init__(self, read: Callable[[Callable[[bytes], Awaitable[None]]], Awaitable[int]], size: int) -> None:
         super().__init__(read)
-        self._size = size
+        self._read = read
+        self._byte_count = size
+
+    @property
+    def size(self) -> int:
+        return self._byte_count
 
     async def write(self, writer: AbstractStreamWriter) -> None:
-        await self._value(writer.write)
+        await self._read(writer.write)
 
     def decode(self, encoding: str = "utf-8", errors: str = "strict") -> str:
         raise TypeError("a blob is not held whole")

@@ -12,14 +12,11 @@ from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from itertools import chain
 from typing import Any, Final, Self
 
 import aiohttp
 import structlog
 from aiohttp.abc import AbstractResolver, ResolveResult
-from aiohttp.client_proto import ResponseHandler
-from aiohttp.http_exceptions import HttpProcessingError
 from multidict import CIMultiDict
 from yarl import URL
 
@@ -29,7 +26,8 @@ from wheelsched.contract.targets import OutgoingCall, origin_of
 from wheelsched.core.instants import format_instant, to_ms
 from wheelsched.executor.addresses import Network, is_address, may_be_called, plain_host
 from wheelsched.executor.blobs import BlobBody, BlobSource, BlobUnavailable
-from wheelsched.executor.hosts import Host, Hosts, SecretMissing
+from wheelsched.executor.connections import HEADER_BYTES_MAX, BoundedConnector
+from wheelsched.executor.hosts import Host, Hosts, SecretMissing, system_tls
 from wheelsched.executor.names import Names
 from wheelsched.executor.outcomes import BODY_BYTES_MAX, HttpAnswer, NoAnswer, Trouble
 from wheelsched.executor.protocol import ClaimedCallback
@@ -39,16 +37,8 @@ log = structlog.get_logger("wheelsched.executor")
 
 # For name, connection and TLS together.
 CONNECT_S: Final = 10.0
-# Of one header of an answer. aiohttp's own bound of 8 KiB is less than some content security policies have.
-_HEADER_BYTES_MAX: Final = 32 * 1024
-# Of all that comes for one call and is not its body.
-_HEADS_BYTES_MAX: Final = 2 * _HEADER_BYTES_MAX
-# Heads that nobody has read yet: an answer's, and a few of 1xx before it.
-_HEADS_MAX: Final = 8
-_PARSED_AT_ONCE: Final = 8 * 1024
-# New connections, after which all are counted: fewer than the files that are open beside them.
-_LOOK_AFTER: Final = 50
 _WITHOUT_BODY: Final = frozenset({"GET", "DELETE"})
+_RETRIED_BY_AIOHTTP: Final = frozenset({"GET", "PUT", "DELETE"})
 _AUTHORITY: Final = re.compile(r"^\w+://[^/?]*")
 
 
@@ -111,27 +101,25 @@ class Caller:
             await self._blobs.close()
 
     def _session(self, *, force_close: bool = False) -> aiohttp.ClientSession:
-        connector = _Connector(
+        connector = BoundedConnector(
             self._connections_max,
             limit=0,
             force_close=force_close,
             use_dns_cache=False,
             resolver=_Resolver(self._names),
             socket_factory=self._socket,
+            ssl=system_tls(),
         )
-        session = aiohttp.ClientSession(
+        return aiohttp.ClientSession(
             connector=connector,
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
             skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
             # aiohttp would round it up to a whole second, so that hundreds run out in one turn of the loop.
             timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_S, ceil_threshold=math.inf),
-            max_line_size=_HEADER_BYTES_MAX,
-            max_field_size=_HEADER_BYTES_MAX,
+            max_line_size=HEADER_BYTES_MAX,
+            max_field_size=HEADER_BYTES_MAX,
         )
-        # aiohttp repeats GET, PUT and DELETE by itself, on new connections too: a receiver would be called twice in one attempt.
-        session._retry_connection = False
-        return session
 
     def _socket(self, address: tuple[Any, ...]) -> socket.socket:
         """The socket for an address that is about to be dialled: the one place that no spelling, DNS answer or redirect gets around."""
@@ -180,6 +168,7 @@ class Caller:
             "ssl": True if host is None or host.tls is None else host.tls,
             "proxy": self._proxy,
             "allow_redirects": False,
+            "middlewares": (_prevent_retry,) if job.target.method in _RETRIED_BY_AIOHTTP else None,
         }
         try:
             return await _exchange(self._kept, request, progress)
@@ -240,62 +229,6 @@ def _job_headers(job: ClaimedCallback) -> dict[str, str]:
     return {name: value for name, value in told.items() if value is not None}
 
 
-class _Bounded(ResponseHandler):
-    """A connection on which a receiver cannot fill the executor's memory. aiohttp keeps 128 headers of any size that one may have, and any
-    number of answers that nobody asked for, also while the connection is idle."""
-
-    _heads_bytes = 0
-
-    def set_response_params(self, **params: Any) -> None:
-        """Before each call."""
-        self._heads_bytes = 0
-        super().set_response_params(**params)
-
-    def data_received(self, data: bytes) -> None:
-        for start in range(0, len(data) or 1, _PARSED_AT_ONCE):  # empty: the parser is to go on
-            piece, body_bytes = data[start : start + _PARSED_AT_ONCE], self._body_bytes()
-            super().data_received(piece)
-            if self.transport is None or self.transport.is_closing():
-                return
-            if self._body_bytes() == body_bytes and not self._reading_paused:
-                self._heads_bytes += len(piece)
-            if self._heads_bytes > _HEADS_BYTES_MAX or len(self._buffer) > _HEADS_MAX:
-                self._buffer.clear()
-                self.set_exception(HttpProcessingError(message=f"headers of more than {_HEADS_BYTES_MAX} bytes, or many answers"))
-                self.transport.abort()
-                return
-
-    def _body_bytes(self) -> int:
-        return 0 if self._payload is None else self._payload.total_bytes
-
-
-class _Connector(aiohttp.TCPConnector):
-    def __init__(self, open_max: int, **options: Any) -> None:
-        super().__init__(**options)
-        handler: Callable[..., ResponseHandler] = _Bounded
-        self._factory = partial(handler, loop=self._loop)
-        self._open_max = open_max
-        self._made = 0
-
-    async def _create_connection(self, *arguments: Any) -> ResponseHandler:
-        """Before there are too many, those that are kept go: calls to thousands of hosts would else leave no file to open for the next."""
-        self._made += 1
-        if self._made % _LOOK_AFTER == 0 and len(self._acquired) + sum(map(len, self._conns.values())) > self._open_max:
-            for protocol, _ in chain.from_iterable(self._conns.values()):
-                protocol.abort()
-            self._conns.clear()
-        return await super()._create_connection(*arguments)
-
-    async def _get(self, *arguments: Any) -> aiohttp.connector.Connection | None:
-        """A connection that was kept and is still good. One on which something came that nobody had asked for is not: aiohttp would take
-        it for the answer to the next call, and a job would have succeeded that was refused."""
-        while (connection := await super()._get(*arguments)) is not None:
-            if connection.protocol is not None and not connection.protocol.should_close:
-                break
-            connection.close()
-        return connection
-
-
 class _Resolver(AbstractResolver):
     def __init__(self, names: Names) -> None:
         self._names = names
@@ -311,8 +244,27 @@ class _Resolver(AbstractResolver):
         """The names are closed by whoever made them."""
 
 
+class _NotRetried(Exception):
+    """Carries a connection error past aiohttp's retry."""
+
+    def __init__(self, error: aiohttp.ClientError) -> None:
+        self.error = error
+
+
+async def _prevent_retry(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+    """aiohttp repeats an idempotent request after a disconnect, on new connections too: a receiver would be called twice in one attempt."""
+    try:
+        return await handler(request)
+    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+        raise _NotRetried(error) from None
+
+
 async def _exchange(session: aiohttp.ClientSession, request: dict[str, Any], progress: _Progress) -> HttpAnswer | NoAnswer:
-    async with session.request(**request) as response:
+    try:
+        response = await session.request(**request)
+    except _NotRetried as carried:
+        raise carried.error from carried.error.__cause__
+    async with response:
         status = response.status
         if not 200 <= status <= 599:
             response.close()

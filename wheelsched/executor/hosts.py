@@ -11,6 +11,7 @@ import ssl
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -105,13 +106,24 @@ def _unusable(folder: Path, error: OSError | ValueError) -> Host:
     return Host(fault=f"{_CLIENT} or {_AUTHORITY} of this host cannot be used: {why}")
 
 
+@cache
+def system_tls() -> ssl.SSLContext:
+    """Return the TLS context for hosts without files of their own."""
+    return _new_context(None)
+
+
+def _new_context(ca_file: str | None) -> ssl.SSLContext:
+    context = ssl.create_default_context(cafile=ca_file)
+    # Python 3.13 changed both defaults. Trust the same authorities on every version, also one made by a plain `openssl req -x509`.
+    context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.set_alpn_protocols(("http/1.1",))
+    return context
+
+
 def _context(folder: Path, client: bytes | None, authority: bytes | None) -> ssl.SSLContext | None:
     if client is None and authority is None:
         return None
-    context = ssl.create_default_context(cafile=None if authority is None else str(folder / _AUTHORITY))
-    # Python 3.13 changed both defaults. Trust the same authorities on every version, as the SDK does.
-    context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
-    context.set_alpn_protocols(("http/1.1",))
+    context = _new_context(None if authority is None else str(folder / _AUTHORITY))
     if client is not None:
         context.load_cert_chain(folder / _CLIENT, password="")  # without one it would ask at the terminal
     return context

@@ -1,0 +1,96 @@
+"""Bounds on the executor's connections. This is the only place where the executor uses aiohttp's private names.
+
+aiohttp has no public way to limit idle connections, unsolicited responses or the total size of headers. A renamed private name could turn
+such a limit off silently, so the connector checks all of them when it is made, and the executor does not start without them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from functools import partial
+from itertools import chain
+from typing import Any, Final
+
+import aiohttp
+from aiohttp.client_proto import ResponseHandler
+from aiohttp.http_exceptions import HttpProcessingError
+
+# Of one header of an answer. aiohttp's own bound of 8 KiB is less than some content security policies have.
+HEADER_BYTES_MAX: Final = 32 * 1024
+# Of all that comes for one call and is not its body.
+_HEADS_BYTES_MAX: Final = 2 * HEADER_BYTES_MAX
+# Heads that nobody has read yet: an answer's, and a few of 1xx before it.
+_HEADS_MAX: Final = 8
+_PARSED_AT_ONCE: Final = 8 * 1024
+# New connections, after which all are counted: fewer than the files that are open beside them.
+_LOOK_AFTER: Final = 50
+
+_CONNECTOR_NAMES: Final = ("_factory", "_create_connection", "_get", "_acquired", "_conns")
+_HANDLER_NAMES: Final = ("set_response_params", "should_close", "abort", "_buffer", "_payload", "_reading_paused")
+
+
+class _Bounded(ResponseHandler):
+    """A connection on which a receiver cannot fill the executor's memory. aiohttp keeps 128 headers of any size that one may have, and any
+    number of answers that nobody asked for, also while the connection is idle."""
+
+    _heads_bytes = 0
+
+    def set_response_params(self, **params: Any) -> None:
+        """Before each call."""
+        self._heads_bytes = 0
+        super().set_response_params(**params)
+
+    def data_received(self, data: bytes) -> None:
+        for start in range(0, len(data) or 1, _PARSED_AT_ONCE):  # empty: the parser is to go on
+            piece, body_bytes = data[start : start + _PARSED_AT_ONCE], self._body_bytes()
+            super().data_received(piece)
+            if self.transport is None or self.transport.is_closing():
+                return
+            if self._body_bytes() == body_bytes and not self._reading_paused:
+                self._heads_bytes += len(piece)
+            if self._heads_bytes > _HEADS_BYTES_MAX or len(self._buffer) > _HEADS_MAX:
+                self._buffer.clear()
+                self.set_exception(HttpProcessingError(message=f"headers of more than {_HEADS_BYTES_MAX} bytes, or many answers"))
+                self.transport.abort()
+                return
+
+    def _body_bytes(self) -> int:
+        return 0 if self._payload is None else self._payload.total_bytes
+
+
+class BoundedConnector(aiohttp.TCPConnector):
+    """Keeps about `open_max` connections open at most. Raises `RuntimeError` if this aiohttp lacks a name that it needs."""
+
+    def __init__(self, open_max: int, **options: Any) -> None:
+        super().__init__(**options)
+        loop = asyncio.get_running_loop()
+        missing = [name for name in _CONNECTOR_NAMES if name not in vars(self) and not hasattr(aiohttp.TCPConnector, name)]
+        missing += [name for name in _HANDLER_NAMES if not hasattr(ResponseHandler(loop), name)]
+        if missing or not isinstance(self._conns, Mapping):
+            names = ", ".join(missing) or "_conns"
+            raise RuntimeError(
+                f"aiohttp {aiohttp.__version__} has changed {names}; install a version that this wheelsched was released with"
+            )
+        handler: Callable[..., ResponseHandler] = _Bounded
+        self._factory = partial(handler, loop=loop)
+        self._open_max = open_max
+        self._made = 0
+
+    async def _create_connection(self, *arguments: Any) -> ResponseHandler:
+        """Before there are too many, those that are kept go: calls to thousands of hosts would else leave no file to open for the next."""
+        self._made += 1
+        if self._made % _LOOK_AFTER == 0 and len(self._acquired) + sum(map(len, self._conns.values())) > self._open_max:
+            for protocol, _ in chain.from_iterable(self._conns.values()):
+                protocol.abort()
+            self._conns.clear()
+        return await super()._create_connection(*arguments)
+
+    async def _get(self, *arguments: Any) -> aiohttp.connector.Connection | None:
+        """A connection that was kept and is still good. One on which something came that nobody had asked for is not: aiohttp would take
+        it for the answer to the next call, and a job would have succeeded that was refused."""
+        while (connection := await super()._get(*arguments)) is not None:
+            if connection.protocol is not None and not connection.protocol.should_close:
+                break
+            connection.close()
+        return connection
