@@ -38,7 +38,7 @@ from wheelsched.replica.raft_settings import ReplicaSettings
 
 # Each fault involves the clients' node. "link", "no_way_out" and "no_way_in" concern one other node, the next three all others.
 FAULTS: Final = ("link", "no_way_out", "no_way_in", "isolated", "mute", "deaf", "frozen", "black_hole")
-GROUP_COUNT: Final = 5
+GROUP_COUNT: Final = 4
 WORKERS: Final = 2
 MOVE_ON_S: Final = 10.0
 CREATE_EVERY_S: Final = 0.5
@@ -147,7 +147,7 @@ class FailoverSimulation:
             ensure(node.face_now.readiness().ready, "all_recover", fault=fault, node=node_id, reasons=node.face_now.readiness().reasons)
 
     async def _spread_leaders(self) -> None:
-        """Give every node a group to lead, as the membership driver would after a while."""
+        """Spread the leaders over the nodes, as the membership driver would after a while."""
         for group in range(GROUP_COUNT):
             wanted = group % len(self.cluster.nodes) + 1
             for leader in self.cluster.acting(group):

@@ -368,12 +368,15 @@ async def test_a_release_whose_answer_was_lost_is_not_an_error(server: FakeServe
     assert server.released == [claimed.job_id]
 
 
-async def test_a_node_nobody_can_reach_is_unavailable_and_the_next_one_is_asked(server: FakeServer) -> None:
+async def test_a_node_nobody_can_reach_is_unavailable_and_the_next_one_is_asked(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     gone = free_url()
     async with AsyncClient(gone, backoff=SOON, retries=1) as client:
         with pytest.raises(Unavailable, match="cannot connect"):
             await client.jobs.create("mail")
         assert not await client.ready()
+    monkeypatch.setattr("wheelsched.client.transport.first_index", lambda _count: 0)
     async with AsyncClient([gone, server.url], backoff=SOON) as client:
         await client.jobs.create("mail")
     assert len(server.jobs) == 1

@@ -6,10 +6,11 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from wheelsched.core.errors import Unavailable
 from wheelsched.members.planning import Picture, next_step, plan_changes, plan_handovers, plan_transfer
-from wheelsched.members.reports import GroupReport, NodeReport, Order, OrderKind, ReplicaReport
+from wheelsched.members.reports import GroupReport, Health, NodeReport, Order, OrderKind, ReplicaReport
 from wheelsched.model.members import GroupChange, GroupRow, MemberRow, MemberState
 from wheelsched.raft import Change, ChangeKind, Configuration
 from wheelsched.replica.membership import check_change
@@ -44,6 +45,20 @@ def test_who_drains_and_who_leaves_a_group_do_not_hand_it_to_each_other() -> Non
     assert plan_handovers(picture) == [Order(0, OrderKind.TRANSFER, 3)]
     picture = a_picture({0: row}, {0: 2}, draining=(2, 3))
     assert plan_handovers(picture) == [], "only the one that leaves is not draining"
+
+
+def test_no_group_is_moved_to_a_node_with_a_broken_link() -> None:
+    groups = {group: a_row(group, 1, 2, 3) for group in range(4)}
+
+    def taker(unreached: dict[int, tuple[int, ...]]) -> int | None:
+        picture = a_picture(groups, dict.fromkeys(groups, 3), nodes=3)
+        picture.reports = {
+            node: replace(report, health=Health((), 0, 0, "", unreached.get(node, ()))) for node, report in picture.reports.items()
+        }
+        return order.node if (order := plan_transfer(picture)) else None
+
+    assert taker({1: (2,), 2: (1,)}) is None
+    assert taker({1: (9,), 2: (9,), 3: (9,)}) == 1, "a node that is down is no broken link"
 
 
 def test_nobody_is_handed_what_it_would_hand_on() -> None:

@@ -95,6 +95,16 @@ async def why(api: Callers, job_id: str) -> list[str]:
     return [reason["code"] for reason in (await api.ok("GET", f"/v1/jobs/{job_id}/waiting"))["reasons"]]
 
 
+async def test_a_worker_that_asked_a_moment_ago_is_not_reported_missing(api: Callers) -> None:
+    await create(api)
+    await api.node.claim()
+    (job_id,) = await create(api)
+    await api.node.advance(s=1)
+    assert await why(api, job_id) == ["behind-others"]
+    await api.node.advance(s=5)
+    assert await why(api, job_id) == ["no-worker"]
+
+
 async def test_a_job_tells_at_each_step_of_its_life_what_it_waits_for(api: Callers) -> None:
     (job_id,) = await create(api, delay_s=10, timing={"class": "flexible", "window_s": 86_400})
     job, waiting = await api.ok("GET", f"/v1/jobs/{job_id}"), await api.ok("GET", f"/v1/jobs/{job_id}/waiting")

@@ -30,6 +30,8 @@ from wheelsched.work.views import JobRecord, QueueView
 AHEAD_MAX: Final = 1_000
 # Longer than an election, and than the leader waits for the others.
 _PATIENCE_S: Final = 3.0
+# A worker that claimed this recently is taken to be between two claims.
+_BETWEEN_CLAIMS_MS: Final = 5_000
 
 _Reason = tuple[WaitCode, str]
 
@@ -148,11 +150,14 @@ class Waits:
 def _of_turn(state: JobState, view: QueueView, ahead: int) -> Iterator[_Reason]:
     """Of a job that nothing holds back."""
     load = view.load
-    if not state.callback and not load.waiting_workers and (not ahead or load.is_deserted(view.settings, view.now_ms)):
+    is_unasked = not ahead and view.now_ms - load.last_claim_at_ms >= _BETWEEN_CLAIMS_MS
+    if not state.callback and not load.waiting_workers and (is_unasked or load.is_deserted(view.settings, view.now_ms)):
         last = f"; the last poll was at {format_instant(load.last_claim_at_ms)}" if load.last_claim_at_ms else ""
         yield "no-worker", f"no worker is polling queue {state.queue}{last}"
+    elif not ahead and state.callback:
+        yield "behind-others", "it is waiting behind other callbacks"
     elif not ahead:
-        yield "behind-others", "it is waiting behind other callbacks" if state.callback else "it is being delivered to a worker"
+        yield "behind-others", "it is being delivered to a worker" if load.waiting_workers else "it is next, and a worker polled just now"
     if ahead:
         yield "behind-others", "other jobs in the queue are ahead of it"
 

@@ -1,0 +1,130 @@
+"""How both clients choose among several nodes, and what they report when a response is lost."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from fake_server import FakeServer, Fault
+from msgspec.structs import replace
+
+from tests.harness.certificates import Authority
+from wheelsched.client import AsyncClient, Backoff, Client, blocking, pooled, transport
+from wheelsched.client.access import Access
+from wheelsched.core.errors import OutcomeUnknown, Unavailable
+from wheelsched.worker.heartbeats import Heartbeats
+
+SOON = Backoff(initial_s=0.001, cap_s=0.002)
+QUIET_S = 0.05
+
+
+@pytest.fixture
+def server() -> Iterator[FakeServer]:
+    with FakeServer() as server:
+        yield server
+
+
+@pytest.fixture
+def in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transport, "first_index", lambda _count: 0)
+
+
+@pytest.fixture(params=["blocking", "async"])
+def request_of(request: pytest.FixtureRequest) -> Any:
+    """Send one request with a new client of either kind."""
+
+    def send(urls: Any, *arguments: Any, retries: int = 4, **options: Any) -> bytes:
+        async def send_async() -> bytes:
+            async with AsyncClient(urls, backoff=SOON, retries=retries) as client:
+                await client.clock()  # aiohttp resends only on a connection that was used before
+                return await client.request(*arguments, **options)
+
+        if request.param == "async":
+            return asyncio.run(send_async())
+        with Client(urls, backoff=SOON, retries=retries) as client:
+            client.clock()
+            return client.request(*arguments, **options)
+
+    return send
+
+
+def test_clients_start_at_random_addresses() -> None:
+    urls = [f"http://127.0.0.1:{port}" for port in (1, 2, 3)]
+    assert {blocking.BlockingTransport(urls, timeout_s=1, retries=0, backoff=SOON).url for _ in range(200)} == set(urls)
+
+
+@pytest.mark.usefixtures("in_order")
+def test_a_silent_node_is_left_long_before_the_timeout(server: FakeServer, request_of: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (blocking, pooled):
+        monkeypatch.setattr(module, "QUIET_S", QUIET_S)
+        monkeypatch.setattr(module, "PROBE", replace(transport.PROBE, timeout_s=0.5))
+    with socket.create_server(("127.0.0.1", 0)) as frozen:  # the kernel accepts connections, and nobody reads them
+        began_s = time.monotonic()
+        request_of([f"http://127.0.0.1:{frozen.getsockname()[1]}", server.url], "GET", "/readyz")
+    assert time.monotonic() - began_s < 20, "the timeout is 30 s"
+
+
+def test_a_long_poll_at_a_live_node_outlasts_its_probes(server: FakeServer, request_of: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (blocking, pooled):
+        monkeypatch.setattr(module, "QUIET_S", QUIET_S)
+    assert b'"jobs"' in request_of([server.url, server.url], "POST", "/v1/queues/q:claim", {"max": 1, "wait_s": 1})
+    assert server.count(":claim") == 1 and server.count("/livez") >= 1
+
+
+@pytest.mark.usefixtures("in_order")
+def test_heartbeats_move_on_when_items_cannot_reach_their_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    asked = []
+
+    async def exchange(_self: Any, address: Any, _request: Any) -> Any:
+        asked.append(address.url)
+        return 200, {}, b'{"results": [{"status": 200}, {"status": %d}]}' % (503 if len(asked) == 1 else 200)
+
+    monkeypatch.setattr(blocking.BlockingTransport, "exchange", exchange)
+    first, second = "http://127.0.0.1:1", "http://127.0.0.1:2"
+    heartbeats = Heartbeats([first, second], lease_ms=45_000, owner=SimpleNamespace())
+    for _ in range(3):
+        heartbeats._beat([("a", None), ("b", None)])
+    assert asked == [first, second, second]
+
+
+def test_a_503_from_a_proxy_is_an_unknown_outcome(server: FakeServer, request_of: Any) -> None:
+    server.script("/v1/jobs", Fault(503, then=True))
+    with pytest.raises(OutcomeUnknown):
+        request_of(server.url, "POST", "/v1/jobs", {"queue": "q"})
+    assert len(server.jobs) == 1
+    server.script("/readyz", Fault(503))
+    with pytest.raises(Unavailable):
+        request_of(server.url, "GET", "/readyz", retries=0)
+
+
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+def test_a_change_whose_response_is_lost_is_sent_once(server: FakeServer, request_of: Any, method: str) -> None:
+    server.script("/v1/schedules/s", Fault(0))
+    with pytest.raises(OutcomeUnknown):
+        request_of(server.url, method, "/v1/schedules/s", repeat=transport.Repeat.REFUSED)
+    assert server.count("/v1/schedules/s") == 1
+
+
+def test_a_503_does_not_hide_an_earlier_try_that_may_have_been_accepted(server: FakeServer, request_of: Any) -> None:
+    server.script("/v1/jobs", Fault(0, then=True), Fault(503, code="unavailable"))
+    with pytest.raises(OutcomeUnknown):
+        request_of(server.url, "POST", "/v1/jobs", {"queue": "q"}, headers={"Idempotency-Key": "k"}, retries=1)
+
+
+@pytest.mark.parametrize("default_flags", [0, ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN], ids=["3.11", "3.13"])
+def test_certificates_are_verified_alike_on_every_python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, default_flags: int) -> None:
+    def default_context(**_options: Any) -> ssl.SSLContext:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.verify_flags |= default_flags
+        return context
+
+    monkeypatch.setattr(ssl, "create_default_context", default_context)
+    flags = Access(ca_file=Authority(tmp_path).ca_file, environment={}).tls.verify_flags
+    assert flags == ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
