@@ -6,6 +6,7 @@ Nodes are driven as in the cluster simulator, on its clock and network, but by h
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import random
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
@@ -709,7 +710,7 @@ async def test_a_crash_after_any_write_of_an_installation_leaves_the_old_state_o
     """The disk keeps a prefix of what was written, as long as each possible one. Before the first write that belongs to the
     installation the replica must be as it was; wherever the crash fell it must come up, agree with the others at its applied index, and
     catch up."""
-    async with ReplicaCluster(3, settings=settings) as cluster:
+    async with ReplicaCluster(3, settings=dataclasses.replace(settings, keep_entries=8)) as cluster:
         leader = cluster.leader
         away = cluster.others(leader)[0]
         await cluster.create_many(range(1_000, 1_010))
@@ -757,7 +758,7 @@ async def test_a_crash_after_any_write_of_an_installation_leaves_the_old_state_o
 
 async def test_what_a_start_installed_again_is_told_to_nobody_before_it_is_durable() -> None:
     """The network compares an acknowledgement with the sender's disk; the fsync of the start takes half a second here."""
-    async with ReplicaCluster(3, settings=STAGED) as cluster:
+    async with ReplicaCluster(3, settings=dataclasses.replace(STAGED, keep_entries=8)) as cluster:
         leader = cluster.leader
         away = cluster.others(leader)[0]
         await cluster.create_many(range(1_000, 1_010))

@@ -11,6 +11,8 @@ import pytest
 from tests.harness.replica_cluster import SMALL, ReplicaCluster, jobs_of
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.raft import PeerState
+from wheelsched.replica.raft_settings import ReplicaSettings
+from wheelsched.store.raftlog import RaftLog
 
 pytestmark = pytest.mark.virtual_time
 
@@ -92,3 +94,33 @@ async def test_logs_kept_for_a_node_that_is_behind_have_a_bound_for_all_groups_t
         assert first[0].cancelled()
         assert longest < 1.5 * bytes_max, "what is written in a second may come on top"
         await cluster.until(lambda: jobs_of(away) == set(range(160)))
+
+
+async def test_a_node_that_was_away_catches_up_from_the_log() -> None:
+    quiet_logs()
+    async with ReplicaCluster(3, settings=ReplicaSettings(compact_entries=8)) as cluster:
+        await cluster.create(0)
+        await cluster.advance(500)
+        away = cluster.others(cluster.leader)[0]
+        await away.crash(0.0)
+        await cluster.advance(5_000)
+        for number in range(1, 100):
+            await cluster.create(number)
+        cluster.network.send_snapshot = lambda *_: pytest.fail("a snapshot was sent")  # type: ignore[method-assign]
+
+        cluster._restart(away)
+        await cluster.until(lambda: jobs_of(away) == set(range(100)))
+
+        for number in range(100, 110):
+            await cluster.create(number)
+        status = cluster.replicas.status(0)
+        assert status.last_index - status.first_index < 20, "the log is cut once nobody needs it"
+
+
+async def test_a_log_that_is_kept_for_a_node_still_counts_after_a_restart() -> None:
+    quiet_logs()
+    async with ReplicaCluster(3) as cluster:
+        for number in range(50):
+            await cluster.create(number, payload=b'"%s"' % (b"x" * 2_000))
+        cluster.leader.store.flush()
+        assert RaftLog(cluster.leader.store, [0]).bytes_held(0) == pytest.approx(cluster.replicas.status(0).log_bytes, rel=0.25)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from wheelsched.raft import PeerState
 from wheelsched.replica.raft_member import RaftMember
@@ -14,26 +14,44 @@ def is_much(count: int, held_bytes: int, settings: ReplicaSettings) -> bool:
     return count > settings.compact_entries or (held_bytes > settings.compact_bytes and count >= 2)
 
 
-def compacted_to(member: RaftMember, settings: ReplicaSettings, *, start: int, held_bytes: int, sending: Sequence[int]) -> int:
-    """The index up to which entries are to be dropped, `start` (where the log begins now) for none. `sending`: as of
-    `SnapshotTraffic.wanted_from`.
+def compacted_to(
+    member: RaftMember,
+    settings: ReplicaSettings,
+    *,
+    start: int,
+    held_bytes: int,
+    sending: Sequence[int],
+    is_connected: Callable[[int], bool] = lambda _node: True,
+) -> int:
+    """Return the index up to which entries may be dropped, or `start` (where the log begins now) to drop none.
 
-    The older half of what is applied goes once it is much; the other half serves peers that lag a little, now or under the next leader. A
-    peer that answers and lags further is waited for up to a bound; one that is sent a snapshot for as long as there is room for all logs
-    (`RaftReplicas._bound_logs`), for the log has to meet it where the snapshot ends, else snapshots and compaction chase each other for
-    ever (hashicorp/raft #212)."""
-    applied = member.state.applied_index
-    count = applied - start
+    The older half of the applied entries goes once there are many; the other half serves peers that lag a little. Entries that a
+    member still needs are kept for as long as all logs together have room (`RaftReplicas._bound_logs`), because the alternative is a
+    snapshot of the whole group:
+
+    - A leader keeps what a peer lacks, whether that peer answers or not, unless the log no longer reaches back to it.
+    - A follower does not know how far the others are. It keeps everything while a member is unreachable, as it may be the next leader.
+    - `sending` lists where snapshots in transit end (`SnapshotTraffic.wanted_from`). The log must continue from there, or snapshots
+      and compaction chase each other for ever (hashicorp/raft #212)."""
+    count = member.state.applied_index - start
     if not is_much(count, held_bytes, settings):
         return start
-    up_to = half_of(member, start)
-    leadership = member.raft.leadership
-    if leadership is not None:
-        others = [peer for node, peer in leadership.peers.items() if node != member.raft.node_id]
-        if count <= settings.keep_entries and held_bytes <= settings.keep_bytes:
-            up_to = min([up_to, *(peer.match for peer in others if peer.recent_active and peer.state is not PeerState.SNAPSHOT)])
-        up_to = min([up_to, *(peer.snapshot_index for peer in others if peer.state is PeerState.SNAPSHOT)])
-    return max(start, min([up_to, *sending]))
+    raft, half = member.raft, half_of(member, start)
+    may_wait = count <= settings.keep_entries and held_bytes <= settings.keep_bytes
+    wanted = [*sending]
+    if raft.leadership is None:
+        if may_wait and not all(is_connected(node) for node in raft.configuration.members() if node != raft.node_id):
+            return start
+    else:
+        for node, peer in raft.leadership.peers.items():
+            if peer.state is PeerState.SNAPSHOT:
+                wanted.append(peer.snapshot_index)
+            # A match of 0 means that the peer has not answered this leader yet, so it may need anything.
+            elif may_wait and node != raft.node_id and (peer.recent_active or not peer.match or peer.match >= start):
+                wanted.append(peer.match)
+    up_to = min([half, *wanted])
+    # Following a peer that catches up entry by entry would cost a range deletion for each.
+    return up_to if up_to - start >= max((half - start) // 8, 1) else start
 
 
 def half_of(member: RaftMember, start: int) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass, field
 
 from wheelsched.raft import Configuration, PeerState, RaftConfig
@@ -14,7 +15,8 @@ class ReplicaSettings:
     """`lease_reads`: a read barrier trusts the lease instead of asking a majority; off, for a lease makes nothing true. `voters_min`: fewer
     than these are left only where an operator forces it.
 
-    `compact_*`: past these the older half of the applied log goes; `keep_*`: how much stays for a peer that answers and lags.
+    `compact_*`: past these the older half of the applied log goes; `keep_*`: the most that one group keeps for a peer that lags
+    or is away; by default only `log_bytes_max` limits that.
     `log_bytes_max`: of all groups' logs together, whoever needs them; never more than a tenth of the free disk.
     `small_snapshot_rows`: up to these a snapshot is installed in one batch; a larger one is copied `copy_rows` a turn.
     `leave_ms`: how long a replica that left its group is kept; one that is taken back meanwhile goes on from its log.
@@ -26,8 +28,8 @@ class ReplicaSettings:
     voters_min: int = 3
     compact_entries: int = 20_000
     compact_bytes: int = 64 * 1024 * 1024
-    keep_entries: int = 100_000
-    keep_bytes: int = 128 * 1024 * 1024
+    keep_entries: int = sys.maxsize
+    keep_bytes: int = sys.maxsize
     log_bytes_max: int = 8 * 1024**3
     small_snapshot_rows: int = SMALL_ROWS_MAX
     copy_rows: int = CHUNK_ROWS

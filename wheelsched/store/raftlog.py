@@ -44,6 +44,7 @@ _HARD = struct.Struct(">QQQQ")  # term, vote, commit, last index
 _START = struct.Struct(">QQ")  # index, term
 _CRC = struct.Struct(">I")
 _ENTRY_SIZE = _ENTRY.size
+_SAMPLE_RUNS, _SAMPLE_RUN_ENTRIES = 8, 6
 
 
 @dataclass(slots=True)
@@ -54,7 +55,7 @@ class _Group:
     last_term: int
     hard: HardState
     applied_index: int
-    bytes_held: int = 0  # of entries after the start, as far as this process read or wrote them
+    bytes_held: int = 0  # of entries after the start; an estimate for those applied before this process began
 
 
 class RaftLog:
@@ -128,7 +129,7 @@ class RaftLog:
         return runs
 
     def bytes_held(self, group: int) -> int:
-        """About how many bytes the entries take that this process read or wrote."""
+        """Return roughly how many bytes the group's entries take."""
         return self._groups[group].bytes_held
 
     def configuration(self, group: int) -> bytes | None:
@@ -266,8 +267,20 @@ class RaftLog:
         hard = HardState(term, vote, max(commit, applied_index))  # what was applied was committed
         state = _Group(start_index, start_term, last_index, start_term, hard, applied_index)
         self._check_tail(group, state)
+        state.bytes_held += self._estimate_bytes(group, start_index + 1, applied_index)
         self._drop_leftovers(group, state, ranges)
         return state
+
+    def _estimate_bytes(self, group: int, first: int, last: int) -> int:
+        """Estimate the size of entries from a sample. A log that is kept for an absent member must stay bounded across restarts."""
+        count = last + 1 - first
+        if count <= 0:
+            return 0
+        # Runs of neighbours, because entries often alternate in kind and a fixed stride could meet only one kind.
+        starts = range(first, last + 1, -(-count // _SAMPLE_RUNS))
+        end = log_key(group, last + 1)
+        sizes = [len(row) for index in starts for _, row in self._store.scan(RAFT_LOG, log_key(group, index), end, _SAMPLE_RUN_ENTRIES)]
+        return count * sum(sizes) // max(len(sizes), 1)
 
     def _make(self, group: int, puts: Puts, index: int, term: int) -> _Group:
         """The first rows of a blank group."""
