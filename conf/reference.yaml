@@ -13,6 +13,8 @@ cluster:
   replication_factor: 3
   # Most that a node sends of snapshots, to all others together, MiB a second. (1 to 10,000)
   snapshot_mib_per_s: 50
+  # Newest data format that this node agrees to; it keeps a rollback possible. 0: no limit. (0 to 127)
+  format_max: 0
   # File with a secret that all nodes share and prove to each other, where TLS is not used; empty: no proof.
   secret_file: ""
   # Mutual TLS between nodes.

@@ -173,6 +173,7 @@ def a_document(**states: tuple[str, int, int]) -> dict[str, Any]:
     """Nodes as (state, leads, holds)."""
     nodes = [
         shapes.ClusterMember(
+            format_max=2,
             id=name,
             state=state,  # type: ignore[arg-type]
             http=f"{name}:80",
@@ -196,9 +197,9 @@ def a_document(**states: tuple[str, int, int]) -> dict[str, Any]:
     ]
     replicas = [shapes.GroupReplica(node="n1", role="voter", state="replicate", up=True, lag=1_234)]
     group = shapes.ClusterGroup(
-        group="0", leader="n1", preferred="n1", term=3, commit=77, log_bytes=1, replicas=replicas, change=None, transfer_to=None
+        format=2, group="0", leader="n1", preferred="n1", term=3, commit=77, log_bytes=1, replicas=replicas, change=None, transfer_to=None
     )
-    found = shapes.ClusterInfo(name="prod", id="00", version=1, replication_factor=3, nodes=nodes, groups=[group])
+    found = shapes.ClusterInfo(name="prod", id="00", version=1, replication_factor=3, format=2, nodes=nodes, groups=[group])
     document: dict[str, Any] = msgspec.to_builtins(found)
     return document
 

@@ -450,7 +450,7 @@ def hello_of(number: int = 1, *, expects: int = 2, **identity: Any) -> Hello:
         ({"cluster_id": b"d" * 16}, "two clusters of the name test were created apart"),
         ({"group_count": 64}, "cluster.group_count is 64 at n1 and 32 at n2; it is fixed at creation"),
         ({"partition_count": 512}, "partition count is 512 at n1 and 1024 at n2"),
-        ({"versions": (3, 4)}, r"n1 speaks protocol 3 to 4 \(release 0.1\), n2 1 to 1 \(release 0.1\); upgrade one release at a time"),
+        ({"versions": (3, 4)}, r"n1 speaks protocol 3 to 4 \(release 0.1\), n2 1 to 2 \(release 0.1\); upgrade the older node"),
         ({"name": "n2"}, "n2 and n2 are the same node to others"),
         ({"raft_id": 2}, "n1 and n2 are the same node to others"),
     ],
@@ -731,7 +731,8 @@ async def test_who_says_nothing_is_sent_away_and_keeps_nobody_out() -> None:
 
 
 async def greet_by_hand(two: Node, number: int = 1, **identity: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter, FrameReader]:
-    """A connection to a node, past the greeting, as another release would make it: from the format alone."""
+    """A connection to a node, past the greeting, as a format 1 release would make it: from the wire format alone."""
+    identity = {"versions": (1, 1)} | identity
     reader, writer = await asyncio.open_connection("127.0.0.1", two.transport.port)
     frames = FrameReader()
     writer.write(encode_frame(FrameKind.HELLO, encode_body(hello_of(number, expects=two.number, **identity)), 1))

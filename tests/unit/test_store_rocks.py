@@ -90,9 +90,9 @@ def test_a_foreign_directory_is_refused(open_store: OpenStore, tmp_path: Path, i
 
 def test_an_unknown_format_is_refused_even_if_its_row_is_another(open_store: OpenStore, tmp_path: Path) -> None:
     store = open_store(tmp_path)
-    store.write({RAFT_META: {IDENTITY_KEY: msgspec.msgpack.encode([2, {"new": "shape"}])}})
+    store.write({RAFT_META: {IDENTITY_KEY: msgspec.msgpack.encode([127, {"new": "shape"}])}})
     store.close()
-    with pytest.raises(StoreRefused, match="has format 2, this release reads format 1; start the release that wrote it"):
+    with pytest.raises(StoreRefused, match=r"has format 127, but this release reads formats up to .*; start the release that wrote it"):
         open_store(tmp_path)
 
 

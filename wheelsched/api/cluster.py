@@ -18,6 +18,7 @@ async def get(node: Node, request: Request) -> Response:
         id=view.cluster_id.hex(),
         version=view.version,
         replication_factor=view.replication_factor,
+        format=node.upgrade.format,
         nodes=[_member(member) for member in view.members],
         groups=[_group(group) for group in view.groups],
     )
@@ -90,6 +91,7 @@ def _member(view: MemberView) -> shapes.ClusterMember:
         disk_free_bytes=None,
         dispatch_lag_s=None,
         time_zone_data=None,
+        format_max=view.format_max,
     )
     if health is not None:
         member.ready, member.reasons = not health.reasons, list(health.reasons)
@@ -117,4 +119,5 @@ def _group(view: GroupView) -> shapes.ClusterGroup:
         ],
         change=None if change is None else shapes.GroupChange(enter=change.enter, leave=change.leave, fault=change.fault or None),
         transfer_to=view.transfer_to,
+        format=view.format,
     )

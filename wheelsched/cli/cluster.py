@@ -61,11 +61,20 @@ def _show(session: Session, found: Cluster) -> None:
         title=f"cluster {found['name']}, {found['replication_factor']} replicas a group",
     )
     session.output.table(("GROUP", "LEADER", ">TERM", ">COMMIT", "VOTERS", "LEARNERS", "UNDER WAY"), map(_group_cells, found["groups"]))
+    _show_upgrade(session, found)
     for node in found["nodes"]:
         if node["up"] and node["reasons"]:
             session.output.say(f"{node['id']} is not ready: {'; '.join(node['reasons'])}")
         if node["lost"]:
             session.output.say(f"{node['id']} is lost: each group that still lists it lacks a copy")
+
+
+def _show_upgrade(session: Session, found: Cluster) -> None:
+    """Name the nodes that keep the cluster on an older format. Nodes of release 0.1.0 do not report formats."""
+    current, offers = found.get("format", 1), {node["id"]: node.get("format_max") or 0 for node in found["nodes"] if not node["lost"]}
+    if (newest := max(offers.values(), default=0)) > current:
+        waiting_for = ", ".join(name for name, offer in offers.items() if offer < newest) or "the switch"
+        session.output.say(f"The cluster uses format {current}. Format {newest} is waiting for {waiting_for}.")
 
 
 def _node_cells(node: dict[str, Any]) -> tuple[object, ...]:

@@ -941,6 +941,7 @@ class ClusterMember(msgspec.Struct, kw_only=True):
     disk_free_bytes: int | None
     dispatch_lag_s: float | None
     time_zone_data: str | None
+    format_max: Annotated[int | None, Meta(description="The newest data format that the node offers; null if it did not respond.")]
 
 
 class GroupReplica(msgspec.Struct, kw_only=True):
@@ -971,6 +972,7 @@ class ClusterGroup(msgspec.Struct, kw_only=True):
     replicas: list[GroupReplica]
     change: GroupChange | None
     transfer_to: str | None
+    format: Annotated[int | None, Meta(description="The group's data format; null while the group has no leader.")]
 
 
 class ClusterInfo(msgspec.Struct, kw_only=True):
@@ -980,6 +982,7 @@ class ClusterInfo(msgspec.Struct, kw_only=True):
     id: str
     version: int
     replication_factor: int
+    format: Annotated[int, Meta(description="The cluster's data format. It rises once every node offers a newer one.")]
     nodes: list[ClusterMember]
     groups: list[ClusterGroup]
 

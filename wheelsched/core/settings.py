@@ -84,6 +84,9 @@ class ClusterSettings(_Section, frozen=True):
     snapshot_mib_per_s: Annotated[
         int, Meta(ge=1, le=10_000, description="Most that a node sends of snapshots, to all others together, MiB a second.")
     ] = 50
+    format_max: Annotated[
+        int, Meta(ge=0, le=127, description="Newest data format that this node agrees to; it keeps a rollback possible. 0: no limit.")
+    ] = 0
     secret_file: Annotated[
         str, _doc("File with a secret that all nodes share and prove to each other, where TLS is not used; empty: no proof.")
     ] = ""
@@ -242,7 +245,7 @@ class Settings(_Section, frozen=True):
 
 # What is compared when two nodes meet (peers/handshake.py). Files are each node's own.
 _SHARED = ("cluster.", "blobs.", "archive.", "feed.", "limits.", "scheduler.")
-_OWN = ("cluster.secret_file", "cluster.tls.")
+_OWN = ("cluster.format_max", "cluster.secret_file", "cluster.tls.")
 
 
 def shared_settings(settings: Settings) -> dict[str, str]:

@@ -34,6 +34,7 @@ class MemberView:
     clock_offset_ms: int | None
     is_clock_off: bool
     health: Health | None
+    format_max: int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +70,7 @@ class GroupView:
     replicas: tuple[ReplicaView, ...]
     change: ChangeView | None
     transfer_to: str | None
+    format: int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,6 +172,7 @@ class ClusterAdmin:
             0 if row.raft_id == self._own_id else self._offset_ms(row.raft_id),
             report is not None and report.is_clock_off,
             report.health if report is not None else None,
+            report.format_max if report is not None else None,
         )
 
     def _group(self, row: GroupRow, picture: Picture, fault: str) -> GroupView:
@@ -188,6 +191,7 @@ class ClusterAdmin:
             if change is None
             else ChangeView(name_of(change.enter) if change.enter else None, name_of(change.leave) if change.leave else None, fault),
             name_of(seen.transferee) if seen is not None and seen.transferee else None,
+            seen.format if seen is not None else None,
         )
 
     def _replicas(self, row: GroupRow, seen: GroupReport | None, picture: Picture) -> tuple[ReplicaView, ...]:

@@ -12,6 +12,7 @@ from wheelsched.members.admin import ClusterView, GroupView, MemberView, Replica
 from wheelsched.members.members import group_name
 from wheelsched.members.reports import Health
 from wheelsched.model.audit import NOBODY, Author
+from wheelsched.model.formats import offered_format
 from wheelsched.model.keys import META_GROUP
 from wheelsched.replica.raft_replicas import RaftReplicas
 
@@ -54,13 +55,25 @@ class ClusterOfOne:
             clock_offset_ms=0,
             is_clock_off=False,
             health=self._health(),
+            format_max=offered_format(self._settings),
         )
         return ClusterView(b"", 1, 1, (member,), tuple(self._group(group, name) for group in sorted(self._groups)))
 
     def _group(self, group: int, name: str) -> GroupView:
         status = self._replicas.status(group)
         replica = ReplicaView(name, "voter", "replicate", is_up=True, lag=0)
-        return GroupView(group_name(group), name, name, status.term, status.commit, status.log_bytes, (replica,), None, None)
+        return GroupView(
+            group_name(group),
+            name,
+            name,
+            status.term,
+            status.commit,
+            status.log_bytes,
+            (replica,),
+            None,
+            None,
+            self._replicas.group_state(group).format,
+        )
 
     async def add(self, name: str, http: str, peer: str, *, author: Author = NOBODY) -> MemberView:
         self._refuse()

@@ -15,11 +15,13 @@ import msgspec
 from wheelsched.core.clock import Rng
 from wheelsched.core.settings import Settings, raft_ids
 from wheelsched.members.placement import Founding
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.model.keys import RAFT_META
 from wheelsched.peers.frames import Hello
 from wheelsched.raft import Configuration
 from wheelsched.store import Store, StoreCorrupt, StoreRefused
-from wheelsched.store.directory import FORMAT_VERSION, IDENTITY_KEY, DirectoryIdentity
+from wheelsched.store.directory import IDENTITY_KEY, DirectoryIdentity
+from wheelsched.store.format import directory_format
 
 INCARNATION_BYTES: Final = 16
 
@@ -56,15 +58,15 @@ class LocalIdentity:
             row = msgspec.msgpack.decode(data, type=IdentityRow)
         except msgspec.DecodeError as error:
             raise StoreCorrupt(f"the identity row cannot be read: {error}; restore a backup, or replace this node") from error
-        if row.format_version != FORMAT_VERSION:
-            raise StoreRefused(f"the identity row has format {row.format_version}, this release reads format {FORMAT_VERSION}")
+        if row.format_version > NEWEST_FORMAT:
+            raise StoreRefused(f"the identity row has format {row.format_version}, but this release reads formats up to {NEWEST_FORMAT}")
         return cls(store, row)
 
     @classmethod
     def create(cls, store: Store, *, cluster_name: str, group_count: int, node_id: str, rng: Rng) -> LocalIdentity:
         """A blank one, in the store but not yet durable."""
         incarnation = rng.getrandbits(8 * INCARNATION_BYTES).to_bytes(INCARNATION_BYTES, "big")
-        identity = cls(store, IdentityRow(FORMAT_VERSION, cluster_name, group_count, node_id, incarnation))
+        identity = cls(store, IdentityRow(OLDEST_SERVED, cluster_name, group_count, node_id, incarnation))
         identity._write()
         return identity
 
@@ -200,7 +202,9 @@ class LocalIdentity:
         await self._store.sync()
 
     def _write(self) -> None:
-        self._store.write({RAFT_META: {IDENTITY_KEY: msgspec.msgpack.encode(self._row)}})
+        # The replicas raise the format in the stored row, so the one in `self._row` may be stale.
+        row = msgspec.structs.replace(self._row, format_version=directory_format(self._store))
+        self._store.write({RAFT_META: {IDENTITY_KEY: msgspec.msgpack.encode(row)}})
 
 
 def check_alone(store: Store) -> None:

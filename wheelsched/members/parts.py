@@ -38,6 +38,7 @@ class MembershipParts:
         release: str,
         nodes: Sequence[NodeAddress],
         health: Callable[[], Health],
+        format_max: int,
     ) -> None:
         """`groups`: all, the meta group included. `propose(command)`: its reply, through the log of the meta group wherever that is led.
         `nodes`: as in the settings, this one among them. From here on nodes that were added may join through this one, and the transport
@@ -47,7 +48,9 @@ class MembershipParts:
         self.table = MemberTable(store)
         self._nodes = nodes
         own = next(node for node in nodes if node.id == identity.name)
-        self.local = LocalGroups(replicas, groups, clock, release=release, statistics=transport.statistics, address=own, health=health)
+        self.local = LocalGroups(
+            replicas, groups, clock, release=release, statistics=transport.statistics, address=own, health=health, format_max=format_max
+        )
         self.changes = MemberChanges(self.table, propose, clock, is_connected=transport.is_connected)
         self.driver = Membership(
             self.table,

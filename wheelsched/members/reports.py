@@ -46,6 +46,7 @@ class GroupReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     learners: tuple[int, ...]
     transferee: int
     replicas: tuple[ReplicaReport, ...]
+    format: int = 1
 
     def members(self) -> set[int]:
         return {*self.voters, *self.outgoing, *self.learners}
@@ -92,6 +93,7 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     http: str = ""
     peer: str = ""
     health: Health | None = None
+    format_max: int = 1  # the newest format that the node offers; a format 1 release does not report it
 
 
 class OrderKind(StrEnum):
@@ -130,6 +132,7 @@ class LocalGroups:
         statistics: Callable[[], TransportStatistics],
         address: NodeAddress,
         health: Callable[[], Health],
+        format_max: int,
     ) -> None:
         self._replicas = replicas
         self._groups = groups
@@ -137,6 +140,7 @@ class LocalGroups:
         self._release = release
         self._address = address
         self._health = health
+        self._format_max = format_max
         self._statistics = statistics
         self._started_mono_ms = clock.mono_ms()
         self.faults: dict[int, str] = {}  # written by the driver
@@ -168,6 +172,7 @@ class LocalGroups:
             self._address.http,
             self._address.peer,
             self._health(),
+            self._format_max,
         )
 
     def _report_of(self, group: int) -> GroupReport:
@@ -189,6 +194,7 @@ class LocalGroups:
             tuple(sorted({*conf.learners, *conf.learners_next})),
             status.transferee,
             peers,
+            self._replicas.group_state(group).format,
         )
 
     def order(self, order: Order) -> None:

@@ -11,6 +11,13 @@ same entry. A rule or an encoder that differs between formats must ask the group
 
 from typing import Final
 
+from wheelsched.core.settings import Settings
+
 # A release serves its own format and the one before it, so that nodes can be replaced one at a time.
 OLDEST_SERVED: Final = 1
 NEWEST_FORMAT: Final = 2
+
+
+def offered_format(settings: Settings) -> int:
+    """Return the newest format that this node agrees to use."""
+    return min(settings.cluster.format_max or NEWEST_FORMAT, NEWEST_FORMAT)

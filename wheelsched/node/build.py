@@ -22,6 +22,7 @@ from wheelsched.members.members import MemberTable
 from wheelsched.members.parts import MembershipParts, use_members
 from wheelsched.members.placement import Founding
 from wheelsched.model import keys
+from wheelsched.model.formats import offered_format
 from wheelsched.node.canaries import Canaries
 from wheelsched.node.clock_guard import ClockGuard
 from wheelsched.node.gate import Gate
@@ -36,8 +37,9 @@ from wheelsched.replica.raft_replicas import RaftReplicas
 from wheelsched.replica.raft_settings import ReplicaSettings
 from wheelsched.runtime.clock import GuardedClock, OffsetClock, RealClock, VirtualClock
 from wheelsched.runtime.metrics import Metrics
-from wheelsched.store import Store
+from wheelsched.store import Store, StoreRefused
 from wheelsched.store.directory import DirectoryIdentity
+from wheelsched.store.format import directory_format
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog
 from wheelsched.store.rocks import RocksStore
@@ -72,6 +74,7 @@ async def open_alone(
     opened = store or open_store(settings, metrics)
     try:
         check_alone(opened)
+        _check_format(opened, settings)
         clock, rng = clock or _open_clock(settings, opened), rng or random.Random(secrets.randbits(256))
         groups = _groups(settings)
 
@@ -108,6 +111,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = ()) -> N
     store = open_store(settings, metrics)
     running: asyncio.Task[None] | None = None
     try:
+        _check_format(store, settings)
         identity = LocalIdentity.open(store, settings, rng)
         if identity.was_alone:
             await identity.found(Founding.of(settings, alone=True))
@@ -129,6 +133,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = ()) -> N
             clock=clock,
             rng=rng,
             raft_id=identity.raft_id,
+            formats=(directory_format(store), offered_format(settings)),
         )
         if identity.cluster_id:
             # Before anybody is asked what time it is: nodes that were replaced have other ids than the settings stand for.
@@ -157,6 +162,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = ()) -> N
                 release=__version__,
                 nodes=settings.cluster.nodes,
                 health=node.health,
+                format_max=offered_format(settings),
             )
         )
         gate.node = node
@@ -202,7 +208,7 @@ def _member(
     def peers() -> list[int]:
         return [peer.node for peer in transport.statistics().peers]
 
-    network = Network(transport.request, peers, running, guard, lambda: transport.statistics().peers)
+    network = Network(transport.request, peers, running, guard, lambda: transport.statistics().peers, transport.require_format)
     node = Node(settings, store, clock, rng, metrics, lambda: read_zone_data(settings), make_replicas, network)
     _observe(node)
     return node
@@ -225,6 +231,14 @@ async def _unless_ended(running: asyncio.Task[None], work: Coroutine[Any, Any, N
         await task
     finally:
         task.cancel()
+
+
+def _check_format(store: Store, settings: Settings) -> None:
+    if (found := directory_format(store)) > offered_format(settings):
+        raise StoreRefused(
+            f"the data of {settings.node.id} already has format {found}, but cluster.format_max is {settings.cluster.format_max}; "
+            "remove that setting, or restore a backup taken before the upgrade"
+        )
 
 
 def _groups(settings: Settings) -> tuple[int, ...]:

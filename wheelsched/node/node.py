@@ -92,6 +92,9 @@ class Node(Parts):
         self._started = True
         self._read_settings()
         await self.replicas.lead_alone()
+        if self.network is None:
+            self.upgrade.propose_alone()
+            await self.replicas.apply_alone()
         await self.dispatcher.load()
         self.queues.load()
         log.info("node_loaded", entries_replayed=entries, timers=len(self.dispatcher.timers))

@@ -29,8 +29,10 @@ from wheelsched.leaders.leaders import Leaders, Request, nobody
 from wheelsched.members.parts import MembershipParts
 from wheelsched.model import keys
 from wheelsched.model.effects import Effect
+from wheelsched.model.formats import offered_format
 from wheelsched.node.clock_guard import ClockGuard
 from wheelsched.node.time_travel import Timed, TimeTravel
+from wheelsched.node.upgrade import FormatUpgrade
 from wheelsched.peers.transport import PeerStatistics
 from wheelsched.replica import RaftReplicas
 from wheelsched.runtime.clock import VirtualClock
@@ -57,13 +59,15 @@ from wheelsched.work.zones import Zones
 @dataclass(frozen=True, slots=True)
 class Network:
     """The way to the other nodes. `request(node, method, body, timeout_ms)` as of `peers.Transport`; `peers()`: their ids; `transport`: it
-    at work, which ends with the node, and the node with it; `statistics()`: what `/status` tells of the others."""
+    at work, which ends with the node, and the node with it; `statistics()`: what `/status` tells of the others;
+    `on_format(format)`: the cluster's format rose, so peers that do not know it must be rejected."""
 
     request: Request
     peers: Callable[[], Sequence[int]]
     transport: asyncio.Task[None] | None = None
     clock_guard: ClockGuard | None = None
     statistics: Callable[[], Sequence[PeerStatistics]] = tuple
+    on_format: Callable[[int], None] = lambda _format: None
 
 
 class Parts:
@@ -115,6 +119,8 @@ class Parts:
         )
         request, peers = (network.request, network.peers) if network is not None else (nobody, tuple)
         leaders = self.leaders = Leaders(replicas, clock, self.group_count, lambda: dispatcher.led, request, peers)
+        on_format = network.on_format if network is not None else lambda _format: None
+        self.upgrade = FormatUpgrade(offered_format(settings), store, replicas, leaders, on_format)
 
         # work/
         jobs = self.jobs = Jobs(store, self.heads, replicas, dispatcher, leaders, clock)
@@ -183,6 +189,7 @@ class Parts:
             leaders.serve(CLAIM_NOW, claims.claim_now)
             leaders.serve_raw(claims.METHODS, claims.answer)
             leaders.serve_raw(self.allowances.METHODS, self.allowances.answer)
+            self.chores["format upgrade"] = self.upgrade.run
             self.chores |= {"leaders": leaders.run, "remote claims": claims.run, "allowances of queues": self.allowances.run}
 
     def _name_of(self, node: int) -> str:
@@ -210,6 +217,7 @@ class Parts:
                 self.access.on_effects(effects)
                 self.quotas.on_effects(effects)
                 self.queues.on_effects(effects)
+                self.upgrade.on_effects(effects)
 
     def on_lead(self, group: int) -> None:
         self.metrics.elections += 1
@@ -217,6 +225,7 @@ class Parts:
             self.dispatcher.lead(group)
             self.zones.on_lead(group)
             self.sinks.on_lead(group)
+        self.upgrade.wake()
         self._on_leadership_changed()
 
     def on_follow(self, group: int) -> None:
@@ -236,6 +245,7 @@ class Parts:
         self.heads.forget(keys.group_prefix(group))
         if group == keys.META_GROUP and self._started:
             self._read_settings()
+            self.upgrade.wake()
 
     def _read_settings(self) -> None:
         self.dispatcher.read_settings()

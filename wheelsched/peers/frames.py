@@ -27,8 +27,6 @@ CHUNK_BYTES_MAX: Final = 1024 * 1024
 # Before a peer has shown who it is, it is believed less.
 HELLO_BYTES_MAX: Final = 256 * 1024
 
-# Frames of the versions in between are understood; each side names its own and the highest common one is spoken.
-PROTOCOL_MIN, PROTOCOL_MAX = 1, 1
 MAGIC: Final = "wheelsched"
 
 _HEAD = struct.Struct(">IBBH")

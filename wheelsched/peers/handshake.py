@@ -25,7 +25,8 @@ from typing import Any, Final
 import msgspec
 
 from wheelsched.core.settings import NodeAddress, split_address
-from wheelsched.peers.frames import MAGIC, PROTOCOL_MAX, PROTOCOL_MIN, Hello, Refusal
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
+from wheelsched.peers.frames import MAGIC, Hello, Refusal
 
 NONCE_BYTES: Final = 16
 
@@ -35,7 +36,8 @@ class Identity:
     """What a node says of itself. `settings`: what all nodes share (`core/settings.py`, `shared_settings`).
 
     `cluster_id`: empty while the node belongs to none: then it may ask and be asked, but has no part in consensus. `secret`: proven by
-    each to the other; empty: no proof is asked for. `versions`: first and last protocol version spoken."""
+    each to the other; empty: no proof is asked for. `versions`: the protocol versions spoken, which are format numbers, from the data
+    directory's format to the newest one that the node offers."""
 
     cluster_name: str
     name: str
@@ -47,7 +49,7 @@ class Identity:
     release: str = ""
     settings: Mapping[str, str] = field(default_factory=dict)
     secret: bytes = field(default=b"", repr=False)
-    versions: tuple[int, int] = (PROTOCOL_MIN, PROTOCOL_MAX)
+    versions: tuple[int, int] = (OLDEST_SERVED, NEWEST_FORMAT)
 
 
 def make_hello(identity: Identity, *, expects: int, nonce: bytes, bulk: bool) -> Hello:
@@ -82,7 +84,12 @@ def find_refusal(mine: Hello, theirs: Hello) -> Refusal | None:
             "version",
             f"{theirs.name} speaks protocol {theirs.protocol_min} to {theirs.protocol_max} (release {theirs.release or 'unknown'}), "
             f"{mine.name} {mine.protocol_min} to {mine.protocol_max} (release {mine.release or 'unknown'}); "
-            "upgrade one release at a time",
+            "upgrade the older node, or raise its cluster.format_max",
+        )
+    if _is_format_0(theirs):
+        return Refusal(
+            "version",
+            f"{theirs.name} runs a release with format 0, which cannot run beside {mine.name}; stop all nodes, then upgrade all of them",
         )
     if theirs.cluster_name != mine.cluster_name:
         return Refusal(
@@ -112,6 +119,11 @@ def find_refusal(mine: Hello, theirs: Hello) -> Refusal | None:
         if there != here:
             return Refusal("counts", f"{key} is {there} at {theirs.name} and {here} at {mine.name}; it is fixed at creation")
     return None
+
+
+def _is_format_0(hello: Hello) -> bool:
+    """Recognize the format 0 release. It claims protocol 1, but it is the only one that lacks the shared setting `feed.keep_s`."""
+    return hello.release == "0.1.0" and bool(hello.settings) and "feed.keep_s" not in dict(hello.settings)
 
 
 def agreed_version(mine: Hello, theirs: Hello) -> int | None:

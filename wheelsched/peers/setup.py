@@ -10,6 +10,7 @@ from wheelsched import __version__
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.settings import Settings, TlsSettings, peer_listener, raft_ids, shared_settings, split_address
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.peers.handshake import Identity
 from wheelsched.peers.peer import PeerAddress
 from wheelsched.peers.transport import Handlers, Tls, Transport, TransportOptions
@@ -20,10 +21,18 @@ SECRET_BYTES_MIN: Final = 16
 
 
 def make_transport(
-    settings: Settings, handlers: Handlers, *, incarnation: bytes, cluster_id: bytes, clock: Clock, rng: Rng, raft_id: int = 0
+    settings: Settings,
+    handlers: Handlers,
+    *,
+    incarnation: bytes,
+    cluster_id: bytes,
+    clock: Clock,
+    rng: Rng,
+    raft_id: int = 0,
+    formats: tuple[int, int] = (OLDEST_SERVED, NEWEST_FORMAT),
 ) -> Transport:
     """The transport of a node of `cluster.nodes`. `rng` draws nonces too, so it must be one that nobody can guess. `raft_id`: of a node
-    that took the place of another of its name; 0: the one that its name stands for.
+    that took the place of another of its name; 0: the one that its name stands for. `formats`: see `Identity.versions`.
 
     Raises ValueError, naming the setting, where a file cannot be used."""
     cluster = settings.cluster
@@ -40,6 +49,7 @@ def make_transport(
         release=__version__,
         settings=shared_settings(settings),
         secret=read_secret(cluster.secret_file) if cluster.secret_file else b"",
+        versions=formats,
     )
     peers = {ids[node.id]: PeerAddress(node.id, *split_address(node.peer)) for node in cluster.nodes if node.id != own.id}
     tls = read_tls(cluster.tls) if cluster.tls.cert_file else None

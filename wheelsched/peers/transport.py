@@ -303,6 +303,11 @@ class Transport:
         """These are the shared ones now; the next greeting says so."""
         self.identity = replace(self.identity, settings=settings)
 
+    def require_format(self, format_version: int) -> None:
+        """Reject new connections with peers that do not offer this format."""
+        lowest, highest = self.identity.versions
+        self.identity = replace(self.identity, versions=(max(lowest, format_version), highest))
+
     def take_raft_id(self, raft_id: int) -> None:
         """A blank node calls itself so from now on."""
         assert not self.identity.cluster_id and raft_id not in self._peers

@@ -24,8 +24,9 @@ from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX
 from wheelsched.engine import Book
-from wheelsched.model.commands import AnyCommand, Complete, Create, decode_entry
+from wheelsched.model.commands import AnyCommand, Complete, Create, decode_entry, entry_format
 from wheelsched.model.effects import Effect
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.keys import META_GROUP, RAFT_LOG, RAFT_META
 from wheelsched.model.rows import GroupState
 from wheelsched.raft import (
@@ -58,6 +59,7 @@ from wheelsched.replica.raft_member import ConfigurationChange, RaftMember, Read
 from wheelsched.replica.raft_settings import GroupStatus, PeerProgress, ReplicaSettings
 from wheelsched.replica.snapshot_traffic import SnapshotTraffic
 from wheelsched.store import Store
+from wheelsched.store.format import add_directory_format, directory_format
 from wheelsched.store.raftlog import Puts, RaftLog, Ranges
 
 __all__ = ["RaftReplicas", "ReplicaSettings"]
@@ -111,6 +113,7 @@ class RaftReplicas:
         self.settings = settings or ReplicaSettings()
         self._store = store
         self._log = raft_log
+        self._directory_format = directory_format(store)
         self._clock = clock
         self._peers = peers
         self._on_effects = on_effects
@@ -164,10 +167,18 @@ class RaftReplicas:
     async def lead_alone(self) -> None:
         """Lead the groups in which nobody else has a vote, before `run`: who is alone acts for its groups from the first moment on."""
         while any(member.is_alone() and not self._leaderships.leads(member) for member in self._members.values()):
-            self._turn()
-            turn = self._written_turn
-            await self._store.sync()
-            self._on_synced(turn)
+            await self._turn_and_sync()
+
+    async def apply_alone(self) -> None:
+        """Apply everything that was proposed, before `run`. Only a single node can do this, because it needs no other vote."""
+        while not self._is_idle():
+            await self._turn_and_sync()
+
+    async def _turn_and_sync(self) -> None:
+        self._turn()
+        turn = self._written_turn
+        await self._store.sync()
+        self._on_synced(turn)
 
     # ---- what others ask
 
@@ -607,6 +618,8 @@ class RaftReplicas:
         ranges: Ranges = []
         written = []
         for member, ready in taken:
+            if self._directory_format < NEWEST_FORMAT:
+                self._note_format(member, ready, puts)
             if ready.snapshot is not None:
                 self._overtake(member)
                 if self._snapshots.begin(member, ready, puts):
@@ -624,6 +637,15 @@ class RaftReplicas:
             self._let_go(member, ready)
         self._await_durable(written)
         self._flush()
+
+    def _note_format(self, member: RaftMember, ready: Ready, puts: Puts) -> None:
+        """Raise the directory's format in the batch that brings the first entry or snapshot of a newer one."""
+        formats = [entry_format(entry.payload) for entry in ready.entries if entry.kind == EntryKind.COMMANDS]
+        if ready.snapshot is not None and member.incoming is not None:
+            formats.append(member.incoming.state.format)
+        if (highest := max(formats, default=0)) > self._directory_format:
+            self._directory_format = highest
+            add_directory_format(self._store, puts, highest)
 
     def _put(self, member: RaftMember, ready: Ready, puts: Puts, ranges: Ranges) -> None:
         """The rows of one Ready that has any: a new commit index alone goes along with the next entry."""

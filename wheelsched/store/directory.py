@@ -18,6 +18,7 @@ from pathlib import Path
 
 import msgspec
 
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.store.disk import BALLAST_NAME
 from wheelsched.store.errors import StoreCorrupt, StoreError, StoreRefused
 
@@ -25,7 +26,6 @@ DB_NAME = "db"
 CREATING_NAME = "db.creating"
 PID_NAME = "wheelsched.pid"
 IDENTITY_KEY = b"I"  # in raft_meta
-FORMAT_VERSION = 1
 
 _OURS = frozenset((DB_NAME, CREATING_NAME, PID_NAME, BALLAST_NAME, "lost+found"))
 
@@ -33,7 +33,7 @@ _OURS = frozenset((DB_NAME, CREATING_NAME, PID_NAME, BALLAST_NAME, "lost+found")
 class DirectoryIdentity(msgspec.Struct, array_like=True, frozen=True):
     """The identity row, a msgpack array. `incarnation`: 16 random bytes of this directory, drawn when it was created."""
 
-    format_version: int = FORMAT_VERSION
+    format_version: int = OLDEST_SERVED  # raised by `format.py`
     cluster_name: str = "wheelsched"
     group_count: int = 32
     node_id: str = "n1"
@@ -104,9 +104,10 @@ class DataDirectory:
             format_version = msgspec.msgpack.decode(row)[0]
         except (msgspec.DecodeError, TypeError, IndexError, KeyError) as error:
             raise StoreCorrupt(f"the identity row of {self.path} cannot be read: {error}; restore a backup") from error
-        if format_version != FORMAT_VERSION:
+        if format_version not in range(OLDEST_SERVED, NEWEST_FORMAT + 1):
             raise StoreRefused(
-                f"{self.path} has format {format_version}, this release reads format {FORMAT_VERSION}; start the release that wrote it"
+                f"{self.path} has format {format_version}, but this release reads formats up to {NEWEST_FORMAT}; start the release that "
+                "wrote it, or restore a backup taken before the upgrade"
             )
         found = msgspec.msgpack.decode(row, type=DirectoryIdentity)
         for name, ours, theirs in (

@@ -1,0 +1,111 @@
+"""Switches the cluster to a newer format once every member offers it.
+
+The leader of the meta group asks all members, learners included, and raises the meta group's format. The leader of each other group
+then raises its own, because applying an entry cannot look into another group. Both steps are log entries and may be repeated, so a
+crash or a new leader needs no handling here. A new cluster takes the same steps at its first start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+import structlog
+
+from wheelsched.core.errors import OutcomeUnknown, Unavailable
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import Leaders
+from wheelsched.members.members import MemberTable
+from wheelsched.model.commands import RaiseFormat
+from wheelsched.model.effects import Effect, FormatRaised
+from wheelsched.model.formats import OLDEST_SERVED
+from wheelsched.model.keys import META_GROUP
+from wheelsched.replica import RaftReplicas
+from wheelsched.store import Store
+
+log = structlog.get_logger()
+
+# A format 1 release does not know this call, so a node that does not answer is taken to offer no more than that.
+OFFERED: Final[Call[int]] = Call("format_offered", tuple[()], int, is_safe=True)
+# The wait between attempts doubles: a new cluster is ready within moments, while a rolling upgrade may take days.
+RETRY_MIN_S, RETRY_MAX_S = 0.05, 1.0
+
+
+class FormatUpgrade:
+    """Proposes `RaiseFormat` for the groups that this node leads. `on_format(format)` is called with the cluster's format when it rises."""
+
+    def __init__(self, offered: int, store: Store, replicas: RaftReplicas, leaders: Leaders, on_format: Callable[[int], None]) -> None:
+        self._offered = offered
+        self._store = store
+        self._replicas = replicas
+        self._leaders = leaders
+        self._on_format = on_format
+        self._groups = range(leaders.group_count)
+        self._seen_format = self.format
+        self._waiting_for: list[int] = []
+        self._wake = asyncio.Event()
+        leaders.serve(OFFERED, self._answer)
+
+    @property
+    def format(self) -> int:
+        """The cluster's format: that of the meta group, as far as this node has applied its log."""
+        return self._replicas.group_state(META_GROUP).format
+
+    async def _answer(self) -> int:
+        return self._offered
+
+    def wake(self) -> None:
+        """Check again: this node leads another group, or a snapshot replaced the meta group."""
+        self._wake.set()
+
+    def on_effects(self, effects: Sequence[Effect]) -> None:
+        if any(type(effect) is FormatRaised for effect in effects):
+            self._wake.set()
+
+    def propose_alone(self) -> None:
+        """Propose the switch for all groups of a single node, which has nobody to wait for."""
+        command = RaiseFormat(self._offered)
+        self._replicas.propose_many([(group, command) for group in self._behind((META_GROUP, *self._groups), self._offered)], own=True)
+
+    async def run(self) -> None:
+        """Raise formats whenever that becomes possible, until cancelled."""
+        retry_s = RETRY_MIN_S
+        while True:
+            self._wake.clear()
+            is_done = False
+            with suppress(Unavailable, OutcomeUnknown):
+                is_done = await self._raise_formats()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None if is_done else retry_s):
+                    await self._wake.wait()
+            retry_s = RETRY_MIN_S if is_done else min(2 * retry_s, RETRY_MAX_S)
+
+    async def _raise_formats(self) -> bool:
+        """Return whether nothing is left to do for the groups that this node leads."""
+        if self._behind((META_GROUP,), self._offered):
+            await self._raise_meta()
+        if (wanted := self.format) > self._seen_format:
+            log.info("format_raised", format=wanted)
+            self._seen_format = wanted
+            self._on_format(wanted)
+        if behind := self._behind(self._groups, wanted):
+            await self._replicas.propose_many([(group, RaiseFormat(wanted)) for group in behind], own=True).future
+        return not self._behind((META_GROUP,), self._offered)
+
+    def _behind(self, groups: Sequence[int], wanted: int) -> list[int]:
+        replicas = self._replicas
+        return [group for group in groups if replicas.leads(group) and replicas.group_state(group).format < wanted]
+
+    async def _raise_meta(self) -> None:
+        table = MemberTable(self._store)
+        # Before a new cluster has recorded its members, they are the nodes of the configuration file.
+        members = [row.raft_id for row in table.live()] or [self._leaders.own_id, *self._leaders.peers()]
+        answers = await self._leaders.ask_everyone(OFFERED)
+        offers = {node: answers.get(node, OLDEST_SERVED) for node in members}
+        if (agreed := min(offers.values())) > self.format:
+            await self._leaders.propose_led(META_GROUP, RaiseFormat(agreed, table.version))
+        elif (waiting_for := [node for node, offer in offers.items() if offer <= self.format]) != self._waiting_for:
+            self._waiting_for = waiting_for
+            log.info("format_waits", format=self.format, nodes=[table.name_of(node) for node in waiting_for])
