@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -18,6 +19,7 @@ from wheelsched.members.placement import Founding
 from wheelsched.model.keys import META_GROUP, RAFT_META
 from wheelsched.model.members import MemberRow
 from wheelsched.node.build import open_alone
+from wheelsched.node.gate import Gate
 from wheelsched.raft import Configuration
 from wheelsched.runtime.clock import RealClock
 from wheelsched.store import StoreRefused
@@ -221,6 +223,24 @@ async def test_a_removed_node_is_told_so() -> None:
         while not n3.transport.removed_because:
             await RealClock().sleep_until(RealClock().mono_ms() + 5)
     assert n3.transport.removed_because.startswith("n3 was removed from the cluster; stop it")
+
+
+async def test_a_node_catches_up_before_it_tells_a_newcomer_that_it_was_not_added() -> None:
+    node = (await founded())[0]
+    table = node.answers.table = FakeTable("nobody")
+    gate, is_leader_reached = Gate(node.answers), False
+
+    async def catch_up() -> None:
+        if not is_leader_reached:
+            raise Unavailable("the meta group has no leader")
+        table.name = "n4"
+
+    gate.node = SimpleNamespace(leaders=SimpleNamespace(catch_up=catch_up))
+    question = msgspec.msgpack.encode(Question("n4", 4, b"incarnation"))
+    with pytest.raises(Unavailable):
+        await gate.on_request(4, "bootstrap", question)
+    is_leader_reached = True
+    assert msgspec.msgpack.decode(await gate.on_request(4, "bootstrap", question), type=BootstrapAnswer).is_member
 
 
 async def test_a_node_that_nobody_added_is_told_so() -> None:

@@ -15,6 +15,7 @@ from structlog.testing import capture_logs
 from tests.harness.process import size
 from tests.harness.socket_cluster import GROUPS, Disks, SocketCluster, all_there, cluster_of, create, in_memory, is_settled, member
 from tests.harness.virtual_loop import LoopClock
+from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.settings import ClusterSettings
 from wheelsched.members import membership, planning
 from wheelsched.model.commands import PutQueue
@@ -244,3 +245,16 @@ async def test_a_node_that_is_behind_signs_from_the_first_callback_on(monkeypatc
 
         monkeypatch.setattr(node.replicas, "on_messages", receive_late)
         assert await node.signing.live("default")
+
+
+@pytest.mark.parametrize("leaver", ["n1", "n2"])
+async def test_two_nodes_become_one_with_force(leaver: str) -> None:
+    stayer = "n2" if leaver == "n1" else "n1"
+    async with cluster_of("n1", "n2") as cluster:
+        jobs = await create(cluster.nodes[stayer], 20)
+        with pytest.raises(InvalidRequest, match="force"):
+            await cluster.nodes[stayer].cluster.remove(leaver)
+        await cluster.nodes[stayer].cluster.remove(leaver, force=True)
+        await asyncio.wait_for(cluster.running.pop(leaver), 60)
+        await cluster.wait(lambda view: is_settled(view) and [row.name for row in view.members] == [stayer], stayer)
+        assert await all_there(cluster.nodes[stayer], jobs + await create(cluster.nodes[stayer], 20))

@@ -10,7 +10,7 @@ of members instead, which is bound to its data directory by the meta group's log
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Final, Protocol
 
 import msgspec
@@ -112,8 +112,10 @@ class BootstrapAnswers:
         self._wanted = identity.wanted_founding(settings)
         self.table = table  # set once there is one
 
-    async def answer(self, method: str, body: bytes) -> bytes:
-        """For `Handlers.on_request`. Raises `InvalidRequest` for a question that cannot be read."""
+    async def answer(self, method: str, body: bytes, catch_up: Callable[[], Awaitable[None]] | None = None) -> bytes:
+        """For `Handlers.on_request`. Raises `InvalidRequest` for a question that cannot be read.
+
+        `catch_up()` returns once this node's table is current, or raises `Unavailable`."""
         try:
             question = msgspec.msgpack.decode(body, type=Question)
         except msgspec.DecodeError as error:
@@ -122,9 +124,12 @@ class BootstrapAnswers:
             return msgspec.msgpack.encode(await self._join(question))
         identity, table = self._identity, self.table
         founders = {node.raft_id for node in identity.founding.nodes} if identity.founding is not None else set()
-        if table is None and not identity.is_blank and question.raft_id not in founders:
-            # It may have been added: there is no telling yet, and to be told no would end it.
-            raise Unavailable(f"{identity.name} is starting; retry shortly", retry_after_s=1)
+        if not identity.is_blank and question.raft_id not in founders:
+            # The asker may have been added, and a "no" would make it exit. Only a node with the current table may say no.
+            if table is None:
+                raise Unavailable(f"{identity.name} is starting; retry shortly", retry_after_s=1)
+            if catch_up is not None and not table.awaits(question.name, question.raft_id, question.incarnation):
+                await catch_up()
         return msgspec.msgpack.encode(
             BootstrapAnswer(
                 identity.name,

@@ -151,18 +151,20 @@ class MemberChanges:
             left = [other for other in table.live() if other.raft_id != row.raft_id and not other.leaves]
             if not left:
                 raise InvalidRequest(f"{name} is the last node in the cluster; add another node first")
-            if (
-                len(left) < table.replication_factor
-                and not force
-                and row.raft_id in {held for g in table.groups.values() for held in g.voters}
-            ):
+            # A node that holds nothing still counts if another one is leaving: it is where that node's replicas are to go.
+            is_needed = any(row.raft_id in group.voters for group in table.groups.values()) or any(
+                other.leaves for other in table.live() if other.raft_id != row.raft_id
+            )
+            if len(left) < table.replication_factor and not force and is_needed:
                 raise InvalidRequest(
                     f"only {len(left)} nodes would remain, but cluster.replication_factor is {table.replication_factor}; add a node "
                     "first, or use force to accept fewer replicas"
                 )
-            if force:
+            # The last node but one cannot be given up, because its groups need its vote to shrink. If it is up, it leaves in good order.
+            is_given_up = force and not (len(left) == 1 and self._is_connected(row.raft_id))
+            if is_given_up:
                 _check_majorities(table, row)
-            return [msgspec.structs.replace(row, state=MemberState.DRAINING, leaves=True, is_gone=row.is_gone or force)]
+            return [msgspec.structs.replace(row, state=MemberState.DRAINING, leaves=True, is_gone=row.is_gone or is_given_up)]
 
         return (await self._change(decide, author))[-1]
 

@@ -134,7 +134,9 @@ def _needed_change(picture: Picture, row: GroupRow, rows: Iterable[GroupRow]) ->
             continue
         if free:
             return GroupChange(free, node)
-        is_last_resort = picture.is_gone(node) and picture.coming() < picture.replication_factor
+        # Both take `force`: a node that was given up, and the last node but one leaving.
+        is_last_but_one = picture.coming() == 1 and node in picture.members and picture.members[node].leaves
+        is_last_resort = (picture.is_gone(node) or is_last_but_one) and picture.coming() < picture.replication_factor
         if len(row.voters) > 1 and (len(row.voters) > picture.replication_factor or is_last_resort):
             return GroupChange(0, node, force=is_last_resort)
     if len(row.voters) < wanted and free:

@@ -32,7 +32,7 @@ class Gate:
 
     async def on_request(self, sender: int, method: str, body: bytes) -> bytes:
         if method in BootstrapAnswers.METHODS:
-            return await self.bootstrap.answer(method, body)
+            return await self.bootstrap.answer(method, body, None if self.node is None else self.node.leaders.catch_up)
         if self.node is None:
             raise Unavailable("the node is starting; retry shortly", retry_after_s=1)
         return await self.node.leaders.answer(sender, method, body)
