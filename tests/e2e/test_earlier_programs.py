@@ -1,0 +1,136 @@
+"""Programs and documented examples of each release run against today's code. WHEELSCHED_TEST_ALL=1 runs every guide instead of a few."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import click
+import pytest
+from click.testing import CliRunner
+from http_calls import wait_until
+
+from tests.harness import pages
+from tests.harness.certificates import need_openssl
+from tests.harness.process import NodeProcess
+from tests.harness.releases import RELEASES, ROOT, release_tree
+from wheelsched.cli.main import cli
+from wheelsched.client import Client
+
+pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(300)]
+long = pytest.mark.skipif(os.environ.get("WHEELSCHED_TEST_ALL") != "1", reason="set WHEELSCHED_TEST_ALL=1")
+
+GUIDES = ("clients", "workers", "testing")
+MORE_GUIDES = (
+    *("api", "archive", "blobs", "callbacks", "cluster", "console", "cron", "deploying", "events", "flows", "guarantees", "importing"),
+    *("kubernetes", "metrics", "operations", "performance", "retries", "tenants", "traces", "troubleshooting"),
+)
+
+# The first release's pages leave some steps to the reader. These replacements take those steps, and keep all files in the test's folder.
+READER_STEPS = {
+    "make setup && ": "",
+    '"worker": "me"}\'': '"worker": "me"}\' | tee claimed.json\nLEASE_TOKEN=$(grep -o \'att_[0-9a-f]*\' claimed.json)',
+    " JOB_ID ": " $(grep -o 'job_[0-9a-z]\\{20,\\}' claimed.json | head -1) ",
+    "--node n3 &\n": "--node n3 &\nuntil curl -s 127.0.0.1:8082/readyz; do sleep 0.2; done\n",
+    "/etc/crontab": "crontab",
+    "/var/backups/wheelsched/": "./backup-",
+    "10.0.0.1:8080": "127.0.0.1:8080",
+    "wheelsched restore ./": "WHEELSCHED_CLUSTER__GROUP_COUNT=8 wheelsched restore ./",
+}
+
+
+@pytest.fixture
+def reader(tmp_path, release, monkeypatch):
+    """A reader whose `conf/` is that of the release."""
+    monkeypatch.setattr(pages, "ROOT", release_tree(release))
+    with pages.reading(tmp_path) as reader:
+        yield reader
+
+
+@pytest.mark.parametrize("sdk", ["its own", "today's"])
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_program_written_for_a_release_works_with_todays_node(release, sdk, tmp_path):
+    tree = release_tree(release) if sdk == "its own" else ROOT
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("WHEELSCHED_")}
+    node = NodeProcess(tmp_path / "node")
+    try:
+        node.start()
+        program = Path(__file__).with_name("programs") / f"for_{release}.py"
+        check = f"import runpy, wheelsched; assert wheelsched.__file__.startswith({str(tree)!r}); runpy.run_path({str(program)!r})"
+        done = subprocess.run(
+            [sys.executable, "-W", "error::DeprecationWarning:wheelsched", "-c", check, node.url],
+            cwd=tmp_path,
+            env=environment | {"PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": "1"},
+            capture_output=True,
+            text=True,
+            timeout=120,
+        )
+        assert done.returncode == 0, done.stderr
+    finally:
+        node.kill()
+
+
+def follow_first_release(reader, name):
+    """Follow a page of 84557fa, whose shell blocks name no language."""
+    text = (pages.ROOT / name).read_text(encoding="utf-8")
+    blocks = re.findall(r"^```(\w*)\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
+    page = "".join(f"```{kind or 'sh'}\n{code}```\n" for kind, code in blocks if kind in ("", "python") and "make demo" not in code)
+    for written, done in READER_STEPS.items():
+        page = page.replace(written, done)
+    Path("jobs.jsonl").write_text('{"payload": {"to": "bob"}}\n')
+    Path("crontab").write_text("30 3 * * * /usr/bin/backup\n")
+    Path("page.md").write_text(page)
+    reader.follow(Path("page.md"))
+
+
+@pytest.mark.parametrize("release", ["84557fa"])
+def test_the_first_readme_gets_its_jobs_done(reader, capsys):
+    follow_first_release(reader, "README.md")
+    assert "SCHEDULED" in capsys.readouterr().out  # printed by its producer
+    with Client(reader.url) as client:
+        client.queues.resume("mail")
+        wait_until(lambda: any(str(job.result).startswith("sent to bob") for job in client.jobs.iterate(queue="mail")), timeout_s=120)
+
+
+@pytest.mark.parametrize("release", ["84557fa"])
+@pytest.mark.parametrize(("guide", "shown"), [("cron", "poll"), pytest.param("operations", "wheelsched cluster release", marks=long)])
+def test_a_guide_of_the_first_release_runs(reader, guide, shown):
+    follow_first_release(reader, f"docs/{guide}.md")
+    assert shown in reader.shown
+
+
+@pytest.mark.parametrize("release", ["9f19729"])
+def test_the_second_readme_gets_its_jobs_done(reader):
+    reader.follow(pages.ROOT / "README.md")
+    with Client(reader.url) as client:
+        wait_until(lambda: any(job.result == "sent to eve" for job in client.jobs.iterate(queue="mail")), timeout_s=120)
+
+
+@pytest.mark.parametrize("release", ["9f19729"])
+@pytest.mark.parametrize("guide", [*GUIDES, *(pytest.param(guide, marks=long) for guide in MORE_GUIDES)])
+def test_a_guide_of_the_second_release_runs(reader, guide):
+    reader.follow(pages.ROOT / f"docs/{guide}.md")
+
+
+@long
+@pytest.mark.linux
+@pytest.mark.parametrize("release", ["9f19729"])
+def test_the_second_releases_first_start_on_three_machines_runs(reader):
+    need_openssl()
+    Path("conf/three-machines.yaml").rename("three-machines.yaml")
+    reader.follow(pages.ROOT / "docs/first-start.md")
+
+
+@pytest.mark.parametrize(
+    ("command", "aliases"), [("", "dlq bench"), ("jobs", "update"), ("schedules", "patch show"), ("restore", "--release --url")]
+)
+def test_help_does_not_list_the_aliases(command, aliases):
+    shown = CliRunner().invoke(cli, [*command.split(), "--help"]).output
+    listed = re.findall(r"^  (\S+)", click.unstyle(shown), re.MULTILINE)
+    assert "-h," in listed and not set(aliases.split()) & set(listed)
+
+
+@pytest.mark.parametrize("arguments", [["restore"], ["restore", "backup"], ["restore", "backup", "--release"]])
+def test_restore_needs_a_path_and_a_configuration_or_only_release(arguments):
+    assert CliRunner().invoke(cli, arguments).exit_code == 2
