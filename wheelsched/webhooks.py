@@ -1,13 +1,13 @@
-"""Signatures of HTTP callbacks, for both ends: `verify` in the service that is called, `signed` in the executor that calls.
+"""Verify the signature of an HTTP callback from wheelsched, or sign a request to test a receiver.
 
     from wheelsched.webhooks import InvalidSignature, verify
 
-    call = verify(body, headers, "whsec_…")     # the body as received, before anything parsed it
+    call = verify(body, headers, "whsec_…")     # the raw body, before any parsing
     call.idempotency_key, call.payload          # signed
-    call.attempt, call.fencing_token, call.deadline     # from headers that are not
+    call.attempt, call.fencing_token, call.deadline     # from unsigned headers
 
-The scheme is that of Standard Webhooks (https://www.standardwebhooks.com): HMAC-SHA256 over id, time and body. Any library that follows it
-does as well. Nothing but the standard library and `core` is imported, so a service that only receives needs nothing else installed.
+Signatures follow Standard Webhooks (https://www.standardwebhooks.com): HMAC-SHA256 over the id, timestamp and body. Any library for that
+standard also works. This module imports only the standard library.
 """
 
 from __future__ import annotations
@@ -28,12 +28,20 @@ TOLERANCE_S: Final = 300
 
 
 class InvalidSignature(Exception):
-    """The call is not known to come from the node that has the secret: answer 401, and do nothing."""
+    """The request could not be verified as coming from wheelsched. Respond with 401 and do not process it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Callback:
-    """A call that was verified. What stands after the body is not signed, and None where its header is missing or none."""
+    """A verified callback. Only `idempotency_key` and `body` are signed. The other fields are None if their header is missing or invalid.
+
+    Attributes:
+        idempotency_key: The same for every attempt of one run. Use it to detect duplicates.
+        body: The raw request body.
+        attempt: The number of this attempt, starting at 1.
+        fencing_token: Increases with every attempt of the job.
+        deadline: When the attempt times out.
+    """
 
     idempotency_key: str
     body: bytes
@@ -43,7 +51,7 @@ class Callback:
 
     @property
     def payload(self) -> Any:
-        """The job's payload, parsed anew each time; None where there is no body. Raises ValueError for a body that is not JSON."""
+        """The body parsed as JSON on each access, or None if it is empty. Raises ValueError if it is not JSON."""
         return json.loads(self.body) if self.body else None
 
 
@@ -55,28 +63,34 @@ def verify(
     tolerance_s: float = TOLERANCE_S,
     now: Callable[[], float] = time.time,
 ) -> Callback:
-    """The call that `body`, as received, and `headers`, names in any case, make up.
+    """Check a callback's signature and return its contents.
 
-    `secrets`: that of the host that was called, or several during a rotation; one that matches is enough. Raises `InvalidSignature` for a
-    missing or malformed header, for a time more than `tolerance_s` away in either direction, and where no signature matches; ValueError for
-    a secret that is none.
+    Raises `InvalidSignature` if a header is missing or malformed, the timestamp is out of range, or no signature matches. Raises ValueError
+    if a secret is malformed.
+
+    Args:
+        body: The request body exactly as received, before any parsing.
+        headers: The request headers. Their names are case-insensitive.
+        secrets: This host's signing secret, or several during a rotation. One match is enough.
+        tolerance_s: How far the request's timestamp may be from the current time, in either direction.
+        now: Returns the current Unix time. Replace it in tests.
     """
     keys = [_key_of(secret) for secret in ((secrets,) if isinstance(secrets, str) else secrets)]
     if not keys:
-        raise ValueError("no secret is given")
+        raise ValueError("at least one signing secret is required")
     found = {name.lower(): value for name, value in headers.items()}
     try:
         message_id, timestamp, signatures = (found[f"webhook-{name}"] for name in ("id", "timestamp", "signature"))
     except KeyError as missing:
-        raise InvalidSignature(f"there is no header {missing.args[0]}") from None
+        raise InvalidSignature(f"the {missing.args[0]} header is missing") from None
     if (at_s := _whole(timestamp)) is None:
-        raise InvalidSignature(f"webhook-timestamp {timestamp[:40]!r} is no number of seconds")
+        raise InvalidSignature(f"webhook-timestamp {timestamp[:40]!r} is not a whole number of seconds")
     if abs(now() - at_s) > tolerance_s:
         raise InvalidSignature(f"webhook-timestamp {timestamp} is more than {tolerance_s:g} s from now; check this machine's clock")
     given = [_bytes(signature) for signature in signatures.split(" ")]
     # All are compared, whatever matches first: how long that takes tells nothing.
     if not sum(compare_digest(_signature(key, message_id, timestamp, body), signature) for key in keys for signature in given):
-        raise InvalidSignature("no signature matches; check that the secret is this host's, and that the body is as it was received")
+        raise InvalidSignature("no signature matches; check that the secret is for this host and that the body is unmodified")
     return Callback(
         _key_from(message_id),
         body,
@@ -87,14 +101,27 @@ def verify(
 
 
 def signed(body: bytes, *, idempotency_key: str, at_s: int, secrets: Sequence[str]) -> dict[str, str]:
-    """The headers that sign `body` at an instant, in Unix seconds; a signature for each secret, in their order."""
+    """Return the headers that sign a request, for example to test a receiver.
+
+    Args:
+        body: The request body.
+        idempotency_key: The key from which the `webhook-id` header is made.
+        at_s: The request's timestamp, in Unix seconds.
+        secrets: The signing secrets. There is one signature for each, in order.
+    """
     signer = Signer(idempotency_key=idempotency_key, at_s=at_s, secrets=secrets)
     signer.update(body)
     return signer.headers()
 
 
 class Signer:
-    """The same for a body that comes in pieces."""
+    """Signs a request whose body arrives in chunks. Call `update` for each chunk, then `headers`.
+
+    Args:
+        idempotency_key: The key from which the `webhook-id` header is made.
+        at_s: The request's timestamp, in Unix seconds.
+        secrets: The signing secrets. There is one signature for each, in order.
+    """
 
     def __init__(self, *, idempotency_key: str, at_s: int, secrets: Sequence[str]) -> None:
         # Standard Webhooks wants no full stop in the id, which stands before one in what is signed.
@@ -102,10 +129,12 @@ class Signer:
         self._macs = [HMAC(_key_of(secret), _bytes(f"{self._id}.{at_s}."), "sha256") for secret in secrets]
 
     def update(self, piece: bytes) -> None:
+        """Add `piece`, the next chunk of the body."""
         for mac in self._macs:
             mac.update(piece)
 
     def headers(self) -> dict[str, str]:
+        """Return the `webhook-id`, `webhook-timestamp` and `webhook-signature` headers for the body so far."""
         signatures = " ".join("v1," + b64encode(mac.digest()).decode() for mac in self._macs)
         return {"webhook-id": self._id, "webhook-timestamp": self._timestamp, "webhook-signature": signatures}
 
@@ -127,7 +156,7 @@ def _key_of(secret: str) -> bytes:
         key = b""
     if not key or not secret.startswith(SECRET_PREFIX):
         # Not the text itself: it may be a secret of something else.
-        raise ValueError(f"this is no signing secret: those are {SECRET_PREFIX} and base64")
+        raise ValueError(f"invalid signing secret: expected {SECRET_PREFIX} followed by base64")
     return key
 
 

@@ -33,6 +33,7 @@ READER_STEPS = {
     '"worker": "me"}\'': '"worker": "me"}\' | tee claimed.json\nLEASE_TOKEN=$(grep -o \'att_[0-9a-f]*\' claimed.json)',
     " JOB_ID ": " $(grep -o 'job_[0-9a-z]\\{20,\\}' claimed.json | head -1) ",
     "--node n3 &\n": "--node n3 &\nuntil curl -s 127.0.0.1:8082/readyz; do sleep 0.2; done\n",
+    "create mail --from": "create --from",  # a mistake in that README: its own release rejects this line too
     "/etc/crontab": "crontab",
     "/var/backups/wheelsched/": "./backup-",
     "10.0.0.1:8080": "127.0.0.1:8080",
@@ -78,10 +79,10 @@ def follow_first_release(reader, name):
     page = "".join(f"```{kind or 'sh'}\n{code}```\n" for kind, code in blocks if kind in ("", "python") and "make demo" not in code)
     for written, done in READER_STEPS.items():
         page = page.replace(written, done)
-    Path("jobs.jsonl").write_text('{"payload": {"to": "bob"}}\n')
+    Path("jobs.jsonl").write_text('{"queue": "mail", "payload": {"to": "bob"}}\n')
     Path("crontab").write_text("30 3 * * * /usr/bin/backup\n")
-    Path("page.md").write_text(page)
-    reader.follow(Path("page.md"))
+    Path("page").write_text(page)
+    reader.follow(Path("page"))
 
 
 @pytest.mark.parametrize("release", ["84557fa"])

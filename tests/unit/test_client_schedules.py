@@ -199,7 +199,7 @@ async def test_many_are_stored_in_requests_of_a_thousand_and_listed_again() -> N
                 break
         assert listed == names
         bad = [NewSchedule("good", "q", cron="0 9 * * *"), NewSchedule("bad", "q", cron="x")]
-        with pytest.raises(BatchFailed, match="1 of 2 schedules were not created; the first is number 1") as failed:
+        with pytest.raises(BatchFailed, match="1 of 2 schedules were not created; the first failure is at index 1") as failed:
             await client.schedules.put_many(bad)
         assert isinstance(failed.value.results[1], InvalidSchedule)
         good, refused = await client.schedules.put_many(bad, return_errors=True)

@@ -87,7 +87,7 @@ def test_a_missing_header_is_named(missing: str) -> None:
 @pytest.mark.parametrize("timestamp", ["", "now", "-5", "1.5", "1e9", "٣", "9" * 5_000, " 1"])
 def test_a_time_that_is_none_is_refused(timestamp: str) -> None:
     headers = signed(b"{}", idempotency_key=KEY, at_s=NOW_S, secrets=[NEW]) | {"webhook-timestamp": timestamp}
-    with pytest.raises(InvalidSignature, match="no number of seconds"):
+    with pytest.raises(InvalidSignature, match="not a whole number of seconds"):
         verify(b"{}", headers, NEW)
 
 

@@ -1055,7 +1055,7 @@ def test_a_process_over_its_timeout_is_killed(server: FakeServer, tmp_path: Path
 def test_registration_refuses_what_cannot_work() -> None:
     app = App()
     app.task("mail")(worker_tasks.square)
-    with pytest.raises(ValueError, match="has a handler already"):
+    with pytest.raises(ValueError, match="already has a handler"):
         app.task("mail")
     with pytest.raises(ValueError, match="coroutine function"):
         app.task("other", processes=True)(worker_tasks.quick)
@@ -1063,7 +1063,7 @@ def test_registration_refuses_what_cannot_work() -> None:
         app.task("other", processes=True)(lambda job: None)
     with pytest.raises(ValueError, match="timeout_s"):
         app.task("other", timeout_s=0)
-    with pytest.raises(ValueError, match="is no name"):
+    with pytest.raises(ValueError, match="is not a valid name"):
         app.task("my queue")
     for options in ({"slots": 0}, {"lease_s": 0.5}, {"wait_s": 61}, {"grace_s": -1}):
         with pytest.raises(ValueError):

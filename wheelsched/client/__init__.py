@@ -1,26 +1,24 @@
-"""The Python client: typed calls of the HTTP API (docs/api.md), asynchronous (`AsyncClient`) and blocking (`Client`).
+"""The Python client for the HTTP API: `AsyncClient` for asyncio and `Client` for blocking code. See docs/python.md.
 
-What it promises:
+Methods are grouped by resource, as in `client.jobs.create` and `client.queues.pause`, and a verb always means the same thing. `get` and
+`list` read. `create` fails if the name is taken. `put` creates or replaces. `set` changes only the fields that you pass.
 
-- Payloads are exact. A number that no float of Python can hold, or that has more digits than it reads as an `int` (4,300), comes back
-  as `decimal.Decimal`; `payload_raw` is the bytes as they were sent. NaN and Infinity are a `ValueError` before anything leaves the
-  process. `bytes` are taken as JSON text and sent as they are, once it is sure that they are one JSON value.
-- A repeated call does no harm. Every call is repeated where the server said that nothing was accepted (429, 503) or could not be
-  reached; where the outcome is unknown (504, a broken connection, a timeout) only calls are repeated that a repetition does not
-  change. Creates make an idempotency key where they are given none, so they are among them; a claim is not.
-- A claim that is cancelled resets its connection, so a server that had just answered gives the jobs back at once.
-- One taxonomy: a refusal is the subclass of `WheelschedError` with its code; a server nobody could connect to is `Unreachable`
-  (nothing was accepted), a connection lost under way is `OutcomeUnknown`.
+Guarantees:
 
-How it is called: `client.jobs.create`, `client.queues.pause`, `client.schedules.list`, and one verb means one thing everywhere. `get`
-and `list` look; `create` makes and refuses a name that is taken; `put` stores as a whole, again and again; `set` changes what is named and
-leaves the rest.
+- Payloads are exact. A number that a float cannot hold, or an integer of more than 4,300 digits, is returned as `decimal.Decimal`.
+  `payload_raw` has the bytes that were sent. NaN and Infinity raise ValueError before anything is sent. `bytes` must be one JSON value.
+- Retries are safe. A request is retried, up to `retries` times, if the server was unreachable or accepted nothing (429, 503). If the
+  outcome is unknown (504, a broken connection, a timeout), only idempotent requests are retried. Creates get an idempotency key, so they
+  are retried. Claims are not.
+- Cancelling a claim resets its connection, so the server releases any jobs that it had just leased.
+- A rejected request raises the subclass of `WheelschedError` for its error code. A failed connection raises `Unreachable`, and a lost
+  response raises `OutcomeUnknown`.
 
-Decided: there is one set of calls, all `async def`. A blocking client runs them over a transport that never waits for an event loop
-(`blocking.py`), so it needs no thread, works after a fork, and does not import aiohttp, which takes longer than a call.
+Every method is written once, as `async def`. The blocking client runs the same methods over a transport that never waits for an event loop
+(`blocking.py`). It therefore needs no thread, survives a fork, and avoids the slow import of aiohttp.
 
-Read `aio.py` first, then `jobs.py`, one method a call; `transport.py` below them decides about repetition, `access.py` has what
-a client gets in by; `sync.py` is the facade.
+Read `aio.py` first, then `jobs.py`. `transport.py` decides about retries, `access.py` handles authentication, `sync.py` is the blocking
+client, and `earlier.py` keeps the names of earlier releases working.
 """
 
 from wheelsched.client.aio import AsyncClient, Completion, Heartbeat

@@ -16,12 +16,14 @@ if TYPE_CHECKING:
 
 
 class AccessOptions(TypedDict, total=False):
-    """What is left out is as the environment has it: `WHEELSCHED_TOKEN_FILE` (or `WHEELSCHED_TOKEN`), `WHEELSCHED_TENANT`,
-    `WHEELSCHED_CA_FILE`, `WHEELSCHED_CERT_FILE`.
+    """Authentication and TLS options. Each defaults to the environment variable of the same name, such as `WHEELSCHED_TOKEN_FILE`.
 
-    The first line of `token_file` is the token; it is read again when a node refuses that one, so a new token needs no restart. `tenant`:
-    for which a cluster token acts (`default`). `ca_file`: the authority (PEM) that signed the nodes' certificates, where the system does
-    not know it. `cert_file`: a certificate and its key (PEM), for nodes that ask for one.
+    Attributes:
+        token: The API token.
+        token_file: A file whose first line is the token. It is read again after a 401, so rotating a token needs no restart.
+        tenant: The tenant to use when the token is not tied to one.
+        ca_file: The CA certificate (PEM) that signed the nodes' certificates, if the system does not trust it.
+        cert_file: A client certificate and its key in one PEM file, for mutual TLS.
     """
 
     token: str | None

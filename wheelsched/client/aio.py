@@ -1,4 +1,4 @@
-"""`AsyncClient`: the API by its nouns, and the calls of a worker."""
+"""`AsyncClient`: the entry point to each resource, and the methods that workers use."""
 
 from __future__ import annotations
 
@@ -33,7 +33,13 @@ R = TypeVar("R")
 
 @also_dataclass
 class Heartbeat(msgspec.Struct, frozen=True):
-    """One lease of `heartbeat_many`. `progress` left out: what was reported last stays."""
+    """One lease to extend with `heartbeat_many`.
+
+    Attributes:
+        token: The `lease_token` of the claimed job.
+        lease_s: The new length of the lease, from now. The default is the length that was claimed.
+        progress: Any JSON value of up to 4 KiB. If omitted, the last reported progress is kept.
+    """
 
     token: str
     lease_s: float | None = None
@@ -46,7 +52,15 @@ class Heartbeat(msgspec.Struct, frozen=True):
 
 @also_dataclass
 class Completion(msgspec.Struct, frozen=True):
-    """One end of `complete_many`. `error` is text or an object, `result` any JSON value; None: none."""
+    """The outcome of one attempt, to report with `complete_many` or `complete_and_claim`.
+
+    Attributes:
+        token: The `lease_token` of the claimed job.
+        outcome: `succeeded`, `retryable_failure`, `fatal_failure` or `cancelled`.
+        error: Text or a JSON object that describes a failure.
+        result: Any JSON value to store as the job's result.
+        retry_after_s: For a retryable failure, seconds until the next attempt. The default is the job's backoff.
+    """
 
     token: str
     outcome: OutcomeName
@@ -97,23 +111,24 @@ def _attempt_path(token: str) -> str:
 
 
 class AsyncClient(EarlierAsyncClient):
-    """The API of a wheelsched cluster, from an event loop. `async with AsyncClient() as client:` closes it at the end.
+    """An asyncio client for a wheelsched node or cluster. Use it in `async with`, or call `close` when you are done.
 
-    `client.jobs`, `client.queues`, `client.schedules`, `client.dead_letters`, `client.targets`, `client.signing_secrets`, `client.tokens`
-    and `client.tenants` have the calls of each. What a worker calls stands here: `claim`, `heartbeat`, `complete`, `release`; so does what
-    is about the node.
+    Most methods are grouped by resource: `jobs`, `queues`, `schedules`, `dead_letters`, `events`, `sinks`, `targets`, `signing_secrets`,
+    `tokens`, `tenants` and `audit`. The shortcuts `create`, `clear` and `task_result` call the methods of the same name on `jobs`.
 
-    `base_url` is a node's address, or several: a call that cannot reach one goes to the next. Without it the environment's
-    `WHEELSCHED_URL` counts (several with commas between), else `http://127.0.0.1:8080`. `timeout_s` bounds one try, a claim's wait apart.
-    `retries` further tries follow with `backoff`, and every one honours Retry-After up to 30 s. With `auto_idempotency` a job created
-    without a key gets one (uuid4), which makes its repetition safe and keeps the job 24 h at least; without it such a create is repeated
-    only when nothing was accepted.
+    Methods raise a subclass of `WheelschedError` if a request fails, and ValueError or TypeError for invalid arguments. A client belongs to
+    the event loop of its first request, and raises RuntimeError in any other.
 
-    `token` or `token_file`, `tenant`, `ca_file` and `cert_file` say by what it gets in (see `AccessOptions`); what is left out is as the
-    environment has it. `transport` takes the place of all of these but `auto_idempotency`.
-
-    Every method raises a subclass of `WheelschedError`, and ValueError or TypeError for arguments that must not be sent. A client belongs
-    to the event loop of its first call: RuntimeError in another.
+    Args:
+        base_url: A node's URL, or a list of URLs for failover. The default is `WHEELSCHED_URL`, which may hold several URLs separated by
+            commas, or else `http://127.0.0.1:8080`.
+        timeout_s: The timeout of each try. A claim's waiting time is added to it.
+        retries: How many times to retry after a transient failure, before raising the error.
+        backoff: The delay between tries. A `Retry-After` header of up to 30 seconds is also honoured.
+        auto_idempotency: Give each create a random idempotency key if it has none, so that a retry cannot create a duplicate. Such jobs are
+            kept for at least 24 hours. If False, a create is retried only if the server accepted nothing.
+        connections_max: The size of the connection pool.
+        transport: A custom transport. It replaces every argument except `auto_idempotency`.
     """
 
     cursor: str | None = None  # see `follow`
@@ -164,7 +179,7 @@ class AsyncClient(EarlierAsyncClient):
         await self.close()
 
     async def close(self) -> None:
-        """Close the connections. The client cannot be used again."""
+        """Close the client's connections. The client cannot be used afterwards."""
         await self._transport.close()
 
     async def request(
@@ -178,9 +193,16 @@ class AsyncClient(EarlierAsyncClient):
         timeout_s: float | None = None,
         repeat: Repeat | None = None,
     ) -> bytes:
-        """Any call of the API by its path, `/v1/cluster` for one: the answer as it came. `body` is JSON, or bytes that are already.
+        """Send any API request and return the response body. Use this for endpoints that have no method, such as `/v1/cluster`.
 
-        Unless `repeat` says otherwise, a POST without an `Idempotency-Key` is repeated only when nothing was accepted.
+        Args:
+            method: The HTTP method.
+            path: The path, starting with a slash.
+            body: A JSON value, or JSON that is already encoded as bytes.
+            query: Query parameters. Those that are None are omitted.
+            headers: Extra request headers.
+            timeout_s: Overrides the client's timeout for this request.
+            repeat: When to retry. By default, a POST without an `Idempotency-Key` is retried only if the server accepted nothing.
         """
         if repeat is None:
             repeat = Repeat.REFUSED if method == "POST" and "Idempotency-Key" not in (headers or {}) else Repeat.ALWAYS
@@ -196,11 +218,14 @@ class AsyncClient(EarlierAsyncClient):
         return answer.body
 
     async def put_blob(self, data: bytes) -> str:
-        """Store 1 byte to 64 MiB of any kind; the `payload_ref` by which jobs and schedules may name it within 24 hours."""
+        """Upload `data`, from 1 byte to 64 MiB in any format, and return its `payload_ref`.
+
+        Attach the blob to a job or schedule within 24 hours. Raises `NotFound` on a cluster without the `blobs.url` setting.
+        """
         return await blobs.upload(self._calls, data)
 
     async def get_blob(self, payload_ref: str) -> bytes:
-        """The bytes of a blob. Raises `NotFound`."""
+        """Download the blob that `payload_ref` identifies. Raises `NotFound` if it does not exist."""
         return await self.request("GET", "/v1/blobs/" + path_segment(payload_ref), timeout_s=self._calls.long_s)
 
     # What a worker calls
@@ -215,12 +240,18 @@ class AsyncClient(EarlierAsyncClient):
         worker: str | None = None,
         fetch_blobs: bool = True,
     ) -> tuple[ClaimedJob, ...]:
-        """Lease up to `jobs_max` (100) jobs that are ready in these queues, in the order of preference given; () with none ready.
+        """Lease jobs that are due and return them, or an empty tuple if there are none.
 
-        Waits up to `wait_s` (60) for the first one. Never repeated once it was sent: jobs of a lost answer come back when their
-        lease ends, and a repetition would take further ones. Cancelling the call gives back what was being claimed.
+        A claim that may have reached the server is not retried. If the response is lost, its jobs return to the queue when their leases
+        expire. Cancelling the call releases any jobs that it was claiming.
 
-        Payloads that are blobs are fetched, too. Where that fails, the `payload` of that job alone raises LookupError.
+        Args:
+            queues: A queue's name, or several in order of preference.
+            jobs_max: The maximum number of jobs, up to 100.
+            lease_s: The length of each lease. The default is the queue's setting.
+            wait_s: How long to wait for the first job, up to 60 seconds.
+            worker: The worker's name in job histories.
+            fetch_blobs: Also download payloads that are blobs. If a download fails, that job's `payload` raises LookupError.
         """
         answer = await self._claim(queues, jobs_max, wait_s, given(lease_s=lease_s, worker=worker))
         return await self._claimed(answer, fetch_blobs)
@@ -236,15 +267,26 @@ class AsyncClient(EarlierAsyncClient):
         worker: str | None = None,
         fetch_blobs: bool = True,
     ) -> tuple[tuple[Completed | WheelschedError, ...], tuple[ClaimedJob, ...]]:
-        """`complete_many` of up to 1,000 and `claim` in one call: what each of them returns. The ends count at once, however long the claim
-        waits. Where it raises they may not have: report them again."""
+        """Report finished attempts and claim new jobs in one request. Return the results of `complete_many` and `claim` as a pair.
+
+        The completions take effect at once, however long the claim waits. If this raises, they may not have, so report them again.
+
+        Args:
+            completions: Up to 1,000 outcomes to report.
+            queues: A queue's name, or several in order of preference.
+            jobs_max: The maximum number of jobs, up to 100.
+            lease_s: The length of each lease. The default is the queue's setting.
+            wait_s: How long to wait for the first job, up to 60 seconds.
+            worker: The worker's name in job histories.
+            fetch_blobs: Also download payloads that are blobs. If a download fails, that job's `payload` raises LookupError.
+        """
         ends = msgspec.Raw(b"[%b]" % b",".join([encode_object(completion.body()) for completion in completions]))
         answer = await self._claim(queues, jobs_max, wait_s, given(lease_s=lease_s, worker=worker, completions=ends))
         return tuple(batch_values(answer, _Ended, len(completions))), await self._claimed(answer, fetch_blobs)
 
     async def _claim(self, queues: str | Sequence[str], jobs_max: int, wait_s: float, members: dict[str, Any]) -> bytes:
         if not 1 <= jobs_max <= CLAIM_JOBS_MAX:
-            raise ValueError(f"jobs_max {jobs_max} is not between 1 and {CLAIM_JOBS_MAX}; claim more often instead")
+            raise ValueError(f"jobs_max {jobs_max} is not between 1 and {CLAIM_JOBS_MAX}; claim again to get more")
         body = {"max": jobs_max, "wait_s": wait_s, **members}
         if isinstance(queues, str):
             path = f"/v1/queues/{path_segment(queues)}:claim"
@@ -267,13 +309,19 @@ class AsyncClient(EarlierAsyncClient):
             return job
 
     async def heartbeat(self, token: str, *, lease_s: float | None = None, progress: Any = UNSET) -> Lease:
-        """Extend a lease from now, by the claim's length or `lease_s`. Raises `StaleLease`: stop, the job is another's."""
+        """Extend a lease. Raises `StaleLease` if it has been lost; stop working then, because another worker may have the job.
+
+        Args:
+            token: The `lease_token` of the claimed job.
+            lease_s: The new length of the lease, from now. The default is the length that was claimed.
+            progress: Any JSON value of up to 4 KiB. If omitted, the last reported progress is kept.
+        """
         body = Heartbeat(token, lease_s, progress).body()
         del body["token"]
         return await self._calls.ask("POST", _attempt_path(token) + ":heartbeat", Lease, body=encode_object(body))
 
     async def heartbeat_many(self, heartbeats: Iterable[Heartbeat]) -> tuple[Lease | WheelschedError, ...]:
-        """Extend many leases in one call for each 1,000; the lease or the error of each, in order."""
+        """Send `heartbeats` in requests of up to 1,000. Return a `Lease` or an error for each, in order."""
         items = [encode_object(heartbeat.body()) for heartbeat in heartbeats]
         return await self._attempts_batch("heartbeat", "heartbeats", items, _Beaten)
 
@@ -286,13 +334,21 @@ class AsyncClient(EarlierAsyncClient):
         result: Any = None,
         retry_after_s: float | None = None,
     ) -> Completed:
-        """Report the end of an attempt. Raises `StaleLease` if it is not the job's current one: then nothing has changed."""
+        """Report the outcome of an attempt. Raises `StaleLease`, and changes nothing, if it is no longer the job's current attempt.
+
+        Args:
+            token: The `lease_token` of the claimed job.
+            outcome: `succeeded`, `retryable_failure`, `fatal_failure` or `cancelled`.
+            error: Text or a JSON object that describes a failure.
+            result: Any JSON value to store as the job's result.
+            retry_after_s: For a retryable failure, seconds until the next attempt. The default is the job's backoff.
+        """
         body = Completion(token, outcome, error, result, retry_after_s).body()
         del body["token"]
         return await self._calls.ask("POST", _attempt_path(token) + ":complete", Completed, body=encode_object(body))
 
     async def complete_many(self, completions: Iterable[Completion]) -> tuple[Completed | WheelschedError, ...]:
-        """Report many ends in one call for each 1,000; the answer or the error of each, in order."""
+        """Report `completions` in requests of up to 1,000. Return a `Completed` or an error for each, in order."""
         items = [encode_object(completion.body()) for completion in completions]
         return await self._attempts_batch("complete", "completions", items, _Ended)
 
@@ -312,7 +368,7 @@ class AsyncClient(EarlierAsyncClient):
         return tuple(results)
 
     async def release(self, token: str) -> None:
-        """Give a job back unfinished: QUEUED again, no attempt counted. Raises `StaleLease` if the lease is not held any more."""
+        """Return the job with this lease `token` to its queue without using up an attempt. Raises `StaleLease` if the lease is lost."""
         await self._transport.call("POST", _attempt_path(token) + ":release", echo=StaleLease)
 
     # The node
@@ -325,10 +381,16 @@ class AsyncClient(EarlierAsyncClient):
         types: Sequence[EventTypeName] = (),
         queues: Sequence[str] = (),
     ) -> AsyncIterator[FeedEvent]:
-        """The feed's events as they come, without end: from `cursor` on, or where there is none from `from_` (see `events.list`).
+        """Iterate over the event feed forever, waiting for new events.
 
-        Store `client.cursor` after the work on an event: it never skips one that is yet to be given. It moves page by page, so a
-        reader that starts again may get a page twice. Raises `CursorExpired`, and what any call raises when its repetitions are used up.
+        To resume after a restart, save `client.cursor` after handling each event. It advances a page at a time, so you may see some events
+        twice but never miss one. Raises `CursorExpired` if the events after the cursor are no longer kept.
+
+        Args:
+            cursor: Continue after this position.
+            from_: Without a cursor, start at this time or at `"now"`. The default is the oldest event.
+            types: Only events of these types.
+            queues: Only events from these queues.
         """
         self.cursor, wait_s = cursor, 0.0
         while True:
@@ -341,30 +403,40 @@ class AsyncClient(EarlierAsyncClient):
             wait_s = FOLLOW_WAIT_S  # not before there is a cursor: a repeated "now" would be a later one
 
     async def overview(self) -> Overview:
-        """What needs a look, sums of all queues, and the last hour; up to 2 s old."""
+        """Return current problems, totals for all queues, and the last hour's history. The data is up to 2 seconds old."""
         return await self._calls.ask("GET", "/v1/overview", Overview)
 
     async def forecast(
         self, *, from_at: datetime | str | None = None, to_at: datetime | str | None = None, top: int | None = None
     ) -> Forecast:
-        """Jobs that will be due, by minute and queue; the next day by default, at most seven. `top`: only so many of the busiest queues
-        of each minute."""
+        """Return how many jobs will become due in each minute, by queue. The range is the next day by default, and at most seven days.
+
+        Args:
+            from_at: The start of the range.
+            to_at: The end of the range, exclusive.
+            top: List only this many of the busiest queues in each minute.
+        """
         query = [(name, format_instant(at)) for name, at in (("from", from_at), ("to", to_at)) if at is not None]
         query += [] if top is None else [("top", str(top))]
         return await self._calls.ask("GET", "/v1/forecast", Forecast, query=query)
 
     async def reload_zones(self) -> ZonesReloaded:
-        """Let the node read its time-zone data again and move waiting runs of zones that changed."""
+        """Make the node reload its time zone data, and move pending runs in zones whose rules have changed."""
         return await self._calls.ask("POST", "/v1/time-zones:reload", ZonesReloaded)
 
     async def clock(self) -> datetime:
-        """The virtual clock's now. Raises `NotFound` on a node with a real clock."""
+        """Return the time on the node's virtual clock. Raises `NotFound` if the node uses the real clock."""
         return (await self._calls.ask("GET", "/v1/clock", _Now)).now
 
     async def advance_clock(self, *, by_s: float | None = None, to: datetime | str | None = None) -> datetime:
-        """Move the virtual clock on; returns its now when nothing more is due on the way."""
+        """Advance the node's virtual clock, fire everything that becomes due, and return the new time. Pass exactly one argument.
+
+        Args:
+            by_s: How many seconds to advance.
+            to: The time to advance to.
+        """
         if (by_s is None) == (to is None):
-            raise ValueError("give by_s or to, one of them")
+            raise ValueError("pass exactly one of by_s and to")
         body = {"by_s": by_s} if to is None else {"to": format_instant(to)}
         repeat = Repeat.REFUSED if to is None else Repeat.ALWAYS
         moved = await self._calls.ask(
@@ -373,11 +445,11 @@ class AsyncClient(EarlierAsyncClient):
         return moved.now
 
     async def status(self) -> dict[str, Any]:
-        """The node's `/status`."""
+        """Return the node's `/status` document."""
         return await self._calls.ask("GET", "/status", dict[str, Any])
 
     async def ready(self) -> bool:
-        """Whether the node is ready to serve; False also where nobody answers."""
+        """Return True if the node is ready to serve requests, and False if it is not ready or cannot be reached."""
         try:
             await self._transport.call("GET", "/readyz", repeat=Repeat.NEVER)
         except (Unavailable, OutcomeUnknown):

@@ -27,7 +27,7 @@ class _Uploaded(msgspec.Struct):
 async def upload(calls: Calls, data: bytes, *, by_content: bool = False) -> str:
     """A blob that a repetition makes in vain is swept."""
     if len(data) > BLOB_BYTES_MAX:
-        raise PayloadTooLarge(f"the payload has {len(data)} bytes, above {BLOB_BYTES_MAX}; store it elsewhere and send its address")
+        raise PayloadTooLarge(f"the payload has {len(data)} bytes and the limit is {BLOB_BYTES_MAX}; store it elsewhere and send its URL")
     query = [("by_content", "true")] if by_content else []
     made = await calls.ask(
         "POST", "/v1/blobs", _Uploaded, query=query, body=data, headers={"Content-Type": _OCTETS}, timeout_s=calls.long_s

@@ -23,14 +23,18 @@ _BATCH_TIMEOUT_FACTOR: Final = 4
 
 
 class BatchFailed(WheelschedError):
-    """Some jobs or schedules of a batch were not created. `results` has what became of each, or its error, in the order given."""
+    """Some jobs or schedules in a batch were not created. The others were.
+
+    Attributes:
+        results: The created object or the error for each item, in the order given.
+    """
 
     code, status, title = "batch-failed", 400, "Batch failed in part"
 
     def __init__(self, results: Sequence[Any], what: str = "jobs") -> None:
         failed = [(index, result) for index, result in enumerate(results) if isinstance(result, WheelschedError)]
         index, first = failed[0]
-        super().__init__(f"{len(failed)} of {len(results)} {what} were not created; the first is number {index}: {first.detail}")
+        super().__init__(f"{len(failed)} of {len(results)} {what} were not created; the first failure is at index {index}: {first.detail}")
         self.results = tuple(results)
 
 
@@ -130,20 +134,20 @@ def given(**members: Any) -> dict[str, Any]:
 
 
 def item_error(status: int, problem: Mapping[str, Any] | None) -> WheelschedError:
-    return from_problem(problem or {"detail": f"the item was answered {status} without a reason"})
+    return from_problem(problem or {"detail": f"the server returned {status} for this item without a reason"})
 
 
 def decoded(body: bytes | msgspec.Raw, kind: type[T]) -> T:
     try:
         return decode(bytes(body), kind)
     except msgspec.DecodeError as error:
-        raise WheelschedError(f"the server's answer is not a {kind.__name__.lstrip('_')}: {error}") from error
+        raise WheelschedError(f"the server's response is not a valid {kind.__name__.lstrip('_')}: {error}") from error
 
 
 def batch_values(body: bytes, kind: type[Valued[R]], count: int) -> list[R | WheelschedError]:
     raws = decoded(body, _Results).results
     if len(raws) != count:
-        raise WheelschedError(f"the server answered {len(raws)} results for {count} items")
+        raise WheelschedError(f"the server returned {len(raws)} results for {count} items")
     return [decoded(raw, kind).value() for raw in raws]
 
 

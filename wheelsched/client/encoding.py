@@ -42,7 +42,7 @@ def encode_json(value: Any) -> bytes:
     except RecursionError:
         raw = None
     if raw is None or is_deeper(raw, _DEPTH_MAX):
-        raise ValueError(f"the value is nested too deeply; {_DEPTH_MAX} levels are allowed")
+        raise ValueError(f"the value is nested too deeply; the limit is {_DEPTH_MAX} levels")
     return raw
 
 
@@ -125,5 +125,5 @@ def header_value(name: str, text: str, *, length_max: int) -> str:
         raise ValueError(f"{name} has {len(text)} characters; 1 to {length_max} are allowed")
     for position, letter in enumerate(text):
         if not "!" <= letter <= "~":
-            raise ValueError(f"{name} has {letter!r} at position {position}; visible ASCII characters are allowed")
+            raise ValueError(f"{name} has {letter!r} at position {position}; only visible ASCII characters are allowed")
     return text

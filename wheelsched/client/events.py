@@ -1,4 +1,4 @@
-"""`client.events` and `client.sinks`: what happens to jobs, read or pushed."""
+"""`client.events` and `client.sinks`: read the event feed, or have it pushed to a URL."""
 
 from __future__ import annotations
 
@@ -19,7 +19,12 @@ FOLLOW_WAIT_S: Final = 20.0
 
 
 class FeedEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """A CloudEvent. `type` is whole, as `dev.wheelsched.job.dead`; `subject` is the job's id, of trouble the queue."""
+    """An event from the feed, in CloudEvents format.
+
+    Attributes:
+        type: The full event type, such as `dev.wheelsched.job.dead`.
+        subject: The job's id, or the queue's name if the event is about a queue's problem.
+    """
 
     specversion: str
     id: str
@@ -31,12 +36,19 @@ class FeedEvent(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def data(self) -> Any:
-        """A dict, decoded anew each time."""
+        """The event's data as a dictionary. It is decoded on each access."""
         return decode_json(bytes(self.data_raw))
 
 
 class Sink(msgspec.Struct, frozen=True, kw_only=True):
-    """`types`, `queues` None: all. `lag_s`: the age of the oldest event that waits. `missed_until`: events up to then were lost to it."""
+    """An event webhook: a URL that the feed is pushed to.
+
+    Attributes:
+        types: The event types that it receives, or None for all.
+        queues: The queues that it receives events for, or None for all.
+        lag_s: The age of the oldest undelivered event.
+        missed_until: If set, some events up to this time expired before they could be delivered.
+    """
 
     name: str
     url: str
@@ -60,7 +72,7 @@ class _SinkPage(msgspec.Struct):
 
 
 class Events(CallableEvents):
-    """`client.events`: the feed page by page. `client.follow` goes on by itself."""
+    """Read the event feed a page at a time. Available as `client.events`. To read continuously, use `client.follow`."""
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
@@ -75,9 +87,15 @@ class Events(CallableEvents):
         types: Sequence[EventTypeName] = (),
         queues: Sequence[str] = (),
     ) -> Page[FeedEvent]:
-        """The events after `cursor`, or from `from_` on: "now" or an instant, by default the oldest. There is always a `next_cursor`.
+        """Return one page of events. The page always has a `next_cursor`. Raises `CursorExpired` if the events are no longer kept.
 
-        Raises `CursorExpired` where events after the cursor are no longer kept.
+        Args:
+            cursor: Continue after this position.
+            from_: Without a cursor, start at this time or at `"now"`. The default is the oldest event.
+            types: Only events of these types.
+            queues: Only events from these queues.
+            limit: The maximum number of events.
+            wait_s: How long to wait if there are no events yet.
         """
         query = [*paging(limit, cursor), ("wait_s", str(wait_s)), *(("type", kind) for kind in _names(types))]
         query += [("queue", queue) for queue in _names(queues)]
@@ -88,7 +106,7 @@ class Events(CallableEvents):
 
 
 class Sinks:
-    """`client.sinks`: URLs that the feed is pushed to."""
+    """Manage event webhooks, which push the feed to a URL. Available as `client.sinks`."""
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
@@ -103,21 +121,35 @@ class Sinks:
         headers: Mapping[str, str | Mapping[str, str]] | None = None,
         batch_max: int | None = None,
     ) -> Sink:
-        """A new one gets what happens from now on; one that exists goes on where it is. A header may be `{"secret": "NAME"}`."""
+        """Create or replace a sink. A new sink receives events from now on, and an existing one keeps its position in the feed.
+
+        Args:
+            name: The sink's name.
+            url: The URL to send events to.
+            types: Only events of these types.
+            queues: Only events from these queues.
+            headers: Extra request headers. A value of `{"secret": "NAME"}` refers to a secret configured on the nodes.
+            batch_max: The maximum number of events in one request.
+        """
         body = given(url=url, types=_names(types) or None, queues=_names(queues) or None, headers=headers, batch_max=batch_max)
         return await self._calls.ask("PUT", _path(name), Sink, body=encode_object(body))
 
     async def get(self, name: str) -> Sink:
-        """Raises `NotFound`."""
+        """Return the sink `name`. Raises `NotFound` if there is no such sink."""
         return await self._calls.ask("GET", _path(name), Sink)
 
     async def list(self, *, limit: int | None = None, cursor: str | None = None) -> Page[Sink]:
-        """One page, by name."""
+        """Return one page of sinks, ordered by name.
+
+        Args:
+            limit: The maximum number of items on the page.
+            cursor: The `next_cursor` of the previous page.
+        """
         page = await self._calls.ask("GET", "/v1/sinks", _SinkPage, query=paging(limit, cursor))
         return Page(items=page.sinks, next_cursor=page.next_cursor)
 
     async def delete(self, name: str) -> None:
-        """Raises `NotFound`."""
+        """Delete the sink `name`. Raises `NotFound` if there is no such sink."""
         await self._calls.transport.call("DELETE", _path(name))
 
 

@@ -1,4 +1,4 @@
-"""What the calls answer by which an operator finds out what is wrong, and mends it; records as those of `types.py`."""
+"""The records that help an operator find and fix problems."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from wheelsched.client.types import Lateness
 
 
 class Trouble(Struct, frozen=True, kw_only=True):
-    """`queue` None: of the cluster."""
+    """A problem that the cluster has detected. `queue` is None if it affects the whole cluster."""
 
     code: str
     severity: str
@@ -23,7 +23,7 @@ class Trouble(Struct, frozen=True, kw_only=True):
 
 
 class History(Struct, frozen=True, kw_only=True):
-    """The last hour, a value a step; None where nothing is known."""
+    """Job counts for the last hour, with one value every `step_s` seconds from `from_at`. A value is None if it is unknown."""
 
     from_at: datetime = field(name="from")
     step_s: int
@@ -35,7 +35,13 @@ class History(Struct, frozen=True, kw_only=True):
 
 
 class Overview(Struct, frozen=True, kw_only=True):
-    """`lateness`: of precise and flexible jobs; `jobs`: how many are scheduled, ready, running, retrying, dead."""
+    """A summary of all queues.
+
+    Attributes:
+        lateness: Start delays for `precise` and `flexible` jobs.
+        jobs: How many jobs are `scheduled`, `ready` (QUEUED), `running`, `retrying` and `dead`.
+        trouble: The current problems.
+    """
 
     now: datetime
     oldest_ready_age_s: float | None
@@ -46,12 +52,19 @@ class Overview(Struct, frozen=True, kw_only=True):
 
 
 class WaitReason(Struct, frozen=True, kw_only=True):
+    """One reason why a job is not running, as a stable `code` and a readable `detail`."""
+
     code: str
     detail: str
 
 
 class Waiting(Struct, frozen=True, kw_only=True):
-    """`until`: the instant that it waits for, if it is one; `ahead`: jobs that come first, counted to 1,000."""
+    """Why a job is not running.
+
+    Attributes:
+        until: The time that the job is waiting for, if any.
+        ahead: How many jobs are ahead of it, counted up to 1,000.
+    """
 
     status: str
     since: datetime
@@ -61,7 +74,7 @@ class Waiting(Struct, frozen=True, kw_only=True):
 
 
 class DeadLetterGroup(Struct, frozen=True, kw_only=True):
-    """`error` None: of a private queue."""
+    """DEAD jobs of one queue that failed with a similar error. `job_id` is an example. `error` is None if a private queue hides it."""
 
     error_group: str
     queue: str
@@ -73,7 +86,7 @@ class DeadLetterGroup(Struct, frozen=True, kw_only=True):
 
 
 class DeadLetterSummary(Struct, frozen=True, kw_only=True):
-    """`is_exact` False: there are more."""
+    """DEAD jobs grouped by error. If `is_exact` is False, there are more jobs than were counted."""
 
     groups: tuple[DeadLetterGroup, ...]
     jobs: int
@@ -81,7 +94,15 @@ class DeadLetterSummary(Struct, frozen=True, kw_only=True):
 
 
 class BulkResult(Struct, frozen=True, kw_only=True):
-    """`refused`: how many by the code of their error. `next_cursor` None: all is done."""
+    """The totals of `jobs.change_many`.
+
+    Attributes:
+        matched: How many jobs were selected.
+        is_exact: False if there are more matches than were counted.
+        changed: How many jobs were changed.
+        refused: How many jobs could not be changed, by error code.
+        next_cursor: None once the operation has finished.
+    """
 
     matched: int = 0
     is_exact: bool = True

@@ -1,4 +1,4 @@
-"""`client.jobs`: create, look at and change jobs."""
+"""`client.jobs`: create, inspect and change jobs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,13 @@ from wheelsched.core.limits import BATCH_ITEMS_MAX, PAGE_MAX
 
 
 class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """How often an attempt that failed is repeated; what is None is left to the server (6 attempts, 10 s, 600 s)."""
+    """How a job is retried after a failed attempt. A field that is None uses the server's default.
+
+    Attributes:
+        max_attempts: The total number of attempts, including the first. The default is 6.
+        initial_backoff_s: The longest wait before the first retry. The limit doubles with each retry. The default is 10.
+        max_backoff_s: The longest wait before any retry. The default is 600.
+    """
 
     max_attempts: int | None = None
     initial_backoff_s: float | None = None
@@ -30,9 +36,19 @@ class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WorkOptions(TypedDict, total=False):
-    """What a job and each run of a schedule may say. `window_s` makes a job flexible: it starts inside that window.
+    """Options for a job, or for each run of a schedule. None uses the server's default.
 
-    `tasks` makes it a flow. Each of them may have `after`, `when`, `queue`, `payload` and the other options here."""
+    Attributes:
+        payload_ref: A blob from `put_blob`, to use instead of a payload.
+        window_s: Lets the job start at any time within this many seconds after it is due.
+        priority: `critical`, `default` or `bulk`.
+        target: Calls a URL instead of waiting for a worker, as in `{"type": "http", "url": "https://example.com/paid"}`.
+        tasks: Makes the job a flow. Maps each task's name to its `after`, `when`, `queue`, `payload` and any of these options.
+        retry: A `RetryPolicy`, or a mapping with the same fields.
+        timeout_s: The time limit for one attempt. The default is 3,600, or 30 for a callback.
+        start_deadline_s: The job becomes SKIPPED if its first attempt has not started this long after it was due.
+        labels: Up to 16 pairs of strings to search by.
+    """
 
     payload_ref: str | None  # instead of a payload: what `put_blob` gave
     window_s: float | None
@@ -46,7 +62,14 @@ class WorkOptions(TypedDict, total=False):
 
 
 class JobOptions(WorkOptions, total=False):
-    """`NewJob` has the same. `run_at` and `delay_s` exclude each other; neither: now."""
+    """Options for creating a job, in addition to `WorkOptions`. Without `run_at` or `delay_s`, the job is due at once.
+
+    Attributes:
+        run_at: When the job is due, as a datetime or RFC 3339 string with a time zone.
+        delay_s: Seconds until the job is due. Pass this or `run_at`, not both.
+        idempotency_key: Makes the job unique: a repeated create with this key returns the first job. This is not the `job.idempotency_key`
+            that a handler sees.
+    """
 
     run_at: datetime | str | None
     delay_s: float | None
@@ -54,7 +77,19 @@ class JobOptions(WorkOptions, total=False):
 
 
 class JobChanges(TypedDict, total=False):
-    """What may be changed of a job that is SCHEDULED. None, where a field takes it, is its default."""
+    """The fields that can be changed while a job is SCHEDULED. For `window_s`, `priority` and `labels`, None restores the default.
+
+    Attributes:
+        payload: The new payload.
+        payload_ref: A blob from `put_blob`, to use instead of a payload.
+        run_at: The new due time.
+        delay_s: Seconds from now until the job is due.
+        window_s: Lets the job start at any time within this many seconds after it is due.
+        priority: `critical`, `default` or `bulk`.
+        retry: The retry settings to change. Those that you omit are kept.
+        timeout_s: The time limit for one attempt.
+        labels: Replaces all labels.
+    """
 
     payload: Any
     payload_ref: str
@@ -68,7 +103,16 @@ class JobChanges(TypedDict, total=False):
 
 
 class _Filter(TypedDict, total=False):
-    """Which jobs: `from_at` (inclusive) and `to_at` (exclusive) bound `fire_at`."""
+    """Conditions that select jobs.
+
+    Attributes:
+        queue: Only jobs in this queue.
+        status: Only jobs with this status, or one of these statuses.
+        labels: Only jobs that have all these labels.
+        schedule: Only runs of this schedule.
+        from_at: Only jobs whose `fire_at` is at or after this time.
+        to_at: Only jobs whose `fire_at` is before this time.
+    """
 
     queue: str | None
     status: str | Sequence[str] | None
@@ -79,20 +123,29 @@ class _Filter(TypedDict, total=False):
 
 
 class Listed(_Filter, total=False):
-    """`desc`: the newest first. `basic`: `error_summary` in place of payload, result, progress and error."""
+    """Filters and display options for listing jobs.
+
+    Attributes:
+        order: `asc` lists the earliest `fire_at` first, and `desc` the latest.
+        view: `basic` returns `error_summary` instead of the payload, result, progress and error.
+    """
 
     order: Literal["asc", "desc"] | None
     view: Literal["full", "basic"] | None
 
 
 class Chosen(_Filter, total=False):
-    """`error_group`: as `dead_letters.errors` gives it."""
+    """Filters that select jobs for `jobs.change_many`.
+
+    Attributes:
+        error_group: Only dead jobs in this group, as returned by `dead_letters.errors`.
+    """
 
     error_group: str | None
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True):
-    """`WorkOptions` as a value; None: the server's default."""
+    """The fields of `WorkOptions`. None uses the server's default."""
 
     payload_ref: str | None = None
     window_s: float | None = None
@@ -112,13 +165,18 @@ class _TimedWork(Work, frozen=True, kw_only=True):
 
 
 class NewJob(_TimedWork, frozen=True):
-    """A job to be created: what `create` takes, as a value for `create_many`. None: the server's default."""
+    """One job to create with `jobs.create_many`. The keyword arguments are described in `JobOptions` and `WorkOptions`.
+
+    Attributes:
+        queue: The queue to add the job to.
+        payload: Any JSON value.
+    """
 
     queue: str
     payload: Any = None
 
     def body(self) -> dict[str, Any]:
-        """The members of the request, without the key; raises ValueError or TypeError for what must not be sent."""
+        """Return the fields of the request, without the idempotency key. Raises ValueError or TypeError for an invalid field."""
         timed = time_of(self.run_at, self.delay_s)
         return {"queue": self.queue, **timed, **work_of({name: getattr(self, name) for name in WORK}), **payload_of(self.payload)}
 
@@ -131,7 +189,7 @@ _DEFAULTS: Final = {"window_s": 0, "priority": "default", "labels": {}}
 
 def time_of(run_at: datetime | str | None, delay_s: float | None) -> dict[str, Any]:
     if run_at is not None and delay_s is not None:
-        raise ValueError("run_at and delay_s exclude each other; give one of them")
+        raise ValueError("pass either run_at or delay_s, not both")
     return given(run_at=None if run_at is None else format_instant(run_at), delay_s=delay_s)
 
 
@@ -189,16 +247,21 @@ def _path(job_id: str) -> str:
 
 
 class Jobs:
-    """`client.jobs`."""
+    """Create, inspect and change jobs. Available as `client.jobs`."""
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
 
     async def create(self, queue: str, payload: Any = None, **options: Unpack[JobOptions]) -> Job:
-        """Create a job; when this returns it is on disk on a majority. `NewJob` names the options.
+        """Enqueue a job. When this returns, the job is on disk on a majority of its replicas.
 
-        With an `idempotency_key` used before for the same job the answer is that job; for another job `IdempotencyKeyReused`.
-        A payload above 64 KiB goes as a blob, here and in every call that takes one.
+        Repeating a create with the same `idempotency_key` returns the original job. Using that key for a different job raises
+        `IdempotencyKeyReused`. If the client runs out of retries without a response, it raises `OutcomeUnknown`, and the job may exist.
+
+        Args:
+            queue: The queue to add the job to. A queue is created on first use.
+            payload: Any JSON value, or JSON that is already encoded as bytes. Above 64 KiB it is uploaded as a blob if the cluster has the
+                `blobs.url` setting. Otherwise the server's payload limit applies.
         """
         new = NewJob(queue, payload, **options)
         body = await by_reference(self._calls, encode_object(new.body()))
@@ -210,11 +273,15 @@ class Jobs:
     async def create_many(
         self, jobs: Iterable[NewJob | Mapping[str, Any]], *, spread_s: float | None = None, return_errors: bool = False
     ) -> tuple[Job | WheelschedError, ...]:
-        """Create many jobs, 1,000 items or 32 MiB a request, and give them back in order. A mapping has `NewJob`'s fields.
+        """Enqueue many jobs and return them in order. They are sent in requests of up to 1,000 jobs or 32 MiB.
 
-        Each job stands for itself: what was refused for the moment is tried again alone. Raises `BatchFailed`, with all results,
-        if any was not created; with `return_errors` the error stands in the job's place instead. A request that failed as a whole
-        ends the call: its jobs and the ones after it have that error. `spread_s` spreads the start of the jobs over a window.
+        Each job succeeds or fails independently, and transient failures are retried. If a whole request fails, its jobs and all later ones
+        get that error. Raises `BatchFailed`, which holds all results, if any job was not created.
+
+        Args:
+            jobs: `NewJob` objects, or mappings with the same fields.
+            spread_s: Spreads the jobs' start times over this many seconds.
+            return_errors: Put each error in its job's place in the result, instead of raising.
         """
         wanted = [job if isinstance(job, NewJob) else NewJob(**job) for job in jobs]
         keys = [self._calls.key(job.idempotency_key) for job in wanted]
@@ -230,14 +297,21 @@ class Jobs:
         return results
 
     async def get(self, job_id: str, *, fetch_blob: bool = True) -> Job:
-        """The job, never stale: it shows every write answered before. With its payload, also where that is a blob. Raises `NotFound`."""
+        """Return a job's current state, including every write acknowledged so far. Raises `NotFound` if there is no such job.
+
+        Args:
+            job_id: The job's id.
+            fetch_blob: Also download the payload if it is a blob.
+        """
         job = await self._calls.ask("GET", _path(job_id), Job)
         return holding(job, await self.payload(job_id)) if job.payload_ref and fetch_blob else job
 
     async def set(self, job_id: str, *, if_version: int | None = None, **changes: Unpack[JobChanges]) -> Job:
-        """Change a job that is SCHEDULED; what is not named stays, also of `retry`, and None returns a field to its default.
+        """Change a SCHEDULED job. Fields that you omit are kept. Raises `JobNotScheduled` if the job has any other status.
 
-        Raises `JobNotScheduled` past that state and `VersionMismatch` where the job's version is not `if_version`.
+        Args:
+            job_id: The job's id.
+            if_version: Raise `VersionMismatch` unless the job still has this version.
         """
         members: dict[str, Any] = {name: _DEFAULTS.get(name) if value is None else value for name, value in changes.items()}
         body = time_of(members.pop("run_at", None), members.pop("delay_s", None))
@@ -247,29 +321,37 @@ class Jobs:
         return as_sent(await self._calls.ask("PATCH", _path(job_id), Job, body=sent, **at_version(if_version)), changes.get("payload"))
 
     async def cancel(self, job_id: str) -> Job:
-        """Cancel a job: CANCELLED if it had not started, CANCEL_REQUESTED if it runs. Raises `JobFinished` past that."""
+        """Cancel the job `job_id`. It becomes CANCELLED, or CANCEL_REQUESTED if it is running. Raises `JobFinished` if it has finished."""
         return await self._calls.ask("DELETE", _path(job_id), Job)
 
     async def run(self, job_id: str) -> Job:
-        """Fire a waiting job now. Raises `JobFinished`."""
+        """Make the waiting job `job_id` due now. Raises `JobFinished` if it has finished."""
         return await self._calls.ask("POST", _path(job_id) + ":run", Job)
 
     async def redrive(self, job_id: str) -> Job:
-        """Make a DEAD job run again. Raises `JobFinished` for a job in another state."""
+        """Run the DEAD job `job_id` again. Raises `JobFinished` if it has any other status."""
         # Repeated after an unknown outcome it would be refused: the job is no longer DEAD.
         return await self._calls.ask("POST", _path(job_id) + ":redrive", Job, repeat=Repeat.REFUSED)
 
     async def clear(self, job_id: str, tasks: Sequence[str] | None = None, *, following: bool = True) -> Job:
-        """Run tasks of a flow again, and with `following` all that come after them; without `tasks` all that did not succeed.
+        """Rerun tasks of a flow. Raises `TaskRunning` if one of them has not finished.
 
-        Raises `TaskRunning` where one of them has not ended.
+        Args:
+            job_id: The id of the flow's job.
+            tasks: The names of the tasks. The default is every task that did not succeed.
+            following: Also rerun the tasks that depend on them.
         """
         body = encode_object(given(tasks=tasks, following=following))
         # Repeated after an unknown outcome, it might run a task a third time.
         return await self._calls.ask("POST", _path(job_id) + ":clear", Job, body=body, repeat=Repeat.REFUSED)
 
     async def task_result(self, flow_run: str, task: str) -> Any:
-        """The result of a flow's task; None where it has none, or no more. Raises `NotFound` without such a flow or task."""
+        """Return the result of a flow's task, or None if it has none or it has expired. Raises `NotFound` for an unknown flow or task.
+
+        Args:
+            flow_run: The id of the flow's job.
+            task: The task's name.
+        """
         found = (await self.get(flow_run, fetch_blob=False)).tasks.get(task)
         if found is None:
             raise NotFound(f"{flow_run} has no task {task}")
@@ -281,7 +363,7 @@ class Jobs:
             return None
 
     async def discard(self, job_id: str) -> None:
-        """Remove a DEAD job for good. Raises `JobFinished` for a job in another state."""
+        """Permanently delete the DEAD job `job_id`. Raises `JobFinished` if it has any other status."""
         await self._calls.transport.call("POST", _path(job_id) + ":discard", echo=NotFound)
 
     async def change_many(
@@ -294,9 +376,14 @@ class Jobs:
         on_progress: Callable[[BulkResult], object] | None = None,
         **chosen: Unpack[Chosen],
     ) -> BulkResult:
-        """Cancel, run, redrive or discard these jobs, or all that match a filter now; `dry_run` only counts.
+        """Cancel, run, redrive or discard many jobs, and return the totals. Pass either `job_ids` or filters.
 
-        `rate_per_s`: of a redrive, so many a second; it returns when the last have been sent. `on_progress` is told the sums so far.
+        Args:
+            verb: `cancel`, `run`, `redrive` or `discard`.
+            job_ids: The jobs to change.
+            dry_run: Count the matching jobs without changing them.
+            rate_per_s: For a redrive, how many jobs to restart per second. The method returns after submitting the last ones.
+            on_progress: Called with the running totals after each request.
         """
         total, next_s = BulkResult(), 0.0
         options = {"dry_run": True} if dry_run else _paced(verb, rate_per_s)
@@ -316,31 +403,36 @@ class Jobs:
         return total
 
     async def waiting(self, job_id: str) -> Waiting:
-        """Why the job does not run."""
+        """Explain why the job `job_id` is not running."""
         return await self._calls.ask("GET", _path(job_id) + "/waiting", Waiting)
 
     async def payload(self, job_id: str) -> bytes:
-        """The job's payload, byte for byte."""
+        """Return the payload of the job `job_id` as the bytes that were sent."""
         return (await self._calls.transport.call("GET", _path(job_id) + "/payload", timeout_s=self._calls.long_s)).body
 
     async def result(self, job_id: str) -> bytes:
-        """The same of its result. Raises `NotFound` where there is none."""
+        """Return the result of the job `job_id` as the bytes that were sent. Raises `NotFound` if it has no result."""
         return (await self._calls.transport.call("GET", _path(job_id) + "/result")).body
 
     async def attempts(self, job_id: str) -> tuple[Attempt, ...]:
-        """The job's attempts, oldest first."""
+        """Return the attempts of the job `job_id`, oldest first."""
         return (await self._calls.ask("GET", _path(job_id) + "/attempts", _Attempts)).attempts
 
     async def events(self, job_id: str) -> tuple[Event, ...]:
-        """Every transition of the job, oldest first."""
+        """Return the recorded status changes of the job `job_id`, oldest first."""
         return (await self._calls.ask("GET", _path(job_id) + "/events", _Events)).events
 
     async def list(self, *, limit: int | None = None, cursor: str | None = None, **listed: Unpack[Listed]) -> Page[Job]:
-        """One page of jobs in the order of `fire_at`."""
+        """Return one page of jobs, ordered by `fire_at`.
+
+        Args:
+            limit: The maximum number of items on the page.
+            cursor: The `next_cursor` of the previous page.
+        """
         return await job_page(self._calls, "/v1/jobs", _query(**listed) + paging(limit, cursor))
 
     async def iterate(self, *, page_size: int = PAGE_MAX, **listed: Unpack[Listed]) -> AsyncIterator[Job]:
-        """All jobs `list` would give, page by page as they are asked for."""
+        """Iterate over all matching jobs in order of `fire_at`, fetching `page_size` jobs at a time."""
         cursor: str | None = None
         while True:
             page = await self.list(**listed, limit=page_size, cursor=cursor)
@@ -354,7 +446,7 @@ def _paced(verb: BulkVerb, rate_per_s: float | None) -> dict[str, Any]:
     if rate_per_s is None:
         return {}
     if verb != "redrive" or rate_per_s <= 0:
-        raise ValueError("rate_per_s is for a redrive, and above 0")
+        raise ValueError("rate_per_s must be above 0, and applies only to a redrive")
     limit = min(max(int(rate_per_s * _RATE_STEP_S), 1), BATCH_ITEMS_MAX)
     return {"limit": limit, "spread_s": limit / rate_per_s}
 
@@ -362,7 +454,7 @@ def _paced(verb: BulkVerb, rate_per_s: float | None) -> dict[str, Any]:
 def _choices(job_ids: Sequence[str] | None, chosen: Chosen) -> list[dict[str, Any]]:
     members = given(**chosen)
     if (job_ids is None) != bool(members) or isinstance(job_ids, str):
-        raise ValueError("give either a list of job_ids or a filter, such as queue=")
+        raise ValueError("pass either a list of job_ids or a filter, such as queue=")
     if job_ids is not None:
         return [{"job_ids": job_ids[start : start + BATCH_ITEMS_MAX]} for start in range(0, len(job_ids), BATCH_ITEMS_MAX)]
     if isinstance(members.get("status"), str):

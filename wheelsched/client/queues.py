@@ -18,7 +18,17 @@ from wheelsched.core.limits import BATCH_ITEMS_MAX
 
 
 class QueueOptions(TypedDict, total=False):
-    """A queue's settings; None: the default."""
+    """A queue's settings. None uses the server's default.
+
+    Attributes:
+        max_concurrency: How many jobs may run at once, across all workers.
+        rate_per_s: How many jobs may start per second, across all workers.
+        lease_s: The length of a lease if the claim does not specify one.
+        retention_s: How long finished jobs are kept.
+        weights: The share of claims for each priority, as in `{"critical": 70, "default": 25, "bulk": 5}`.
+        late_after_s: How long a due job may wait before the queue is reported as late.
+        private: Hides payloads, results and errors from read-only tokens.
+    """
 
     max_concurrency: int | None
     rate_per_s: float | None
@@ -30,7 +40,13 @@ class QueueOptions(TypedDict, total=False):
 
 
 class Choice(TypedDict, total=False):
-    """Which dead letters."""
+    """Options for redriving or discarding dead letters.
+
+    Attributes:
+        error_contains: With `"all"`, select only jobs whose last error contains this text.
+        limit: With `"all"`, select at most this many jobs.
+        idempotency_key: Repeating an interrupted request with the same key continues it instead of selecting jobs again.
+    """
 
     error_contains: str | None
     limit: int | None
@@ -51,7 +67,7 @@ def _path(queue: str) -> str:
 
 
 class Queues(CallableQueues):
-    """`client.queues`."""
+    """Inspect, configure, pause and resume queues. Available as `client.queues`."""
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
@@ -64,23 +80,30 @@ class Queues(CallableQueues):
         limit: int | None = None,
         cursor: str | None = None,
     ) -> Page[Queue]:
-        """One page of queues, by name or the worst first, of those whose names begin with `prefix` where one is given."""
+        """Return one page of queues.
+
+        Args:
+            prefix: Only queues whose names start with this.
+            order: `name`, or `trouble` to list the queues with the worst problems first.
+            limit: The maximum number of items on the page.
+            cursor: The `next_cursor` of the previous page.
+        """
         query = [*given(prefix=prefix or None, order=order).items()]
         page = await self._calls.ask("GET", "/v1/queues", _QueuePage, query=query + paging(limit, cursor))
         return Page(items=page.queues, next_cursor=page.next_cursor)
 
     async def get(self, queue: str) -> Queue:
-        """The queue's depth, lateness and settings. Raises `NotFound`: a queue exists from its first job, claim or setting."""
+        """Return the depth, lateness and settings of `queue`. Raises `NotFound` if it has never had a job, a claim or a setting."""
         return await self._calls.ask("GET", _path(queue), Queue)
 
     async def put(self, queue: str, **settings: Unpack[QueueOptions]) -> Queue:
-        """Replace the queue's settings; what is left out returns to its default."""
+        """Replace all settings of `queue`. Settings that you omit return to their defaults."""
         return await self._calls.ask("PUT", _path(queue), Queue, body=encode_object(given(**settings)))
 
     async def set(self, queue: str, **changes: Unpack[QueueOptions]) -> Queue:
-        """Change these settings; what is not named stays, None returns a setting to its default.
+        """Change some settings of `queue`. Settings that you omit are kept, and None restores a default.
 
-        Two who do so at once may undo each other: the API replaces settings whole.
+        This reads the settings and writes them all back, so two concurrent calls can overwrite each other.
         """
         try:
             current = (await self._calls.ask("GET", _path(queue), _Settings)).settings
@@ -89,40 +112,56 @@ class Queues(CallableQueues):
         return await self.put(queue, **{**current, **changes})
 
     async def pause(self, queue: str, *, note: str | None = None) -> Queue:
-        """Stop claims; jobs still become due. `note` says why, to whoever finds it paused."""
+        """Stop handing out jobs from `queue`. Jobs still become due. `note` records the reason for other operators."""
         return await self._calls.ask("POST", _path(queue) + ":pause", Queue, body=encode_object({"note": note}) if note else None)
 
     async def resume(self, queue: str) -> Queue:
-        """Let claims go on."""
+        """Start handing out jobs from `queue` again."""
         return await self._calls.ask("POST", _path(queue) + ":resume", Queue)
 
 
 class DeadLetters(CallableDeadLetters):
-    """`client.dead_letters`: DEAD jobs of a queue.
-
-    Which ones is said by `job_ids`, or "all", which `error_contains` and `limit` narrow. With the same `idempotency_key` the same choice is
-    made once: who was cut short goes on with the others.
-    """
+    """Inspect, redrive and discard DEAD jobs. Available as `client.dead_letters`."""
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
 
     async def list(self, queue: str, *, limit: int | None = None, cursor: str | None = None) -> Page[Job]:
-        """One page of them with their last error."""
+        """Return one page of DEAD jobs with their last errors.
+
+        Args:
+            queue: The queue's name.
+            limit: The maximum number of items on the page.
+            cursor: The `next_cursor` of the previous page.
+        """
         return await job_page(self._calls, _path(queue) + "/dead-letters", paging(limit, cursor))
 
     async def errors(self, queue: str | None = None) -> DeadLetterSummary:
-        """The newest 20,000, of one queue or all, grouped by error; up to 10 s old. `jobs.change_many` takes a group."""
+        """Group the newest 20,000 DEAD jobs by error, in one `queue` or in all queues. The data is up to 10 seconds old.
+
+        To act on a group, pass its `error_group` to `jobs.change_many`.
+        """
         return await self._calls.ask("GET", "/v1/dead-letters", DeadLetterSummary, query=[*given(queue=queue).items()])
 
     async def redrive(
         self, queue: str, job_ids: Sequence[str] | Literal["all"], *, spread_s: float | None = None, **choice: Unpack[Choice]
     ) -> int:
-        """Make them run again, and say how many do; `spread_s` spreads their start."""
+        """Run DEAD jobs again, and return how many were restarted.
+
+        Args:
+            queue: The queue's name.
+            job_ids: A list of job ids, or `"all"`.
+            spread_s: Spreads the jobs' start times over this many seconds.
+        """
         return await self._change(queue, "redrive", "redriven", job_ids, given(spread_s=spread_s), choice)
 
     async def discard(self, queue: str, job_ids: Sequence[str] | Literal["all"], **choice: Unpack[Choice]) -> int:
-        """Remove them for good, and say how many."""
+        """Permanently delete DEAD jobs, and return how many were deleted.
+
+        Args:
+            queue: The queue's name.
+            job_ids: A list of job ids, or `"all"`.
+        """
         return await self._change(queue, "discard", "discarded", job_ids, {}, choice)
 
     async def _change(self, queue: str, verb: str, done: str, job_ids: Sequence[str], more: Mapping[str, Any], choice: Choice) -> int:

@@ -1,4 +1,4 @@
-"""`client.schedules`: recurring jobs, and definitions that are run by hand."""
+"""`client.schedules`: recurring jobs, and job templates that are run manually."""
 
 from __future__ import annotations
 
@@ -20,7 +20,16 @@ from wheelsched.core.errors import NotFound, OutcomeUnknown, VersionMismatch, Wh
 
 
 class Timetable(TypedDict, total=False):
-    """When: `cron` by the clock of `time_zone`, or each `every_s` from `anchor_at`; no run before `start_at` or from `end_at` on."""
+    """When a schedule runs. With neither `cron` nor `every_s`, it only runs manually.
+
+    Attributes:
+        cron: A cron expression.
+        time_zone: The IANA time zone for `cron`. The default is UTC.
+        every_s: A fixed interval, instead of `cron`.
+        anchor_at: The time from which `every_s` is counted. The default is the schedule's creation.
+        start_at: There are no runs before this time.
+        end_at: There are no runs at or after this time.
+    """
 
     cron: str | None
     time_zone: str | None
@@ -31,7 +40,18 @@ class Timetable(TypedDict, total=False):
 
 
 class ScheduleOptions(Timetable, WorkOptions, total=False):
-    """`NewSchedule` has the same."""
+    """Options for a schedule, in addition to `Timetable`. The `WorkOptions` apply to each run.
+
+    Attributes:
+        jitter_s: Delays every run by the same offset of up to this many seconds, chosen from a hash of the schedule's name.
+        missed_runs: What to do about runs missed during an outage: `run_latest` (the default), `run_all` or `skip`.
+        starting_deadline_s: A missed run that is later than this is skipped. This is not `start_deadline_s`, which limits how long a due
+            job may wait for a worker.
+        overlap: What to do if an earlier run is unfinished: `allow` (the default), `forbid`, `replace` or `buffer_one`.
+        max_concurrency: How many runs of this schedule may run at once.
+        paused: Whether the schedule is paused. If omitted, an existing schedule keeps its state.
+        shadow: Records what would have run, and runs nothing.
+    """
 
     jitter_s: float | None
     missed_runs: MissedPolicy | None
@@ -43,6 +63,13 @@ class ScheduleOptions(Timetable, WorkOptions, total=False):
 
 
 class ScheduleChanges(ScheduleOptions, total=False):
+    """The fields that `schedules.set` can change, in addition to `ScheduleOptions`.
+
+    Attributes:
+        queue: The queue for future runs.
+        payload: The payload for future runs.
+    """
+
     queue: str
     payload: Any
 
@@ -64,11 +91,12 @@ class _RecurringWork(Work, frozen=True, kw_only=True):
 
 
 class NewSchedule(_RecurringWork, frozen=True):
-    """A schedule to be stored: what `put` takes, as a value for `put_many`. None: the server's default.
+    """One schedule to store with `schedules.put_many`. The keyword arguments are described in `ScheduleOptions`.
 
-    `cron` and `time_zone`, or `every_s`, or neither: then it runs by hand only. `missed_runs` says what becomes of runs that were due
-    while nothing could fire, none later than `starting_deadline_s`; `overlap` what happens while an earlier run is going. The rest is
-    of each run, as in `NewJob`.
+    Attributes:
+        name: The schedule's name.
+        queue: The queue for its runs.
+        payload: The payload of each run.
     """
 
     name: str
@@ -76,7 +104,7 @@ class NewSchedule(_RecurringWork, frozen=True):
     payload: Any = None
 
     def body(self) -> dict[str, Any]:
-        """The members of the request; raises ValueError or TypeError for what must not be sent."""
+        """Return the fields of the request. Raises ValueError or TypeError for an invalid field."""
         own = _own(given(**{name: getattr(self, name) for name in _OWN}))
         missed = given(policy=self.missed_runs, starting_deadline_s=self.starting_deadline_s)
         template = {"queue": self.queue, **work_of({name: getattr(self, name) for name in WORK}), **payload_of(self.payload)}
@@ -153,7 +181,7 @@ def _path(name: str) -> str:
 
 
 class Schedules:
-    """`client.schedules`."""
+    """Create, inspect and run schedules. Available as `client.schedules`."""
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
@@ -161,9 +189,13 @@ class Schedules:
     async def create(
         self, name: str, queue: str, payload: Any = None, *, idempotency_key: str | None = None, **options: Unpack[ScheduleOptions]
     ) -> Schedule:
-        """Create a schedule, whose runs go to `queue`; `NewSchedule` names the options.
+        """Create a schedule. Raises `NameTaken` if the name is in use.
 
-        Raises `NameTaken`, unless it was made with the same `idempotency_key` (by default one of its own) and options.
+        Args:
+            name: The schedule's name.
+            queue: The queue for its runs.
+            payload: The payload of each run.
+            idempotency_key: Repeating a create with the same key and options returns the original schedule. The default is a random key.
         """
         body = encode_object(NewSchedule(name, queue, payload, **options).body())
         return await self._schedule("POST", "/v1/schedules", body=body, **self._calls.once(idempotency_key))
@@ -171,9 +203,15 @@ class Schedules:
     async def put(
         self, name: str, queue: str, payload: Any = None, *, if_version: int | None = None, **options: Unpack[ScheduleOptions]
     ) -> Schedule:
-        """Create a schedule or replace the one of that name; the same again changes nothing and fires nothing.
+        """Create or replace a schedule. Putting the same definition again changes nothing, so this is safe on every deployment.
 
-        What is left out has its default, but for `paused`, which stays. Raises `VersionMismatch` where it is not at `if_version`.
+        Options that you omit return to their defaults, except `paused`, which is kept.
+
+        Args:
+            name: The schedule's name.
+            queue: The queue for its runs.
+            payload: The payload of each run.
+            if_version: Raise `VersionMismatch` unless the schedule still has this version.
         """
         body = encode_object(NewSchedule(name, queue, payload, **options).body())
         return await self._schedule("PUT", _path(name), body=body, **at_version(if_version))
@@ -181,11 +219,14 @@ class Schedules:
     async def put_many(
         self, schedules: Iterable[NewSchedule | Mapping[str, Any]], *, return_errors: bool = False
     ) -> tuple[Schedule | WheelschedError, ...]:
-        """Create or replace many, 1,000 items or 32 MiB a request; give them back in order. A mapping has `NewSchedule`'s fields.
+        """Create or replace many schedules and return them in order. They are sent in requests of up to 1,000 schedules or 32 MiB.
 
-        What was refused for the moment is tried again alone. Raises `BatchFailed`, with all results, if any was not stored; with
-        `return_errors` the error stands in the schedule's place instead. A request that failed as a whole ends the call: its
-        schedules and the ones after it have that error.
+        Each schedule succeeds or fails independently, and transient failures are retried. If a whole request fails, its schedules and all
+        later ones get that error. Raises `BatchFailed`, which holds all results, if any schedule was not stored.
+
+        Args:
+            schedules: `NewSchedule` objects, or mappings with the same fields.
+            return_errors: Put each error in its schedule's place in the result, instead of raising.
         """
         wanted = [schedule if isinstance(schedule, NewSchedule) else NewSchedule(**schedule) for schedule in schedules]
         items = [await by_reference(self._calls, encode_object(schedule.body())) for schedule in wanted]
@@ -195,9 +236,11 @@ class Schedules:
         return results
 
     async def set(self, name: str, *, if_version: int | None = None, **changes: Unpack[ScheduleChanges]) -> Schedule:
-        """Change a schedule; what is not named stays, None returns a field to its default, and of `retry` what it does not name stays.
+        """Change a schedule. Fields that you omit are kept, also within `retry`, and None restores a default. Raises `NotFound`.
 
-        Raises `NotFound`, and `VersionMismatch` where the schedule is not at `if_version`.
+        Args:
+            name: The schedule's name.
+            if_version: Raise `VersionMismatch` unless the schedule still has this version.
         """
         body = _own({field: value for field, value in changes.items() if field in _OWN})
         nested = {field: value for field, value in changes.items() if field not in _OWN}
@@ -216,36 +259,47 @@ class Schedules:
                     raise
 
     async def get(self, name: str) -> Schedule:
-        """The schedule with its next runs and its last one. Raises `NotFound`."""
+        """Return the schedule `name` with its next runs and its last run. Raises `NotFound` if there is no such schedule."""
         return await self._schedule("GET", _path(name))
 
     async def list(
         self, *, queue: str | None = None, prefix: str | None = None, recent: int = 0, limit: int | None = None, cursor: str | None = None
     ) -> Page[Schedule]:
-        """One page of schedules by name: those whose runs go to `queue`, and whose names begin with `prefix`, where these are given.
+        """Return one page of schedules, ordered by name.
 
-        Each has its last `recent` runs (up to 20) in `recent_runs`.
+        Args:
+            queue: Only schedules whose runs go to this queue.
+            prefix: Only schedules whose names start with this.
+            recent: Include this many of each schedule's latest runs, up to 20, in `recent_runs`.
+            limit: The maximum number of items on the page.
+            cursor: The `next_cursor` of the previous page.
         """
         query = [(name, str(value)) for name, value in (("queue", queue), ("prefix", prefix), ("recent", recent)) if value]
         page = await self._calls.ask("GET", "/v1/schedules", _SchedulePage, query=query + paging(limit, cursor))
         return Page(items=tuple(map(schedule_of, page.schedules)), next_cursor=page.next_cursor)
 
     async def delete(self, name: str) -> None:
-        """Delete a schedule and withdraw its waiting run; runs that were fired go on. Raises `NotFound`."""
+        """Delete the schedule `name` and cancel its next run. Runs that are already due or running continue. Raises `NotFound`."""
         await self._calls.transport.call("DELETE", _path(name), echo=NotFound)
 
     async def pause(self, name: str, *, note: str | None = None) -> Schedule:
-        """Fire no more runs; `note` tells others why. Raises `NotFound`."""
+        """Stop the schedule `name` from creating runs. `note` records the reason for other operators. Raises `NotFound`."""
         return await self._schedule("POST", _path(name) + ":pause", body=encode_object(given(note=note)))
 
     async def resume(self, name: str) -> Schedule:
-        """Go on from now; what was missed while paused does not run. Raises `NotFound`."""
+        """Resume the schedule `name`. Runs that it missed while paused are not made up. Raises `NotFound`."""
         return await self._schedule("POST", _path(name) + ":resume")
 
     async def preview(
         self, *, name: str | None = None, after: datetime | str | None = None, count: int | None = None, **timetable: Unpack[Timetable]
     ) -> Preview:
-        """When a schedule would run, later than `after`, and what may surprise; nothing is stored. `name` is what an `H` is hashed from."""
+        """Return when a schedule would run, with warnings about DST transitions and other surprises. Nothing is stored.
+
+        Args:
+            name: The schedule's name, which determines the value of `H` in a cron expression.
+            after: List runs after this time. The default is now.
+            count: How many runs to list.
+        """
         chosen = given(name=name, after=None if after is None else format_instant(after), count=count)
         return await self._calls.ask("POST", "/v1/schedules:preview", Preview, body=encode_object({**_own(given(**timetable)), **chosen}))
 
@@ -259,10 +313,16 @@ class Schedules:
         data_interval: tuple[datetime | str, datetime | str] | None = None,
         **payload: Unpack[_OtherPayload],
     ) -> Job:
-        """A run by hand, now or at `run_at` or after `delay_s`, with the schedule's `payload` or this one; its timetable stays.
+        """Start an extra run manually, without affecting the regular runs.
 
-        `data_interval`: (from, to) that it covers.
-        Raises `NotFound`, and `ConcurrencyLimit` where a run is going and `overlap` forbids another.
+        Raises `NotFound` for an unknown schedule, and `ConcurrencyLimit` if a run is unfinished and `overlap` forbids another.
+
+        Args:
+            name: The schedule's name.
+            run_at: When the run is due. The default is now.
+            delay_s: Seconds until the run is due. Pass this or `run_at`, not both.
+            idempotency_key: Repeating the request with the same key returns the original run.
+            data_interval: The start and end of the period that the run should process.
         """
         body = time_of(run_at, delay_s) | {name: msgspec.Raw(encode_json(value)) for name, value in payload.items()}
         if data_interval is not None:
@@ -274,7 +334,14 @@ class Schedules:
         return as_sent(job, payload.get("payload"))
 
     async def backfill(self, name: str, from_at: datetime | str, to_at: datetime | str, *, dry_run: bool = False) -> Backfilled:
-        """A run for each occurrence from `from_at` up to `to_at` (exclusive) that has no job; `dry_run` only counts. Raises `NotFound`."""
+        """Create the missing runs for a time range. Occurrences that already have a job are left alone. Raises `NotFound`.
+
+        Args:
+            name: The schedule's name.
+            from_at: The start of the range.
+            to_at: The end of the range, exclusive.
+            dry_run: Count the runs without creating them.
+        """
         body = encode_object({"from": format_instant(from_at), "to": format_instant(to_at), **given(dry_run=dry_run or None)})
         # Repeated it makes nothing twice, but would count what the first one made as existing.
         return await self._calls.ask(
@@ -282,7 +349,13 @@ class Schedules:
         )
 
     async def runs(self, name: str, *, limit: int | None = None, cursor: str | None = None) -> Runs:
-        """One page of the schedule's runs, newest first, and what that stretch left out. Raises `NotFound`."""
+        """Return one page of a schedule's runs, newest first, with the occurrences skipped in the same period. Raises `NotFound`.
+
+        Args:
+            name: The schedule's name.
+            limit: The maximum number of items on the page.
+            cursor: The `next_cursor` of the previous page.
+        """
         return await self._calls.ask("GET", _path(name) + "/runs", Runs, query=paging(limit, cursor))
 
     async def _schedule(self, method: str, path: str, **options: Any) -> Schedule:
@@ -292,5 +365,12 @@ class Schedules:
 
 
 class _OtherPayload(TypedDict, total=False):
+    """Overrides the schedule's payload for one run.
+
+    Attributes:
+        payload: The payload to use instead of the schedule's.
+        payload_ref: A blob from `put_blob` to use instead of the schedule's payload.
+    """
+
     payload: Any
     payload_ref: str

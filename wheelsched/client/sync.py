@@ -1,4 +1,4 @@
-"""`Client`: the same calls, blocking, from any thread."""
+"""`Client`: the blocking version of `AsyncClient`."""
 
 from __future__ import annotations
 
@@ -120,10 +120,20 @@ class _Options(AccessOptions, EarlierClientOptions, total=False):
 
 
 class Client(EarlierClient[AsyncClient]):
-    """`AsyncClient` for code without an event loop: the same nouns, calls, arguments and errors; see there.
+    """A blocking client for a wheelsched node or cluster. It has the same methods and errors as `AsyncClient`, without `await`.
 
-    Threads share one client, and each call has a connection of its own, which is kept for later ones. `timeout_s` bounds the wait for each
-    piece of an answer. A process that was forked may go on with the client it was given.
+    Use it in `with`, or call `close` when you are done. Threads can share one client, and it keeps working after a fork. Closing it makes
+    requests in other threads raise RuntimeError.
+
+    Args:
+        base_url: A node's URL, or a list of URLs for failover. The default is `WHEELSCHED_URL`, which may hold several URLs separated by
+            commas, or else `http://127.0.0.1:8080`.
+        timeout_s: The timeout of each try. A claim's waiting time is added to it.
+        retries: How many times to retry after a transient failure, before raising the error.
+        backoff: The delay between tries. A `Retry-After` header of up to 30 seconds is also honoured.
+        auto_idempotency: Give each create a random idempotency key if it has none, so that a retry cannot create a duplicate. Such jobs are
+            kept for at least 24 hours. If False, a create is retried only if the server accepted nothing.
+        transport: A custom transport. It replaces every argument except `auto_idempotency`.
     """
 
     def __init__(
@@ -158,7 +168,7 @@ class Client(EarlierClient[AsyncClient]):
 
     @property
     def cursor(self) -> str | None:
-        """See `follow`."""
+        """The position in the event feed that `follow` has reached. Save it to resume later."""
         return self._noun.cursor
 
     def __enter__(self) -> Self:

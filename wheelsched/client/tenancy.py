@@ -32,7 +32,10 @@ class _AuditPage(msgspec.Struct):
 
 
 class Tokens:
-    """`client.tokens`: of the tenant that the client acts for, or of all where its token stands for none and names none."""
+    """Manage API tokens. Available as `client.tokens`.
+
+    This covers the client's tenant, or all tenants if the client has a cluster token and specifies no tenant.
+    """
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
@@ -46,9 +49,16 @@ class Tokens:
         expires_at: datetime | str | None = None,
         tenant: str | UnsetType | None = UNSET,
     ) -> MadeToken:
-        """Make a token; `token` of the answer is shown now and never again. `tenant` None: a cluster token.
+        """Create a token. Store the result's `token` now, because it cannot be retrieved later.
 
-        Never repeated once it was sent: of a lost answer a token stays that nobody has, to be revoked.
+        A request that may have reached the server is not retried. If the response is lost, revoke the unused token.
+
+        Args:
+            name: A name for the token, shown in the audit log.
+            scopes: Its permissions: any of `read`, `produce`, `work`, `operate` and `admin`.
+            queues: Restricts the token to these queues.
+            expires_at: When the token expires. The default is never.
+            tenant: The tenant that the token belongs to. None creates a cluster token.
         """
         body = given(name=name, scopes=list(scopes), queues=None if queues is None else list(queues))
         if expires_at is not None:
@@ -58,23 +68,37 @@ class Tokens:
         return await self._calls.ask("POST", "/v1/tokens", MadeToken, body=encode_object(body), repeat=Repeat.REFUSED)
 
     async def list(self, *, limit: int | None = None, cursor: str | None = None) -> Page[Token]:
-        """One page of tokens, without what is secret."""
+        """Return one page of tokens, without their secrets.
+
+        Args:
+            limit: The maximum number of items on the page.
+            cursor: The `next_cursor` of the previous page.
+        """
         page = await self._calls.ask("GET", "/v1/tokens", _TokenPage, query=paging(limit, cursor))
         return Page(items=page.tokens, next_cursor=page.next_cursor)
 
     async def rotate(self, token_id: str, *, overlap_s: float | None = None, expires_at: datetime | str | None = None) -> MadeToken:
-        """Make a token that takes the place of another, which goes on for `overlap_s` (a day). Repeated as `create` is."""
+        """Create a replacement for a token. As with `create`, a request that may have reached the server is not retried.
+
+        Args:
+            token_id: The token to replace.
+            overlap_s: How long the old token stays valid. The default is one day.
+            expires_at: When the new token expires.
+        """
         body = given(overlap_s=overlap_s, expires_at=None if expires_at is None else format_instant(expires_at))
         path = f"/v1/tokens/{path_segment(token_id)}:rotate"
         return await self._calls.ask("POST", path, MadeToken, body=encode_object(body), repeat=Repeat.REFUSED)
 
     async def revoke(self, token_id: str) -> None:
-        """It is good for nothing any more, on every node within a second. Raises `NotFound` if there is none."""
+        """Revoke the token `token_id`. Every node rejects it within a second. Raises `NotFound` if there is no such token."""
         await self._calls.transport.call("DELETE", f"/v1/tokens/{path_segment(token_id)}", echo=NotFound)
 
 
 class Audit:
-    """`client.audit`: who changed what, for 90 days. Of the tenant that the client acts for, or of all as with `client.tokens`."""
+    """Read the audit log, which records who changed what for 90 days. Available as `client.audit`.
+
+    This covers the client's tenant, or all tenants if the client has a cluster token and specifies no tenant.
+    """
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
@@ -89,7 +113,16 @@ class Audit:
         limit: int | None = None,
         cursor: str | None = None,
     ) -> Page[AuditEntry]:
-        """One page, newest first. `actor`: a token's name or id."""
+        """Return one page of audit entries, newest first.
+
+        Args:
+            from_: The start of the time range.
+            to: The end of the time range.
+            actor: Only changes made with the token that has this name or id.
+            action: Only entries for this action.
+            limit: The maximum number of items on the page.
+            cursor: The `next_cursor` of the previous page.
+        """
         since, until = (None if instant is None else format_instant(instant) for instant in (from_, to))
         query = {"from": since, "to": until, "actor": actor, "action": action}
         asked = [(name, value) for name, value in query.items() if value is not None]
@@ -98,7 +131,7 @@ class Audit:
 
 
 class Tenants:
-    """`client.tenants`, for cluster tokens."""
+    """Manage tenants and their quotas. Available as `client.tenants`, and requires a cluster token."""
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
@@ -114,7 +147,17 @@ class Tenants:
         max_stored_bytes: int | None = None,
         max_due_per_minute: int | None = None,
     ) -> Tenant:
-        """Make the tenant, or replace its settings (see `TenantSettings`); what is left out returns to its default."""
+        """Create a tenant or replace its settings. A limit that you omit is removed.
+
+        Args:
+            name: The tenant's name.
+            weight: The tenant's relative share of capacity when tenants compete for it. The default is 1.
+            max_concurrency: How many of its jobs may run at once.
+            creates_per_s: How many jobs it may create per second.
+            max_pending: How many unfinished jobs it may have.
+            max_stored_bytes: How many bytes its jobs may occupy, including finished ones.
+            max_due_per_minute: How many jobs it may create for any one minute.
+        """
         body = given(
             weight=weight,
             max_concurrency=max_concurrency,
@@ -126,15 +169,23 @@ class Tenants:
         return await self._calls.ask("PUT", _path(name), Tenant, body=encode_object(body))
 
     async def get(self, name: str) -> Tenant:
+        """Return the settings and usage of the tenant `name`. Raises `NotFound` if there is no such tenant."""
         return await self._calls.ask("GET", _path(name), Tenant)
 
     async def list(self, *, limit: int | None = None, cursor: str | None = None) -> Page[Tenant]:
-        """One page of tenants by name."""
+        """Return one page of tenants, ordered by name.
+
+        Args:
+            limit: The maximum number of items on the page.
+            cursor: The `next_cursor` of the previous page.
+        """
         page = await self._calls.ask("GET", "/v1/tenants", _TenantPage, query=paging(limit, cursor))
         return Page(items=page.tenants, next_cursor=page.next_cursor)
 
     async def delete(self, name: str) -> Tenant:
-        """From now on nobody knows it; what it has goes in the background, and then `get` raises `NotFound`."""
+        """Delete the tenant `name`. It loses access at once, and its data is deleted in the background. After that, `get` raises
+        `NotFound`.
+        """
         return await self._calls.ask("DELETE", _path(name), Tenant)
 
 

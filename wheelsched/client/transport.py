@@ -70,7 +70,7 @@ def urls_of(given: str | Sequence[str] | None) -> list[str]:
 
 
 class Unreachable(Unavailable):
-    """Nobody took a connection, so nothing was accepted."""
+    """The client could not connect to any node, so nothing was accepted."""
 
 
 class Silent(TimeoutError):
@@ -99,16 +99,20 @@ class Headers(Protocol):
 
 
 class Backoff(msgspec.Struct, frozen=True):
-    """Full jitter: uniform between 0 and min(`cap_s`, `initial_s` * 2^n); a Retry-After is waited for, up to 30 s, with that on top.
+    """How long the client waits before retrying a request: a random time up to a limit that doubles with each try.
 
-    Source: M. Brooker, "Exponential Backoff And Jitter", AWS Architecture Blog, 2015.
+    This is "full jitter" from M. Brooker, "Exponential Backoff And Jitter", AWS Architecture Blog, 2015.
+
+    Attributes:
+        initial_s: The limit for the first retry.
+        cap_s: The highest that the limit can grow.
     """
 
     initial_s: float = 0.1
     cap_s: float = 5.0
 
     def wait_s(self, tries: int, rng: _Random, *, retry_after_s: float | None = None) -> float:
-        """Seconds to wait after the given number of failed tries (1 or more)."""
+        """Return the seconds to wait after `tries` failures, drawn from `rng`. The server's `retry_after_s` is added, up to 30 seconds."""
         assert tries >= 1
         # A proxy's page says "tomorrow", and so does a date where this machine's clock is wrong; a node is back in seconds.
         asked_s = min(retry_after_s or 0.0, RETRY_AFTER_S_MAX)

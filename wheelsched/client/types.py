@@ -1,7 +1,7 @@
-"""What the calls answer: frozen records. Fields a later server adds are ignored, those it leaves out are None.
+"""The immutable records that the client returns. Fields that a newer server adds are ignored.
 
-JSON values (`payload`, `result`, `progress`, errors) stay bytes until they are asked for: `payload_raw` is what was sent,
-`payload` decodes it each time. Instants are aware datetimes in UTC; a `status` is the name the API gives it.
+JSON values stay encoded until you ask for them: `payload_raw` holds the bytes that were sent, and `payload` decodes them on each access.
+Timestamps are datetimes in UTC. A `status` is the name that the API uses, such as `QUEUED`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _NULL: Final = msgspec.Raw(b"null")
 
 def _payload(raw: msgspec.Raw, ref: str | None) -> Any:
     if ref is not None and raw is _NULL:
-        raise LookupError(f"the payload is {ref}, which this call did not fetch; use client.jobs.get or client.get_blob")
+        raise LookupError(f"the payload is the blob {ref}, which was not downloaded; use client.jobs.get or client.get_blob")
     return decode_json(raw)
 
 
@@ -32,14 +32,20 @@ class _Record(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DataInterval(_Record, frozen=True, kw_only=True):
-    """What a run of a schedule covers: from its predecessor's instant up to its own."""
+    """The period that a schedule's run should process: from the previous run's scheduled time up to its own."""
 
     from_at: datetime = field(name="from")
     to_at: datetime = field(name="to")
 
 
 class FlowTask(_Record, frozen=True, kw_only=True):
-    """A task of a flow. `status`: that of its job, BLOCKED or UPSTREAM_FAILED; `job_id`: None before its first start."""
+    """The state of one task in a flow.
+
+    Attributes:
+        status: The status of the task's job, or BLOCKED or UPSTREAM_FAILED.
+        after: The tasks that it depends on.
+        job_id: The task's job, or None if it has never started.
+    """
 
     status: str
     after: tuple[str, ...]
@@ -51,7 +57,18 @@ class FlowTask(_Record, frozen=True, kw_only=True):
 
 
 class Job(_Record, frozen=True, kw_only=True):
-    """A job as it was when the server answered. `version` grows with every change and is what `jobs.set(if_version=)` compares."""
+    """A job's state at the time of the response.
+
+    Attributes:
+        run_at: The due time that was requested.
+        fire_at: When the job actually becomes due, after applying any window or jitter.
+        version: Increases with every change. Pass it to `jobs.set` as `if_version`.
+        attempt: The number of the current or last attempt, or 0 before the first.
+        error_summary: A short form of the last error, in listings with `view="basic"`.
+        trigger: Why a schedule created this run: `on_time`, `catch_up`, `manual` or `backfill`.
+        flow_run: For a flow's task, the id of the flow's job.
+        tasks: For a flow, the state of each task. It is empty in listings and batch results.
+    """
 
     job_id: str
     queue: str
@@ -89,27 +106,33 @@ class Job(_Record, frozen=True, kw_only=True):
 
     @property
     def payload(self) -> Any:
+        """The decoded payload. Raises LookupError if it is a blob that was not downloaded."""
         return _payload(self.payload_raw, self.payload_ref)
 
     @property
     def result(self) -> Any:
+        """The decoded result, or None if there is none."""
         return decode_json(self.result_raw)
 
     @property
     def progress(self) -> Any:
+        """The last progress that a worker reported, or None."""
         return decode_json(self.progress_raw)
 
     @property
     def last_error(self) -> Any:
+        """The error of the last failed attempt, or the reason why the job was skipped. None if there is neither."""
         return decode_json(self.last_error_raw)
 
     @property
     def is_final(self) -> bool:
-        """Whether nothing happens to it any more, short of a redrive."""
+        """True if the job has finished and will not run again unless it is redriven."""
         return self.status in FINAL
 
 
 class Attempt(_Record, frozen=True, kw_only=True):
+    """One attempt to run a job. `http_status` is the response status if the job is an HTTP callback."""
+
     attempt: int
     outcome: str
     worker: str | None = None
@@ -121,11 +144,12 @@ class Attempt(_Record, frozen=True, kw_only=True):
 
     @property
     def error(self) -> Any:
+        """The error that the attempt reported, or None."""
         return decode_json(self.error_raw)
 
 
 class Event(_Record, frozen=True, kw_only=True):
-    """One recorded transition of a job."""
+    """One entry in a job's history, usually a change from `from_status` to `to_status`."""
 
     at: datetime
     to_status: str | None = field(name="to", default=None)
@@ -137,13 +161,15 @@ class Event(_Record, frozen=True, kw_only=True):
 
 
 class Lateness(_Record, frozen=True, kw_only=True):
-    """Start minus `fire_at` over the last five minutes; None where nothing started."""
+    """How long after `fire_at` jobs started in the last five minutes. The percentiles are None if no job started."""
 
     p50_s: float | None = None
     p99_s: float | None = None
 
 
 class QueueSettings(_Record, frozen=True, kw_only=True):
+    """A queue's current settings. The fields are described in `QueueOptions`."""
+
     max_concurrency: int | None = None
     rate_per_s: float | None = None
     lease_s: float | None = None
@@ -154,7 +180,15 @@ class QueueSettings(_Record, frozen=True, kw_only=True):
 
 
 class Queue(_Record, frozen=True, kw_only=True):
-    """`depth` is {status: {priority: count}}."""
+    """A queue's state and settings.
+
+    Attributes:
+        depth: Job counts by status and priority, as in `depth["QUEUED"]["default"]`.
+        oldest_ready_age_s: How long the oldest QUEUED job has waited for a worker.
+        waiting_workers: How many claims are waiting for a job.
+        empty_in_s: The estimated time until the backlog is drained.
+        trouble: The codes of the queue's current problems.
+    """
 
     name: str
     depth: Mapping[str, Mapping[str, int]] = {}
@@ -172,7 +206,13 @@ class Queue(_Record, frozen=True, kw_only=True):
 
 
 class Target(_Record, frozen=True, kw_only=True):
-    """Where callbacks go, `scheme://host:port`. `failures`: in a row; `waiting`: jobs that are due and wait for it."""
+    """A destination of HTTP callbacks, and the state of its circuit breaker.
+
+    Attributes:
+        target: The destination, as `scheme://host:port`.
+        waiting: How many due jobs are waiting for this target.
+        failures: The number of consecutive failures.
+    """
 
     target: str
     state: str
@@ -184,7 +224,7 @@ class Target(_Record, frozen=True, kw_only=True):
 
 
 class SigningSecret(_Record, frozen=True, kw_only=True):
-    """What a host checks signatures with."""
+    """A secret that a host passes to `webhooks.verify` to check callback signatures."""
 
     secret: str
     created_at: datetime
@@ -192,7 +232,14 @@ class SigningSecret(_Record, frozen=True, kw_only=True):
 
 
 class ClaimedJob(_Record, frozen=True, kw_only=True):
-    """A job leased to this caller until `lease_expires_at`, by the server's clock; `lease_token` is the handle of that right."""
+    """A job that is leased to the caller.
+
+    Attributes:
+        lease_token: Identifies the lease in `heartbeat`, `complete` and `release`.
+        lease_expires_at: When the lease expires, by the server's clock.
+        idempotency_key: The same for every attempt of one run. Use it to avoid repeating side effects.
+        fencing_token: Increases with every claim of the job.
+    """
 
     job_id: str
     queue: str
@@ -219,18 +266,19 @@ class ClaimedJob(_Record, frozen=True, kw_only=True):
 
     @property
     def payload(self) -> Any:
+        """The decoded payload. Raises LookupError if it is a blob that was not downloaded."""
         return _payload(self.payload_raw, self.payload_ref)
 
 
 class Lease(_Record, frozen=True, kw_only=True):
-    """The answer to a heartbeat."""
+    """The response to a heartbeat: the lease's new expiry, and whether the job has been asked to cancel."""
 
     lease_expires_at: datetime
     cancel_requested: bool = False
 
 
 class Completed(_Record, frozen=True, kw_only=True):
-    """The answer to a completion: what became of the job."""
+    """The response to a completion: the job's new status, and the time of its next attempt if it will be retried."""
 
     job_id: str
     status: str
@@ -238,7 +286,7 @@ class Completed(_Record, frozen=True, kw_only=True):
 
 
 class LastRun(_Record, frozen=True, kw_only=True):
-    """The newest run of a schedule; `scheduled_for` is None for one by hand."""
+    """A schedule's most recent run. `scheduled_for` is None for a manual run."""
 
     job_id: str
     status: str
@@ -248,7 +296,7 @@ class LastRun(_Record, frozen=True, kw_only=True):
 
 
 class RecentRun(_Record, frozen=True, kw_only=True):
-    """What became of an occurrence. `job_id` is None where it was left out without a job; `reason` says why it was SKIPPED."""
+    """The outcome of one occurrence of a schedule. If it was skipped, `reason` says why and `job_id` may be None."""
 
     status: str
     scheduled_for: datetime | None = None
@@ -257,7 +305,7 @@ class RecentRun(_Record, frozen=True, kw_only=True):
 
 
 class Pause(_Record, frozen=True, kw_only=True):
-    """When a queue or a schedule was paused, by which token, and why."""
+    """When a queue or schedule was paused, by which token, and why."""
 
     at: datetime
     by: str | None = None
@@ -265,10 +313,14 @@ class Pause(_Record, frozen=True, kw_only=True):
 
 
 class Schedule(_Record, frozen=True, kw_only=True):
-    """A schedule as it was when the server answered, with the fields of `NewSchedule` and what became of it.
+    """A schedule's definition and state. The fields of the definition are described in `ScheduleOptions`.
 
-    `next_runs` are the next five instants, and `next_runs_local` the same as the zone's clock shows them; `warnings` is what may surprise,
-    in words; `skipped` counts by reason what did not run.
+    Attributes:
+        next_runs: The times of the next five runs.
+        next_runs_local: The same times in the schedule's time zone.
+        warnings: Notes about DST transitions and other surprises.
+        words: A description of the timetable in English.
+        skipped: The number of skipped occurrences, by reason.
     """
 
     name: str
@@ -310,16 +362,17 @@ class Schedule(_Record, frozen=True, kw_only=True):
 
     @property
     def payload(self) -> Any:
+        """The decoded payload. Raises LookupError if it is a blob that was not downloaded."""
         return _payload(self.payload_raw, self.payload_ref)
 
     @property
     def tasks(self) -> Any:
-        """Of a schedule of flows, as they may be sent again; else None."""
+        """The task definitions if each run is a flow, in the form that `schedules.put` accepts. Otherwise None."""
         return decode_json(self.tasks_raw)
 
 
 class Preview(_Record, frozen=True, kw_only=True):
-    """When a schedule would run, also as the zone's clock shows it, and what may surprise."""
+    """When a schedule would run, in UTC and in its own time zone, with warnings about DST transitions and other surprises."""
 
     next_runs: tuple[datetime, ...] = ()
     next_runs_local: tuple[str, ...] = ()
@@ -327,7 +380,7 @@ class Preview(_Record, frozen=True, kw_only=True):
 
 
 class Skipped(_Record, frozen=True, kw_only=True):
-    """Occurrences of a schedule that were left out without a job: the first, the last, how many, and why."""
+    """Consecutive occurrences of a schedule that were skipped without creating jobs. `from_at` is the first and `to_at` the last."""
 
     from_at: datetime = field(name="from")
     to_at: datetime = field(name="to")
@@ -336,7 +389,13 @@ class Skipped(_Record, frozen=True, kw_only=True):
 
 
 class Backfilled(_Record, frozen=True, kw_only=True):
-    """Occurrences of a backfill's range: runs made, left out by the overlap policy, and those that had a job already."""
+    """The result of a backfill.
+
+    Attributes:
+        created: How many runs were created.
+        skipped: How many occurrences the overlap policy skipped.
+        existing: How many occurrences already had a job.
+    """
 
     created: int
     skipped: int
@@ -344,7 +403,7 @@ class Backfilled(_Record, frozen=True, kw_only=True):
 
 
 class ZonesReloaded(_Record, frozen=True, kw_only=True):
-    """Time-zone data after a reload: its version, the zones that changed, how many waiting runs moved."""
+    """The result of reloading time zone data: its `version`, the `zones` that changed, and how many pending runs `moved`."""
 
     version: str
     zones: tuple[str, ...] = ()
@@ -352,7 +411,13 @@ class ZonesReloaded(_Record, frozen=True, kw_only=True):
 
 
 class Token(_Record, frozen=True, kw_only=True):
-    """A token without what is secret. `tenant` None: a cluster token; `queues` None: all. `last_used_at` is the hour."""
+    """An API token, without its secret.
+
+    Attributes:
+        tenant: Its tenant, or None for a cluster token.
+        queues: The queues that it is restricted to, or None for all.
+        last_used_at: The hour in which it was last used.
+    """
 
     token_id: str
     name: str
@@ -365,7 +430,7 @@ class Token(_Record, frozen=True, kw_only=True):
 
 
 class MadeToken(Token, frozen=True, kw_only=True):
-    """`token`: what callers show. Only this answer has it."""
+    """A new API token. `token` is the secret to authenticate with, and only this response contains it."""
 
     token: str
 
@@ -374,14 +439,20 @@ class MadeToken(Token, frozen=True, kw_only=True):
 
 
 class AuditActor(_Record, frozen=True, kw_only=True):
-    """`token_id` None: of a token in a file."""
+    """The token that made a change. `token_id` is None for a token from a node's token file."""
 
     name: str
     token_id: str | None = None
 
 
 class AuditEntry(_Record, frozen=True, kw_only=True):
-    """`tenant` None: it concerned the cluster. `actor` None: nobody had to say who they are. `object`: what was changed."""
+    """One change in the audit log.
+
+    Attributes:
+        object: What was changed.
+        tenant: The affected tenant, or None for a change to the cluster.
+        actor: Who made the change, or None if authentication was off.
+    """
 
     at: datetime
     action: str
@@ -392,8 +463,16 @@ class AuditEntry(_Record, frozen=True, kw_only=True):
 
 
 class TenantSettings(_Record, frozen=True, kw_only=True):
-    """`weight`: its part of what tenants share while it is short. Limits, None for none: jobs that run at once, are created a
-    second and are unfinished; bytes in jobs, finished ones included; jobs created for one UTC minute."""
+    """A tenant's share and quotas. A limit of None means unlimited.
+
+    Attributes:
+        weight: The tenant's relative share of capacity when tenants compete for it. The default is 1.
+        max_concurrency: How many of its jobs may run at once.
+        creates_per_s: How many jobs it may create per second.
+        max_pending: How many unfinished jobs it may have.
+        max_stored_bytes: How many bytes its jobs may occupy, including finished ones.
+        max_due_per_minute: How many jobs it may create for any one minute.
+    """
 
     weight: int = 1
     max_concurrency: int | None = None
@@ -404,7 +483,7 @@ class TenantSettings(_Record, frozen=True, kw_only=True):
 
 
 class TenantUsage(_Record, frozen=True, kw_only=True):
-    """Jobs of a tenant: `pending` are all that have not finished."""
+    """A tenant's current usage, to compare with its quotas. `pending` counts all unfinished jobs."""
 
     running: int
     creates_per_s: int
@@ -413,7 +492,12 @@ class TenantUsage(_Record, frozen=True, kw_only=True):
 
 
 class Tenant(_Record, frozen=True, kw_only=True):
-    """`usage`: None while it cannot be counted. `deleting`: no other call knows it any more, and what it had is going."""
+    """A tenant with its settings and usage.
+
+    Attributes:
+        usage: None if it cannot be counted at the moment.
+        deleting: True while the data of a deleted tenant is being removed.
+    """
 
     name: str
     settings: TenantSettings = TenantSettings()
@@ -422,12 +506,14 @@ class Tenant(_Record, frozen=True, kw_only=True):
 
 
 class QueueForecast(_Record, frozen=True, kw_only=True):
+    """How many jobs become due in one queue during one minute."""
+
     queue: str
     jobs: int
 
 
 class MinuteForecast(_Record, frozen=True, kw_only=True):
-    """Jobs due in the minute that begins at `at`. `other_jobs`: those of the queues that `top` left out."""
+    """The jobs that become due in the minute starting at `at`. `other_jobs` counts those in queues that `top` omitted."""
 
     at: datetime
     jobs: int
@@ -436,7 +522,7 @@ class MinuteForecast(_Record, frozen=True, kw_only=True):
 
 
 class Forecast(_Record, frozen=True, kw_only=True):
-    """Jobs that will be due by minute, those with none left out, of the minutes from `from_at` up to `to_at`."""
+    """How many jobs become due in each minute from `from_at` up to `to_at`. Minutes without jobs are omitted."""
 
     from_at: datetime | None = field(name="from", default=None)
     to_at: datetime | None = field(name="to", default=None)
@@ -444,7 +530,7 @@ class Forecast(_Record, frozen=True, kw_only=True):
 
 
 class Runs(_Record, frozen=True, kw_only=True):
-    """One page of a schedule's runs, newest first, and what that stretch left out without a job."""
+    """One page of a schedule's runs, newest first. `skipped` lists the occurrences in the same period that got no job."""
 
     items: tuple[Job, ...] = field(name="jobs")
     skipped: tuple[Skipped, ...] = ()
@@ -458,7 +544,10 @@ class Runs(_Record, frozen=True, kw_only=True):
 
 
 class Page(_Record, Generic[T], frozen=True, kw_only=True):
-    """One page of a listing. It may be short or empty and still have a `next_cursor`; None there means the end."""
+    """One page of a listing. Iterate over it to get the items.
+
+    Pass `next_cursor` as `cursor` to get the next page. Even an empty page can have one; the listing ends when it is None.
+    """
 
     items: tuple[T, ...]
     next_cursor: str | None = None

@@ -1,7 +1,7 @@
-"""The one taxonomy of errors a caller can meet (docs/api.md, "Errors").
+"""The errors that a caller can receive. Each has a stable `code`, an HTTP `status` and a `title`.
 
-A subclass names a `code`, an HTTP `status` and a `title`. `contract/problem.py` alone renders it as problem+json and
-reads it back. A message names the thing, its value, the bound and the way out.
+`contract/problem.py` renders them as problem+json, and `from_problem` reads that back. A message should give the value, the problem and the
+remedy.
 """
 
 from __future__ import annotations
@@ -11,10 +11,14 @@ from typing import Any, ClassVar
 
 
 class WheelschedError(Exception):
-    """Base of everything the caller caused or has to handle.
+    """The base class of all API errors.
 
-    `errors` lists faults by JSON pointer ({"pointer": "/retry/max_attempts", "detail": "..."}); `retry_after_s` becomes the
-    Retry-After header.
+    Attributes:
+        code: The stable error code, such as `not-found`.
+        status: The HTTP status.
+        detail: A readable explanation.
+        errors: The invalid fields, as in `{"pointer": "/retry/max_attempts", "detail": "..."}`.
+        retry_after_s: How long to wait before retrying, if the server said.
     """
 
     code: ClassVar[str] = "internal"
@@ -29,30 +33,44 @@ class WheelschedError(Exception):
 
 
 class InvalidRequest(WheelschedError):
+    """The request is malformed or has an invalid field. `errors` lists the fields."""
+
     code, status, title = "invalid-request", 400, "Invalid request"
 
 
 class InvalidSchedule(WheelschedError):
+    """The schedule's cron expression, time zone or interval is invalid."""
+
     code, status, title = "invalid-schedule", 400, "Invalid schedule"
 
 
 class RunAtTooFar(WheelschedError):
+    """The job would be due more than 366 days from now."""
+
     code, status, title = "run-at-too-far", 400, "Run time too far ahead"
 
 
 class Unauthenticated(WheelschedError):
+    """The token is missing, unknown, expired or revoked."""
+
     code, status, title = "unauthenticated", 401, "Unauthenticated"
 
 
 class Forbidden(WheelschedError):
+    """The token does not permit this request."""
+
     code, status, title = "forbidden", 403, "Forbidden"
 
 
 class NotFound(WheelschedError):
+    """The job, queue, schedule or other resource does not exist."""
+
     code, status, title = "not-found", 404, "Not found"
 
 
 class MethodNotAllowed(WheelschedError):
+    """The path does not support this HTTP method."""
+
     code, status, title = "method-not-allowed", 405, "Method not allowed"
 
     def __init__(self, detail: str, *, allowed: Sequence[str] = ()) -> None:
@@ -61,55 +79,79 @@ class MethodNotAllowed(WheelschedError):
 
 
 class NotAcceptable(WheelschedError):
+    """The server cannot respond in any format that the `Accept` header allows."""
+
     code, status, title = "not-acceptable", 406, "Not acceptable"
 
 
 class JobNotScheduled(WheelschedError):
+    """The job cannot be changed because it is no longer SCHEDULED."""
+
     code, status, title = "job-not-scheduled", 409, "Job is past SCHEDULED"
 
 
 class JobFinished(WheelschedError):
+    """The job's status does not allow this operation, usually because it has finished."""
+
     code, status, title = "job-finished", 409, "Job finished"
 
 
 class NameTaken(WheelschedError):
+    """The name is already in use."""
+
     code, status, title = "name-taken", 409, "Name taken"
 
 
 class StaleLease(WheelschedError):
+    """The lease has ended, and another worker may have the job. Nothing was changed."""
+
     code, status, title = "stale-lease", 409, "Stale lease"
 
 
 class ConcurrencyLimit(WheelschedError):
+    """The schedule's overlap policy forbids another run at the moment."""
+
     code, status, title = "concurrency-limit", 409, "Concurrency limit"
 
 
 class TaskRunning(WheelschedError):
+    """The flow's tasks cannot be rerun because one of them has not finished."""
+
     code, status, title = "task-running", 409, "Task running"
 
 
 class CursorExpired(WheelschedError):
+    """The events after this cursor are no longer kept."""
+
     code, status, title = "cursor-expired", 410, "Cursor expired"
 
 
 class VersionMismatch(WheelschedError):
+    """The resource no longer has the version given as `if_version`."""
+
     code, status, title = "version-mismatch", 412, "Version mismatch"
 
 
 class PayloadTooLarge(WheelschedError):
+    """The request, payload or result exceeds its size limit."""
+
     code, status, title = "payload-too-large", 413, "Payload too large"
 
 
 class UnsupportedMediaType(WheelschedError):
+    """The request's content type is not supported."""
+
     code, status, title = "unsupported-media-type", 415, "Unsupported media type"
 
 
 class IdempotencyKeyReused(WheelschedError):
+    """The idempotency key was already used for a different request."""
+
     code, status, title = "idempotency-key-reused", 422, "Idempotency key reused"
 
 
 class QuotaExceeded(WheelschedError):
-    """`quota`: what there is too much of; empty where an answer did not say."""
+    """The tenant has reached a limit. `quota` names the limit, or is empty if the server did not say."""
 
     code, status, title = "quota-exceeded", 429, "Quota exceeded"
     quota = ""
@@ -122,14 +164,13 @@ class QuotaExceeded(WheelschedError):
 
 
 class Unavailable(WheelschedError):
-    """Nothing was accepted; repeating after `retry_after_s` is safe."""
+    """The server accepted nothing, so it is safe to retry after `retry_after_s`."""
 
     code, status, title = "unavailable", 503, "Unavailable"
 
 
 class NotLeader(Unavailable):
-    """This node does not lead the group; nothing was proposed, or what was proposed lost for certain. `leader`: the id of the node
-    that leads it, None where that is not known."""
+    """This node does not lead the shard, and accepted nothing. `leader` is the leading node's id, or None if it is unknown."""
 
     def __init__(self, detail: str, *, leader: int | None = None, retry_after_s: float | None = 1) -> None:
         super().__init__(detail, retry_after_s=retry_after_s)
@@ -137,7 +178,7 @@ class NotLeader(Unavailable):
 
 
 class OutcomeUnknown(WheelschedError):
-    """The command may or may not be in the log: repeat it with the same key."""
+    """The request may or may not have taken effect. Repeat it with the same idempotency key."""
 
     code, status, title = "timeout", 504, "Outcome unknown"
 
@@ -172,7 +213,7 @@ BY_CODE: dict[str, type[WheelschedError]] = {
 
 
 def from_problem(problem: Mapping[str, Any], *, retry_after_s: float | None = None) -> WheelschedError:
-    """The error that a problem+json document stands for; an unknown code gives a plain `WheelschedError`."""
+    """Return the error for a `problem` document, with the given `retry_after_s`. An unknown code gives a plain `WheelschedError`."""
     cls = BY_CODE.get(str(problem.get("code")), WheelschedError)
     error = cls.__new__(cls)
     WheelschedError.__init__(

@@ -1,8 +1,8 @@
-"""For tests of code that uses wheelsched: the real node in memory, on a clock that the test moves, and handlers without any node.
+"""Test code that uses wheelsched, against a real in-memory node with a virtual clock, or with no node at all.
 
-`open_test_node()` gives the node that `wheelsched dev` runs, without sockets and disk. Its clock stands still until it is moved, and its
-chance is seeded: a month of retries takes milliseconds, and the same seed gives the same run. `node.client` is an `AsyncClient`, so code
-under test does not know the difference; `node.work_off(app)` runs the handlers of a worker application on all that is due.
+`open_test_node()` starts the same node as `wheelsched dev`, without sockets or disk. Its clock moves only when the test moves it, and its
+randomness is seeded, so a month of retries takes milliseconds and is repeatable. `node.client` is an ordinary `AsyncClient`.
+`node.work_off(app)` runs a worker application's handlers on every job that is due.
 
     import asyncio
     from wheelsched.testing import open_test_node, perform
@@ -34,8 +34,8 @@ under test does not know the difference; `node.work_off(app)` runs the handlers 
 
     asyncio.run(main())
 
-With pytest and pytest-asyncio two fixtures come by themselves (`plugin.py`): `wheelsched_node` is such a node that also answers HTTP, at
-`wheelsched_node.url`, and `wheelsched_client` is its client.
+If pytest and pytest-asyncio are installed, two fixtures are available (`plugin.py`). `wheelsched_node` is such a node, which also serves
+HTTP at `wheelsched_node.url` on the test's event loop. `wheelsched_client` is its client.
 
     async def test_a_reminder_goes_out_in_time(wheelsched_node, wheelsched_client):
         await remind(wheelsched_client, "ada", in_s=3600)                           # your code

@@ -75,7 +75,7 @@ class _Body:
 
     async def read(self, bytes_max: int, tenant: str = "") -> bytes:
         if len(self._data) > bytes_max:
-            raise PayloadTooLarge(f"the body has {len(self._data)} bytes; {bytes_max} are allowed")
+            raise PayloadTooLarge(f"the body has {len(self._data)} bytes; the limit is {bytes_max}")
         return self._data
 
     async def pieces(self, bytes_max: int) -> AsyncIterator[bytes]:

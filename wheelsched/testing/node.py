@@ -1,4 +1,4 @@
-"""`TestNode`: the real node in memory, on a clock that stands still, behind a client of its own."""
+"""`TestNode`: a real node that runs in memory on a virtual clock, with its own client."""
 
 from __future__ import annotations
 
@@ -54,10 +54,13 @@ async def open_test_node(
     serve: bool = False,
     **earlier: Unpack[EarlierNodeOptions],
 ) -> AsyncIterator[TestNode]:
-    """A running `TestNode`; closed at the end of the block.
+    """Start a `TestNode` for the duration of an `async with` block.
 
-    `seed` decides all that is left to chance, `start` is the clock's first instant, `settings` are as in the YAML, e.g.
-    `{"scheduler": {"horizon_s": 60}}`. With `serve` the node also answers HTTP on a free loopback port, at its `url`.
+    Args:
+        seed: Seeds all randomness, so that the same seed gives the same run.
+        start: The clock's initial time.
+        settings: Settings in the structure of the configuration file, as in `{"scheduler": {"horizon_s": 60}}`.
+        serve: Also listen for HTTP on a free loopback port, at `url`.
     """
     node = TestNode(seed=seed, start=start, settings=settings, serve=serve, **earlier)
     await node.open()
@@ -68,7 +71,16 @@ async def open_test_node(
 
 
 class TestNode(EarlierTestNode):
-    """See `open_test_node`. `client` makes every call of the API, without a socket; `node` is what it is made of inside."""
+    """A real node that runs in memory, on a clock that only the test moves. Create one with `open_test_node`.
+
+    Its `client` attribute is an `AsyncClient` that reaches the whole API without a socket. Its `clock` is a `SteppedClock`.
+
+    Args:
+        seed: Seeds all randomness, so that the same seed gives the same run.
+        start: The clock's initial time.
+        settings: Settings in the structure of the configuration file, as in `{"scheduler": {"horizon_s": 60}}`.
+        serve: Also listen for HTTP on a free loopback port, at `url`.
+    """
 
     __test__ = False  # no test class, whatever its name begins with
 
@@ -100,12 +112,13 @@ class TestNode(EarlierTestNode):
 
     @property
     def node(self) -> Node:
+        """The server's internal node object. Its methods are not part of the stable API."""
         assert self._node is not None, "the node is not open"
         return self._node
 
     @property
     def api(self) -> Api | None:
-        """What answers the client; None while the node is down."""
+        """The server's internal request handler, or None while the node is stopped."""
         if self._api is None and self._node is not None:
             # Not before it is needed: it draws from the seed, which is to give the same run with and without a client.
             self._api = Api(self._node)
@@ -113,19 +126,25 @@ class TestNode(EarlierTestNode):
 
     @property
     def url(self) -> str:
-        """Of the HTTP front; the same after a restart."""
+        """The node's HTTP address, which requires `serve=True` and stays the same after a restart.
+
+        The node runs on the test's event loop, so a blocking `Client` on that loop hangs. Use an `AsyncClient` or `asyncio.to_thread`.
+        """
         assert self._server is not None, "open the node with serve=True"
         return f"http://127.0.0.1:{self._port}"
 
     @property
     def now(self) -> datetime:
-        """What the clock shows."""
+        """The current time on the virtual clock."""
         return datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=self.clock.wall_ms())
 
     async def open(self, *, settle: bool = True, load: bool = True) -> None:
-        """Start on what the store holds; return when everything due is ready. `settle` False: what schedules have to decide waits for
-        the next step of time, as though the workers were quicker with their reports than the node with its decisions. `load` False:
-        they are quicker than its reading of the rows, too."""
+        """Start the node with its stored data. `open_test_node` calls this for you; call it yourself after `crash` or `close`.
+
+        Args:
+            settle: Wait until everything that is due has fired. If False, schedules make their decisions when the clock next moves.
+            load: Wait until the node has loaded its jobs.
+        """
         self._node = await self._open_node()
         self._node.blobs.objects = self._blobs = self._blobs or self._node.blobs.objects  # in memory, yet they outlast a restart
         self._running = asyncio.create_task(self._node.run(settles=False), name="test node")
@@ -145,7 +164,7 @@ class TestNode(EarlierTestNode):
             await asyncio.sleep(0)
 
     async def close(self) -> None:
-        """Stop cleanly: apply what was proposed, flush, close."""
+        """Stop the node cleanly, after finishing pending writes."""
         if self._running is None:
             return
         self.node.drain()
@@ -160,7 +179,9 @@ class TestNode(EarlierTestNode):
             await self._forget()
 
     async def crash(self, *, keep_bytes_fraction: float = 0.0) -> None:
-        """Lose power: what was not synced is gone, but for a prefix of that fraction; calls under way are never answered."""
+        """Simulate a power failure. Unsynced writes are lost, except for the first `keep_bytes_fraction` of them, and pending requests
+        fail.
+        """
         assert self._running is not None, "the node is not open"
         self.store = self.store.crash(keep_bytes_fraction)
         self._running.cancel()
@@ -169,13 +190,16 @@ class TestNode(EarlierTestNode):
         await self._forget()
 
     async def crash_and_restart(self, *, keep_bytes_fraction: float = 0.0) -> None:
-        """Lose power, then start on what is left. Time stood still meanwhile; leases begin anew, in their full length."""
+        """Simulate a power failure and restart. No time passes, and leases start again at their full length.
+
+        Unsynced writes are lost, except for the first `keep_bytes_fraction` of them.
+        """
         await self.crash(keep_bytes_fraction=keep_bytes_fraction)
         self.restart_count += 1
         await self.open()
 
     async def graceful_restart(self) -> None:
-        """Stop cleanly and start again."""
+        """Stop the node cleanly and start it again with the same data."""
         await self.close()
         # A closed store refuses everything: what it held is what the next one opens on.
         self.store = self.store.crash(1.0)
@@ -189,8 +213,7 @@ class TestNode(EarlierTestNode):
             await server.close()
 
     async def while_running(self, call: Awaitable[T]) -> T:
-        """Await a call, or raise what ended the node meanwhile (`Gone` where it was told to end): nothing here waits for a
-        node that is gone."""
+        """Await `call`, but raise if the node stops first, so that a test never hangs on a stopped node."""
         running = self._running
         assert running is not None, "the node is not open"
         pending = asyncio.ensure_future(call)
@@ -209,7 +232,12 @@ class TestNode(EarlierTestNode):
     # Time.
 
     async def advance(self, *, s: float = 0.0, to: datetime | str | int | None = None, **earlier: Unpack[EarlierAdvanceOptions]) -> int:
-        """Move the clock by `s` seconds, or to an instant. Everything on the way fires in order, each at its own instant."""
+        """Move the clock forward and return the new time in Unix milliseconds. Timers on the way fire in order, each at its own time.
+
+        Args:
+            s: How many seconds to advance.
+            to: The time to advance to, instead of `s`.
+        """
         check_options(earlier, EarlierAdvanceOptions)
         to_ms = self.now_ms + round(s * 1000) + earlier.get("ms", 0) if to is None else _ms_of(to)
         if before_deciding := earlier.get("before_deciding"):
@@ -224,11 +252,11 @@ class TestNode(EarlierTestNode):
         await self.while_running(self.node.time_travel.advance(to_ms))
 
     async def settle(self) -> None:
-        """Let everything happen that is due at this very instant; the clock stands."""
+        """Process everything that is due now, without moving the clock."""
         await self.while_running(self.node.time_travel.settle())
 
     async def step_wall_clock(self, *, s: float = 0.0, **earlier: Unpack[EarlierStepOptions]) -> None:
-        """Set the wall clock forward or back, as an operator does; monotonic time stands. Then settle."""
+        """Set the wall clock forward by `s` seconds, or back if negative, as NTP might. Then settle. Monotonic time does not move."""
         check_options(earlier, EarlierStepOptions)
         self.clock.step_wall(ms=round(s * 1000) + earlier.get("ms", 0))
         await self.settle()
@@ -236,15 +264,14 @@ class TestNode(EarlierTestNode):
     # Work.
 
     async def work_off(self, app: App) -> list[Ended]:
-        """Let the handlers of a worker application run on all that is due now, one job after the other, and tell how each ended.
+        """Run the handlers of `app` on every job that is due, one at a time, and return their outcomes.
 
-        Jobs that its tasks create go to this node, and what is due because of them is worked off, too. What shall be tried again waits for
-        its time, so `advance` to it.
+        Jobs that the app's tasks enqueue go to this node, and also run if they are due. Retries wait for their backoff, so `advance` first.
         """
         ended: list[Ended] = []
         with app.using(self.client):
             while jobs := await self.client.claim(app.queues, lease_s=LEASE_S_MAX, worker="test"):
-                assert len(ended) < _JOBS_MAX, f"{_JOBS_MAX} jobs were worked off at one instant, and there is still one due: {jobs[0]}"
+                assert len(ended) < _JOBS_MAX, f"{_JOBS_MAX} jobs ran without the clock moving, and another is due: {jobs[0]}"
                 ended.append(await self._work_on(app, jobs[0]))
         return ended
 

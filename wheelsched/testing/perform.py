@@ -1,4 +1,4 @@
-"""Running handlers in a test: one by itself, or one for a job that was claimed. Nothing here needs a node."""
+"""Run a handler in a test, either on a made-up job or on a claimed one. Nothing here needs a node."""
 
 from __future__ import annotations
 
@@ -23,10 +23,17 @@ _LEASE_S: Final = 45
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ended:
-    """How an attempt ended: what a worker would report of it, in the values that a reader of the job gets.
+    """The outcome of an attempt in a test.
 
-    `outcome` is `succeeded`, `retryable_failure`, `fatal_failure` or `cancelled`; `exception` is what the handler raised, `progress` what
-    it showed last. `status` is what became of the job, after `TestNode.work_off` alone: `SUCCEEDED`, `RETRYING`, `DEAD` and so on.
+    Attributes:
+        job: The job that the handler received.
+        outcome: `succeeded`, `retryable_failure`, `fatal_failure` or `cancelled`.
+        result: What the handler returned, after a round trip through JSON.
+        error: The error that a worker would report.
+        retry_after_s: The delay that the handler requested with `Retry` or `Snooze`.
+        exception: What the handler raised.
+        progress: The last progress that the handler reported.
+        status: The job's new status, such as `RETRYING`. Only `TestNode.work_off` sets it.
     """
 
     job: Job
@@ -57,8 +64,17 @@ async def perform(
     flow_run: str | None = None,
     flow_task: str | None = None,
 ) -> Ended:
-    """Run one handler on a job that is made up of these arguments, as a worker would: a plain function in a thread, `timeout_s` in real
-    time, every exception as an outcome. No node is asked or told. `blob`: instead of `payload`, bytes that need not be JSON.
+    """Run one handler on a made-up job, without a node, and return the outcome. Exceptions become outcomes, as in a worker.
+
+    A plain function runs in a thread, even with `processes=True`, so that a test's patches apply. The arguments `attempt`, `max_attempts`,
+    `queue`, `labels`, `cancel_requested`, `schedule`, `scheduled_for`, `data_interval`, `trigger`, `flow_run` and `flow_task` set the `Job`
+    properties of the same names.
+
+    Args:
+        handler: A `Task`, or any function that takes a `Job`.
+        payload: The job's payload.
+        blob: A payload as bytes that need not be JSON, instead of `payload`.
+        timeout_s: The attempt's time limit, in real time.
     """
     task = handler if isinstance(handler, Task) else Task(queue, handler, kind_of(handler, processes=False))
     now = datetime.now(UTC)

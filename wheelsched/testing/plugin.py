@@ -21,7 +21,7 @@ else:
 
     @pytest_asyncio.fixture
     async def wheelsched_node() -> AsyncIterator[TestNode]:
-        """A node in memory on a virtual clock that answers HTTP at `wheelsched_node.url`."""
+        """An in-memory `TestNode` on a virtual clock. It also serves HTTP at `wheelsched_node.url`."""
         from wheelsched.testing.node import open_test_node
 
         async with open_test_node(serve=True) as node:
@@ -29,5 +29,5 @@ else:
 
     @pytest_asyncio.fixture
     async def wheelsched_client(wheelsched_node: TestNode) -> AsyncClient:
-        """The client of `wheelsched_node`."""
+        """An `AsyncClient` for `wheelsched_node`."""
         return wheelsched_node.client

@@ -1,34 +1,33 @@
-"""The Python worker: handlers for queues, with leases kept, outcomes reported and a shutdown that loses nothing.
+"""The Python worker: it claims jobs, runs your handlers, keeps their leases alive and reports their outcomes. See docs/python.md.
 
     app = App("http://127.0.0.1:8080")
 
     @app.task("mail", timeout_s=30)
     async def send(job: Job) -> None: ...
 
-    await send.create({"to": "ada"}, delay_s=3600)      # anywhere: the task knows its queue
+    await send.create({"to": "ada"}, delay_s=3600)      # enqueue from anywhere: the task knows its queue
     app.run()
 
-What it promises:
+Guarantees:
 
-- `one_live_lease`, from the worker's side: leases are extended by a thread with a connection of its own, so neither a handler
-  that blocks the event loop nor a shutdown stops them before the last handler has ended. A 409, or a lease past its end on the
-  monotonic clock, marks the attempt as lost: the handler is told, and what it returns is not reported.
-- Whatever a handler returns or raises, and however it dies, ends that attempt alone.
-- Each job has its own outcome. Completions travel in batches, are answered one by one and repeated until the server has answered, also
-  when it was away for longer than the lease: its token decides whether the end still counts.
-- A handler that cannot be stopped (a thread) is never given back while it runs: it is told, and left to its lease.
-- A job of a queue the app has no handler for is not claimed, and given back should one arrive.
+- `one_live_lease`, on the worker's side: a separate thread with its own connection sends heartbeats, so neither a blocked event loop nor
+  a shutdown interrupts them while a handler runs. After a 409, or when a lease expires on the monotonic clock, the attempt is lost. The
+  handler is told, and its result is not reported.
+- Whatever a handler returns or raises, and however it dies, only its own attempt is affected.
+- Outcomes are reported in batches and retried until the server responds, even after an outage longer than the lease. The server decides
+  from the lease token whether an outcome still counts.
+- A job whose handler cannot be stopped (a thread) is never released while the handler runs. Its lease expires instead.
+- The worker claims only from queues that have a handler, and releases any other job that it receives.
 
-How a handler ends: it returns (succeeded, the value is the `result`), raises `Retry` or any exception (retryable_failure),
-`Fatal` (fatal_failure) or `Snooze` (again later; the attempt counts), or is stopped. A handler stopped by a cancel request is
-reported as cancelled, by its timeout as a retryable failure, by the end of the grace period as released, which counts no attempt.
+A handler that returns has succeeded, and the value is the job's result. `Fatal` fails the job permanently. `Retry`, `Snooze` and any other
+exception cause a retry and use up an attempt. A stopped handler is reported as cancelled after a cancellation, as a retryable failure after
+a timeout, and as released, which uses no attempt, after a shutdown.
 
-Decided: a sub-process for each `processes=True` slot instead of one pool of them, because a pool that loses one process fails the
-jobs of all; a thread pool of our own, because those of `concurrent.futures` keep a process alive until the last one ends.
+Each `processes=True` slot has its own subprocess, because a shared pool that loses one process fails all its jobs. The worker has its own
+thread pool, because the threads of `concurrent.futures` keep a process from exiting.
 
-Read `app.py` first, then `task.py` (a queue and its handler) and `runner.py` (one run of an app: claim, start, settle, drain);
-`leases.py` decides what a heartbeat means and `heartbeats.py` sends it; `handlers.py` starts coroutines, threads and processes;
-`reporter.py` brings the ends home.
+Read `app.py` first, then `task.py` and `runner.py`, which claims, starts and drains. `leases.py` interprets heartbeats, `heartbeats.py`
+sends them, `handlers.py` starts coroutines, threads and processes, and `reporter.py` reports outcomes.
 """
 
 from wheelsched.worker.app import App, load_app

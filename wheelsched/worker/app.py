@@ -1,4 +1,4 @@
-"""`App`: handlers by queue, and the signals that end a run."""
+"""`App`: registers a handler for each queue, runs the worker and handles shutdown signals."""
 
 from __future__ import annotations
 
@@ -38,14 +38,17 @@ R = TypeVar("R")
 
 
 class App:
-    """A worker: which queues it serves and with what.
+    """A worker application. Register handlers with `@app.task`, then start it with `run` or `wheelsched worker module:app`.
 
-    `base_url` is a node, or several to turn to when one fails. Without it the environment's `WHEELSCHED_URL` counts, else
-    `http://127.0.0.1:8080`; `wheelsched worker --url` wins over all. `slots` is how many jobs run at once; queues are asked in the
-    order of their registration, and a queue's `reserved_slots` are kept free for it. `lease_s` is how soon a crashed worker's
-    jobs return, not how long a handler may take: it is extended each third. `wait_s` is the length of a long poll, `grace_s` what
-    a shutdown leaves to handlers at work. `worker` names this process in the history (host and process id by default). `token_file` and
-    the other `AccessOptions` say by what it gets in, as a client's.
+    Args:
+        base_url: A node's URL, or a list of URLs for failover. The default is `WHEELSCHED_URL`, or else `http://127.0.0.1:8080`.
+            `wheelsched worker --url` overrides it.
+        slots: How many jobs run at once.
+        lease_s: How soon a crashed worker's jobs are retried. It does not limit a handler, because the worker extends the lease after each
+            third of this time.
+        wait_s: How long each poll waits for a job.
+        grace_s: How long running handlers may take to finish during a shutdown.
+        worker: The worker's name in job histories. The default is the host name and process id.
     """
 
     def __init__(
@@ -60,13 +63,13 @@ class App:
         **access: Unpack[AccessOptions],
     ) -> None:
         if slots < 1:
-            raise ValueError(f"slots {slots} is below 1")
+            raise ValueError(f"slots must be at least 1, not {slots}")
         if not LEASE_S_MIN <= lease_s <= LEASE_S_MAX:
-            raise ValueError(f"lease_s {lease_s:g} is not between {LEASE_S_MIN} and {LEASE_S_MAX}; heartbeats extend it")
+            raise ValueError(f"lease_s {lease_s:g} is not between {LEASE_S_MIN} and {LEASE_S_MAX}; heartbeats extend it for longer jobs")
         if not 0 <= wait_s <= WAIT_S_MAX:
             raise ValueError(f"wait_s {wait_s:g} is not between 0 and {WAIT_S_MAX}")
         if grace_s < 0:
-            raise ValueError(f"grace_s {grace_s:g} is below 0")
+            raise ValueError(f"grace_s must be at least 0, not {grace_s:g}")
         self._settings = WorkerSettings(
             base_urls=tuple(urls_of(base_url)),
             worker=worker or _default_worker(),
@@ -86,25 +89,34 @@ class App:
     def task(
         self, queue: str, *, processes: bool = False, reserved_slots: int = 0, **options: Unpack[ScheduleOptions]
     ) -> Callable[[Callable[[Job], R]], Task[R]]:
-        """Register the decorated function, which takes a `Job`, for the jobs of `queue`; it becomes a `Task`, which can create them.
+        """Register the decorated function as the handler for a queue. The function takes a `Job`, and becomes a `Task` that can enqueue
+        jobs.
 
-        `async def` runs on the loop, a plain function in a thread, with `processes` in a process of its own (then it has to be
-        importable by name). Raises ValueError for a queue that has a handler, and for what cannot be the name of one.
+        An `async def` handler runs on the event loop, and a plain function runs in a thread. Raises ValueError if the queue's name is
+        invalid or it already has a handler.
 
-        The options are those of `client.NewSchedule`. What is said of a job (`retry`, `window_s`, `priority` …) counts for those that the
-        task creates; `timeout_s` bounds every run, also below the job's own timeout. What is said of a schedule (`cron`, `time_zone`,
-        `every_s`, `overlap` …) makes one that has the queue's name, and is stored when a worker starts.
+        Job options such as `retry` and `priority` apply only to jobs created through the task or its schedule, not to those from
+        `client.jobs.create`. The exception is `timeout_s`, which limits every attempt on this worker. On a timeout, a coroutine is
+        cancelled and a process is killed. A thread cannot be interrupted, so it must call `job.raise_if_stopped()` regularly.
+
+        Schedule options such as `cron` or `every_s` make the task periodic. A schedule with the queue's name is stored when the worker
+        starts.
+
+        Args:
+            queue: The queue to take jobs from.
+            processes: Run the handler in a separate process, for CPU-bound work. It must be a plain function at the top level of a module.
+            reserved_slots: How many of the app's slots only this queue may use.
         """
         if not re.fullmatch(NAME_PATTERN, queue):
             # The server would refuse the claim, and with it those of the other queues.
-            raise ValueError(f"queue {queue!r} is no name; use 1 to 128 of A-Z a-z 0-9 . _ -, starting with a letter or digit")
+            raise ValueError(f"queue {queue!r} is not a valid name; use 1 to 128 of A-Z a-z 0-9 . _ -, starting with a letter or digit")
         if queue in self._tasks:
-            raise ValueError(f"queue {queue!r} has a handler already: {self._tasks[queue].handler!r}")
+            raise ValueError(f"queue {queue!r} already has a handler: {self._tasks[queue].handler!r}")
         timeout_s = options.get("timeout_s")
         if timeout_s is not None and not TIMEOUT_S_MIN <= timeout_s <= TIMEOUT_S_MAX:
             raise ValueError(f"timeout_s {timeout_s:g} is not between {TIMEOUT_S_MIN} and {TIMEOUT_S_MAX}")
         if reserved_slots < 0:
-            raise ValueError(f"reserved_slots {reserved_slots} is below 0")
+            raise ValueError(f"reserved_slots must be at least 0, not {reserved_slots}")
         # Both refuse an option that there is not.
         schedule = NewSchedule(queue, queue, **options)
         of_jobs = {name: value for name, value in options.items() if name in WorkOptions.__annotations__}
@@ -127,42 +139,48 @@ class App:
         return register
 
     def using(self, client: AsyncClient) -> AbstractContextManager[None]:
-        """While this lasts, the tasks create jobs by `client`, which belongs to the running event loop: that of a web server, which has
-        many calls under way, or a test's."""
+        """Return a context manager in which tasks enqueue jobs through `client`, which must belong to the running event loop.
+
+        Wrap a web app's lifespan in it to share one connection pool, or use it to send a test's jobs to a test node.
+        """
         return self._producer.using(client)
 
     @property
     def tasks(self) -> Mapping[str, Task[Any]]:
-        """The task of each queue that has a handler."""
+        """The registered tasks, by queue name."""
         return self._tasks
 
     @property
     def queues(self) -> tuple[str, ...]:
-        """The queues that have a handler, in the order in which they are asked."""
+        """The queues that have a handler, in the order of registration. The worker prefers earlier queues when it claims jobs."""
         return tuple(self._tasks)
 
     def statistics(self) -> WorkerStatistics:
-        """What the current or last run has done."""
+        """Return the counters of the current or most recent run."""
         return WorkerStatistics() if self._runner is None else self._runner.statistics()
 
     def stop(self) -> None:
-        """Begin the shutdown that SIGTERM begins; from any thread. Without a run: nothing."""
+        """Start a graceful shutdown, as SIGTERM does. It is safe to call from any thread, and does nothing if the worker is not running."""
         if self._runner is not None:
             self._runner.stop()
 
     async def serve(
         self, *, url: str | None = None, concurrency: int | None = None, name: str | None = None, **access: Unpack[AccessOptions]
     ) -> None:
-        """Work until `stop` is called, then drain; installs no signal handlers. Cancelled, it leaves its jobs to their leases.
+        """Run the worker on the current event loop until `stop` is called, then let running handlers finish.
 
-        `url`, `concurrency`, `name` and what is said of access stand in for the app's own `base_url`, `slots`, `worker` and access, as the
-        command line gives them.
+        This installs no signal handlers. If it is cancelled, running jobs are retried when their leases expire.
+
+        Args:
+            url: Overrides the app's `base_url`.
+            concurrency: Overrides the app's `slots`.
+            name: Overrides the app's `worker` name.
         """
         if not self._tasks:
             raise ValueError("the app has no handlers; register one with @app.task(queue)")
         if getattr(multiprocessing.current_process(), "_inheriting", False):
             # A process for handlers imports the module that started the worker. It would become a worker as well, and never begin.
-            raise RuntimeError("the worker was started by the import of its module; put that under if __name__ == '__main__':")
+            raise RuntimeError("the worker was started when its module was imported; start it under if __name__ == '__main__':")
         settings = replace(
             self._settings,
             base_urls=self._settings.base_urls if url is None else tuple(urls_of(url)),
@@ -178,9 +196,14 @@ class App:
     def run(
         self, *, url: str | None = None, concurrency: int | None = None, name: str | None = None, **access: Unpack[AccessOptions]
     ) -> None:
-        """Work until SIGTERM or SIGINT, then drain; see `serve`. A second signal ends the process at once.
+        """Run the worker until SIGTERM or SIGINT, then let running handlers finish. A second signal exits at once.
 
-        A coroutine that swallows its cancellation and goes on holds this up after the drain, as it would `asyncio.run`.
+        As with `asyncio.run`, a coroutine that ignores its cancellation prevents this from returning.
+
+        Args:
+            url: Overrides the app's `base_url`.
+            concurrency: Overrides the app's `slots`.
+            name: Overrides the app's `worker` name.
         """
 
         async def serve() -> None:
@@ -209,7 +232,7 @@ class App:
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         if self._signalled or self._runner is None:
-            sys.stderr.write(f"wheelsched worker: {signal.Signals(number).name}, ending at once\n")
+            sys.stderr.write(f"wheelsched worker: {signal.Signals(number).name} received, exiting immediately\n")
             sys.stderr.flush()
             os._exit(128 + number)
         self._signalled = True
@@ -230,13 +253,13 @@ def _default_worker() -> str:
 
 
 def load_app(spec: str) -> App:
-    """The app that `module:name` names; `name` may be dotted, and is `app` where it is left out.
+    """Import and return the `App` that `spec` names as `module:name`. The name may contain dots, and defaults to `app`.
 
-    Raises ImportError where the module cannot be imported (or what it raises itself), ValueError where it holds no such app.
+    Raises ImportError if the module cannot be imported, and ValueError if it has no such app.
     """
     module_name, _, attribute = spec.partition(":")
     if not module_name:
-        raise ValueError(f"{spec!r} names no module; write it as module:app")
+        raise ValueError(f"{spec!r} does not name a module; write it as module:app")
     found: Any = importlib.import_module(module_name)
     for name in (attribute or "app").split("."):
         if not hasattr(found, name):

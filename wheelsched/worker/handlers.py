@@ -176,7 +176,7 @@ class _ProcessRun:
             result = await asyncio.wrap_future(future)
         except BrokenExecutor as error:
             process.close()
-            raise WorkerProcessDied("the process of the handler ended without a result") from error
+            raise WorkerProcessDied("the handler's process exited without a result") from error
         except asyncio.CancelledError:
             process.kill()
             process.close()
@@ -193,7 +193,7 @@ class _ProcessRun:
             process = self._idle.pop() if was_idle else await _started_aside()
             if self._stopped:
                 self._idle.append(process)
-                raise WorkerProcessDied("stopped before it started")
+                raise WorkerProcessDied("the handler was stopped before it started")
             try:
                 future = process.executor.submit(_run_apart, handler, job, tracing.traceparent(), tracing.is_exporting())
             except BrokenExecutor as error:
@@ -201,7 +201,7 @@ class _ProcessRun:
                 process.close()
                 if was_idle:
                     continue
-                raise WorkerProcessDied("the process of the handler ended before it began") from error
+                raise WorkerProcessDied("the handler's process exited during startup") from error
             self._process = process
             return process, future
 
@@ -234,9 +234,9 @@ def _started() -> _Process:
     try:
         return _Process()
     except BrokenExecutor as error:
-        raise WorkerProcessDied("the process of the handler ended before it began; can its module be imported?") from error
+        raise WorkerProcessDied("the handler's process exited during startup; can its module be imported?") from error
     except TimeoutError as error:
-        raise WorkerProcessDied(f"the process of the handler did not begin within {START_S_MAX:g} s") from error
+        raise WorkerProcessDied(f"the handler's process did not start within {START_S_MAX:g} s") from error
 
 
 def _run_apart(handler: Handler, job: Job, traceparent: str | None, exports: bool) -> Any:

@@ -1,4 +1,4 @@
-"""What a handler gets: the job it works on, and the signs that it should stop."""
+"""The `Job` that a handler receives, and the signals that tell it to stop."""
 
 from __future__ import annotations
 
@@ -43,10 +43,10 @@ class _Told:
 
 
 class Job:
-    """One attempt of a job, as its handler sees it.
+    """One attempt of a job, as passed to a handler.
 
-    In a `processes=True` handler it is a copy: `cancel_requested` and `lease_lost` stay False (the process is killed instead) and
-    `progress` raises.
+    A handler with `processes=True` receives a copy. Its `cancel_requested` and `lease_lost` stay False, because the process is killed
+    instead, and its `progress` raises RuntimeError.
     """
 
     __slots__ = ("_claimed", "_payload", "_signs")
@@ -64,149 +64,169 @@ class Job:
 
     @property
     def payload(self) -> Any:
-        """The payload, decoded on first use: integers of any size are exact."""
+        """The payload, decoded from JSON on first access. Integers of any size are exact."""
         if not self._payload:
             self._payload.append(self._claimed.payload)
         return self._payload[0]
 
     @property
     def payload_raw(self) -> bytes:
-        """The payload as it was sent, byte for byte; a blob need not be JSON."""
+        """The payload as the bytes that were sent. Use this for a blob that is not JSON."""
         return bytes(self._claimed.payload_raw)
 
     @property
     def payload_ref(self) -> str | None:
+        """The reference of the blob that holds the payload, or None for an inline payload."""
         return self._claimed.payload_ref
 
     @property
     def job_id(self) -> str:
+        """The job's id."""
         return self._claimed.job_id
 
     @property
     def queue(self) -> str:
+        """The name of the job's queue."""
         return self._claimed.queue
 
     @property
     def attempt(self) -> int:
-        """1 for the first."""
+        """The number of this attempt, starting at 1."""
         return self._claimed.attempt
 
     @property
     def max_attempts(self) -> int | None:
+        """How many attempts the job's retry policy allows."""
         return self._claimed.max_attempts
 
     @property
     def idempotency_key(self) -> str:
-        """The same for every attempt of one run: hand it to what must not happen twice."""
+        """A key that is the same on every attempt of one run. Pass it to other services, such as a payment provider, to avoid duplicates.
+
+        This is not the `idempotency_key` that was passed when the job was created.
+        """
         return self._claimed.idempotency_key
 
     @property
     def fencing_token(self) -> int:
-        """Grows with every claim: hand it to a store that refuses lower ones than it has seen."""
+        """A number that increases with every claim of the job. A database can use it to reject writes from an earlier attempt."""
         return self._claimed.fencing_token
 
     @property
     def lease_token(self) -> str:
+        """The token that identifies this attempt's lease in the HTTP API."""
         return self._claimed.lease_token
 
     @property
     def labels(self) -> Mapping[str, str]:
+        """The labels that the job was created with."""
         return self._claimed.labels
 
     @property
     def run_at(self) -> datetime | None:
+        """The due time that was requested."""
         return self._claimed.run_at
 
     @property
     def fire_at(self) -> datetime | None:
+        """When the job actually became due, after applying any window or jitter."""
         return self._claimed.fire_at
 
     @property
     def schedule(self) -> str | None:
+        """The name of the schedule that created the job, or None."""
         return self._claimed.schedule
 
     @property
     def scheduled_for(self) -> datetime | None:
-        """The occurrence of the schedule that this run is for; None for a plain job and a run by hand."""
+        """The scheduled time that this run is for. None for a one-off job or a manual run."""
         return self._claimed.scheduled_for
 
     @property
     def data_interval(self) -> DataInterval | None:
-        """What this run covers: from its predecessor's instant up to its own. Of a run by hand what it was given, if anything."""
+        """The period that this run should process: from the previous run's scheduled time up to its own.
+
+        A manual run has one only if it was given one.
+        """
         return self._claimed.data_interval
 
     @property
     def trigger(self) -> str | None:
-        """Why there is this run: `on_time`, `catch_up`, `manual` or `backfill`; None for a plain job."""
+        """Why the schedule created this run: `on_time`, `catch_up`, `manual` or `backfill`. None for a one-off job."""
         return self._claimed.trigger
 
     @property
     def scheduled_local(self) -> str | None:
-        """What the zone's clock was to show, where it jumped over that: `2026-03-08T02:30`. None for every other run."""
+        """The run's local time, such as `2026-03-08T02:30`, if a DST transition skipped that time. Otherwise None."""
         return self._claimed.scheduled_local
 
     @property
     def flow_run(self) -> str | None:
-        """Of a flow's task: the flow's `job_id`."""
+        """The `job_id` of the flow if this job is one of its tasks. Otherwise None."""
         return self._claimed.flow_run
 
     @property
     def flow_task(self) -> str | None:
-        """Its name in that flow."""
+        """The task's name if this job is part of a flow. Otherwise None."""
         return self._claimed.flow_task
 
     @property
     def traceparent(self) -> str | None:
+        """The W3C trace context of the request that created the job, or None."""
         return self._claimed.traceparent
 
     @property
     def remaining_s(self) -> float | None:
-        """Seconds until the attempt times out, not below 0; None without a timeout."""
+        """Seconds until the attempt times out, never below 0. None if it has no timeout."""
         if self._signs.deadline_ms is None:
             return None
         return max(0, self._signs.deadline_ms - mono_ms()) / 1000
 
     @property
     def deadline(self) -> datetime | None:
-        """When the attempt times out, by this machine's clock; None without a timeout."""
+        """When the attempt times out, by this machine's clock. None if it has no timeout."""
         remaining_s = self.remaining_s
         return None if remaining_s is None else datetime.fromtimestamp(time.time() + remaining_s, UTC)
 
     @property
     def cancel_requested(self) -> bool:
-        """Somebody cancelled the job: what was done may be kept (return) or undone (raise); a coroutine is cancelled as well."""
+        """True if the job has been cancelled. Return to report success anyway, or raise to confirm the cancellation.
+
+        An `async def` handler also receives `CancelledError`.
+        """
         return self._signs.cancel_requested
 
     @property
     def lease_lost(self) -> bool:
-        """The job is no longer ours, another worker may have it: stop, nothing of this attempt will be reported."""
+        """True if the lease has been lost and another worker may have the job. Stop, because this attempt will not be reported."""
         return self._signs.lease_lost
 
     @property
     def timed_out(self) -> bool:
+        """True if the attempt has exceeded its timeout."""
         return self.remaining_s == 0
 
     @property
     def should_stop(self) -> bool:
-        """A reason to end now: cancelled, lease lost, timed out, or the worker's grace period is over."""
+        """True after a cancellation, a lost lease, a timeout, or the end of the worker's shutdown grace period."""
         return self.cancel_requested or self.lease_lost or self._signs.shutting_down or self.timed_out
 
     def raise_if_stopped(self) -> None:
-        """Raise `Stopped` if there is a reason to end; for threads, which nobody can stop from outside."""
+        """Raise `Stopped` if `should_stop` is True. Threads cannot be interrupted, so a plain `def` handler should call this regularly."""
         if self.should_stop:
             raise Stopped
 
     def progress(self, value: Any) -> _Told:
-        """Show `value`, any JSON of at most 4 KiB, while the attempt runs. Never waits, and may be awaited or not.
+        """Report `value`, any JSON of up to 4 KiB, as the attempt's progress. This never blocks, and awaiting it is optional.
 
-        It travels with the next heartbeat, which comes within half a second; of several values the last counts. Raises ValueError
-        or TypeError for what is not JSON, RuntimeError in a process handler.
+        The latest value is sent within half a second. Raises ValueError or TypeError if the value is too large or is not JSON, and
+        RuntimeError in a handler with `processes=True`.
         """
         raw = encode_json(value)
         if len(raw) > PROGRESS_BYTES_MAX:
-            raise ValueError(f"progress has {len(raw)} bytes; {PROGRESS_BYTES_MAX} are allowed")
+            raise ValueError(f"progress has {len(raw)} bytes; the limit is {PROGRESS_BYTES_MAX}")
         if self._signs.on_progress is None:
-            raise RuntimeError("a handler in a process of its own cannot report progress; use a thread (processes=False)")
+            raise RuntimeError("a handler with processes=True cannot report progress; use a thread (processes=False)")
         self._signs.on_progress(raw)
         return _Told()
 

@@ -1,4 +1,4 @@
-"""How a handler ends, and what of it the server is told."""
+"""The exceptions that a handler can raise, and how its result or exception becomes the outcome reported to the server."""
 
 from __future__ import annotations
 
@@ -19,7 +19,12 @@ _TRACEBACK_FRAMES_MAX: Final = 20
 
 
 class Retry(Exception):
-    """Try again after `after_s` seconds, by the job's backoff if None. `error` is text or an object for the history."""
+    """Raise this in a handler to fail the attempt and choose when to retry. The job becomes DEAD if it has no attempts left.
+
+    Args:
+        after_s: Seconds until the next attempt. The default is the job's usual backoff.
+        error: Text or a JSON object to record in the job's history.
+    """
 
     # Of the class, too: a subclass may have a constructor that does not call this one.
     after_s: float | None = None
@@ -32,7 +37,7 @@ class Retry(Exception):
 
 
 class Fatal(Exception):
-    """Do not try again: the job is DEAD, with this error."""
+    """Raise this in a handler to make the job DEAD without further attempts. `error` is text or a JSON object to record as the reason."""
 
     error: str | Mapping[str, Any] = ""
 
@@ -42,7 +47,10 @@ class Fatal(Exception):
 
 
 class Snooze(Exception):
-    """Not now: again in `after_s` seconds. It counts as an attempt, so give a job that snoozes often a large `max_attempts`."""
+    """Raise this in a handler to run the job again in `after_s` seconds.
+
+    Each snooze uses up an attempt, so give a job that snoozes often a large `max_attempts`.
+    """
 
     def __init__(self, after_s: float) -> None:
         super().__init__(after_s)
@@ -57,7 +65,7 @@ def _checked_s(after_s: float) -> float:
 
 
 class Stopped(Exception):
-    """Raised by `Job.raise_if_stopped`: the handler was asked to end and does. What is reported follows from why it was asked."""
+    """Raised by `Job.raise_if_stopped`. Let it propagate, and the worker reports the cancellation, timeout or shutdown that caused it."""
 
 
 class WorkerProcessDied(Exception):

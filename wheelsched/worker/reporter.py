@@ -165,7 +165,7 @@ class Reporter:
             self._again.put(report)
         elif not report.reduced:
             # The server will never take it. The attempt is to end, and to say why.
-            report.completion = reduced(report.completion, f"the server refused the outcome: {answer.detail}")
+            report.completion = reduced(report.completion, f"the server rejected the outcome: {answer.detail}")
             report.alone = report.reduced = True
             self._again.put(report)
         else:

@@ -51,7 +51,17 @@ class WorkerSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerStatistics:
-    """Counts since the start. `stale`: ends reported when the lease was over; `unreported`: ends the server never took or saw."""
+    """A worker's counters since it started.
+
+    Attributes:
+        running: Handlers that are running now.
+        reporting: Outcomes that are waiting to be reported now.
+        released: Jobs returned to their queue without using an attempt.
+        lost: Attempts whose lease was lost while they ran.
+        stale: Outcomes that the server rejected because the lease had ended.
+        unreported: Outcomes that the server never received or accepted.
+        abandoned: Handlers that were still running when the worker shut down.
+    """
 
     running: int = 0
     reporting: int = 0
@@ -123,7 +133,7 @@ def lanes_of(tasks: Iterable[Task[Any]], slots: int) -> list[_Lane]:
     shared = slots - sum(task.reserved_slots for task in tasks)
     unserved = [task.queue for task in tasks if not task.reserved_slots]
     if shared < 0 or (shared == 0 and unserved):
-        raise ValueError(f"slots {slots} leave {shared} beside the reserved ones; raise slots or reserve fewer")
+        raise ValueError(f"only {shared} of the {slots} slots are unreserved; increase slots or reduce reserved_slots")
     lanes = [_Lane(task.queue, (task.queue,), task.reserved_slots) for task in tasks if task.reserved_slots]
     if shared:
         lanes.append(_Lane("shared", tuple(task.queue for task in tasks), shared))

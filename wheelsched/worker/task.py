@@ -1,4 +1,4 @@
-"""`Task`: a queue and its handler, for the worker that runs it and for whoever creates its jobs."""
+"""`Task`: a queue and its handler. The worker runs it, and producers use it to enqueue jobs."""
 
 from __future__ import annotations
 
@@ -35,19 +35,24 @@ def kind_of(handler: Callable[[Job], Any], *, processes: bool) -> Kind:
     """Raises ValueError for what cannot run in a process of its own."""
     is_coroutine = inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(getattr(handler, "__call__", None))  # noqa: B004
     if is_coroutine and processes:
-        raise ValueError(f"{handler!r} is a coroutine function; processes=True takes a plain function")
+        raise ValueError(f"{handler!r} is a coroutine function; processes=True requires a plain function")
     if processes and "<" in getattr(handler, "__qualname__", ""):  # <locals>, <lambda>
-        raise ValueError(f"{handler!r} cannot be imported by name; processes=True takes a function of a module")
+        raise ValueError(f"{handler!r} cannot be imported by name; processes=True requires a top-level function")
     if processes:
         return Kind.PROCESS
     return Kind.COROUTINE if is_coroutine else Kind.THREAD
 
 
 class Task(Generic[R]):
-    """What `App.task` makes of a function: still callable with a `Job`, as a worker does it, and able to create jobs for itself.
+    """A handler registered with `@app.task`. Use it to enqueue jobs for that handler, or call it with a `Job` like the original function.
 
-    `handler` is the function. `reserved_slots` are used by this queue alone. `options` are those of its jobs where `create` names none.
-    `schedule` is stored when a worker starts.
+    Attributes:
+        queue: The queue that it handles.
+        handler: The original function.
+        timeout_s: The time limit that this worker applies to every attempt.
+        reserved_slots: How many slots only this queue may use.
+        options: The default options for jobs created through this task.
+        schedule: The schedule that is stored when the worker starts, or None.
     """
 
     def __init__(
@@ -87,18 +92,18 @@ class Task(Generic[R]):
         return _itself, (self.handler,)
 
     def new(self, payload: Any = None, **options: Unpack[JobOptions]) -> NewJob:
-        """A job for this task, to be created with others by `client.jobs.create_many`."""
+        """Return a `NewJob` for this task with the given `payload`, to enqueue in a batch with `client.jobs.create_many`."""
         return NewJob(self.queue, payload, **{**self.options, **options})
 
     async def create(self, payload: Any = None, **options: Unpack[JobOptions]) -> client.Job:
-        """Create a job for this task, at the node that its application works for; arguments and errors as `client.jobs.create` has them.
+        """Enqueue a job for this task with the given `payload`, like `client.jobs.create`. Options override those given to `@app.task`.
 
-        Cancelled it may have created the job all the same.
+        If this call is cancelled, the job may still have been created.
         """
         return await self._producer.create(self.queue, payload, {**self.options, **options})
 
     def create_blocking(self, payload: Any = None, **options: Unpack[JobOptions]) -> client.Job:
-        """`create` for code without an event loop; it returns when the job is there."""
+        """Enqueue a job for this task with the given `payload`, and block until it is stored. In async code, use `create`."""
         return self._producer.create_blocking(self.queue, payload, {**self.options, **options})
 
 
@@ -141,5 +146,5 @@ class Producer:
             return self._client.jobs.create(queue, payload, **options)
         given, loop = self._given
         if threading.get_ident() == self._thread_id:
-            raise RuntimeError("create_blocking would wait for the event loop that it holds up; await `create`, or call it in a thread")
+            raise RuntimeError("create_blocking would deadlock the event loop; await `create`, or call it in a thread")
         return asyncio.run_coroutine_threadsafe(given.jobs.create(queue, payload, **options), loop).result()
