@@ -72,9 +72,13 @@ def test_a_program_written_for_a_release_works_with_todays_node(release, sdk, tm
         node.kill()
 
 
-def follow_first_release(reader, name):
+def guide_of_release(name):
+    return pages.ROOT / f"docs/{name}.md"
+
+
+def follow_first_release(reader, path):
     """Follow a page of 84557fa, whose shell blocks name no language."""
-    text = (pages.ROOT / name).read_text(encoding="utf-8")
+    text = path.read_text(encoding="utf-8")
     blocks = re.findall(r"^```(\w*)\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
     page = "".join(f"```{kind or 'sh'}\n{code}```\n" for kind, code in blocks if kind in ("", "python") and "make demo" not in code)
     for written, done in READER_STEPS.items():
@@ -87,7 +91,7 @@ def follow_first_release(reader, name):
 
 @pytest.mark.parametrize("release", ["84557fa"])
 def test_the_first_readme_gets_its_jobs_done(reader, capsys):
-    follow_first_release(reader, "README.md")
+    follow_first_release(reader, pages.ROOT / "README.md")
     assert "SCHEDULED" in capsys.readouterr().out  # printed by its producer
     with Client(reader.url) as client:
         client.queues.resume("mail")
@@ -97,7 +101,7 @@ def test_the_first_readme_gets_its_jobs_done(reader, capsys):
 @pytest.mark.parametrize("release", ["84557fa"])
 @pytest.mark.parametrize(("guide", "shown"), [("cron", "poll"), pytest.param("operations", "wheelsched cluster release", marks=long)])
 def test_a_guide_of_the_first_release_runs(reader, guide, shown):
-    follow_first_release(reader, f"docs/{guide}.md")
+    follow_first_release(reader, guide_of_release(guide))
     assert shown in reader.shown
 
 
@@ -111,7 +115,7 @@ def test_the_second_readme_gets_its_jobs_done(reader):
 @pytest.mark.parametrize("release", ["9f19729"])
 @pytest.mark.parametrize("guide", [*GUIDES, *(pytest.param(guide, marks=long) for guide in MORE_GUIDES)])
 def test_a_guide_of_the_second_release_runs(reader, guide):
-    reader.follow(pages.ROOT / f"docs/{guide}.md")
+    reader.follow(guide_of_release(guide))
 
 
 @long
@@ -120,7 +124,7 @@ def test_a_guide_of_the_second_release_runs(reader, guide):
 def test_the_second_releases_first_start_on_three_machines_runs(reader):
     need_openssl()
     Path("conf/three-machines.yaml").rename("three-machines.yaml")
-    reader.follow(pages.ROOT / "docs/first-start.md")
+    reader.follow(guide_of_release("first-start"))
 
 
 @pytest.mark.parametrize(

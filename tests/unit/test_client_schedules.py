@@ -232,7 +232,7 @@ async def test_runs_by_hand_backfills_and_the_list_of_runs() -> None:
         assert (await client.schedules.run("report", payload={"month": 2}, delay_s=60, idempotency_key="k")).job_id == by_hand.job_id
         at = await client.schedules.run("report", run_at=datetime(2026, 1, 5, 10, 2, tzinfo=UTC), payload=None)
         assert (at.fire_at, at.payload) == (datetime(2026, 1, 5, 10, 2, tzinfo=UTC), None)
-        with pytest.raises(ValueError, match="exclude"):
+        with pytest.raises(ValueError, match="not both"):
             await client.schedules.run("report", run_at=START, delay_s=1)
         await node.advance(s=2 * 3_600)
         counts = await client.schedules.backfill("report", datetime(2026, 1, 5, 8, tzinfo=UTC), "2026-01-05T12:00:00Z")

@@ -1030,7 +1030,7 @@ def test_a_worker_is_not_started_again_by_its_own_processes(server: FakeServer, 
     job = server.add("mail")
     process = subprocess.Popen([sys.executable, "tasks.py", server.url], cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     try:
-        assert "before it began" in server.wait_report(job)["error"]["message"]
+        assert "exited during startup" in server.wait_report(job)["error"]["message"]
     finally:
         process.terminate()
         _, told = process.communicate(timeout=WAIT_S)

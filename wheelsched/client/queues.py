@@ -27,7 +27,7 @@ class QueueOptions(TypedDict, total=False):
         retention_s: How long finished jobs are kept.
         weights: The share of claims for each priority, as in `{"critical": 70, "default": 25, "bulk": 5}`.
         late_after_s: How long a due job may wait before the queue is reported as late.
-        private: Hides payloads, results and errors from read-only tokens.
+        private: Hides payloads, results and errors from tokens without the `operate` scope.
     """
 
     max_concurrency: int | None

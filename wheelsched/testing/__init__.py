@@ -34,7 +34,7 @@ randomness is seeded, so a month of retries takes milliseconds and is repeatable
 
     asyncio.run(main())
 
-If pytest and pytest-asyncio are installed, two fixtures are available (`plugin.py`). `wheelsched_node` is such a node, which also serves
+With pytest and pytest-asyncio, two fixtures are available automatically (`plugin.py`). `wheelsched_node` is such a node, which also serves
 HTTP at `wheelsched_node.url` on the test's event loop. `wheelsched_client` is its client.
 
     async def test_a_reminder_goes_out_in_time(wheelsched_node, wheelsched_client):
