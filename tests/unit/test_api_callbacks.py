@@ -6,17 +6,20 @@ import asyncio
 import os
 import stat
 import tempfile
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
 import aiohttp
 import pytest
+from structlog.testing import capture_logs
 
 from tests.harness.serving import Serving, serving
 from wheelsched.api.server import serve_executor
 from wheelsched.callbacks import callbacks as node_callbacks
 from wheelsched.callbacks.callbacks import CallbackService
+from wheelsched.contract.targets import StoredTarget, decode_target
+from wheelsched.model.commands import Expire
 from wheelsched.webhooks import signed, verify
 
 URL = "https://api.example.com/paid?x=%2F"
@@ -106,9 +109,9 @@ class Socket:
 
 
 @asynccontextmanager
-async def executor(api: Serving) -> AsyncIterator[Socket]:
+async def executor(api: Serving, propose_later: Callable[[Expire], None] = lambda _: None) -> AsyncIterator[Socket]:
     node = api.node.direct.node
-    service = CallbackService(node, node.dispatcher.callbacks, node.metrics, lambda command: None)
+    service = CallbackService(node, node.dispatcher.callbacks, node.metrics, propose_later)
     with tempfile.TemporaryDirectory() as folder:
         path = f"{folder}/executor.sock"
         server = await serve_executor(node, service, path)
@@ -263,3 +266,19 @@ async def test_a_call_that_nobody_speaks_of_any_more_holds_no_place(monkeypatch:
         monkeypatch.setattr(node_callbacks, "LOOK_S", 0)
         await socket.claim()
         assert api.node.direct.node.dispatcher.callbacks.targets.in_flight == 0
+
+
+async def test_a_callback_that_cannot_be_encoded_uses_an_attempt_and_the_others_are_handed_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail_for_one(row: bytes) -> StoredTarget:
+        if b"/bad" in row:
+            raise ValueError("a bad value")
+        return decode_target(row)
+
+    monkeypatch.setattr("wheelsched.api.executor.decode_target", fail_for_one)
+    expired: list[Expire] = []
+    async with serving() as api, executor(api, expired.append) as socket:
+        bad = await create(api, target={"url": "https://api.example.com/bad"})
+        good = await create(api)
+        with capture_logs():
+            assert [job["job_id"] for job in await socket.claim()] == [good["job_id"]]
+        assert [f"job_{command.job_id.hex()}" for command in expired] == [bad["job_id"]]

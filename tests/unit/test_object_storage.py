@@ -18,6 +18,7 @@ from tests.harness.node import open_test_node
 from tests.harness.objects import MockBucket, S3Request, S3Response, archived, mock_bucket, names_in, s3_error
 from wheelsched.backup import verify
 from wheelsched.backup.buckets import fetch
+from wheelsched.cli import main
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.core.invariants import InvariantBroken
 from wheelsched.runtime.containment import Contained
@@ -143,6 +144,18 @@ async def test_backups_and_the_archive_outlast_throttling_that_fails_an_upload(b
     assert not failures(logs) and any(key.startswith("archive/") for key in bucket.objects)
 
 
+def test_verify_outlasts_throttling(bucket: MockBucket) -> None:
+    async def back_up() -> None:
+        async with open_test_node() as node:
+            await node.node.backups.take(URL)
+
+    asyncio.run(back_up())
+    throttle(bucket, "GET", 3)
+    with pytest.raises(SystemExit) as ended:
+        main(["verify", URL])
+    assert ended.value.code == 0
+
+
 # Large objects
 
 
@@ -217,7 +230,7 @@ async def test_a_claim_whose_response_was_lost_is_still_ours(bucket: MockBucket)
 
 async def test_a_server_without_conditional_writes_can_still_be_claimed(bucket: MockBucket) -> None:
     bucket.intercept = lambda request: s3_error(501, "NotImplemented") if request.is_conditional else None
-    assert await ObjectStore(URL, "the backup").claim("a", b"first")
+    assert await ObjectStore(URL, "the backup", is_patient=False).claim("a", b"first")
     assert bucket.objects == {"nightly/a": b"first"}
 
 

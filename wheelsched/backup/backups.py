@@ -174,7 +174,7 @@ async def _empty_store(url: str) -> ObjectStore:
         check_store_url(url)
     except ValueError as error:
         raise invalid("/path", f"path {error}") from None
-    objects = ObjectStore(url, "the backup", is_patient=True)
+    objects = ObjectStore(url, "the backup")
     if await anext(objects.names(), None):
         raise _bad_path(url, "has objects already; name another prefix")
     return objects

@@ -52,7 +52,7 @@ class Archive(Purging):
         super().__init__(dispatcher.queues, store, replicas, clock, led=dispatcher.led, interval_s=EVERY_S)
         self.line_of: Callable[[JobState], bytes] | None = None
         self.dropped_count = 0
-        self._objects = ObjectStore(settings.archive.url, "archive.url", is_patient=True)
+        self._objects = ObjectStore(settings.archive.url, "archive.url")
         self._node_id = settings.node.id
         self._rng = rng
         self._files: dict[str, bytearray] = defaultdict(bytearray)  # by day

@@ -71,7 +71,7 @@ class Blobs:
         url = settings.blobs.url
         if not url and not settings.cluster.nodes:
             url = MEMORY_URL if self._folder is None else (self._folder / "blobs").as_uri()
-        self.objects = ObjectStore(url, "blobs.url") if url else None
+        self.objects = ObjectStore(url, "blobs.url", is_patient=False) if url else None
         self._uploading: list[str] = []  # a tenant for each upload
         self._writing = asyncio.Lock()
         self._sweep_at_ms = 0

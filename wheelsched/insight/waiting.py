@@ -135,8 +135,9 @@ class Waits:
             ):
                 yield "schedule-cap", f"schedule {name} is at its concurrency limit of {limit} (max_concurrency)"
         if state.callback:
-            name = origin_of(decode_target(record.spec.target).url).name
-            target = self._dispatcher.callbacks.targets.get(state.tenant, name)
+            url = decode_target(record.spec.target).url
+            name = origin_of(url).name
+            target = self._dispatcher.callbacks.targets.get(state.tenant, name, url)
             if target is not None and target.breaker.state in (BreakerState.OPEN, BreakerState.PROBING):
                 yield (
                     "breaker-open",

@@ -74,10 +74,10 @@ class PartFile(io.BufferedRandom):
 class ObjectStore:
     """The objects under one URL, by names with slashes. `setting`: what errors call it.
 
-    With `is_patient`, a request that fails is retried for minutes instead of seconds. That is for long work that is costly to repeat.
+    A request that fails is retried for minutes, because long work is costly to repeat. Turn `is_patient` off if a client is waiting.
     """
 
-    def __init__(self, url: str, setting: str, *, is_patient: bool = False) -> None:
+    def __init__(self, url: str, setting: str, *, is_patient: bool = True) -> None:
         self._url = url
         self._setting = setting
         self._folder = Path(unquote(urlsplit(url).path)) if url.startswith("file:") else None
