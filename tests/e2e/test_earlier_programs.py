@@ -21,10 +21,10 @@ from wheelsched.client import Client
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(300)]
 long = pytest.mark.skipif(os.environ.get("WHEELSCHED_TEST_ALL") != "1", reason="set WHEELSCHED_TEST_ALL=1")
 
-GUIDES = ("clients", "workers", "testing")
+GUIDES = ("clients", "workers")
 MORE_GUIDES = (
     *("api", "archive", "blobs", "callbacks", "cluster", "console", "cron", "deploying", "events", "flows", "guarantees", "importing"),
-    *("kubernetes", "metrics", "operations", "performance", "retries", "tenants", "traces", "troubleshooting"),
+    *("kubernetes", "metrics", "operations", "performance", "retries", "tenants", "testing", "traces", "troubleshooting"),
 )
 
 # The first release's pages leave some steps to the reader. These replacements take those steps, and keep all files in the test's folder.
