@@ -184,6 +184,16 @@ class QueueMemory:
         return self.sharing is not None and (self.settings.max_concurrency >= 0 or self.tenant_cap is not None)
 
     @property
+    def needs_share(self) -> bool:
+        """Whether this node must ask the cluster for a share of a cap or rate to start a job, and could get one."""
+        settings = self.settings
+        if self.sharing is None or settings.paused or settings.max_concurrency == 0:
+            return False
+        if self.tenant_cap is not None:
+            return self.tenant_cap.settings.max_concurrency > 0
+        return settings.max_concurrency > 0 or settings.rate_per_s > 0
+
+    @property
     def is_asked_for(self) -> bool:
         """A worker waits for its jobs, at this node or another."""
         return bool(self.waiters or self.wanted_elsewhere)

@@ -41,6 +41,8 @@ FRESH_MS: Final = 50
 WAITING_MS: Final = 1_500
 # Tokens come in batches: a node that could use more asks no sooner.
 TOKENS_AGAIN_MS: Final = 20
+# Tokens that are out keep the bucket from filling. So under a low rate a node reports this soon that it has used them.
+TOKENS_USED_MS: Final = 50
 # How long a node may use the tokens that it was given, from when it asked.
 TOKENS_MS: Final = 1_000
 # The same by the clock of the coordinator, which may part from the node's by 10 %.
@@ -342,18 +344,25 @@ class _Ledger:
             self._filled_at_ms = now_ms
         self._bucket = max(min(self._bucket, max(self._rate, 1.0) - out), 0.0)
 
-    def deal(self, allotment: _Allotment, unused: int, now_ms: int) -> tuple[int, int]:
-        """(tokens, when to ask again in ms) for a node that has just reported, and has some unused."""
+    def deal(self, allotment: _Allotment, unused: int, allowance: int, now_ms: int) -> tuple[int, int]:
+        """(tokens, when to ask again in ms) for a node that has just reported, and has some unused.
+
+        Tokens expire, so under a cap they go to nodes with free places in their `allowance`. A node gets tokens ahead of its places
+        only from the upper half of the bucket, which is empty whenever the rate is what limits the queue.
+        """
         if self._rate <= 0:
             return 0, 0
         self._fill(now_ms)
         wanted = allotment.ready - unused
         if wanted <= 0:
             return 0, 0
-        waiting = [other for other in self.allotments.values() if other.ready > 0 and now_ms - other.reported_at_ms <= WAITING_MS]
+        waiting = [other for other in self.allotments.values() if other is allotment or self._can_use_tokens(other, now_ms)]
         tokens = int(self._bucket) // len(waiting)
         if not tokens and self._bucket >= 1 and allotment.dealt_at_ms <= min(other.dealt_at_ms for other in waiting):
             tokens = 1
+        if self.is_capped:
+            spare = int(self._bucket - max(self._rate, 1.0) / 2) if allowance else 0
+            tokens = min(tokens, max(allowance - allotment.used - unused, spare, 0))
         tokens = min(tokens, wanted)
         if tokens:
             self._bucket -= tokens
@@ -361,8 +370,14 @@ class _Ledger:
             allotment.dealt_at_ms = now_ms
         if tokens == wanted:
             return tokens, 0
+        if tokens and self._rate * TOKENS_USED_MS < 1000:
+            return tokens, TOKENS_USED_MS
         missing = max(1 - self._bucket, 0.0)
         return tokens, max(TOKENS_AGAIN_MS, int(missing * 1000 / self._rate) + 1)
+
+    def _can_use_tokens(self, allotment: _Allotment, now_ms: int) -> bool:
+        has_place = not self.is_capped or allotment.limit > allotment.used
+        return has_place and allotment.ready > 0 and now_ms - allotment.reported_at_ms <= WAITING_MS
 
 
 def _pour(targets: dict[int, int], wants: dict[int, int], left: int) -> int:
@@ -452,7 +467,7 @@ class Coordinator:
         if allotment is not None:
             allowance, is_wanted = ledger.give(allotment, cap, now_ms) if cap >= 0 else (0, False)
             allotment.is_recalled = is_wanted
-            given = Given(allowance, is_wanted, *ledger.deal(allotment, entry.tokens, now_ms))
+            given = Given(allowance, is_wanted, *ledger.deal(allotment, entry.tokens, allowance, now_ms))
         self._ask(name, ledger, cap, now_ms)
         return given
 

@@ -45,11 +45,15 @@ Spawn = Callable[[Coroutine[Any, Any, Any], str], "asyncio.Task[Any] | None"]
 
 
 class Hint(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What a node has ready in a queue: how many may be taken, and lane and `fire_at` of the first of them, -1 for none."""
+    """What a node has ready in a queue: how many may be taken, and lane and `fire_at` of the first of them, -1 for none.
+
+    `is_empty`: the node has no ready job at all, not even one that a cap or rate holds back. Older releases do not send this field.
+    """
 
     ready: int
     lane: int = -1
     fire_at_ms: int = -1
+    is_empty: bool = False
 
 
 class Offer(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -153,7 +157,7 @@ class Offers:
             # A queue is known by its first job, which may be still to come.
             queue = self._queues.get(tenant, name) if places <= 0 else self._queues.ensure(tenant, name)
             if queue is None:
-                hints.append(Hint(0))
+                hints.append(Hint(0, is_empty=True))
                 continue
             demand = self._demand.setdefault(queue, {}).setdefault(sender, _Demand())
             demand.want(places, now_ms)
@@ -169,7 +173,7 @@ class Offers:
     def _hint(queue: QueueMemory) -> Hint:
         ready = min(queue.ready_count, queue.may_take()) if queue.ready_count else 0
         head = queue.head() if ready else None
-        return Hint(0) if head is None else Hint(ready, *head)
+        return Hint(0, is_empty=not (queue.ready_count or queue.reserved)) if head is None else Hint(ready, *head)
 
     def _note_wanted(self, queue: QueueMemory) -> None:
         of_nodes = self._demand.get(queue, {})

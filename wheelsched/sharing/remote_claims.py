@@ -8,6 +8,10 @@ seconds, an attempt whose delivery cannot be told from its loss with its lease.
 
 No wake-up is lost: a leader that hears of demand looks at what it has ready in that turn, and jobs that become ready later look at the
 demand. That a node was told something it could not hear shows within a second, when all demand is told again.
+
+A claim that does not wait uses *hints* instead: each node answers a demand with what it has ready. The claim takes jobs from the nodes
+that have some, and returns empty only after it has asked all nodes for fresh hints. It asks them in parallel, and concurrent claims share
+one request per node.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 import structlog
@@ -54,16 +58,44 @@ CLAIM_MS: Final = 2_000
 HINT_MS: Final = 1_500
 # Another node's jobs come first where they are older by this much; asking it costs a round trip.
 AHEAD_MS: Final = 250
+# A claim that has jobs to return waits this long, plus a few round trips, for more from other nodes.
+FILL_MS: Final = 100
+FILL_ROUND_TRIPS: Final = 3
+# A claim waits this long, plus a few round trips, for a share of a cap or rate. In the worst case the demand goes to the node with the
+# jobs, which asks for tokens and then for a place; the coordinator recalls that place from a third node; and the jobs are offered.
+SHARE_MS: Final = 100
+SHARE_ROUND_TRIPS: Final = 10
+# After a node let a demand time out, no claim waits for its hints for this long. The demand is renewed meanwhile.
+SILENT_MS: Final = 3_000
 
 log = structlog.get_logger()
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
+# Stands for this node among the ids of the others.
+_HERE: Final = -1
+
+
 class _Claim(Protocol):
     async def __call__(
         self, tenant: str, queues: Sequence[str], *, jobs_max: int, lease_ms: int | None, wait_ms: int, worker: str
     ) -> list[ClaimedJob]: ...
+
+
+class _Wanted(NamedTuple):
+    """The arguments of one claim."""
+
+    tenant: str
+    queues: list[str]
+    jobs_max: int
+    lease_ms: int | None
+    worker: str
+
+    def in_order(self, jobs: list[ClaimedJob]) -> list[ClaimedJob]:
+        """Sort jobs from several nodes as one node would hand them out."""
+        rank = self.queues.index
+        return sorted(jobs, key=lambda job: (rank(job.state.queue), job.state.lane, job.state.priority, job.state.fire_at_ms))
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +113,7 @@ class _Known:
     ready: int
     lane: int
     fire_at_ms: int
+    is_empty: bool
     until_ms: int
 
 
@@ -124,7 +157,6 @@ class RemoteClaims:
         self._tasks: asyncio.TaskGroup | None = None
         self._draining = False
         self._nodes: list[int] = []  # the others; looked up each tick, for a claim comes more often
-        self._turn = 0
         # Of the waiters here.
         self._interest: dict[QueueMemory, int] = {}  # last claim, monotonic
         self._told: dict[int, dict[QueueMemory, int]] = {}  # node -> places it knows of
@@ -132,6 +164,9 @@ class RemoteClaims:
         self._telling: set[int] = set()
         self._flush_is_due = False
         self._hints: dict[QueueMemory, dict[int, _Known]] = {}
+        self._next_hints: dict[int, asyncio.Future[None]] = {}  # by node: done when the next demand sent to it is answered or lost
+        self._round_trip_ms: dict[int, int] = {}  # of the last demand, by node
+        self._silent_until_ms: dict[int, int] = {}  # nodes that did not answer the last demand: no claim waits for them until then
         self._promises: dict[int, _Promise] = {}  # in the order in which they end
         self._promise_number = 0
         self._answered: dict[int, tuple[bool, int]] = {}  # promise -> (jobs were taken, when), in order
@@ -213,23 +248,102 @@ class RemoteClaims:
     ) -> list[ClaimedJob]:
         """As `Attempts.claim`, of the jobs of all nodes, about the oldest first."""
         until_ms = self._clock.mono_ms() + wait_ms
-        arguments = (tenant, list(queues), jobs_max, lease_ms, worker)
+        wanted = _Wanted(tenant, list(queues), jobs_max, lease_ms, worker)
         asked: set[int] = set()
-        while (node := self._ahead(self._known(tenant, queues), asked)) is not None:
+        jobs: list[ClaimedJob] = []
+        while not jobs and (node := self._ahead(self._known(tenant, queues), asked)) is not None:
             asked.add(node)
-            if jobs := await self._claim_from(node, *arguments):
-                return jobs
-        left_ms = max(until_ms - self._clock.mono_ms(), 0) if wait_ms else 0
-        jobs = await self._claim_here(tenant, queues, jobs_max=jobs_max, lease_ms=lease_ms, wait_ms=left_ms, worker=worker)
+            jobs = await self._claim_from(wanted, {node: jobs_max})
+        if not jobs:
+            asked.add(_HERE)
+            jobs = await self._claim_local(wanted, jobs_max, max(until_ms - self._clock.mono_ms(), 0) if wait_ms else 0)
         memories = self._known(tenant, queues)
+        is_first = any(queue not in self._interest for queue in memories)
         for queue in memories:
             self._note_interest(queue)
-        if jobs or wait_ms:
+        if len(jobs) >= jobs_max:
             return jobs
-        for node in self._in_turn(memories):
-            if node not in asked and (jobs := await self._claim_from(node, *arguments)):
+        if jobs:
+            try:
+                return await self._fill(wanted, memories, jobs, asked, needs_hints=is_first and not wait_ms)
+            except BaseException:
+                self.give_back(jobs)
+                raise
+        share_ms = self._patience_ms(SHARE_MS, SHARE_ROUND_TRIPS)
+        if wait_ms and (wait_ms >= share_ms or not any(queue.needs_share for queue in memories)):
+            return []
+        return await self._search(wanted, memories)
+
+    async def _fill(
+        self, wanted: _Wanted, queues: Sequence[QueueMemory], jobs: list[ClaimedJob], asked: set[int], *, needs_hints: bool
+    ) -> list[ClaimedJob]:
+        """Add to a claim's `jobs` from the nodes not yet `asked`, so that batches do not shrink as the cluster grows."""
+        if needs_hints:
+            await self._refresh_hints(queues, has_jobs=True)
+        plan = self._plan(queues, wanted.jobs_max - len(jobs), asked)
+        more = await self._claim_from(wanted, plan, has_jobs=True) if plan else []
+        return wanted.in_order(jobs + more) if more else jobs
+
+    async def _search(self, wanted: _Wanted, queues: Sequence[QueueMemory]) -> list[ClaimedJob]:
+        """Look on all nodes for a claim that has found nothing so far."""
+        await self._refresh_hints(queues, has_jobs=False)
+        asked: set[int] = set()
+        while plan := self._plan(queues, wanted.jobs_max, asked):
+            asked.update(plan)
+            if jobs := await self._claim_from(wanted, plan):
                 return jobs
-        return []
+        if not any(self._lacks_share(queue) for queue in queues):
+            return []
+        # A share goes only to a node whose jobs a worker is waiting for, so the claim has to be a long poll for a moment.
+        return await self._claim_local(wanted, wanted.jobs_max, self._patience_ms(SHARE_MS, SHARE_ROUND_TRIPS))
+
+    def _lacks_share(self, queue: QueueMemory) -> bool:
+        """Whether some node has ready jobs that it may start only with a share of a cap or rate."""
+        if not queue.needs_share:
+            return False
+        now_ms = self._clock.mono_ms()
+        return bool(queue.ready_count) or any(
+            now_ms < known.until_ms and not known.is_empty for known in self._hints.get(queue, {}).values()
+        )
+
+    def _patience_ms(self, base_ms: int, round_trips: int) -> int:
+        return min(base_ms + round_trips * max(self._round_trip_ms.values(), default=0), CLAIM_MS)
+
+    async def _refresh_hints(self, queues: Sequence[QueueMemory], *, has_jobs: bool) -> None:
+        """Ask all nodes what they have ready. A slow node is waited for only while no jobs are in sight, and a silent one not at all."""
+        if self._tasks is None:
+            return
+        answers, now_ms = [], self._clock.mono_ms()
+        for node in self._nodes:
+            for queue in queues:
+                self._tell_soon(node, queue)
+            if queues and now_ms >= self._silent_until_ms.get(node, 0):
+                if node not in self._next_hints:
+                    self._next_hints[node] = asyncio.get_running_loop().create_future()
+                answers.append(self._next_hints[node])
+        if answers:
+            _, late = await asyncio.wait(answers, timeout=self._patience_ms(FILL_MS, FILL_ROUND_TRIPS) / 1000)
+            if late and not has_jobs and not self._plan(queues, 1, set()):
+                await asyncio.wait(late, timeout=RENEW_MS / 1000)
+
+    def _plan(self, queues: Sequence[QueueMemory], count: int, asked: set[int]) -> dict[int, int]:
+        """Return how many of `count` jobs to claim from each node not yet `asked`: preferred queues first, then the oldest jobs."""
+        now_ms = self._clock.mono_ms()
+        plan: dict[int, int] = {}
+        for queue in queues:
+            sources = [(*first, self._hints[queue][first[2]].ready) for first in self._first_of(queue, now_ms, asked)]
+            if _HERE not in asked and (ready := min(queue.ready_count, queue.may_take())) and (head := queue.head()) is not None:
+                sources.append((*head, _HERE, ready))
+            for _, _, node, ready in sorted(sources):
+                if count > 0:
+                    plan[node] = plan.get(node, 0) + min(ready, count)
+                    count -= ready
+        return plan
+
+    def _claim_local(self, wanted: _Wanted, count: int, wait_ms: int) -> Coroutine[Any, Any, list[ClaimedJob]]:
+        return self._claim_here(
+            wanted.tenant, wanted.queues, jobs_max=count, lease_ms=wanted.lease_ms, wait_ms=wait_ms, worker=wanted.worker
+        )
 
     async def claim_now(self, tenant: str, queues: list[str], jobs_max: int, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
         """For a worker of another node: what is ready here."""
@@ -264,41 +378,43 @@ class RemoteClaims:
             if known.ready > 0 and now_ms < known.until_ms and node not in asked
         ]
 
-    def _in_turn(self, queues: Sequence[QueueMemory]) -> list[int]:
-        """All other nodes: those with jobs ready first, by their first job, then the others in turn."""
-        nodes = self._nodes
-        self._turn += 1
-        start = self._turn % len(nodes) if nodes else 0
-        now_ms = self._clock.mono_ms()
-        by_age = [node for queue in queues for _, _, node in sorted(self._first_of(queue, now_ms, set()))]
-        return list(dict.fromkeys([node for node in by_age if node in nodes] + nodes[start:] + nodes[:start]))
+    async def _claim_from(self, wanted: _Wanted, plan: dict[int, int], *, has_jobs: bool = False) -> list[ClaimedJob]:
+        """Claim from the nodes of a `plan` in parallel. Jobs that arrive after the caller hung up, or too late, are released.
 
-    async def _claim_from(
-        self, node: int, tenant: str, queues: list[str], jobs_max: int, lease_ms: int | None, worker: str
-    ) -> list[ClaimedJob]:
-        """What another node gives at once. Whoever hangs up meanwhile has it given back: the question is out, and is answered."""
-        asking = self._spawn(self._ask(node, tenant, queues, jobs_max, lease_ms, worker), "claim from another node")
-        if asking is None:
-            return []
+        Once there are jobs to return, slower nodes are waited for only briefly: the leases of those jobs are running.
+        """
+        spawned = [self._spawn(self._ask(node, wanted, count), "claim from another node") for node, count in plan.items()]
+        asking = [task for task in spawned if task is not None]
         try:
-            # Not awaited itself: at the end of this node it is cancelled, and its caller is not.
-            await asyncio.wait({asking})
-        except asyncio.CancelledError:
-            asking.add_done_callback(self._give_back_asked)
-            raise
-        return [] if asking.cancelled() else asking.result()
+            # The tasks are not awaited themselves: they are cancelled when this node stops, and the caller is not.
+            pending = set(asking)
+            while pending and not has_jobs:
+                done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+                has_jobs = any(not task.cancelled() and task.result() for task in done)
+            if pending:
+                await asyncio.wait(pending, timeout=self._patience_ms(FILL_MS, FILL_ROUND_TRIPS) / 1000)
+            parts = [task.result() for task in asking if task.done() and not task.cancelled()]
+            asking = [task for task in asking if not task.done()]
+        finally:
+            for task in asking:
+                task.add_done_callback(self._give_back_asked)
+        return parts[0] if len(parts) == 1 else wanted.in_order([job for part in parts for job in part])
 
     def _give_back_asked(self, asking: asyncio.Task[list[ClaimedJob]]) -> None:
         if not asking.cancelled() and asking.exception() is None:
             self.give_back(asking.result())
 
-    async def _ask(self, node: int, tenant: str, queues: list[str], jobs_max: int, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
-        memories = self._known(tenant, queues)
+    async def _ask(self, node: int, wanted: _Wanted, count: int) -> list[ClaimedJob]:
+        memories = self._known(wanted.tenant, wanted.queues)
         hints = [of_node[node] for queue in memories if node in (of_node := self._hints.get(queue, {}))]
-        for known in hints:
-            known.ready -= jobs_max  # so that not all workers go for one job
+        left = count
+        for known in hints:  # so that not all workers go for one job
+            taken = min(known.ready, left)
+            known.ready, left = known.ready - taken, left - taken
         try:
-            body = CLAIM_NOW.encode((tenant, queues, jobs_max, lease_ms, worker))
+            if node == _HERE:
+                return await self._claim_local(wanted, count, 0)
+            body = CLAIM_NOW.encode((wanted.tenant, wanted.queues, count, wanted.lease_ms, wanted.worker))
             jobs = CLAIM_NOW.decode_result(await self._request(node, CLAIM_NOW.name, body, CLAIM_MS))
         except NO_ANSWER:
             jobs = []  # claimed for nobody, where it was: who asks and goes has the claim undone there
@@ -360,20 +476,35 @@ class RemoteClaims:
                 for queue in queues:
                     told[queue] = queue.places
                 demand = [(queue.tenant, queue.name, queue.places) for queue in queues]
+                answered, sent_ms = self._next_hints.pop(node, None), self._clock.mono_ms()
                 try:
                     hints = DEMAND.decode_result(await self._request(node, DEMAND.name, DEMAND.encode((demand,)), RENEW_MS))
                 except NO_ANSWER:
                     for queue in queues:
                         told.pop(queue, None)
+                    # A failure that came at once, as from a node that is restarting, costs the next claim nothing.
+                    now_ms = self._clock.mono_ms()
+                    self._note_silent(node, now_ms + SILENT_MS if now_ms - sent_ms > FILL_MS else 0)
                     return  # all is told again in a second
+                finally:
+                    if answered is not None:
+                        answered.set_result(None)
+                self._silent_until_ms.pop(node, None)
+                self._round_trip_ms[node] = self._clock.mono_ms() - sent_ms
                 self._take_hints(node, queues, hints)
         finally:
             self._telling.discard(node)
 
+    def _note_silent(self, node: int, until_ms: int) -> None:
+        self._silent_until_ms[node] = until_ms
+        self._round_trip_ms.pop(node, None)
+        if (waiting := self._next_hints.pop(node, None)) is not None:
+            waiting.set_result(None)
+
     def _take_hints(self, node: int, queues: list[QueueMemory], hints: list[Hint]) -> None:
         until_ms = self._clock.mono_ms() + HINT_MS
         for queue, hint in zip(queues, hints, strict=False):
-            self._hints.setdefault(queue, {})[node] = _Known(hint.ready, hint.lane, hint.fire_at_ms, until_ms)
+            self._hints.setdefault(queue, {})[node] = _Known(hint.ready, hint.lane, hint.fire_at_ms, hint.is_empty, until_ms)
 
     def _renew(self, now_ms: int) -> None:
         for queue, claimed_at_ms in list(self._interest.items()):
@@ -385,6 +516,7 @@ class RemoteClaims:
         for node in self._told.keys() - set(self._nodes):
             del self._told[node]
             self._untold.pop(node, None)
+            self._note_silent(node, 0)
             for known in self._hints.values():
                 known.pop(node, None)
         for node in self._nodes:
