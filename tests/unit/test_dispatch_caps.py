@@ -186,3 +186,18 @@ async def test_runs_that_waited_for_the_leases_to_be_read_start_by_themselves(mo
         await _restart_amid_runs(node, monkeypatch, limit=1, before=nothing_runs)
         assert not node.node.dispatcher.is_loaded
         assert len(await node.claim("runs", jobs_max=9, wait_s=60)) == 1
+
+
+async def test_a_free_place_is_not_spent_on_a_run_in_a_queue_without_workers() -> None:
+    async with open_test_node() as node:
+        await _backfilled(node, 2, limit=1)
+        (first,) = await node.claim("q", jobs_max=10, lease_s=3_600)
+        record = await node.node.schedules.read(node.tenant, "reports")
+        await node.node.schedules.put(replace(record.definition, queue="new"))
+        await node.advance(s=60)
+        assert await node.claim("new", jobs_max=10) == []
+        await node.complete(first)
+        (second,) = await node.claim("new", jobs_max=10)
+        assert await node.claim("q", jobs_max=10) == [], "the cap holds"
+        await node.complete(second)
+        assert len(await node.claim("q", jobs_max=10)) == 1

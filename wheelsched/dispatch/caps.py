@@ -103,13 +103,13 @@ class Caps:
         cap = self._caps.get(name)
         if cap is None:
             return []
-        queues = []
         room = self._room(name, cap) if cap.parked else 0
-        for place in list(cap.parked):
-            if room <= 0:
-                break
-            room -= cap.parked.let_back(place, room)
-            queues.append(place.queue)
+        # A run that is let back reserves nothing, and its queue may have no worker. So every place gets as many runs as there is room for,
+        # and those that are claimed too late are put aside again.
+        places = list(cap.parked) if room > 0 else []
+        for place in places:
+            cap.parked.let_back(place, room)
+        queues = [place.queue for place in places]
         self._forget_idle(name)
         return queues
 
