@@ -371,6 +371,18 @@ async def test_a_flows_payload_is_no_way_into_other_queues_or_out_of_a_private_o
             assert "hush" not in (await callers.call("GET", path, token=reader)).text
 
 
+async def test_an_inherited_payload_is_private_if_another_task_of_the_flow_is(tmp_path: Path) -> None:
+    async with open_callers(tmp_path) as callers:
+        reader = await callers.token("read")
+        await callers.ok("PUT", "/v1/queues/charge", {"private": True}, tenant="acme")
+        for other, status in (("charge", 403), ("public", 200)):
+            body = {"queue": "orders", "payload": "hush", "tasks": {"a": {"queue": other}, "mail": {"queue": "mail"}}}
+            flow = await callers.ok("POST", "/v1/jobs", body, tenant="acme")
+            task = (await callers.ok("GET", f"/v1/jobs/{flow['job_id']}", tenant="acme"))["tasks"]["mail"]["job_id"]
+            assert (await callers.call("GET", f"/v1/jobs/{task}/payload", token=reader)).status == status
+            assert ("hush" in (await callers.call("GET", f"/v1/jobs/{task}", token=reader)).text) == (status == 200)
+
+
 async def test_no_entry_starts_or_ends_the_tasks_of_many_wide_flows(api: Scheduling) -> None:
     """The runs of a schedule share a group."""
     tasks = {"first": {}} | {f"t{number}": {"queue": "wide", "after": ["first"]} for number in range(110)}

@@ -41,7 +41,12 @@ async def cached(node: Node, request: Request, key: Hashable, keep_s: float, mak
 def hides_inherited_payload(node: Node, request: Request, record: JobRecord) -> bool:
     """A task's payload that is its flow's is as private as it is there."""
     run = record.state.run
-    return run is not None and bool(run.payload_queue) and hides(node, request, run.payload_queue)
+    if run is None or not run.payload_queue or sees_all(request):
+        return False
+    spec = node.jobs.flow_spec_here(record.state)
+    if spec is None:  # any private queue could be that of another task
+        return any(queue.settings.private for queue in node.dispatcher.queues.of_tenant(request.tenant))
+    return hides(node, request, run.payload_queue, spec)
 
 
 def errors_shown(node: Node, request: Request) -> Callable[[FeedEvent], bool]:

@@ -20,6 +20,7 @@ from wheelsched.model.flows import STARTED, TaskState, decode_graph, flow_key, f
 from wheelsched.model.rows import (
     AttemptRow,
     DoneRow,
+    JobSpec,
     JobState,
     decode_attempt,
     decode_done,
@@ -123,6 +124,24 @@ class Jobs:
         progress = lease.progress if lease is not None and state.status in LEASED else b""
         status = status_of(state, self._replicas.watermark_ms(group))
         return JobRecord(state, status, decode_spec(spec), payload, self._last_error(group, state), b"", progress)
+
+    def flow_spec_here(self, task: JobState) -> JobSpec | None:
+        """Return the spec of a task's flow from this node's rows, or None if it lacks the group, lags behind, or has purged the flow."""
+        assert task.run is not None
+        group = group_of(task.run.flow_run, self._group_count)
+        task_row, flow_state = self._store.multiget(
+            keys.STATE, [keys.state_key(group, job_id) for job_id in (task.job_id, task.run.flow_run)]
+        )
+        if task_row is None or flow_state is None:
+            return None
+        flow = decode_state(flow_state)
+        if flow.created_at_ms > task.created_at_ms:
+            return None  # a later job that was created with the same idempotency key
+        if flow.status in FINAL:
+            row = self._store.get(keys.DONE, done_key_of(group, flow))
+            return None if row is None else self._finished_record(decode_done(row)).spec
+        row = self._store.get(keys.JOBS, job_key_of(group, flow))
+        return None if row is None else decode_spec(split_job(row)[0])
 
     def _row(self, family: str, key: bytes, state: JobState) -> bytes:
         row = self._store.get(family, key)
