@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import Counter
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -371,3 +372,71 @@ async def test_what_waits_behind_a_cap_is_not_looked_at_and_delays_no_other_tena
             for job in held:
                 await succeed(node, job)
     assert 10 * (2 + 1) <= looked_at <= 10 * (2 + 2), "a job with a head start may be looked at twice"
+
+
+HOUR = {"from": "2025-01-01T00:00:00Z", "to": "2025-01-01T01:00:00Z"}
+MINUTELY = {"cron": "* * * * *", "job_template": JOB}
+FLOW = {"job_template": JOB | {"tasks": {f"t{number}": {} for number in range(20)}}}
+
+
+@pytest.mark.parametrize("quota", ["creates_per_s", "max_pending"])
+async def test_a_stopped_tenant_can_change_its_schedules_but_neither_add_nor_backfill_one(quota: str) -> None:
+    async with cluster_of("n1") as cluster:
+        ask = partial(call, cluster.nodes["n1"], Wheelsched_Tenant="acme")
+        await limit(cluster)
+        await ask("PUT", "/v1/schedules/old", MINUTELY)
+        await limit(cluster, **{quota: 0})
+        await ask("PUT", "/v1/schedules/old", MINUTELY | {"cron": "*/2 * * * *"})
+        assert (await ask("POST", "/v1/schedules/old:backfill", HOUR | {"dry_run": True}))["created"] == 30
+        for request in (("PUT", "/v1/schedules/new", MINUTELY), ("POST", "/v1/schedules/old:backfill", HOUR)):
+            with pytest.raises(QuotaExceeded, match=quota):
+                await ask(*request)
+
+
+@pytest.mark.parametrize(
+    ("schedule", "action", "body", "count"),
+    [(MINUTELY, ":backfill", HOUR, 60), (FLOW, "/runs", {}, 21), (FLOW | {"cron": "*/30 * * * *"}, ":backfill", HOUR, 42)],
+)
+async def test_backfills_and_manual_runs_count_every_job_and_task(schedule: Any, action: str, body: Any, count: int) -> None:
+    async with cluster_of("n1") as cluster:
+        node = cluster.nodes["n1"]
+        await limit(cluster, creates_per_s=1)
+        await call(node, "PUT", "/v1/schedules/s", schedule, Wheelsched_Tenant="acme")
+        await call(node, "POST", f"/v1/schedules/s{action}", body, Wheelsched_Tenant="acme")
+        await asyncio.sleep(count - 0.5)
+        with pytest.raises(QuotaExceeded):
+            await create(node)
+        await asyncio.sleep(1)
+        await create(node)
+
+
+@pytest.mark.parametrize(("round_trip_s", "least", "most"), [(0.25, 40, 60), (60, 30, 70)], ids=["distant", "silent"])
+async def test_the_rate_holds_if_the_node_with_the_bucket_answers_late(
+    monkeypatch: pytest.MonkeyPatch, round_trip_s: float, least: int, most: int
+) -> None:
+    """Two other nodes create for four seconds at a rate of 10, which allows 50."""
+    async with cluster_of(*NAMES) as cluster:
+        await limit(cluster, creates_per_s=10)
+        others = [node for node in cluster.nodes.values() if not node.replicas.leads(META_GROUP)]
+        taken = 0
+
+        async def slowly(ask_node: Any, node: int, call: Any, *arguments: Any, timeout_ms: int = 10_000) -> Any:
+            if call.name == "take_creates":
+                await asyncio.sleep(min(round_trip_s, timeout_ms / 1000))
+                if round_trip_s * 1000 > timeout_ms:
+                    raise OutcomeUnknown("no answer")
+            return await ask_node(node, call, *arguments, timeout_ms=timeout_ms)
+
+        async def flood(node: Node) -> None:
+            nonlocal taken
+            while loop.time() < end_s:
+                with suppress(QuotaExceeded):
+                    await node.quotas.admit("acme", 1)
+                    taken += 1
+
+        for node in others:
+            monkeypatch.setattr(node.leaders, "ask_node", partial(slowly, node.leaders.ask_node))
+        loop = asyncio.get_running_loop()
+        end_s = loop.time() + 4
+        await asyncio.gather(*(flood(node) for node in others for _ in range(10)))
+        assert least <= taken <= most

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final, cast
 
 from msgspec import UNSET, Raw, UnsetType
@@ -341,7 +342,7 @@ async def _check(node: Node, definition: Definition, existing: Definition | None
     """Raise what is wrong with its times or its blobs, or that its tenant has no room for another schedule."""
     node.schedules.preview(definition, after_ms=node.clock.wall_ms(), count=1)
     try:
-        await node.quotas.check_stored(definition.tenant)
+        await node.quotas.check_new_schedule(definition.tenant)
     except QuotaExceeded:
         if await node.schedules.read(definition.tenant, definition.name) is None:
             raise
@@ -465,11 +466,12 @@ async def start_run(node: Node, request: Request) -> Response:
         raise refuse(faults)
     with inside("/data_interval"):
         interval = (-1, -1) if isinstance(model.data_interval, UnsetType) else _interval(model.data_interval)
-    if payload is not None and request.caller.queues is not None and (found := await node.schedules.read(request.tenant, name)):
+    found = await node.schedules.read(request.tenant, name)
+    if payload is not None and request.caller.queues is not None and found:
         content.check_queues(request, found.definition.queue, found.definition.spec)  # a flow's payload goes to its tasks
     if payload_ref := given(model.payload_ref, ""):
         await blobs.check_ref(node, request.tenant, payload_ref)
-    await creating.admit(node, request, [keyed_run_id(request.tenant, name, key) if key else None])
+    await creating.admit(node, request, [keyed_run_id(request.tenant, name, key) if key else None], _task_count(found))
     reply = await node.schedules.start_run(
         request.tenant,
         name,
@@ -492,6 +494,11 @@ async def start_run(node: Node, request: Request) -> Response:
     return response
 
 
+def _task_count(found: ScheduleRecord | None) -> int:
+    """Return how many tasks each run of a schedule has. Limits count a flow as one job plus its tasks."""
+    return 0 if found is None else len(task_queues(found.definition.spec))
+
+
 def _interval(model: shapes.Interval) -> tuple[int, int]:
     faults: list[Fault] = []
     from_ms, to_ms = _instant(model.from_, "from", faults), _instant(model.to, "to", faults)
@@ -507,9 +514,12 @@ async def backfill(node: Node, request: Request) -> Response:
     name = name_of(request)
     model = bodies.decode(shapes.BackfillRequest, request.body)
     from_ms, to_ms = _interval(model)
-    counts = await node.schedules.backfill(
-        request.tenant, name, from_ms=from_ms, to_ms=to_ms, dry_run=model.dry_run is True, author=request.author
-    )
+    run = partial(node.schedules.backfill, request.tenant, name, from_ms=from_ms, to_ms=to_ms)
+    counts = await run(dry_run=True)
+    if model.dry_run is not True:
+        if counts.created:
+            await node.quotas.admit(request.tenant, counts.created * (1 + _task_count(await node.schedules.read(request.tenant, name))))
+        counts = await run(author=request.author)
     return ok(shapes.BackfillInfo(created=counts.created, skipped=counts.skipped, existing=counts.existing))
 
 

@@ -6,7 +6,7 @@
 - `max_due_per_minute`: each group counts for itself (`engine/minutes.py`), and is told its part with every create.
 - `max_concurrency`: the dispatcher, as a queue's (`dispatch.queues.TenantCap`).
 
-Nobody is refused because nobody could be asked: then this node's own bucket says, and the last count.
+Nobody is refused because nobody could be asked: then this node's share of the rate decides, and the last count.
 """
 
 from __future__ import annotations
@@ -32,6 +32,8 @@ from wheelsched.tenancy.lately import Lately
 from wheelsched.tenancy.usage import Stock, Usage
 
 ANSWER_MS: Final = 100
+# The wait for the bucket grows with the round trip to its node, up to twice the longest round trip that a cluster supports.
+ANSWER_MS_MAX: Final = 700
 COUNT_S: Final = 1.0  # how old a count may be
 RETRY_AFTER_S: Final = 60  # where no time can be told
 
@@ -92,6 +94,7 @@ class Quotas:
         self._counts: dict[str, _Count] = {}
         self._asked: list[_Asked] = []
         self._asking = asyncio.Lock()
+        self._answer_ms = ANSWER_MS
         self._tasks: asyncio.TaskGroup | None = None
         leaders.serve(TAKE_CREATES, self._take_here)
 
@@ -158,6 +161,14 @@ class Quotas:
         if (row := self._limits_of(tenant)) is not None and row.max_stored_bytes >= 0:
             _check_stock(tenant, replace(row, max_pending=-1), await self._stock(tenant))
 
+    async def check_new_schedule(self, tenant: str) -> None:
+        """Raise `QuotaExceeded` if the tenant has no storage left, or has been stopped by a limit of 0."""
+        row = self._limits_of(tenant)
+        if row is not None and 0 in (row.creates_per_s, row.max_pending):
+            quota = "creates_per_s" if row.creates_per_s == 0 else "max_pending"
+            raise QuotaExceeded(f"tenant {tenant} cannot create schedules while {quota} is 0", quota=quota, retry_after_s=RETRY_AFTER_S)
+        await self.check_stored(tenant)
+
     def minute_max(self, tenant: str) -> int:
         """A group's part of `max_due_per_minute`, 0 for no limit: a tenth more than an even one, for chance is uneven."""
         row = self._limits_of(tenant)
@@ -195,7 +206,9 @@ class Quotas:
 
     async def _take(self, tenant: str, count: int) -> float:
         leader = self._leaders.leader_of(META_GROUP)
-        if leader is None or leader == self._leaders.own_id:
+        if leader is None:
+            return self._take_share(tenant, count)
+        if leader == self._leaders.own_id:
             wait_s = self._take_from(tenant, count)
             self._passed.keep(tenant, self._buckets.get(tenant))
             return wait_s
@@ -213,10 +226,18 @@ class Quotas:
 
     async def _take_at(self, leader: int, asked: list[_Asked]) -> list[float]:
         creates = [(each.tenant, each.count) for each in asked]
+        began_s = _now_s()
         try:
-            return await self._leaders.ask_node(leader, TAKE_CREATES, creates, timeout_ms=ANSWER_MS)
+            waits_s = await self._leaders.ask_node(leader, TAKE_CREATES, creates, timeout_ms=self._answer_ms)
         except WheelschedError:
-            return await self._take_here(creates)
+            waits_s = [self._take_share(tenant, count) for tenant, count in creates]
+        # After a timeout this makes the next wait longer, so a distant leader is heard on the second or third try.
+        self._answer_ms = min(ANSWER_MS + round(2_000 * (_now_s() - began_s)), ANSWER_MS_MAX)
+        return waits_s
+
+    def _take_share(self, tenant: str, count: int) -> float:
+        """Take from this node's own bucket, as if every node were creating as many jobs."""
+        return self._take_from(tenant, count * (len(self._leaders.peers()) + 1))
 
     async def _take_here(self, creates: list[tuple[str, int]]) -> list[float]:
         return [self._take_from(tenant, count) for tenant, count in creates]
