@@ -15,6 +15,7 @@ from wheelsched.api.batches import BATCHES
 from wheelsched.api.content import DELAY_MS_MAX, PLAIN, Spec, check_queues, content_of, shown, time_of
 from wheelsched.api.idempotency import checked_key, digest, fingerprint, header_key, job_exists, unquoted_key
 from wheelsched.api.items import decode_envelope, in_turns, refused, results_json
+from wheelsched.api.outcomes import after_change
 from wheelsched.api.request import Request, Response
 from wheelsched.contract import bodies, shapes
 from wheelsched.contract.bodies import encode
@@ -301,7 +302,8 @@ async def made_before(request: Request, job_id: bytes) -> Response:
     """The job that an Idempotency-Key made, as it is now."""
     name = ids.format_job_id(job_id)
     try:
-        response: Response = await request.front.ask(request, "GET", f"/v1/jobs/{name}")
+        with after_change(f"{name} was created"):
+            response: Response = await request.front.ask(request, "GET", f"/v1/jobs/{name}")
     except NotFound:
         # It was purged or discarded between the reply and the read; its key is free or refused from now on.
         raise IdempotencyKeyReused(f"{name} was created with this Idempotency-Key and has since been deleted; use a new key") from None

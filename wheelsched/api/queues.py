@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack
 from typing import Any, Final
 
 import msgspec
@@ -12,6 +13,7 @@ from msgspec.structs import replace
 from wheelsched.api import answers, cursors, privacy
 from wheelsched.api.idempotency import fingerprint, header_key
 from wheelsched.api.jobs import choice_in, name_in, page_of
+from wheelsched.api.outcomes import after_change
 from wheelsched.api.overview import keep_s
 from wheelsched.api.request import Request, Response, ok
 from wheelsched.contract import bodies, shapes
@@ -177,21 +179,26 @@ async def _change_chosen(
             raise refusal(reply)
         if reply.detail:
             return Response(200, reply.detail.encode(), headers=(b"Idempotent-Replayed: true\r\n",))
-        number = int.from_bytes(call.job_id[:7], "big") + 1
+        assert reply.state is not None
+        # A key can be used again after it has expired, so the call's number also depends on when the call began.
+        number = (int.from_bytes(call.job_id[:7], "big") ^ reply.state.created_at_ms) + 1
         if reply.replayed:
-            assert reply.state is not None
             until_ms = reply.state.created_at_ms
     count = 0
     is_noted = False
-    async for chosen in _chosen(node, request, queue, model, until_ms):
-        if not is_noted:
-            is_noted = True
-            await node.audit.note(request.author, request.tenant, queue)
-        replies = await node.propose_many([command(job_id, number) for job_id in chosen])
-        count += sum(not reply.refusal for reply in replies)
-    body = encode(answer(count))
-    if key:
-        await node.propose(replace(call, answer=body))
+    with ExitStack() as stack:
+        async for chosen in _chosen(node, request, queue, model, until_ms):
+            if not is_noted:
+                is_noted = True
+                await node.audit.note(request.author, request.tenant, queue)
+            replies = await node.propose_many([command(job_id, number) for job_id in chosen])
+            changed = sum(not reply.refusal for reply in replies)
+            if changed and not count:
+                stack.enter_context(after_change("some dead letters were changed"))
+            count += changed
+        body = encode(answer(count))
+        if key:
+            await node.propose(replace(call, answer=body))
     return Response(200, body)
 
 

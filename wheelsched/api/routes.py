@@ -455,7 +455,7 @@ ROUTES: Final = (
     Route(method="POST", path="/v1/signing-secrets:rotate", scope=_ADMIN,
           handler=callbacks.rotate, tag="callbacks",
           summary="Rotate the callback signing secrets of all hosts.", body=shapes.SigningRotation, body_optional=True,
-          answers={200: shapes.SigningRotated}, errors=(413, 415), group=_of_settings),
+          answers={200: shapes.SigningRotated}, errors=(413, 415), group=_of_settings, is_safe=False),
     Route(method="GET", path="/v1/events", scope=_READ,
           handler=events.read, tag="events", summary="Read job events as CloudEvents, starting from a cursor.",
           answers={200: EventPage}, errors=(410,), query=(*_PAGING, *_EVENTS), is_poll=True),

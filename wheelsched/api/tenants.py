@@ -9,6 +9,7 @@ from typing import Any, Final
 from msgspec.structs import asdict, replace
 
 from wheelsched.api import cursors
+from wheelsched.api.outcomes import after_change
 from wheelsched.api.request import Request, Response, ok
 from wheelsched.contract import bodies, shapes
 from wheelsched.contract.access import TenantInfo, TenantPage, TenantPut, TenantSettings, TenantUsage
@@ -62,7 +63,8 @@ async def delete(node: Node, request: Request) -> Response:
     if name in (SYSTEM, DEFAULT):
         raise InvalidRequest(f"tenant {name} is built in and cannot be deleted")
     await node.tenants.delete(name, author=request.author)
-    row = await node.tenants.get(name) or TenantRow()
+    with after_change(f"tenant {name} is being deleted"):
+        row = await node.tenants.get(name) or TenantRow()
     return await _changed(node, 202, _told(name, replace(row, deleted_at_ms=1)))
 
 

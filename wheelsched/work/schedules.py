@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from wheelsched.contract.problem import refusal
 from wheelsched.core import limits
 from wheelsched.core.clock import Clock, Rng
-from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable
+from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of, keyed_run_id, new_run_id, new_schedule_id
 from wheelsched.cron import Timing
 from wheelsched.cron.words import in_words
@@ -327,7 +327,13 @@ class Schedules:
             instants = self._slice(timing, from_ms, done_ms, until_ms)
             if not instants:
                 return BackfillCounts(*totals)
-            reply = await self._propose(group, Backfill(tenant, name, definition.version, instants, author))
+            try:
+                reply = await self._propose(group, Backfill(tenant, name, definition.version, instants, author))
+            except Unavailable as error:
+                if not totals[0]:
+                    raise
+                # 503 would say that nothing happened.
+                raise OutcomeUnknown(f"the backfill stopped after {totals[0]} runs; repeat it: {error.detail}") from error
             if reply.refusal == OUTDATED and tries < TRIES_MAX:
                 tries += 1
                 continue
