@@ -8,6 +8,8 @@ import pytest
 
 from tests.harness.checks import check_audit, check_depth
 from tests.harness.node import DirectNode, open_test_node
+from wheelsched.model.commands import Create
+from wheelsched.model.rows import JobSpec, encode_spec
 
 HORIZON_S = 10.0
 
@@ -189,3 +191,36 @@ async def test_the_audit_puts_back_what_memory_has_lost() -> None:
         assert len(await node.claim()) == 1
         await node.advance(s=600)
         assert len(await node.claim(jobs_max=5)) == 2
+
+
+async def test_jobs_created_before_a_new_leader_has_loaded_its_timers_are_counted_once() -> None:
+    async with open_test_node(settings=small()) as node:
+        await node.create_many([{"delay_s": 90_000.0}] * 20)  # else a count too high would not show
+        dispatcher = node.node.dispatcher
+        async with dispatcher.loader._turn:  # the loader is busy with other groups
+            dispatcher.unlead(0)
+            dispatcher.lead(0)
+            node.clock.advance(ms=50)
+            await node.node.propose_many([a_create(node.node) for _ in range(5)])
+        await node.advance(s=1)
+        assert len(await drain(node)) == 5
+        await check_depth(node, "default")
+
+
+def a_create(node) -> Create:
+    return Create(node.new_job_id(), "default", "default", 1, -1, 0, 0, 0, encode_spec(JobSpec()), b"1")
+
+
+async def test_a_new_leader_reads_backlogs_and_timers_of_all_groups_in_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("wheelsched.dispatch.loader.SLICE_ROWS", 8)
+    async with open_test_node() as node:
+        await node.create_many([{}] * 600 + [{"delay_s": 5}] * 12)
+        dispatcher = node.node.dispatcher
+        groups = list(dispatcher.led)
+        for group in groups:
+            dispatcher.unlead(group)
+            dispatcher.lead(group)
+        while len(dispatcher.timers) < 12:  # noqa: ASYNC110  # each turn of the loop reads on
+            await asyncio.sleep(0)
+        assert all(dispatcher.loader.is_rebuilding(group) for group in groups)
+        assert 8 * len(groups) <= dispatcher.statistics().ready <= 16 * len(groups)

@@ -304,6 +304,8 @@ class Dispatcher:
         ready: Ready = ([], [])
         packed: tuple[list[bytes], list[bytes]] = ([], [])  # those of many, by lane
         touched: dict[QueueMemory, None] = {}
+        if group in self.led:
+            self.loader.cover_watermark(group)
         for effect in effects:
             match effect:
                 case JobsChanged():

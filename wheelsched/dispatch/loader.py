@@ -89,6 +89,9 @@ class Loader:
         self._behind: dict[tuple[int, int], Range] = {}  # by (lane, group): left to `rebuild_lane`
         self._ahead: dict[tuple[int, int], Range] = {}  # by (lane, group): left to `load_ahead`
         self._slice_rows = SLICE_ROWS
+        self._has_new_group = False  # its marks have to move before `run` reads on
+        self._slice_count = 0
+        self._last_slice: dict[tuple[int, int], int] = {}  # by (lane, group): `_slice_count` when `run` last read from it
         self.waking = Waking(clock)
 
     def start(self, group: int) -> None:
@@ -100,6 +103,7 @@ class Loader:
             self._timers.loaded_ms[lane][group] = above_ms
             start = self._heads.lower_bound(keys.JOBS, keys.job_range(group, lane, 0)[:3])
             self._behind[lane, group] = (start, keys.job_range(group, lane, above_ms))
+        self._has_new_group = True
         self.waking.wake()
 
     def end(self, group: int) -> None:
@@ -130,6 +134,17 @@ class Loader:
         ranges = (self._behind.get((state.lane, group)), self._ahead.get((state.lane, group)))
         return any(left is not None and left[0] <= key < left[1] for left in ranges)
 
+    def cover_watermark(self, group: int) -> None:
+        """Move the group's marks past its watermark, if an entry overtook them. Call this before handling the entry's effects.
+
+        Otherwise a job between a mark and the watermark would be made ready by its effect, and read again when the mark moves.
+        """
+        watermark_ms = self._watermark_ms(group)
+        for lane, marks in enumerate(self._timers.loaded_ms):
+            if marks[group] <= watermark_ms:
+                self._move_mark(group, lane, watermark_ms + 1)
+                self.waking.wake()
+
     # Ahead of time: rows above the watermark.
 
     async def load_ahead(self) -> None:
@@ -142,20 +157,25 @@ class Loader:
     async def _load_group(self, group: int, lane: int) -> None:
         if group not in self._led:
             return  # lost while others were read
+        self._move_mark(group, lane, self._clock.wall_ms() + self._reach_ms())
+        while (lane, group) in self._ahead:
+            self._load_slice(group, lane)
+            if (lane, group) in self._ahead:
+                await asyncio.sleep(0)
+
+    def _move_mark(self, group: int, lane: int, until_ms: int) -> None:
         marks = self._timers.loaded_ms[lane]
-        until_ms = self._clock.wall_ms() + self._reach_ms()
         if until_ms > marks[group]:
             start, _ = self._ahead.get((lane, group), (keys.job_range(group, lane, marks[group]), b""))
             self._ahead[lane, group] = (start, keys.job_range(group, lane, until_ms))
             marks[group] = until_ms
-        while rows := self._next_slice(self._ahead, group, lane):
+
+    def _load_slice(self, group: int, lane: int) -> None:
+        if rows := self._next_slice(self._ahead, group, lane):
             self._add_timers(group, lane, rows)
             if lane == Lane.PRECISE and self._is_running and self._book.room_bytes > 0:
                 self._book.add_rows(self._store, rows)  # now there is time for it, at their instant there is none
             self._on_timers()
-            if (lane, group) not in self._ahead:
-                break
-            await asyncio.sleep(0)
 
     def _next_slice(self, ranges: dict[tuple[int, int], Range], group: int, lane: int) -> Rows:
         """Read on in the range of a group and lane. The caller takes the rows into memory in the same turn: nothing may change
@@ -219,11 +239,38 @@ class Loader:
     async def run(self) -> None:
         self._is_running = True
         while True:
-            await self.rebuild_lane(Lane.PRECISE)
-            await self.load_ahead()
-            await self.rebuild_lane(Lane.FLEXIBLE)
             # A third of the horizon ahead of need; a short horizon is looked after more often.
-            await self.waking.wait_until(self._clock.mono_ms() + min(LOOK_AGAIN_MS, self._horizon_ms // 3 + 1))
+            again_ms = self._clock.mono_ms() + min(LOOK_AGAIN_MS, self._horizon_ms // 3 + 1)
+            until_ms = self._clock.wall_ms() + self._reach_ms()
+            for lane in (Lane.PRECISE, Lane.FLEXIBLE):
+                for group in self._led:
+                    self._move_mark(group, lane, until_ms)
+            self._has_new_group = False
+            while self.is_reading and not self._has_new_group:
+                async with self._turn:
+                    has_more = self._read_next()
+                if has_more:
+                    await asyncio.sleep(0)
+                    if self._clock.mono_ms() >= again_ms:
+                        break
+            if not self.is_reading:
+                await self.waking.wait_until(again_ms)
+
+    def _read_next(self) -> bool:
+        """Read a slice of the backlog and a slice of the timers of one group and lane. Return whether that one has more to read.
+
+        Precise lanes come first. Groups take turns, also across changes of leadership, so that no group's backlog holds up the jobs and
+        timers of another, and a node that keeps losing and regaining its groups does not always start with the same one.
+        """
+        if not self.is_reading:
+            return False
+        lane, group = key = min((*self._behind, *self._ahead), key=lambda each: (each[0], self._last_slice.get(each, 0)))
+        self._slice_count += 1
+        self._last_slice[key] = self._slice_count
+        if key in self._behind:
+            self._rebuild_slice(group, lane)
+        self._load_slice(group, lane)
+        return key in self._behind or key in self._ahead
 
     # After a start or a clock step: rows at or under the watermark.
 
@@ -235,11 +282,14 @@ class Loader:
 
     async def _rebuild_group(self, group: int, lane: int) -> None:
         while (lane, group) in self._behind:
-            self._restore(group, lane, self._next_slice(self._behind, group, lane))
-            if not self.is_rebuilding(group):
-                self._on_rebuilt(group)
+            self._rebuild_slice(group, lane)
             if (lane, group) in self._behind:
                 await asyncio.sleep(0)
+
+    def _rebuild_slice(self, group: int, lane: int) -> None:
+        self._restore(group, lane, self._next_slice(self._behind, group, lane))
+        if not self.is_rebuilding(group):
+            self._on_rebuilt(group)
 
     def _restore(self, group: int, lane: int, rows: Sequence[tuple[bytes, bytes]]) -> None:
         job_ids = [keys.parse_job_key(key)[4] for key, _ in rows]
@@ -308,6 +358,8 @@ class Loader:
             state = None if row is None else decode_state(row)
             if state is None or state.lane != lane or shelf_of(state) != shelf or status_of(state, watermark) != Status.QUEUED:
                 continue
+            if (left := self._ahead.get((lane, group))) is not None and left[0] <= job_key_of(group, state) < left[1]:
+                continue  # the scan makes its timer from the job row alone, so the job must not be claimed before that
             records.append(((state.fire_at_ms, state.serial), state.version))
         if len(rows) < rows_max:
             return records, None
