@@ -159,7 +159,7 @@ async def test_nobody_is_refused_because_nobody_could_be_asked(monkeypatch: pyte
 
         monkeypatch.setattr(node.leaders, "ask_node", unanswered)
         quotas: Quotas = node.quotas
-        for _ in range(100):
+        for _ in range(34):  # its third of the rate
             await quotas.admit("acme", 1)
         with pytest.raises(QuotaExceeded):
             await quotas.admit("acme", 1)
