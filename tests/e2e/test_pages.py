@@ -71,7 +71,7 @@ def test_the_fastapi_and_django_recipes_enqueue_and_run_their_jobs(reader: Reade
 
 def test_the_page_on_security_shows_no_token(reader: Reader) -> None:
     reader.follow(ROOT / "docs/security.md")
-    assert '"to": "ada"' in reader.shown and "nobody knows acme any more" in reader.shown
+    assert '"to": "ada"' in reader.shown and "deleted tenant acme" in reader.shown
     for name in ("admin-token", "shop-token"):
         token = Path(name).read_text().strip()
         assert token.startswith("wst_") and token not in reader.shown

@@ -56,6 +56,12 @@ def test_every_command_has_json_and_says_what_its_options_are_for(path: tuple[st
     assert all(option.help for option in options)
 
 
+@pytest.mark.parametrize("path", [path for path in ALL if path not in LEAVES], ids=" ".join)
+def test_no_summary_is_cut_off_in_an_80_column_terminal(path: tuple[str, ...]) -> None:
+    listing = CliRunner().invoke(cli, [*path, "--help"], terminal_width=78).output.partition("Commands:")[2]
+    assert listing and "..." not in listing
+
+
 def test_a_command_that_asks_a_node_loads_nothing_of_a_node() -> None:
     """A script may call it a thousand times; with metrics, logs and progress bars it took three times as long to start."""
     script = "import sys, wheelsched.cli.main, wheelsched.cli.jobs; print(*sys.modules)"

@@ -47,7 +47,7 @@ def test_a_flow_is_drawn_as_a_tree(call: Call, fake: ScriptedNode) -> None:
 def test_clear_says_what_will_run_again_and_asks(call: Call, fake: ScriptedNode, named: tuple[str, ...], again: str) -> None:
     fake.answers["GET", "/v1/jobs/job_1"] = fake.answers["POST", "/v1/jobs/job_1:clear"] = (200, FLOW)
     code, out, _ = call("jobs", "clear", "job_1", *named, "--url", fake.url)
-    assert " ".join(line.split()[0] + "!" * ("had succeeded" in line) for line in out.splitlines()[2:]) == again
+    assert " ".join(line.split()[0] + "!" * ("already succeeded" in line) for line in out.splitlines()[2:]) == again
     assert (code, len(fake.asked)) == (2, 1)
     assert call("jobs", "clear", "job_1", *named, "--yes", "--url", fake.url)[0] == 0
     assert fake.asked[-1][2] == ({"tasks": [named[0]]} if named else {}) | {"following": "--only" not in named}

@@ -80,7 +80,7 @@ async def test_a_command_goes_on_when_its_output_finds_no_room() -> None:
     async with open_test_node(serve=True) as node:
         jobs = [await node.create("mail", delay_s=60) for _ in range(3)]
         code, text = await shell(node, f"wheelsched jobs cancel {' '.join(f'job_{job.job_id.hex()}' for job in jobs)} > /dev/full")
-        assert code == 1 and "the output cannot be written (No space left on device); the command goes on without" in text
+        assert code == 1 and "cannot write the output (No space left on device); continuing without it" in text
         assert {await node.status(job) for job in jobs} == {"CANCELLED"}
 
 
@@ -103,7 +103,7 @@ def test_who_stops_half_way_says_what_is_left(call: Call, server: FakeServer) ->
     server.always(jobs[1], Fault(503, code="unavailable"))
     code, out, err = call("jobs", "cancel", *jobs, "--url", server.url)
     assert code == 5 and f"{jobs[0]}: CANCELLED" in out
-    assert "1 of 3 done, then: " in err and f"left are {jobs[1]} {jobs[2]}" in err
+    assert "1 of 3 done, then: " in err and f"remaining: {jobs[1]} {jobs[2]}" in err
     code, out, _ = call("jobs", "cancel", *jobs, "--url", server.url, "--json")
     assert code == 5 and [job["job_id"] for job in json.loads(out)["jobs"]] == jobs[:1]
 
@@ -150,7 +150,7 @@ async def test_dead_letters_that_are_none_are_told(call: Call) -> None:
         named = [f"job_{job.job_id.hex()}" for job in jobs]
         named += [f"job_{number:032x}" for number in range(1_000)]  # more than one request may name
         code, out, _ = await asyncio.to_thread(call, "dead-letters", "redrive", "mail", *named, "--url", node.url)
-        assert code == 3 and "1 redriven; 1001 of those named are no dead letters of mail" in out
+        assert code == 3 and "1 redriven; 1001 of the given jobs are not dead letters of mail" in out
 
 
 def test_dead_letters_half_done_go_on_with_the_others(call: Call, server: FakeServer) -> None:
@@ -160,7 +160,7 @@ def test_dead_letters_half_done_go_on_with_the_others(call: Call, server: FakeSe
     assert len({headers["Idempotency-Key"] for headers in server.headers}) == 1
     server.always("dead-letters:redrive", Fault(503, code="unavailable"))
     code, _, err = call(*command, "--key", "k")
-    assert code == 5 and "some may be redriven already; repeat it with --key k, and" in err
+    assert code == 5 and "some jobs may already be redriven; repeat the command with --key k to continue" in err
 
 
 def test_what_is_repeated_after_a_lost_answer_is_done_once(call: Call, server: FakeServer) -> None:
@@ -188,7 +188,7 @@ def test_a_file_of_jobs_goes_on_after_a_lost_answer(call: Call, server: FakeServ
     (file := tmp_path / "jobs.jsonl").write_text("\n".join(LINES))
     server.script("/v1/jobs:batch", Fault(0, then=True), Fault(503, code="unavailable"))
     server.script("item mail", Fault(503, code="unavailable"))
-    assert call("jobs", "create", "--from", file, "--url", server.url)[:2] == (0, "501 jobs created, 0 refused\n")
+    assert call("jobs", "create", "--from", file, "--url", server.url)[:2] == (0, "501 jobs created, 0 rejected\n")
     assert len(server.jobs) == len(LINES)
 
 
@@ -198,7 +198,7 @@ def test_a_file_of_jobs_that_breaks_off_tells_the_key_to_go_on_with(call: Call, 
     server.script("/v1/jobs:batch", Fault(0, then=True), *[Fault(0)] * 2)
     code, out, err = call(*command)
     assert code == 5 and out.startswith("0 jobs created") and "0 jobs created, then: " in err and "--key " in err
-    key = err.partition("--key ")[2].partition(":")[0]
+    key = err.partition("--key ")[2].split()[0]
     code, out, _ = call(*command, "--key", key, "--json")
     assert (code, json.loads(out)) == (0, {"created": 501, "refused": [], "key": key})
     assert len(server.jobs) == len(LINES)
@@ -210,7 +210,7 @@ async def test_a_line_that_spoils_its_request_leaves_the_others(call: Call, tmp_
     (file := tmp_path / "jobs.jsonl").write_text("\n".join(lines))
     async with open_test_node(serve=True) as node:
         code, out, _ = await asyncio.to_thread(call, "jobs", "create", "--from", file, "--url", node.url)
-        assert code == 1 and "4 jobs created, 1 refused\n  line 4: the body is nested deeper" in out
+        assert code == 1 and "4 jobs created, 1 rejected\n  line 4: the body is nested deeper" in out
         assert len(await node.list_jobs("mail")) == 4
 
 
@@ -288,7 +288,7 @@ def test_who_is_no_node_is_told_as_such(call: Call, fake: ScriptedNode) -> None:
     """A page of a proxy, or of whatever else listens there."""
     fake.answers["GET", "/v1/jobs"] = (200, b"<html>welcome</html>")
     code, _, err = call("jobs", "list", "--url", fake.url)
-    assert code == 5 and "is that a wheelsched node?" in err
+    assert code == 5 and "is it a wheelsched node?" in err
 
 
 def test_a_password_in_the_address_is_sent_and_never_shown(call: Call, server: FakeServer) -> None:
@@ -296,7 +296,7 @@ def test_a_password_in_the_address_is_sent_and_never_shown(call: Call, server: F
     assert call("jobs", "create", "mail", "--url", url)[0] == 0
     assert server.headers[-1]["Authorization"] == "Basic bWU6c0BjcmV0"
     _, _, err = call("jobs", "list", "--url", "http://me:secret@127.0.0.1:1")
-    assert "no wheelsched node answers at http://127.0.0.1:1 " in err and "secret" not in err
+    assert "cannot reach a wheelsched node at http://127.0.0.1:1 " in err and "secret" not in err
 
 
 @pytest.mark.parametrize("arguments", [("--url", "http://x:abc"), ("--key", "日本"), ("--key", "a\nb"), ("--payload", "NaN")])

@@ -343,7 +343,7 @@ async def test_commands_make_change_and_show_schedules() -> None:
         told = (await run(node, "create", "report", "--cron", "0 9 * * MON-FRI", "--zone", "Europe/Berlin", "--queue", "reports")).output
         assert "report version 1: 0 9 * * MON-FRI Europe/Berlin" in told
         assert "next 2026-01-06T08:00:00Z (2026-01-06T09:00:00+01:00)" in told
-        assert "note: minute 0" in told
+        assert "note: most schedules run at minute 0" in told
         with pytest.raises(NameTaken):
             await run(node, "create", "report", "--every", "15m", "--queue", "q")
         put = await document(
@@ -414,7 +414,7 @@ async def test_commands_make_change_and_show_schedules() -> None:
         assert "every 900 s" in listed and "paused" in listed and "Europe/Berlin" in listed
         assert [schedule["name"] for schedule in (await document(node, "list", "--queue", "feeds"))["schedules"]] == ["poll"]
         assert (await document(node, "get", "report"))["name"] == "report"
-        assert "poll: going, next 2026-02-01" in (await run(node, "resume", "poll")).output
+        assert "poll: active, next 2026-02-01" in (await run(node, "resume", "poll")).output
         assert "poll: paused" in (await run(node, "pause", "poll")).output
         assert "poll: deleted" in (await run(node, "delete", "poll")).output
         with pytest.raises(NotFound):
@@ -429,15 +429,15 @@ async def test_commands_run_backfill_and_list_runs() -> None:
         assert by_hand["job_id"] in (await run(node, "run", "report", "--payload", '{"month": 1}', "--key", "k")).output
         await node.advance(s=3_600)
         told = (await run(node, "backfill", "report", "--from", "2026-01-05T08:00:00Z", "--to", "2026-01-05T12:00:00Z")).output
-        assert "3 runs made, 1 there already, 0 left out" in told
+        assert "3 runs created, 1 already exist, 0 skipped" in told
         found = await document(node, "runs", "report", "--limit", "4")
         assert [job.get("scheduled_for", "by hand")[-9:-4] for job in found["jobs"]][:2] == ["12:00", "11:00"]
         assert len(found["jobs"]) == 4
         await client.schedules.set("report", shadow=True)
         await node.advance(s=3_600)
         told = (await run(node, "runs", "report")).output
-        assert "left out" in told and "shadow" in told and "manual" in told
-        assert "time-zone data" in (await run(node, "reload-zones")).output
+        assert "skipped" in told and "shadow" in told and "manual" in told
+        assert "time zone data" in (await run(node, "reload-zones")).output
 
 
 async def test_a_file_of_schedules_is_stored_and_what_is_refused_is_told_by_line(tmp_path: Path) -> None:
@@ -447,7 +447,7 @@ async def test_a_file_of_schedules_is_stored_and_what_is_refused_is_told_by_line
         file = tmp_path / "schedules.jsonl"
         file.write_text("\n".join(map(json.dumps, lines)) + "\n")
         told = (await run(node, "put", "--from", str(file), code=1)).output
-        assert "2 schedules stored, 1 refused" in told
+        assert "2 schedules stored, 1 rejected" in told
         assert "line 2: every_s 0.5 is below 1" in told
         assert [schedule.name for schedule in await client.schedules.list()] == ["s-0", "s-2"]
 
@@ -471,7 +471,7 @@ async def test_a_preview_here_says_what_the_node_says() -> None:
             assert local["next_runs_local"] == remote["next_runs_local"], words
         told = (await run(node, "preview", "0 9 * * *", "--zone", "Europe/Berlin")).output
         assert told.startswith("2026-01-06T08:00:00Z (2026-01-06T09:00:00+01:00)\n")
-        assert "note: minute 0" in told
+        assert "note: most schedules run at minute 0" in told
 
 
 @pytest.mark.parametrize("words", [("0 24 * * *",), ("0 9 * * *", "--zone", "Europe/Berln"), ("0 0 31 2 *",), ("H 1 * * *",)])
@@ -484,13 +484,13 @@ def test_a_preview_here_refuses_what_the_node_refuses_without_one(words: tuple[s
     ("words", "told"),
     [
         (("preview",), "EXPR is missing"),
-        (("preview", "@daily", "--cron", "@daily"), "given twice"),
+        (("preview", "@daily", "--cron", "@daily"), "give EXPR or --cron, not both"),
         (("create", "a"), "--queue is missing"),
         (("put",), "NAME is missing"),
         (("set", "a"), "nothing to change"),
-        (("run", "a", "--at", START, "--delay", "1"), "twice"),
-        (("preview", "@daily", "--every", "60", "--local"), "exclude"),
-        (("preview", "--every", "0", "--local"), "is not 1 to"),
+        (("run", "a", "--at", START, "--delay", "1"), "give --at or --delay, not both"),
+        (("preview", "@daily", "--every", "60", "--local"), "give --every or a cron expression, not both"),
+        (("preview", "--every", "0", "--local"), "is out of range; use 1 to"),
     ],
 )
 def test_usage_is_told_before_a_node_is_asked(words: tuple[str, ...], told: str) -> None:

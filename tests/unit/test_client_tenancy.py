@@ -69,7 +69,7 @@ async def test_commands_say_the_token_alone_and_its_story_beside(url: str, call:
 
     assert (await run("tenants", "put", "acme", "--weight", "2"))[0] == 0
     code, out, err = await run("tokens", "create", "shop", "--tenant", "acme", "--scope", "produce", "--scope", "read")
-    assert code == 0 and "shop, of tenant acme, for produce, read" in err
+    assert code == 0 and "shop, for tenant acme, scopes produce, read" in err
     token = out.strip()
     client = Client(url, token=token)
     assert (await asyncio.to_thread(client.jobs.create, "mail")).queue == "mail"

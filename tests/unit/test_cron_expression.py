@@ -58,12 +58,12 @@ def values(mask: int) -> set[int]:
         ("* * * * * *", 11, "drop the seconds"),
         ("0 0 9 * * MON", 11, "every_s"),
         ("0 0 1 1 * 2027", 11, "drop the year"),
-        ("0 0 12 * * ? 2027", 12, "drop the seconds, the first, and the year"),
+        ("0 0 12 * * ? 2027", 12, "drop the seconds (the first field) and the year"),
         ("* * * *", 8, "4 of five fields"),
         ("@every 5m", 1, "every_s"),
         ("@reboot", 1, "not a time"),
         ("@fortnightly", 1, "@weekly"),
-        ("@daily 5", 8, "a macro stands alone"),
+        ("@daily 5", 8, "a macro must stand alone"),
         (" daily", 2, "write @daily"),
         ("R * * * *", 1, "write H "),
         ("R/15 * * * *", 1, "write H/15"),
@@ -71,7 +71,7 @@ def values(mask: int) -> set[int]:
         ("1~5 * * * *", 1, "write H(1-5)"),
         ("0 ~ * * *", 3, "write H(0-23)"),
         ("h * * * *", 1, "upper case"),
-        ("0 5,H * * *", 5, "whole field"),
+        ("0 5,H * * *", 5, "cannot be part of a list"),
         ("0 H(9-5) * * *", 5, "backwards"),
         ("0 H(0-24) * * *", 7, "hour 24 is out of range 0-23"),
         ("0 H/0 * * *", 5, "step 0 is below 1"),
@@ -90,12 +90,12 @@ def values(mask: int) -> set[int]:
         ("0 L * * *", 3, "day fields"),
         ("0 0 * * 5#6", 9, "6 is out of range 1-5"),
         ("0 0 L-31 * *", 5, "31 is out of range 1-30"),
-        ("0 0 31 2 *", 5, "never comes"),
-        ("0 0 30 2 *", 5, "never comes"),
-        ("0 0 31 4,6,9,11 *", 5, "never comes"),
-        ("0 0 15W * */7", 5, "never comes"),
-        ("0 0 */32 * FRI#5", 5, "never comes"),
-        ("0 0 L-29 2 *", 5, "never comes"),
+        ("0 0 31 2 *", 5, "never occurs"),
+        ("0 0 30 2 *", 5, "never occurs"),
+        ("0 0 31 4,6,9,11 *", 5, "never occurs"),
+        ("0 0 15W * */7", 5, "never occurs"),
+        ("0 0 */32 * FRI#5", 5, "never occurs"),
+        ("0 0 L-29 2 *", 5, "never occurs"),
         ("", 1, "write five fields"),
         ("0 0 * * *\n", 10, "U+000A"),
         ("0\u00a00 * * *", 2, "U+00A0"),
@@ -253,6 +253,6 @@ def test_a_hashed_day_comes_in_every_month_whatever_the_step() -> None:
 
 
 def test_h_needs_a_name_and_a_macro_does_not_hash() -> None:
-    assert "give it one" in refusal("H * * * *", name=None)
+    assert "provide a name" in refusal("H * * * *", name=None)
     assert parse("@daily", name="a").resolved == parse("@daily", name="b").resolved == "0 0 * * *"
     assert parse("5 4 * * *", name="a") == parse("5 4 * * *", name="b")

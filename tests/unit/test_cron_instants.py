@@ -108,7 +108,7 @@ def check_window(zone: Zone, wall: Wall, text: str, probes: list[int]) -> int:
     try:
         expression = parse(text)
     except InvalidSchedule as refusal:
-        assert "never comes" in str(refusal)
+        assert "never occurs" in str(refusal)
         assert not wall.runs(Reference(text))
         return 0
     expected = [minute * MINUTE_MS for minute in wall.runs(Reference(text))]
@@ -269,7 +269,7 @@ def check_years(zone: Zone, text: str, year: int, *, years: int) -> None:
     try:
         expression = parse(text)
     except InvalidSchedule as refusal:
-        assert "never comes" in str(refusal)
+        assert "never occurs" in str(refusal)
         assert not list(daily_runs(Reference(text), "UTC", first, last))
         return
     from_ms, to_ms = utc_ms(first.isoformat()) + 2 * DAY_MS, utc_ms(last.isoformat()) - 2 * DAY_MS
@@ -560,7 +560,7 @@ def warnings_of(text: str, zone: str) -> tuple[str, ...]:
 def test_minute_0_is_warned_of_and_a_hashed_or_other_minute_is_not() -> None:
     for text in ("0 9 * * *", "@daily", "0 * * * *"):
         (warning,) = warnings_of(text, "UTC")
-        assert "write H" in warning
+        assert "use H to spread the load" in warning
     for text in ("5 9 * * *", "H 9 * * *", "*/15 * * * *", "0,30 9 * * *", "H(0-0) 9 * * *"):
         assert warnings_of(text, "UTC") == ()
 
@@ -569,10 +569,10 @@ def test_a_skipped_and_a_repeated_time_are_named_with_their_dates() -> None:
     (gap,) = warnings_of("30 2 * * *", "America/New_York")
     assert gap.startswith("2026-03-08 02:30 does not exist") and gap.endswith("it runs at 2026-03-08 03:00 instead")
     (overlap,) = warnings_of("30 1 * * *", "America/New_York")
-    assert overlap.startswith("2026-11-01 01:30 comes twice") and "the first time only" in overlap
+    assert overlap.startswith("2026-11-01 01:30 occurs twice") and "the first time only" in overlap
     (gap, overlap) = warnings_of("5 */2 * * *", "Europe/Berlin")
-    assert "2026-03-29 02:05 does not exist" in gap and "it does not run then" in gap
-    assert "2026-10-25 02:05 comes twice" in overlap and "both times" in overlap
+    assert "2026-03-29 02:05 does not exist" in gap and "that run is skipped" in gap
+    assert "2026-10-25 02:05 occurs twice" in overlap and "both times" in overlap
     assert "2026-10-04 02:15" in warnings_of("15 2 * * *", "Australia/Lord_Howe")[0]
 
 

@@ -48,15 +48,15 @@ async def times(node: DirectNode, *, shadow: bool = False) -> list[str]:
 @pytest.mark.parametrize("left", [EIGHT, SIX])
 async def test_a_line_taken_out_of_a_crontab_does_not_double_another(node: DirectNode, apply: Apply, left: str, file: str) -> None:
     await apply(EIGHT + SIX)
-    assert "deleted, for the source does not have them any more" in await apply(left, file=file)
+    assert "no longer in the source, so deleted" in await apply(left, file=file)
     assert await times(node) == [left[:10].strip()]
 
 
 async def test_what_the_source_no_longer_has_is_told_and_deleted_on_request(node: DirectNode, apply: Apply) -> None:
     await apply("1 1 * * * /bin/a\n2 2 * * * /bin/b\n")
-    assert "not in the source any more, and still here; --prune deletes them" in await apply("1 1 * * * /bin/a\n")
+    assert "no longer in the source, but kept; --prune deletes them" in await apply("1 1 * * * /bin/a\n")
     assert await times(node) == ["1 1 * * *", "2 2 * * *"]
-    assert "the source is empty now: delete them by hand" in await apply("", "--prune")
+    assert "the source is now empty, so delete them manually" in await apply("", "--prune")
     assert len(json.loads((await apply("1 1 * * * /bin/a\n", "--prune", "--json")).splitlines()[-1])["deleted"]) == 1
     assert await times(node) == ["1 1 * * *"]
 
@@ -68,12 +68,12 @@ async def test_schedules_of_other_sources_are_left_alone(node: DirectNode, apply
     await apply("3 3 * * * /bin/c\n", "--prefix", "web1-")
     assert "not in the source" not in await apply("4 4 * * * /bin/d\n", "--prune")
     assert len(await times(node)) == 4
-    assert "was there, and not from this source" in await apply("2 5 * * * /bin/b\n")
+    assert "already existed from another source" in await apply("2 5 * * * /bin/b\n")
     assert "was there" not in await apply("2 5 * * * /bin/b\n")
 
 
 async def test_only_watching_stops_nothing_that_runs(node: DirectNode, apply: Apply) -> None:
     await apply(EIGHT + SIX)
     out = await apply(SIX + "1 1 * * * /bin/a\n", "--shadow", "--prune")
-    assert "left alone, for they run" in out and "1 schedule put" in out
+    assert "already live, so left unchanged" in out and "1 schedule stored" in out
     assert await times(node) == ["0 18 * * *", "0 8 * * *"] and await times(node, shadow=True) == ["1 1 * * *"]

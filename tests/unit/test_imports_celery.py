@@ -116,7 +116,7 @@ def test_nothing_of_a_module_is_executed(tmp_path: Path) -> None:
         ('{"a": ', "line 1, column 7: not JSON"),
         ('{"a": {"task": "t", "schedule": NaN}}', "NaN is not a JSON value"),
         ("\x00", "line 1: neither JSON nor Python"),
-        ("beat_schedule = " + "-" * 100_000 + "1", "not readable as Python"),
+        ("beat_schedule = " + "-" * 100_000 + "1", "cannot parse the file as Python"),
     ],
 )
 def test_what_cannot_be_read_at_all_is_told_with_its_line(text: str, what: str) -> None:
@@ -164,24 +164,24 @@ def test_the_json_form() -> None:
     ("given", "what"),
     [
         ({"schedule": None}, "schedule is missing"),
-        ({"schedule": "0 5 * * *"}, "'0 5 * * *', which is no schedule"),
-        ({"schedule": True}, "which is no schedule"),
-        ({"schedule": 0}, "an interval of 0 s is not above 0"),
-        ({"schedule": 0.2}, "every_s would be 0.2, it is 1 to"),
+        ({"schedule": "0 5 * * *"}, "'0 5 * * *', which is not a schedule"),
+        ({"schedule": True}, "which is not a schedule"),
+        ({"schedule": 0}, "the interval of 0 s must be above 0"),
+        ({"schedule": 0.2}, "every_s would be 0.2, outside 1 to"),
         ({"schedule": {"solar": ["sunset", 1, 2]}}, "follows the sun"),
         ({"schedule": {"clocked": "2026-12-01"}}, "runs once"),
         ({"schedule": {"crontab": {"minute": 60}}}, "minute 60 is out of Celery's range 0-59"),
         ({"schedule": {"crontab": {"day_of_week": "7"}}}, "day of week 7 is out of Celery's range 0-6"),
         ({"schedule": {"crontab": {"minute": "5/15"}}}, "write 5-59/15"),
         ({"schedule": {"crontab": {"minute": "*/0"}}}, "the step '0'"),
-        ({"schedule": {"crontab": {"minute": "H"}}}, "minute 'H' is not a value"),
+        ({"schedule": {"crontab": {"minute": "H"}}}, "minute 'H' is not a valid value"),
         ({"schedule": {"crontab": {"minute": ""}}}, "minute ''"),
         ({"schedule": {"crontab": {"minute": []}}}, "minute is empty"),
         ({"schedule": {"crontab": {"minutes": 5}}}, "crontab(...) has minutes"),
-        ({"schedule": {"crontab": {"day_of_month": 31, "month_of_year": 2}}}, "never comes"),
+        ({"schedule": {"crontab": {"day_of_month": 31, "month_of_year": 2}}}, "never occurs"),
         ({"task": None}, "task is missing"),
         ({"args": {}}, "args is {}, not a list"),
-        ({"crontab": {}}, "crontab is not a member of an entry"),
+        ({"crontab": {}}, "crontab is not a valid key of an entry"),
     ],
 )
 def test_what_cannot_be_taken_over_names_the_entry(given: dict[str, Any], what: str) -> None:
@@ -193,7 +193,7 @@ def test_options_without_a_counterpart_are_told() -> None:
     schedule = planned(options={"queue": {"name": "low prio"}, "priority": 9, "routing_key": "x", "time_limit": 90_000, "expires": "x"})
     assert schedule.job_template["queue"].startswith("low-prio-") and schedule.job_template["timeout_s"] == 43_200
     told = " ".join(schedule.warnings)
-    assert all(text in told for text in ("'low prio' is not a name", "routing_key, priority", "90000 s becomes", "expires 'x'"))
+    assert all(text in told for text in ("'low prio' is not a valid queue name", "routing_key, priority", "90000 s becomes", "expires 'x'"))
     assert planned(options={"queue": "low prio"}).name == "a"
 
 
@@ -259,7 +259,7 @@ def test_a_dump_of_django_is_joined() -> None:
         True,
     )
     assert any("headers, priority" in text or "priority" in text for text in sync.warnings)
-    assert any("celery.backend_cleanup is left out" in note.what for note in plan.notes)
+    assert any("skipped celery.backend_cleanup" in note.what for note in plan.notes)
 
 
 @pytest.mark.parametrize(
@@ -269,11 +269,11 @@ def test_a_dump_of_django_is_joined() -> None:
         ({"clocked": 1, "one_off": True}, "runs once; create a job"),
         ({"crontab": 1, "one_off": True}, "one_off: it runs once"),
         ({}, "none of crontab, interval, solar, clocked is set"),
-        ({"crontab": 1, "interval": 7}, "which is more than one"),
+        ({"crontab": 1, "interval": 7}, "are all set"),
         ({"crontab": 99}, "crontab 99 is not in the dump"),
         ({"crontab": 1, "args": "[1"}, "args is '[1', not JSON"),
         ({"crontab": 1, "kwargs": "[]"}, "kwargs is '[]', not an object"),
-        ({"crontab": 1, "start_time": "soon"}, "start_time is 'soon', not an instant"),
+        ({"crontab": 1, "start_time": "soon"}, "start_time is 'soon', not a timestamp"),
         ({"crontab": 1, "expires": "2026-01-01T00:00:00Z"}, "it ended at 2026-01-01T00:00:00Z"),
     ],
 )
@@ -308,7 +308,7 @@ def test_days_of_both_fields_are_said_exactly(days: str, weekdays: str, expected
 
 def test_days_that_cron_cannot_say_are_refused() -> None:
     told = refused(schedule={"crontab": {"minute": 0, "hour": 0, "day_of_month": "13", "day_of_week": "fri"}})
-    assert "Celery runs on days 13 that are also FRI" in told and "let the handler leave out" in told
+    assert "Celery runs on days 13 that are also FRI" in told and "have the handler skip" in told
 
 
 NAMES = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
@@ -363,7 +363,7 @@ def test_the_days_are_celerys_or_there_are_none(day: str, month: str, weekday: s
     plan = read_crontab_call(minute="*/20", hour=9, day_of_month=day, month_of_year=month, day_of_week=weekday)
     days, months, weekdays = celery_field(day, 1, 31), celery_field(month, 1, 12), celery_field(weekday, 0, 6)
     if plan.problems:
-        if "never comes" not in plan.problems[0].what:
+        if "never occurs" not in plan.problems[0].what:
             assert 1 not in days and 0 not in weekdays, plan.problems[0]
         return
 

@@ -75,7 +75,7 @@ def test_the_plan_is_told_and_nothing_is_created(call_import: Call, schedules: S
     assert code == 0 and not schedules.specs
     assert "2026-11-06 03:30, 11-07 03:30, 11-08 03:30" in out and "2026-11-05 09:10, 09:20" in out
     assert "problem: line 4: @reboot is not a time" in out
-    assert "2 schedules, 1 problem" in out and "nothing was created; --apply creates them" in out
+    assert "2 schedules, 1 problem" in out and "nothing was created; use --apply to create the schedules" in out
 
 
 def test_json_is_one_document(call_import: Call, crontab: Path) -> None:
@@ -89,7 +89,7 @@ def test_json_is_one_document(call_import: Call, crontab: Path) -> None:
 
 def test_strict_exits_with_1_and_creates_nothing(call_import: Call, schedules: Schedules, crontab: Path) -> None:
     code, out, _ = call_import("crontab", crontab, "--strict", "--apply")
-    assert code == 1 and not schedules.specs and "nothing was created: --strict" in out
+    assert code == 1 and not schedules.specs and "nothing was created because of --strict" in out
     crontab.write_text("1 2 * * * x\n")
     assert call_import("crontab", crontab, "--strict", "--apply")[0] == 0 and schedules.specs
 
@@ -97,7 +97,7 @@ def test_strict_exits_with_1_and_creates_nothing(call_import: Call, schedules: S
 def test_apply_puts_each_schedule_and_twice_the_same(call_import: Call, node: ScriptedNode, schedules: Schedules, crontab: Path) -> None:
     planned = json.loads(call_import("crontab", crontab, "--json")[1])["schedules"]
     code, out, _ = call_import("crontab", crontab, "--apply", "--shadow")
-    assert code == 0 and f"2 schedules put at {node.url} in shadow mode" in out
+    assert code == 0 and f"2 schedules stored at {node.url} in shadow mode" in out
     first = dict(schedules.specs)
     assert first == {schedule["name"]: {"name": schedule["name"], **schedule["spec"], "shadow": True} for schedule in planned}
     code, out, _ = call_import("crontab", crontab, "--apply", "--json")
@@ -110,7 +110,7 @@ def test_refusals_are_told_with_exit_code_1(call_import: Call, schedules: Schedu
     name = json.loads(call_import("crontab", crontab, "--json")[1])["schedules"][0]["name"]
     refused = schedules.refuses[name] = problem("invalid-schedule", 400, "no such thing")
     code, out, _ = call_import("crontab", crontab, "--apply")
-    assert code == 1 and f"refused: {name}: no such thing" in out and "1 schedule put" in out
+    assert code == 1 and f"rejected: {name}: no such thing" in out and "1 schedule stored" in out
     code, out, _ = call_import("crontab", crontab, "--apply", "--json")
     assert code == 1 and json.loads(out)["refused"] == [{"name": name, "problem": refused}]
 
@@ -120,7 +120,7 @@ def test_a_node_that_goes_away_ends_it_with_exit_code_5(call_import: Call, sched
     names = [schedule["name"] for schedule in json.loads(call_import("crontab", crontab, "--json")[1])["schedules"]]
     schedules.refuses = {name: problem("unavailable", 503, "no quorum") for name in names[20:]}
     code, _, err = call_import("crontab", crontab, "--apply")
-    assert code == 5 and "20 schedules put, then: Unavailable: no quorum" in err and "repeat the command" in err
+    assert code == 5 and "20 schedules stored, then: Unavailable: no quorum" in err and "repeat the command" in err
     assert len(schedules.specs) == 20
 
 
@@ -152,21 +152,21 @@ def test_a_path_of_the_system_is_read_with_users(call_import: Call, tmp_path: Pa
 @pytest.mark.parametrize(
     ("arguments", "code", "what"),
     [
-        (("crontab", "{tmp}/none"), 2, "cannot be read: No such file"),
+        (("crontab", "{tmp}/none"), 2, "none: No such file"),
         (("crontab", "{tmp}/latin1"), 2, "byte 0 is not UTF-8"),
         (("eventbridge", "{tmp}/broken"), 2, "line 1, column 2: not JSON"),
-        (("crontab", "{tmp}/broken", "--zone", "Mars"), 2, "time zone 'Mars' is not a name"),
-        (("crontab", "{tmp}/broken", "--queue", "a b"), 2, "'a b' is not a name"),
-        (("crontab", "{tmp}/broken", "--prefix", "-"), 2, "'-' is not a name"),
-        (("crontab", "{tmp}/broken", "--prefix", "a" * 65), 2, "65 characters, 64 are allowed"),
+        (("crontab", "{tmp}/broken", "--zone", "Mars"), 2, "time zone 'Mars' is not in the IANA database"),
+        (("crontab", "{tmp}/broken", "--queue", "a b"), 2, "'a b' is not a valid name"),
+        (("crontab", "{tmp}/broken", "--prefix", "-"), 2, "'-' is not a valid name"),
+        (("crontab", "{tmp}/broken", "--prefix", "a" * 65), 2, "65 characters; the limit is 64"),
         (("diff", "--log", "{tmp}/log", "{tmp}/broken"), 2, "broken is not JSON"),
         (("diff", "--log", "{tmp}/broken", "{tmp}/plan"), 2, "broken: line 1: not JSON"),
-        (("diff", "--log", "{tmp}/log", "{tmp}/plan"), 2, "has no run; give --from and --to"),
-        (("diff", "--log", "{tmp}/log", "--from", "soon", "{tmp}/plan"), 2, "--from 'soon' is not an instant"),
+        (("diff", "--log", "{tmp}/log", "{tmp}/plan"), 2, "contains no runs; give --from and --to"),
+        (("diff", "--log", "{tmp}/log", "--from", "soon", "{tmp}/plan"), 2, "--from 'soon' is not a timestamp"),
         (
             ("diff", "--log", "{tmp}/log", "--from", "2026-11-01T00:00:00Z", "--to", "2026-11-01T00:00:00Z", "{tmp}/plan"),
             2,
-            "--from is not before --to",
+            "--from must be before --to",
         ),
     ],
 )
@@ -188,7 +188,7 @@ def test_diff_compares_a_plan_with_a_log(call_import: Call, crontab: Path, tmp_p
     log.write_text("\n".join([*lines[:2], *lines[3:], "Nov  5 03:31:01 h CRON[1]: (ada) CMD (/bin/other)"]))
     code, out, _ = call_import("diff", "--log", log, plan)
     assert code == 1 and "2026-11-05T03:20:00Z" in out and "not in the plan: /bin/other (1 run)" in out
-    assert "2 planned runs are missing from the log, 0 runs of the log were not planned" in out
+    assert "2 planned runs are missing from the log, and 0 logged runs were not planned" in out
     code, out, _ = call_import("diff", "--log", log, "--json", plan)
     found = json.loads(out)
     assert (code, found["agrees"], found["from"], found["to"]) == (1, False, "2026-11-05T03:00:00Z", "2026-11-05T03:50:01.001Z")
@@ -233,7 +233,7 @@ def test_diff_can_take_what_a_node_recorded(call_import: Call, node: ScriptedNod
     assert (sweep["matched"], sweep["missing"]) == (4, []) and sweep["extra"] == ["2026-11-05T03:30:02Z", "2026-11-05T03:50:02Z"]
     answer(names[1], {"skipped": [skipped("03:00", "03:50", 5)]})
     code, _, err = call_import("diff", "--log", log, "--recorded", plan)
-    assert code == 2 and "the node recorded 5 runs" in err and "the plan has 6 there" in err
+    assert code == 2 and "the node recorded 5 runs" in err and "but the plan has 6;" in err
 
 
 def test_runs_are_told_without_what_they_share() -> None:

@@ -108,7 +108,7 @@ def test_zones_apply_from_their_line_on() -> None:
     plan = read_crontab(text, the_settings(zone="America/New_York"))
     assert [schedule.time_zone for schedule in plan.schedules] == ["America/New_York", "Europe/Berlin", "Europe/Berlin", "Asia/Tokyo"]
     assert plan.schedules[2].job_template["payload"]["env"] == {"TZ": "Asia/Tokyo"}
-    assert any("TZ=Asia/Tokyo moves the schedule in some crons" in text for text in plan.schedules[3].warnings)
+    assert any("TZ=Asia/Tokyo affects the schedule in some crons" in text for text in plan.schedules[3].warnings)
     assert not any("is assumed" in note.what for note in plan.notes)
 
 
@@ -161,10 +161,10 @@ def test_percent_signs_end_the_command(text: str, command: str, stdin: str | Non
 @pytest.mark.parametrize(
     ("line", "what"),
     [
-        ("@reboot /bin/x", "@reboot is not a time, no schedule can do it; start the command from the machine's init system"),
+        ("@reboot /bin/x", "@reboot is not a time and cannot be scheduled; start the command from the machine's init system"),
         ("@every_minute /bin/x", "create one with every_s and overlap forbid"),
         ("@600 /bin/x", "create one with every_s and overlap forbid"),
-        ("@fortnightly /bin/x", "@fortnightly is not a macro of cron's"),
+        ("@fortnightly /bin/x", "@fortnightly is not a cron macro"),
         ("* * * *", "no command"),
         ("5", "has 1 of five time fields"),
         ("* * * * *", "has no command"),
@@ -173,13 +173,13 @@ def test_percent_signs_end_the_command(text: str, command: str, stdin: str | Non
         ("0 22-2 * * * x", "runs backwards (22 is above 2); write 22-23,0-2"),
         ("~ 5 * * * x", "random time; write H(0-59)"),
         ("0~30 5 * * * x", "random time; write H(0-30)"),
-        ("H 5 * * * x", "minute 'H' is not cron's"),
-        ("0 5 L * * x", "day of month 'L' is not cron's"),
-        ("0 5 * * MON#2 x", "'MON#2' is not a value"),
-        ("0 5 ? * * x", "day of month '?' is not cron's"),
+        ("H 5 * * * x", "minute 'H' is not cron syntax"),
+        ("0 5 L * * x", "day of month 'L' is not cron syntax"),
+        ("0 5 * * MON#2 x", "'MON#2' is not a valid value"),
+        ("0 5 ? * * x", "day of month '?' is not cron syntax"),
         ("0 5 1, * * x", "empty item"),
-        ("0 5 1- * * x", "not complete"),
-        ("0 0 31 2 * x", "never comes"),
+        ("0 5 1- * * x", "is incomplete"),
+        ("0 0 31 2 * x", "never occurs"),
         ("0 5 * * * %x", "no command before the first %"),
     ],
 )

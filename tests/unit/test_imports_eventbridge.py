@@ -90,8 +90,8 @@ def test_rules_lists_and_documents_one_after_the_other() -> None:
     assert plan.schedules[1].time_zone == "UTC"  # rules are, whatever the user's default
     assert not plan.problems
     assert [note.what for note in plan.notes] == [
-        "left out: a rule on events has no schedule",
-        "left out: the rule is managed by autoscaling.amazonaws.com",
+        "skipped: an event rule has no schedule",
+        "skipped: the rule is managed by autoscaling.amazonaws.com",
     ]
 
 
@@ -154,28 +154,28 @@ def test_expressions(expression: str, cron: str | None) -> None:
 @pytest.mark.parametrize(
     ("expression", "what"),
     [
-        ("cron(0 8 1 * MON *)", "has neither day field '?'"),
-        ("cron(0 8 * * * *)", "has neither day field '?'"),
+        ("cron(0 8 1 * MON *)", "has no '?' in either day field"),
+        ("cron(0 8 * * * *)", "has no '?' in either day field"),
         ("cron(0 8 * * ?)", "has 5 of six fields"),
         ("cron(0 24 * * ? *)", "hour '24': 24 is out of EventBridge's range 0-23"),
         ("cron(0 8 ? * 0 *)", "day of week '0': 0 is out of EventBridge's range 1-7"),
-        ("cron(0 8 ? * MON#6 *)", "is not a value"),
-        ("cron(0 H * * ? *)", "'H' is not a value"),
-        ("cron(? 8 * * ? *)", "which the day fields alone may be"),
-        ("cron(0 8 31 2 ? *)", "never comes"),
+        ("cron(0 8 ? * MON#6 *)", "is not a valid value"),
+        ("cron(0 H * * ? *)", "'H' is not a valid value"),
+        ("cron(? 8 * * ? *)", "which is allowed only in the day fields"),
+        ("cron(0 8 31 2 ? *)", "never occurs"),
         ("cron(0/0 8 * * ? *)", "the step '0'"),
         ("cron(0, 8 * * ? *)", "empty item"),
         ("cron(0 8 * * ? 2020)", "it ended at 2021-01-01T00:00:00Z"),
         ("cron(0 8 * * ? 2027,2029)", "year '2027,2029' has gaps"),
         ("cron(0 8 * * ? 2026/2)", "has gaps"),
         ("cron(0 8 * * ? 3000)", "not within 1970 to 2199"),
-        ("cron(0 8 * * ? soon)", "year 'soon' is not one"),
-        ("rate(5 weeks)", "rate(5 weeks) is not a rate"),
-        ("rate(0 minutes)", "is not a rate"),
-        ("rate(400 days)", "every_s would be 34560000, it is 1 to"),
+        ("cron(0 8 * * ? soon)", "year 'soon' is not valid"),
+        ("rate(5 weeks)", "rate(5 weeks) is not a valid rate"),
+        ("rate(0 minutes)", "is not a valid rate"),
+        ("rate(400 days)", "every_s would be 34560000, outside 1 to"),
         ("at(2026-12-20T13:00:00)", "create a job: wheelsched jobs create QUEUE --at 2026-12-20T13:00:00Z"),
-        ("at(soon)", "a time that is not one"),
-        ("every 5 minutes", "there are cron(...), rate(...) and at(...)"),
+        ("at(soon)", "its time is not valid"),
+        ("every 5 minutes", "use cron(...), rate(...) or at(...)"),
         (None, "aws scheduler get-schedule --name r --group-name default"),
     ],
 )
@@ -187,7 +187,7 @@ def test_what_cannot_be_taken_over_names_the_schedule(expression: str | None, wh
 def test_other_members_that_are_wrong_are_named() -> None:
     assert "State is 'PAUSED'" in refused(State="PAUSED")
     assert "StartDate is 'soon'" in refused(StartDate="soon")
-    assert "ScheduleExpressionTimezone: time zone 'Mars' is not a name" in refused(ScheduleExpressionTimezone="Mars")
+    assert "ScheduleExpressionTimezone: time zone 'Mars' is not in the IANA database" in refused(ScheduleExpressionTimezone="Mars")
     assert "MaximumWindowInMinutes is 2000" in refused(FlexibleTimeWindow={"Mode": "FLEXIBLE", "MaximumWindowInMinutes": 2000})
     assert "Target.Arn is missing" in refused(Target={})
     assert "Name is missing" in refusal(read_eventbridge("{}", the_settings()))
@@ -205,7 +205,7 @@ def test_an_input_that_cannot_be_sent_is_a_problem_of_its_schedule(text: str) ->
     rules = [a_rule(Target={"Arn": LAMBDA, "Input": text}), a_rule(Name="other")]
     plan = read_eventbridge(json.dumps({"Rules": rules}), the_settings())
     assert [schedule.name for schedule in plan.schedules] == ["other"]
-    assert plan.problems[0].what.startswith(("the payload has a number that JSON has not", "a value is nested too deeply"))
+    assert plan.problems[0].what.startswith(("the payload has a number that JSON cannot represent", "a value is nested too deeply"))
 
 
 def test_years_become_bounds_of_the_zones_own_year() -> None:
@@ -326,7 +326,7 @@ def test_the_days_are_eventbridges(month: str, day: str, weekday: str, by_day: b
     days = f"{day} {month} ?" if by_day else f"? {month} {weekday}"
     plan = read_eventbridge(json.dumps(a_rule(f"cron(0/30 12 {days} *)")), the_settings())
     if plan.problems:
-        assert "never comes" in plan.problems[0].what
+        assert "never occurs" in plan.problems[0].what
         return
 
     def matches(one: date) -> bool:

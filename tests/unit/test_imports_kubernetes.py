@@ -104,7 +104,7 @@ def test_documents_and_lists_are_read_with_all_their_fields() -> None:
     assert (sweep.overlap, sweep.missed_runs, sweep.paused) == ("replace", None, False)
     assert [container["image"] for container in sweep.job_template["payload"]["containers"]] == ["a:1", "b:1"]
     assert sweep.job_template["retry"]["max_attempts"] == 7 and sweep.job_template["timeout_s"] == 43_200
-    assert [note.what for note in plan.notes if "ConfigMap" in note.what] == ["kind 'ConfigMap' is left out"]
+    assert [note.what for note in plan.notes if "ConfigMap" in note.what] == ["skipped kind 'ConfigMap'"]
     assert any("kube-controller-manager" in note.what for note in plan.notes)
 
 
@@ -129,8 +129,8 @@ def refused(schedule: str = "0 5 * * *", **spec: Any) -> str:
 def test_a_zone_within_the_schedule_is_taken_and_told(prefix: str) -> None:
     schedule = planned(prefix + "0 5 * * *")
     assert (schedule.cron, schedule.time_zone) == ("0 5 * * *", "Asia/Tokyo")
-    assert any("was written in the schedule" in text for text in schedule.warnings)
-    assert "leave one of them out" in refused(prefix + "0 5 * * *", timeZone="UTC")
+    assert any("the schedule contains the time zone" in text for text in schedule.warnings)
+    assert "remove one of them" in refused(prefix + "0 5 * * *", timeZone="UTC")
 
 
 def test_intervals_and_macros() -> None:
@@ -140,21 +140,21 @@ def test_intervals_and_macros() -> None:
     assert planned("@every 2m0.9s").every_s == 120
     assert planned("@daily").cron == "@daily"
     assert "not a duration" in refused("@every soon")
-    assert "@reboot' is not a descriptor" in refused("@reboot")
+    assert "@reboot' is not a known macro" in refused("@reboot")
 
 
 @pytest.mark.parametrize(
     ("schedule", "spec", "what"),
     [
-        ("0 5 * * *", {"concurrencyPolicy": "Queue"}, "'Queue' is unknown; there are Allow, Forbid, Replace"),
+        ("0 5 * * *", {"concurrencyPolicy": "Queue"}, "'Queue' is unknown; use one of Allow, Forbid, Replace"),
         ("0 5 * * *", {"suspend": "yes"}, "spec.suspend is 'yes', not true or false"),
         ("0 5 * * *", {"startingDeadlineSeconds": -1}, "startingDeadlineSeconds is -1, not a whole number"),
-        ("0 5 * * *", {"timeZone": "Berlin"}, "time zone 'Berlin' is not a name"),
+        ("0 5 * * *", {"timeZone": "Berlin"}, "time zone 'Berlin' is not in the IANA database"),
         ("0 5 * * *", {"job": {"template": {"spec": {}}}}, "containers is missing"),
         ("0 5 * * *", {"job": {"activeDeadlineSeconds": 0}}, "activeDeadlineSeconds is 0"),
         ("0 5 * *", {}, "has 4 of five fields"),
         ("0 25 * * *", {}, "hour 25 is out of range 0-23"),
-        ("H 5 * * *", {}, "minute 'H' is not cron's"),
+        ("H 5 * * *", {}, "minute 'H' is not cron syntax"),
         ("0 5 * * 5-1", {}, "runs backwards"),
         ("", {}, "spec.schedule is missing"),
     ],
@@ -213,9 +213,9 @@ def test_a_clock_change_that_kubernetes_treats_otherwise_is_told() -> None:
     ("text", "what"),
     [
         ("kind: CronJob\n  x: [", "line 2"),
-        ("kind: CronJob\nspec:\n  schedule: @daily\n", "quote what begins with @ or *"),
+        ("kind: CronJob\nspec:\n  schedule: @daily\n", "quote values that begin with @ or *"),
         ("kind: CronJob\nspec:\n  schedule: */5 * * * *\n", "line 3, column 14: not YAML"),
-        ("x: 2026-02-31\n", "a value that is none"),
+        ("x: 2026-02-31\n", "has an invalid value"),
         ("kind: !!python/object/apply:os.system [id]\n", "not YAML"),
         ("a: " + "[" * 5_000, "YAML"),
     ],

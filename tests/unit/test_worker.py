@@ -1128,7 +1128,7 @@ def test_the_command_finds_an_application_here_and_the_node_it_is_told(
 def test_an_application_that_is_not_there_is_told_in_a_sentence(tmp_path: Path) -> None:
     (tmp_path / "wants.py").write_text("import no_such_library")
     for module, told in (
-        ("nothing", b"there is no module nothing in "),
+        ("nothing", b"cannot find the module nothing in "),
         ("wants", b"ModuleNotFoundError: No module named 'no_such_library'"),
     ):
         command = [sys.executable, "-P", "-m", "wheelsched.cli", "worker", f"{module}:app"]

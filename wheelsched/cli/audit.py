@@ -10,14 +10,16 @@ from wheelsched.cli.options import Session, remote_options
 
 
 @click.command()
-@click.option("--from", "from_", metavar="INSTANT", help="Changes at or after this instant.")
-@click.option("--to", metavar="INSTANT", help="Changes before this instant.")
-@click.option("--actor", metavar="TOKEN", help="Changes made with this token, by its name or id.")
-@click.option("--action", help="Changes of this kind, as `queues_pause`.")
-@click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="At most so many.")
+@click.option("--from", "from_", metavar="TIME", help="Show changes at or after this time.")
+@click.option("--to", metavar="TIME", help="Show changes before this time.")
+@click.option("--actor", metavar="TOKEN", help="Only changes made with this token, given by name or id.")
+@click.option("--action", help="Only this action, such as `queues_pause`.")
+@click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The maximum number to show.")
 @remote_options
 def audit(session: Session, limit: int, **wanted: str | None) -> None:
-    """Show who changed what, newest first. With --json: all that is known of each.
+    """Show the audit log, newest first.
+
+    With --json, each entry includes the details of the change.
 
     \b
     Example:
@@ -28,7 +30,7 @@ def audit(session: Session, limit: int, **wanted: str | None) -> None:
         session.output.document({"entries": found})
     session.output.table(("AT", "TENANT", "ACTOR", "ACTION", "OBJECT"), map(_cells, found))
     if len(found) == limit:
-        session.output.say(f"the latest {limit}; --limit shows more")
+        session.output.say(f"showing the latest {limit}; raise --limit for more")
 
 
 def _cells(entry: dict[str, Any]) -> tuple[object, ...]:

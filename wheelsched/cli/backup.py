@@ -35,7 +35,9 @@ _TAKE_S: Final = 7 * 86_400.0
 @click.argument("path")
 @remote_options
 def backup(session: Session, path: str) -> int:
-    """Write a backup of a running node or cluster into the directory PATH of the node that is asked, or into a bucket.
+    """Back up a running node or cluster.
+
+    PATH is a directory on the node that receives the request, or a bucket URL.
 
     \b
     Example:
@@ -114,7 +116,7 @@ def _folder_of(ctx: click.Context, _param: click.Parameter, path: str | None) ->
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
     except (Unavailable, OSError) as error:
-        raise CommandFailed(f"the backup cannot be copied to {folder.parent} (TMPDIR): {error.__cause__ or error}") from error
+        raise CommandFailed(f"cannot copy the backup to {folder.parent} (TMPDIR): {error.__cause__ or error}") from error
     return folder
 
 
@@ -122,7 +124,9 @@ def _folder_of(ctx: click.Context, _param: click.Parameter, path: str | None) ->
 @click.argument("path", type=click.Path(file_okay=False), callback=_folder_of)
 @json_option
 def verify(output: Output, path: Path) -> int:
-    """Check a backup: every checksum, every count, every row. Exit code 1 where it is not whole.
+    """Verify a backup's checksums, counts and rows.
+
+    Exits with 1 if the backup is damaged or incomplete.
 
     \b
     Example:
@@ -147,24 +151,24 @@ def verify(output: Output, path: Path) -> int:
             f"{manifest.row_count:,} rows of {len(manifest.groups)} groups, {_size(manifest.byte_count)}"
         )
     for fault in faults:
-        output.say(click.style("fault: ", fg="red") + fault)
-    output.say("not whole: do not rely on it" if faults else "whole")
+        output.say(click.style("problem: ", fg="red") + fault)
+    output.say("the backup is damaged; do not rely on it" if faults else "the backup is intact")
     return FAILURE if faults else OK
 
 
 @click.command()
 @click.argument("path", type=click.Path(file_okay=False), callback=_folder_of, required=False, metavar="PATH")
 @click.option(
-    "-c", "--config", "file", type=click.Path(path_type=Path, dir_okay=False), help="Settings (YAML) of the new cluster.  [required]"
+    "-c", "--config", "file", type=click.Path(path_type=Path, dir_okay=False), help="The new cluster's configuration.  [required]"
 )
-@click.option("--node", "node_id", metavar="ID", help="Make this node's data directory alone; all of cluster.nodes if left out.")
-@click.option("--hold", is_flag=True, help="Start with dispatch off, until `wheelsched cluster release`. The same for all nodes.")
+@click.option("--node", "node_id", metavar="ID", help="Restore only this node. By default, all of cluster.nodes are restored.")
+@click.option("--hold", is_flag=True, help="Run no jobs until `wheelsched cluster release`. Use it on all nodes or none.")
 @with_release_flag
 @json_option
 def restore(output: Output, path: Path, file: Path, node_id: str | None, hold: bool) -> int:
-    """Make the data directories of a new cluster, of any number of nodes, from the backup PATH.
+    """Restore the backup at PATH into a new cluster of any size.
 
-    Each node's directory has to be empty. Run it for each node where that runs, with the same settings, then start them all.
+    The data directories must be empty. Run this on each node's machine with the same configuration file, then start all nodes.
 
     \b
     Example:
@@ -186,7 +190,7 @@ def _nodes(settings: Settings, node_id: str | None) -> list[str]:
         return [node_id]
     if len(nodes) > 1 and "{id}" not in settings.node.data_dir:
         raise CommandFailed(
-            f"node.data_dir {settings.node.data_dir} would be that of all {len(nodes)} nodes; name one with --node, or put {{id}} into it",
+            f"all {len(nodes)} nodes would share node.data_dir {settings.node.data_dir}; choose one with --node, or add {{id}} to it",
             exit_code=USAGE,
             code="usage",
         )
@@ -200,7 +204,7 @@ def _restore(output: Output, path: Path, settings: Settings, nodes: Sequence[str
     from wheelsched.store.errors import StoreError
 
     if settings.store.kind != "rocksdb":
-        raise CommandFailed("store.kind memory keeps nothing that a backup could be restored to; set rocksdb", exit_code=USAGE)
+        raise CommandFailed("cannot restore with store.kind memory; set it to rocksdb", exit_code=USAGE)
     try:
         with output.progress() as bar:
             advance = _advancer(bar, "groups checked", settings.cluster.group_count + 1)
@@ -211,7 +215,7 @@ def _restore(output: Output, path: Path, settings: Settings, nodes: Sequence[str
     except (BackupUnusable, StoreError) as error:
         raise CommandFailed(str(error)) from error
     except OSError as error:
-        raise CommandFailed(f"the data directory cannot be written: {error}; nothing was restored there") from error
+        raise CommandFailed(f"cannot write to the data directory: {error}; nothing was restored there") from error
     if output.as_json:
         rows = [{"node": each.node, "data_dir": str(each.data_dir), "groups": each.groups, "rows": each.rows} for each in made]
         output.document({"nodes": rows, "held": hold} | _summary(manifest))
@@ -219,9 +223,9 @@ def _restore(output: Output, path: Path, settings: Settings, nodes: Sequence[str
         output.say(f"{each.node}: {each.rows:,} rows of {each.groups} groups in {each.data_dir}")
     if settings.cluster.nodes:
         names = ", ".join(node.id for node in settings.cluster.nodes)
-        output.say(f"start all of {names}: they become a cluster once all are there, each restored from this very backup")
+        output.say(f"start {names}; the cluster forms once all of them are running, each restored from this backup")
     if hold:
-        output.say("nothing is dispatched until `wheelsched cluster release`")
+        output.say("no jobs will run until `wheelsched cluster release`")
     return OK
 
 

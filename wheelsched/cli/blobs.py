@@ -12,7 +12,7 @@ from wheelsched.core.limits import BLOB_BYTES_MAX
 
 @click.group()
 def blobs() -> None:
-    """Payloads of up to 64 MiB, of any kind, which jobs name by reference.
+    """Upload and download large payloads of up to 64 MiB.
 
     \b
     Example:
@@ -24,7 +24,9 @@ def blobs() -> None:
 @click.argument("file", type=click.File("rb"))
 @remote_options
 def put(session: Session, file: IO[bytes]) -> None:
-    """Upload FILE (- is stdin) and print its reference, for jobs to name within 24 hours.
+    """Upload a file and print its reference.
+
+    Use - for stdin. Attach the blob to a job with --payload-ref within 24 hours.
 
     \b
     Example:
@@ -32,7 +34,7 @@ def put(session: Session, file: IO[bytes]) -> None:
     """
     data = file.read(BLOB_BYTES_MAX + 1)
     if len(data) > BLOB_BYTES_MAX:
-        raise click.UsageError("FILE is above 64 MiB; store it elsewhere and send its address as the payload")
+        raise click.UsageError("FILE is larger than 64 MiB; store it elsewhere and put its URL in the payload")
     made = session.remote.asked(session.client.put_blob, data)
     if session.output.as_json:
         session.output.document(made)
@@ -44,14 +46,14 @@ def put(session: Session, file: IO[bytes]) -> None:
 @click.argument("file", type=click.File("wb"), default="-")
 @remote_options
 def get(session: Session, payload_ref: str, file: IO[bytes]) -> None:
-    """Write the bytes of a blob to FILE, or to stdout.
+    """Download a blob to FILE, or to stdout.
 
     \b
     Example:
       wheelsched blobs get blob_019a52b7c3f04e1d8a6b90c2d7e35f18 scan.pdf
     """
     if session.output.as_json and file.name == "<stdout>":
-        raise click.UsageError("--json takes stdout for itself; name a FILE")
+        raise click.UsageError("--json writes to stdout, so the blob needs a FILE")
     size = file.write(session.remote.told(session.client.get_blob, payload_ref))
     if session.output.as_json:
         session.output.document({"payload_ref": payload_ref, "size": size})

@@ -17,8 +17,8 @@ def filter_options(command: Any) -> Any:
     """Named as the SDK takes them."""
     statuses = click.Choice(get_args(StatusName), case_sensitive=False)
     for option in (
-        click.option("--to", "to_at", metavar="INSTANT", help="fire_at before."),
-        click.option("--from", "from_at", metavar="INSTANT", help="fire_at at or after."),
+        click.option("--to", "to_at", metavar="TIME", help="Only jobs due before this time."),
+        click.option("--from", "from_at", metavar="TIME", help="Only jobs due at or after this time."),
         click.option("--schedule", help="Only runs of this schedule."),
         click.option(
             "--label", "labels", multiple=True, metavar="KEY=VALUE", callback=labels_of, help="Only with this label; may be repeated."
@@ -33,9 +33,9 @@ def filter_options(command: Any) -> Any:
 def choice_options(command: Any) -> Any:
     """Ids, or a filter."""
     for option in (
-        click.option("--yes", is_flag=True, help="Do not ask."),
-        click.option("--dry-run", is_flag=True, help="Count, and change nothing."),
-        click.option("--error-group", metavar="GROUP", help="Only with this error, as `dead-letters errors` names it."),
+        click.option("--yes", is_flag=True, help="Do not ask for confirmation."),
+        click.option("--dry-run", is_flag=True, help="Count the matching jobs without changing them."),
+        click.option("--error-group", metavar="GROUP", help="Only jobs in this group from `dead-letters errors`."),
         filter_options,
         click.argument("job_ids", nargs=-1, metavar="[JOB_ID]..."),
     ):
@@ -48,7 +48,7 @@ def change_many(session: Session, verb: BulkVerb, job_ids: tuple[str, ...], *, d
     # An empty text is given all the same: an unset variable in a script must not widen the filter.
     chosen = {name: value for name, value in options.items() if value not in (None, (), {})}
     if bool(job_ids) == bool(chosen):
-        raise click.UsageError("either name jobs, or choose them by a filter such as --queue or --label")
+        raise click.UsageError("give either job ids or a filter, such as --queue or --label")
     change = session.client.jobs.change_many
     result = counted = session.remote.told(change, verb, job_ids or None, dry_run=True, **chosen)
     count = f"{'' if counted.is_exact else 'at least '}{counted.matched:,} job{'s' * (counted.matched != 1)}"
@@ -69,5 +69,5 @@ def change_many(session: Session, verb: BulkVerb, job_ids: tuple[str, ...], *, d
     if not dry_run:
         session.output.say(f"{result.matched:,} matched, {result.changed:,} changed")
     for code, refused in result.refused.items():
-        session.output.say(f"{refused:,} refused: {code}")
+        session.output.say(f"{refused:,} rejected: {code}")
     return FAILURE if result.refused else OK

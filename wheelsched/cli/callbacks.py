@@ -15,7 +15,7 @@ _COLUMNS: Final = ("TARGET", "STATE", ">IN FLIGHT", ">WAITING", ">FAILURES", "NE
 
 @click.group()
 def targets() -> None:
-    """Where HTTP callbacks go: look how they answer, call again.
+    """Inspect and reset the circuit breakers of callback targets.
 
     \b
     Example:
@@ -25,11 +25,11 @@ def targets() -> None:
 
 
 @targets.command("list")
-@click.option("--state", type=click.Choice(get_args(TargetStateName)), help="Only in this state.")
-@click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="At most so many.")
+@click.option("--state", type=click.Choice(get_args(TargetStateName)), help="Only targets in this state.")
+@click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="The maximum number to show.")
 @remote_options
 def list_(session: Session, state: TargetStateName | None, limit: int) -> None:
-    """List targets that were called lately or are not well.
+    """List recently called and failing targets.
 
     \b
     Example:
@@ -40,7 +40,7 @@ def list_(session: Session, state: TargetStateName | None, limit: int) -> None:
         session.output.document({"targets": found})
     session.output.table(_COLUMNS, map(_cells, found))
     if len(found) == limit:
-        session.output.say(f"the first {limit}; --limit shows more")
+        session.output.say(f"showing the first {limit}; raise --limit for more")
 
 
 def _cells(target: dict[str, Any]) -> tuple[object, ...]:
@@ -52,7 +52,7 @@ def _cells(target: dict[str, Any]) -> tuple[object, ...]:
 @click.argument("target")
 @remote_options
 def reset(session: Session, target: str) -> None:
-    """Call a target again at once, whatever it answered before.
+    """Close a target's circuit breaker and resume callbacks.
 
     \b
     Example:
@@ -61,12 +61,12 @@ def reset(session: Session, target: str) -> None:
     found = session.remote.asked(session.client.targets.reset, target)
     if session.output.as_json:
         session.output.document(found)
-    session.output.say(f"{found['target']} is {found['state']}; {found['waiting']} jobs wait for it")
+    session.output.say(f"{found['target']} is {found['state']}; {found['waiting']} jobs are waiting for it")
 
 
 @click.group("signing-secrets")
 def signing_secrets() -> None:
-    """What receivers check the signatures of HTTP callbacks with.
+    """Manage the secrets that sign HTTP callbacks.
 
     \b
     Example:
@@ -78,7 +78,7 @@ def signing_secrets() -> None:
 @click.argument("host")
 @remote_options
 def show(session: Session, host: str) -> None:
-    """Show a host's secrets, newest first; any of them is good.
+    """Show a host's valid signing secrets, newest first.
 
     \b
     Example:
@@ -93,10 +93,10 @@ def show(session: Session, host: str) -> None:
 
 
 @signing_secrets.command()
-@click.option("--overlap", "overlap_s", type=DURATION, help="How long the old secrets sign as well.  [default: 24h]")
+@click.option("--overlap", "overlap_s", type=DURATION, help="How long to also sign with the old secrets.  [default: 24h]")
 @remote_options
 def rotate(session: Session, overlap_s: float | None) -> None:
-    """Sign with new secrets, for all hosts.
+    """Rotate the signing secrets of all hosts.
 
     \b
     Example:
@@ -105,4 +105,4 @@ def rotate(session: Session, overlap_s: float | None) -> None:
     found = session.remote.asked(session.client.signing_secrets.rotate, overlap_s=overlap_s)
     if session.output.as_json:
         session.output.document(found)
-    session.output.say("new secrets sign from now on; give each receiver its own: wheelsched signing-secrets show HOST")
+    session.output.say("secrets rotated; get each receiver's new secret with `wheelsched signing-secrets show HOST`")

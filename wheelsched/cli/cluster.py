@@ -19,12 +19,12 @@ _LOOK_S: Final = 1.0
 _MISSED_MAX: Final = 30
 
 Cluster = dict[str, Any]
-_watch = click.option("--watch", is_flag=True, help="Show how it goes on, and end when it is done.")
+_watch = click.option("--watch", is_flag=True, help="Show progress until the change is complete.")
 
 
 @click.group()
 def cluster() -> None:
-    """Look at the nodes and groups of a cluster, and change them.
+    """Inspect a cluster, and add or remove nodes.
 
     \b
     Example:
@@ -35,10 +35,10 @@ def cluster() -> None:
 
 
 @cluster.command()
-@click.option("--watch", is_flag=True, help="Show it again each second, until interrupted.")
+@click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
 @remote_options
 def status(session: Session, watch: bool) -> int:
-    """Show nodes and groups: who leads, who lags, whose clock is off.
+    """Show nodes, group leaders, lag and clock offsets.
 
     \b
     Example:
@@ -60,7 +60,7 @@ def _show(session: Session, found: Cluster) -> None:
         map(_node_cells, found["nodes"]),
         title=f"cluster {found['name']}, {found['replication_factor']} replicas a group",
     )
-    session.output.table(("GROUP", "LEADER", ">TERM", ">COMMIT", "VOTERS", "LEARNERS", "UNDER WAY"), map(_group_cells, found["groups"]))
+    session.output.table(("GROUP", "LEADER", ">TERM", ">COMMIT", "VOTERS", "LEARNERS", "IN PROGRESS"), map(_group_cells, found["groups"]))
     _show_upgrade(session, found)
     for node in found["nodes"]:
         if node["up"] and node["reasons"]:
@@ -78,7 +78,7 @@ def _show_upgrade(session: Session, found: Cluster) -> None:
 
 
 def _node_cells(node: dict[str, Any]) -> tuple[object, ...]:
-    state = node["state"] + (" (lost)" if node["lost"] else " (leaves)" if node["leaves"] else "")
+    state = node["state"] + (" (lost)" if node["lost"] else " (leaving)" if node["leaves"] else "")
     offset = node["clock_offset_s"]
     clock = None if offset is None else f"{offset * 1_000:+.0f} ms" + (" OFF" if node["clock_off"] else "")
     return (
@@ -112,40 +112,44 @@ def _replica(replica: dict[str, Any]) -> str:
 def _under_way(group: dict[str, Any]) -> str | None:
     parts = []
     if change := group["change"]:
-        parts += [f"{change['enter']} enters"] if change["enter"] else []
-        parts += [f"{change['leave']} leaves"] if change["leave"] else []
+        parts += [f"{change['enter']} joining"] if change["enter"] else []
+        parts += [f"{change['leave']} leaving"] if change["leave"] else []
         parts += [change["fault"]] if change["fault"] else []
     if group["transfer_to"]:
-        parts.append(f"handed to {group['transfer_to']}")
+        parts.append(f"transferring to {group['transfer_to']}")
     return ", ".join(parts) or None
 
 
 @cluster.command()
 @click.argument("node")
-@click.option("--http", required=True, metavar="HOST:PORT", help="Where clients reach it.")
-@click.option("--peer", required=True, metavar="HOST:PORT", help="Where the other nodes reach it.")
+@click.option("--http", required=True, metavar="HOST:PORT", help="The node's address for clients.")
+@click.option("--peer", required=True, metavar="HOST:PORT", help="The node's address for other nodes.")
 @_watch
 @remote_options
 def add(session: Session, node: str, http: str, peer: str, watch: bool) -> int:
-    """Make a place for a node that is to join, then start it; also takes a drained node back.
+    """Add a node, or undrain one.
+
+    Start a new node after you have added it.
 
     \b
     Example:
       wheelsched cluster add n4 --http 10.0.0.4:8080 --peer 10.0.0.4:7080
     """
     session.remote.post("/v1/cluster/nodes", {"id": node, "http": http, "peer": peer})
-    session.output.say(f"{node} has a place. Start it with cluster.nodes naming it and the others: wheelsched serve -c FILE --node {node}")
+    session.output.say(f"added {node}; list it and the others in cluster.nodes, then start it: wheelsched serve -c FILE --node {node}")
     return _follow(session, node, watch, _has_come)
 
 
 @cluster.command()
 @click.argument("node")
-@click.option("--http", metavar="HOST:PORT", help="Where clients reach the new one; as before if left out.")
-@click.option("--peer", metavar="HOST:PORT", help="Where the other nodes reach the new one; as before if left out.")
+@click.option("--http", metavar="HOST:PORT", help="The new node's address for clients, if it has changed.")
+@click.option("--peer", metavar="HOST:PORT", help="The new node's address for other nodes, if it has changed.")
 @_watch
 @remote_options
 def replace(session: Session, node: str, http: str | None, peer: str | None, watch: bool) -> int:
-    """Give up a node whose data is lost, and make a place for a new one of the same name.
+    """Replace a node that has lost its data.
+
+    The new node keeps the name, and starts with an empty data directory.
 
     \b
     Example:
@@ -153,7 +157,7 @@ def replace(session: Session, node: str, http: str | None, peer: str | None, wat
     """
     body = {"id": node, "replace": True} | ({"http": http} if http else {}) | ({"peer": peer} if peer else {})
     session.remote.post("/v1/cluster/nodes", body)
-    session.output.say(f"{node} has a new place. Start it with an empty node.data_dir: wheelsched serve -c FILE --node {node}")
+    session.output.say(f"replaced {node}; start it with an empty node.data_dir: wheelsched serve -c FILE --node {node}")
     return _follow(session, node, watch, _has_come)
 
 
@@ -162,31 +166,35 @@ def replace(session: Session, node: str, http: str | None, peer: str | None, wat
 @_watch
 @remote_options
 def drain(session: Session, node: str, watch: bool) -> int:
-    """Let a node give up its leaderships, and its replicas where other nodes can hold them.
+    """Move leaderships and replicas off a node.
+
+    A replica moves only if another node can hold it.
 
     \b
     Example:
       wheelsched cluster drain n2 --watch
     """
     session.remote.call("POST", f"/v1/cluster/nodes/{path_segment(node)}:drain", body={})
-    session.output.say(f"{node} is draining; `wheelsched cluster add {node} …` with its addresses takes it back")
+    session.output.say(f"{node} is draining; to undo this, run `wheelsched cluster add {node} …` with its addresses")
     return _follow(session, node, watch, _is_drained)
 
 
 @cluster.command()
 @click.argument("node")
-@click.option("--force", is_flag=True, help="It never comes back, and its groups may be left with fewer replicas.")
+@click.option("--force", is_flag=True, help="Remove a node that is gone for good, even if its groups lose a replica.")
 @_watch
 @remote_options
 def remove(session: Session, node: str, force: bool, watch: bool) -> int:
-    """Let a node leave for ever, once others hold what it holds.
+    """Remove a node permanently.
+
+    The node leaves once its replicas have moved to other nodes.
 
     \b
     Example:
       wheelsched cluster remove n2 --watch
     """
     session.remote.call("DELETE", f"/v1/cluster/nodes/{path_segment(node)}", params={"force": "true"} if force else None)
-    session.output.say(f"{node} leaves; it stops by itself when it holds nothing any more")
+    session.output.say(f"{node} is leaving; it will stop once its replicas have moved")
     return _follow(session, node, watch, _has_left)
 
 
@@ -195,7 +203,9 @@ def remove(session: Session, node: str, force: bool, watch: bool) -> int:
 @click.argument("node")
 @remote_options
 def transfer(session: Session, group: str, node: str) -> int:
-    """Hand the leadership of a group (a number, or meta) to another of its voters.
+    """Transfer a group's leadership to another voter.
+
+    GROUP is a number, or meta.
 
     \b
     Example:
@@ -208,7 +218,7 @@ def transfer(session: Session, group: str, node: str) -> int:
 @cluster.command()
 @remote_options
 def release(session: Session) -> int:
-    """Let a cluster that was restored with --hold dispatch.
+    """Start running jobs after a restore with --hold.
 
     \b
     Example:
@@ -217,7 +227,7 @@ def release(session: Session) -> int:
     found = session.remote.post("/v1/hold:release")
     if session.output.as_json:
         session.output.document(found)
-    session.output.say("released: jobs fire and are claimed from now on" if found["was_held"] else "it was not held: nothing to release")
+    session.output.say("released: jobs will now run" if found["was_held"] else "the cluster was not on hold")
     return OK
 
 
@@ -238,7 +248,7 @@ def _follow(session: Session, node: str, watch: bool, is_done: Callable[[Cluster
             # An election, or this very node went: what was asked for goes on without anybody looking.
             missed += 1
             if missed > _MISSED_MAX:
-                raise CommandFailed(f"{session.remote.url} does not answer any more: {error}", exit_code=UNREACHABLE) from error
+                raise CommandFailed(f"{session.remote.url} stopped responding: {error}", exit_code=UNREACHABLE) from error
         else:
             missed = 0
             if (line := _progress(found, node)) != told:
@@ -257,7 +267,7 @@ def _progress(found: Cluster, node: str) -> str:
     what = "; ".join(f"{row['id']}: {row['state']}, leads {row['leads']}, holds {row['holds']} groups" for row in rows)
     changing = [group["group"] for group in found["groups"] if group["change"]]
     lags = [replica["lag"] for group in found["groups"] for replica in group["replicas"] if replica["role"] == "learner" and replica["lag"]]
-    behind = f", newcomers {max(lags):,} entries behind" if lags else ""
+    behind = f", new replicas {max(lags):,} entries behind" if lags else ""
     return (what or f"{node}: gone") + (f"; changing groups {', '.join(changing)}{behind}" if changing else "")
 
 

@@ -23,9 +23,11 @@ PATIENCE_S: Final = 0.3
 @click.argument("shell", type=click.Choice(("bash", "zsh", "fish")))
 @json_option
 def completion(output: Output, shell: str) -> None:
-    """Print the script that completes commands, options, and the names of queues and schedules.
+    """Print the shell completion script.
 
-    In ~/.bashrc (bash 4.4 or later) or ~/.zshrc: `eval "$(wheelsched completion bash)"`, or zsh.
+    It completes commands, options, and the names of queues and schedules.
+
+    Add `eval "$(wheelsched completion bash)"` to ~/.bashrc (bash 4.4 or later), or the same with zsh to ~/.zshrc.
 
     \b
     Example:

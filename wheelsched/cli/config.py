@@ -14,7 +14,7 @@ from wheelsched.runtime.config import KEYS, check_settings, reference_yaml
 
 @click.group()
 def config() -> None:
-    """Check settings, print the reference.
+    """Check a configuration file, or list all settings.
 
     \b
     Example:
@@ -26,7 +26,9 @@ def config() -> None:
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @json_option
 def check(output: Output, file: Path) -> None:
-    """Check a settings file together with the environment, for each node that it names; tell every fault with its line.
+    """Check a configuration file for errors.
+
+    Checks the file and the environment for each node in it, and reports every error with its line number.
 
     \b
     Example:
@@ -36,15 +38,15 @@ def check(output: Output, file: Path) -> None:
     if output.as_json:
         output.document(msgspec.to_builtins(settings))
     if nodes := settings.cluster.nodes:
-        output.say(f"{file}: good for " + ", ".join(f"{node.id} at {node.http}" for node in nodes))
+        output.say(f"{file}: valid for " + ", ".join(f"{node.id} at {node.http}" for node in nodes))
     else:
-        output.say(f"{file}: good; node {settings.node.id} would listen on {settings.http.host}:{settings.http.port}")
+        output.say(f"{file}: valid; node {settings.node.id} would listen on {settings.http.host}:{settings.http.port}")
 
 
 @config.command()
 @json_option
 def reference(output: Output) -> None:
-    """Print every setting with its default, meaning and bounds.
+    """Print every setting with its default and description.
 
     \b
     Example:

@@ -20,7 +20,7 @@ _CHANGE_S: Final = 3_600.0
 
 @click.group("dead-letters")
 def dead_letters() -> None:
-    """Dead letters: list, redrive, discard.
+    """List, retry and discard jobs that failed permanently.
 
     \b
     Example:
@@ -31,7 +31,7 @@ def dead_letters() -> None:
 
 @dead_letters.command("list")
 @click.argument("queue")
-@click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="At most so many.")
+@click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The maximum number to show.")
 @remote_options
 def list_(session: Session, queue: str, limit: int) -> None:
     """List DEAD jobs with their last error.
@@ -45,14 +45,14 @@ def list_(session: Session, queue: str, limit: int) -> None:
         session.output.document({"jobs": found})
     session.output.table(COLUMNS, map(job_cells, found))
     if len(found) == limit:
-        session.output.say(f"the first {limit}; --limit shows more")
+        session.output.say(f"showing the first {limit}; raise --limit for more")
 
 
 @dead_letters.command()
 @click.argument("queue", required=False)
 @remote_options
 def errors(session: Session, queue: str | None) -> None:
-    """Group DEAD jobs by their error, the most first.
+    """Group DEAD jobs by error, largest group first.
 
     \b
     Example:
@@ -65,7 +65,7 @@ def errors(session: Session, queue: str | None) -> None:
     rows = ([group[name] for name in ("error_group", "queue", "jobs", "last_at", "error")] for group in answer["groups"])
     session.output.table(("GROUP", "QUEUE", ">JOBS", "LAST", "~ERROR"), rows)
     if not answer["is_exact"]:
-        session.output.say(f"of the newest {answer['jobs']:,}; there are more")
+        session.output.say(f"only the newest {answer['jobs']:,} dead jobs were counted")
 
 
 def _choice_options(command: Any) -> Any:
@@ -73,10 +73,10 @@ def _choice_options(command: Any) -> Any:
         (
             click.argument("queue"),
             click.argument("job_ids", nargs=-1, metavar="[JOB_ID]..."),
-            click.option("--all", "everything", is_flag=True, help="All that match."),
-            click.option("--error-contains", help="Only where the last error contains this text."),
-            click.option("--limit", type=click.IntRange(min=1), help="At most so many."),
-            click.option("--key", type=KEY, help="Idempotency-Key: the same key and choice are done once."),
+            click.option("--all", "everything", is_flag=True, help="Select all matching dead jobs."),
+            click.option("--error-contains", help="Only jobs whose last error contains this text."),
+            click.option("--limit", type=click.IntRange(min=1), help="The maximum number of jobs to change."),
+            click.option("--key", type=KEY, help="An idempotency key, which makes the command safe to repeat."),
         )
     ):
         command = option(command)
@@ -85,10 +85,10 @@ def _choice_options(command: Any) -> Any:
 
 @dead_letters.command()
 @_choice_options
-@click.option("--spread", "spread_s", type=DURATION, help="Spread the runs over this long.")
+@click.option("--spread", "spread_s", type=DURATION, help="Spread the retries over this duration.")
 @remote_options
 def redrive(session: Session, queue: str, job_ids: tuple[str, ...], everything: bool, **choice: Any) -> int:
-    """Let DEAD jobs run again.
+    """Retry DEAD jobs.
 
     \b
     Example:
@@ -100,17 +100,17 @@ def redrive(session: Session, queue: str, job_ids: tuple[str, ...], everything: 
 
 @dead_letters.command()
 @_choice_options
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @remote_options
 def discard(session: Session, queue: str, job_ids: tuple[str, ...], everything: bool, yes: bool, **choice: Any) -> int:
-    """Remove DEAD jobs for good.
+    """Delete DEAD jobs permanently.
 
     \b
     Example:
       wheelsched dead-letters discard mail job_01j9x2m4r8t6v0c3e5g7k9n1p4
       wheelsched dead-letters discard mail --all --yes
     """
-    be_sure(yes or not everything, f"remove the dead letters of {queue} for good")
+    be_sure(yes or not everything, f"permanently delete the dead letters of {queue}")
     return _change(session, _patient(session).discard, queue, "discarded", job_ids, everything, choice)
 
 
@@ -123,18 +123,18 @@ def _change(
 ) -> int:
     """Ask for it with a key, so that what is cut short goes on with the rest when it is asked for again, by us or by hand."""
     if job_ids and (everything or choice["error_contains"] or choice["limit"]):
-        raise click.UsageError("name jobs or choose with --all, not both")
+        raise click.UsageError("give job ids or --all, not both")
     if not job_ids and not everything:
-        raise click.UsageError("name jobs, or give --all (with --error-contains and --limit to choose)")
+        raise click.UsageError("give job ids, or --all (optionally with --error-contains and --limit)")
     key = choice.pop("key") or uuid.uuid4().hex
     named = list(dict.fromkeys(job_ids))
     try:
         count = session.remote.told(change, queue, "all" if everything else named, idempotency_key=key, **choice)
     except (Unavailable, OutcomeUnknown) as error:
-        told = f"{error.detail}\nsome may be {done} already; repeat it with --key {key}, and it goes on with the others"
+        told = f"{error.detail}\nsome jobs may already be {done}; repeat the command with --key {key} to continue"
         raise CommandFailed(told, exit_code=exit_code_of(error), code=error.code) from error
     if session.output.as_json:
         session.output.document({done: count})
     others = len(named) - count
-    session.output.say(f"{count} {done}" + (f"; {others} of those named are no dead letters of {queue}" if others > 0 else ""))
+    session.output.say(f"{count} {done}" + (f"; {others} of the given jobs are not dead letters of {queue}" if others > 0 else ""))
     return NOT_FOUND if others > 0 else OK

@@ -55,15 +55,17 @@ DEADLINE_S: Final = 70.0
     type=click.Path(path_type=Path, file_okay=False),
     default=Path("demo-output"),
     show_default=True,
-    help="Where picture, logs and data go.",
+    help="The directory for the chart, logs and data.",
 )
-@click.option("--cluster", "is_cluster", is_flag=True, help="Three nodes: the one that leads most is killed, and the others go on.")
-@click.option("--fast", is_flag=True, help="The same in a quarter of a minute: too quick to watch.")
-@click.option("--keep", is_flag=True, help="Keep the nodes' data and logs also when all is well.")
-@click.option("--watch", is_flag=True, help="Keep the node running at the end, until Ctrl-C, for a look at its console.")
+@click.option("--cluster", "is_cluster", is_flag=True, help="Run three nodes, and kill the one that leads the most groups.")
+@click.option("--fast", is_flag=True, help="Run in about 15 seconds.")
+@click.option("--keep", is_flag=True, help="Keep the data and logs even if the demo succeeds.")
+@click.option("--watch", is_flag=True, help="Keep the node running until Ctrl-C, so you can explore its console.")
 @json_option
 def demo(output: Output, output_dir: Path, is_cluster: bool, fast: bool, keep: bool, watch: bool) -> int:
-    """See it work: jobs, workers, a kill -9 in the middle, and nothing lost. Takes a minute.
+    """Run jobs, kill -9 the node midway, and check that none is lost.
+
+    This takes about a minute.
 
     \b
     Example:
@@ -82,7 +84,7 @@ def demo(output: Output, output_dir: Path, is_cluster: bool, fast: bool, keep: b
             if watch:
                 _wait_for_interrupt(output, f"console: {show.console_url}; Ctrl-C ends the demo")
             else:
-                output.say(f"the console was at {show.console_url}; `make demo DEMO=watch` or --watch keeps the node running for a look")
+                output.say(f"the console was at {show.console_url}; use `make demo DEMO=watch` or --watch to keep it running")
     except BaseException:
         click.echo(f"logs and data are kept in {data}", err=True)
         raise
@@ -97,7 +99,7 @@ def _report(account: Account, output: Output, picture: Path) -> None:
     else:
         print_report(account, console())
     drawn = draw_lateness(account, picture)
-    output.say(f"picture: {picture}" if drawn else "no picture: matplotlib is missing; pip install 'wheelsched[plot]'")
+    output.say(f"chart: {picture}" if drawn else "no chart: matplotlib is missing; pip install 'wheelsched[plot]'")
 
 
 def _wait_for_interrupt(output: Output, words: str) -> None:
@@ -151,7 +153,7 @@ class Demo:
         for number in range(_WORKERS):
             stack.enter_context(worker_process(self.url, self.data, number))
         wait_for_workers([self.url], _WORKERS, self.data)
-        self.output.say(f"{_WORKERS} workers wait for jobs; this takes about {60 * self.pace:.0f} s")
+        self.output.say(f"{_WORKERS} workers are polling for jobs; this takes about {60 * self.pace:.0f} s")
 
     def _remote(self, timeout_s: float = TIMEOUT_S) -> Remote:
         return Remote(self.url, timeout_s=timeout_s)
@@ -173,7 +175,7 @@ class Demo:
             results = remote.post("/v1/jobs:batch", {"jobs": items})["results"]
             for job, result in zip(batch, results, strict=True):
                 if result["status"] >= 300:
-                    raise CommandFailed(f"job {job.key} was refused: {result['problem'].get('detail')}")
+                    raise CommandFailed(f"job {job.key} was rejected: {result['problem'].get('detail')}")
                 self._acknowledge(job, result["job"]["job_id"])
         self._flow_id = remote.post("/v1/jobs", flow_job(self.pace * (KILL_AT_S - 2)), headers={"Idempotency-Key": "flow"})["job_id"]
         self.output.say(f"{len(jobs)} jobs created in batches, due over the next {40 * self.pace:.0f} s; some fail on purpose")
@@ -202,7 +204,7 @@ class Demo:
         node.process.send_signal(signal.SIGKILL)
         killed_s = time.time()
         node.process.wait()
-        self.output.say(f"kill -9 {node.process.pid}; {_DOWN_S:g} s of darkness")
+        self.output.say(f"kill -9 {node.process.pid}; restarting in {_DOWN_S:g} s")
         time.sleep(_DOWN_S)
         return killed_s, time.time()
 
@@ -350,4 +352,4 @@ def wait_for_workers(urls: Sequence[str], count: int, folder: Path) -> None:
 
 def tail(path: Path) -> str:
     lines = path.read_text(encoding="utf-8", errors="replace").strip().splitlines()
-    return "\n  ".join(lines[-5:]) or "it said nothing"
+    return "\n  ".join(lines[-5:]) or "the log is empty"

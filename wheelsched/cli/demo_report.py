@@ -56,7 +56,7 @@ class Outage:
             return [(self.killed_s, "kill -9", "bold red"), (self.ready_s, "ready again", "bold green")]
         return [
             (self.killed_s, f"kill -9 of {self.node}, which led {self.groups} groups", "bold red"),
-            (self.ready_s, "the others lead them", "bold green"),
+            (self.ready_s, "the others lead them", "new leaders elected"),
             (self.back_s, f"{self.node} is back", "green"),
         ]
 
@@ -226,7 +226,7 @@ def _table(account: Account) -> Group:
         Text("Every job accounted for", style="italic"),
         Text.from_ansi("\n".join(table_lines(columns, rows)), no_wrap=True),
         Text(
-            "lateness: start of the handler minus fire_at, of jobs due while "
+            "lateness: time from fire_at to the start of the handler, for jobs due while "
             + ("every group had a leader" if account.outage.node else "the node was up"),
             style="dim",
         ),
@@ -238,7 +238,7 @@ def _flow(account: Account) -> Panel:
         (name, status, after, ", ".join(account.outcomes(job))) for name, status, _, job, after in flows.task_rows(account.flow["tasks"])
     ]
     lines = Text.from_ansi("\n".join(table_lines(("TASK", "STATUS", "AFTER", "ATTEMPTS"), rows)), no_wrap=True)
-    return Panel(lines, title=f"A flow, through the kill: {account.flow['status']}", title_align="left", expand=False)
+    return Panel(lines, title=f"A flow that ran during the crash: {account.flow['status']}", title_align="left", expand=False)
 
 
 _BOUNDS: Final = (
@@ -270,7 +270,7 @@ def _histogram(account: Account) -> Panel:
     lines.append(
         "green: due while every group had a leader; red: due while some had none"
         if account.outage.node
-        else "green: due while the node was up; red: due while it was killed",
+        else "green: due while the node was up; red: due while it was down",
         style="dim",
     )
     return Panel(lines, title="Lateness", title_align="left", expand=False)
@@ -302,7 +302,7 @@ def _timeline(account: Account) -> Panel:
         lines.append("█" * _cells(starts[second], most), style="cyan")
         lines.append(f" {starts[second] or ''}")
         if second in worst:
-            lines.append(f"  latest of those due here: {seconds(worst[second])}", style="red" if down else "dim")
+            lines.append(f"  worst lateness: {seconds(worst[second])}", style="red" if down else "dim")
         for what, style in marks[second]:
             lines.append(f"  <- {what}", style=style)
         lines.append("\n")
@@ -315,24 +315,26 @@ def _verdict(account: Account) -> Text:
     text = Text()
     if outage.node:
         text.append(
-            f"{outage.node} killed, which led {outage.groups} groups; the others led them after {outage.ready_s - outage.killed_s:.1f} s "
+            f"{outage.node} was killed while leading {outage.groups} groups; failover took {outage.ready_s - outage.killed_s:.1f} s "
             f"and it was back after {outage.back_s - outage.killed_s:.1f} s (ready {outage.start_s:.1f} s after its restart)\n"
         )
         text.append(f"{len(down)} jobs came due without a leader, the last one started {seconds(down[-1] if down else 0.0)} late\n")
     else:
         text.append(
-            f"node killed for {outage.ready_s - outage.killed_s:.1f} s (ready {outage.start_s:.1f} s after its "
+            f"node down for {outage.ready_s - outage.killed_s:.1f} s (ready {outage.start_s:.1f} s after its "
             f"restart); {len(down)} jobs came due in that time, the last one started {seconds(down[-1] if down else 0.0)} late\n"
         )
     expired = sum(attempt["outcome"] == "lease_expired" for one in account.finished for attempt in one.attempts)
-    text.append(f"{expired} attempts lost their lease in the outage and were tried again, with that cause on record\n")
-    text.append(f"{account.replayed} creates were sent again with their key: {account.replay_mistakes} made a second job\n")
+    text.append(f"{expired} attempts lost their lease in the outage and were retried\n")
+    text.append(
+        f"{account.replayed} create requests were repeated with their idempotency key: {account.replay_mistakes} made a second job\n"
+    )
     if account.good:
         text.append(f"{len(account.finished)} jobs, 0 lost, 0 run twice without cause", style="bold green")
     else:
         text.append(
             f"{account.lost} lost, {account.run_twice} run twice without cause, {account.replay_mistakes} created twice, "
-            f"{account.unknown_jobs} nobody asked for",
+            f"{account.unknown_jobs} unexpected",
             style="bold red",
         )
         for one in [one for one in account.finished if one.lost or one.run_twice][:10]:
@@ -378,7 +380,7 @@ def draw_lateness(account: Account, path: Path) -> bool:
             due_s, late_ms = zip(*points, strict=True)
             axes.scatter(due_s, late_ms, s=14, color=colour, alpha=0.8, label=f"{name} ({len(jobs)})")
     axes.set_yscale("log")
-    axes.set_xlabel("fire_at, seconds of the run")
+    axes.set_xlabel("fire_at, seconds since the start")
     axes.set_ylabel("lateness, ms (log)")
     axes.set_title(f"wheelsched demo: {len(account.finished)} jobs, {account.lost} lost, {account.run_twice} run twice without cause")
     axes.grid(True, which="major", alpha=0.3)

@@ -14,19 +14,21 @@ from wheelsched.core.limits import PAGE_MAX
 
 _COLUMNS: Final = ("NAME", "~URL", "TYPES", ">LAG S", "MISSED UNTIL", "~LAST ERROR")
 _types: Final = click.option(
-    "--type", "types", multiple=True, type=click.Choice(get_args(EventTypeName)), help="Only of this type; may be repeated."
+    "--type", "types", multiple=True, type=click.Choice(get_args(EventTypeName)), help="Only events of this type; may be repeated."
 )
-_queues: Final = click.option("--queue", "queues", multiple=True, help="Only of this queue; may be repeated.")
+_queues: Final = click.option("--queue", "queues", multiple=True, help="Only events from this queue; may be repeated.")
 
 
 @click.command()
-@click.option("--follow", "-f", is_flag=True, help="Go on with what happens, until Ctrl-C.")
-@click.option("--from", "from_", metavar="now|INSTANT", help="Where to begin.  [default: the oldest event that is kept]")
+@click.option("--follow", "-f", is_flag=True, help="Keep printing new events until Ctrl-C.")
+@click.option("--from", "from_", metavar="now|TIME", help="Where to start.  [default: the oldest retained event]")
 @_types
 @_queues
 @remote_options
 def events(session: Session, follow: bool, from_: str | None, **wanted: Any) -> None:
-    """Show what happened to jobs, oldest first. With --json: a CloudEvent a line.
+    """Show job events, oldest first.
+
+    With --json, each line is one CloudEvent.
 
     \b
     Example:
@@ -49,7 +51,7 @@ def events(session: Session, follow: bool, from_: str | None, **wanted: Any) -> 
 def _line(event: dict[str, Any]) -> str:
     data, kind = event["data"], event["type"].rpartition(".")[2]
     if kind == "trouble":
-        words = f"{data['code']} is over" if data["until"] else f"{data['code']}: {data['detail']}"
+        words = f"{data['code']} is resolved" if data["until"] else f"{data['code']}: {data['detail']}"
     else:
         words = f"{data['job_id']}  v{data['version']}  {short(data.get('error')) or ''}"
     return printable(f"{event['time']:24}  {kind:16}  {data['queue']}  {words}".rstrip())
@@ -57,7 +59,7 @@ def _line(event: dict[str, Any]) -> str:
 
 @click.group()
 def sinks() -> None:
-    """URLs that events are pushed to, signed as callbacks are.
+    """Manage webhooks that receive job events.
 
     \b
     Example:
@@ -71,12 +73,16 @@ def sinks() -> None:
 @click.argument("to", metavar="URL")
 @_types
 @_queues
-@click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Sent with each batch; may be repeated.")
-@click.option("--secret-header", "secrets", multiple=True, metavar="NAME=SECRET", help="The same, from a file in executor.secrets_dir.")
-@click.option("--batch-max", type=int, help="Events in one request, 1 to 1,000.  [default: 100]")
+@click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="A header to send with each request; may be repeated.")
+@click.option(
+    "--secret-header", "secrets", multiple=True, metavar="NAME=SECRET", help="A header whose value is a file in executor.secrets_dir."
+)
+@click.option("--batch-max", type=int, help="The most events per request, 1 to 1,000.  [default: 100]")
 @remote_options
 def put(session: Session, name: str, to: str, headers: tuple[str, ...], secrets: tuple[str, ...], **fields: Any) -> None:
-    """Make a sink, which gets what happens from now on; or replace one, which goes on where it is.
+    """Create or replace a sink.
+
+    A new sink receives events from now on. A replaced sink keeps its position in the feed.
 
     \b
     Example:
@@ -92,7 +98,7 @@ def put(session: Session, name: str, to: str, headers: tuple[str, ...], secrets:
 def _pair(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not equals:
-        raise click.UsageError("a header is written NAME=VALUE")
+        raise click.UsageError("write a header as NAME=VALUE")
     return name, value
 
 
@@ -132,7 +138,7 @@ def _cells(sink: dict[str, Any]) -> tuple[object, ...]:
 @click.argument("name")
 @remote_options
 def delete(session: Session, name: str) -> None:
-    """Delete a sink; what waits for it is not sent.
+    """Delete a sink and drop its undelivered events.
 
     \b
     Example:
@@ -141,4 +147,4 @@ def delete(session: Session, name: str) -> None:
     session.remote.told(session.client.sinks.delete, name)
     if session.output.as_json:
         session.output.document({"deleted": name})
-    session.output.say(f"sink {name} is deleted")
+    session.output.say(f"deleted sink {name}")

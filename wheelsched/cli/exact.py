@@ -46,10 +46,10 @@ def _int(text: str) -> int | Decimal:
 
 
 def _refuse(text: str) -> NoReturn:
-    raise ValueError(f"{text} is no JSON")
+    raise ValueError(f"{text} is not valid JSON")
 
 
 def _marked(number: object) -> str:
     if not isinstance(number, Decimal):
-        raise TypeError(f"{number!r} is no JSON")
+        raise TypeError(f"{number!r} is not valid JSON")
     return f"{_MARK}{number}"

@@ -33,7 +33,7 @@ class _YamlValue(JsonValue):
             try:
                 return super().read(exact.encode(yaml.load(text, Loader)))
             except (yaml.YAMLError, TypeError, ValueError, RecursionError) as error:
-                raise click.BadParameter(f"neither JSON nor YAML that JSON can say: {error}") from None
+                raise click.BadParameter(f"not valid JSON or JSON-compatible YAML: {error}") from None
 
 
 def _tasks_of(_ctx: click.Context, _param: click.Parameter, text: bytes | None) -> Tasks | None:
@@ -41,7 +41,7 @@ def _tasks_of(_ctx: click.Context, _param: click.Parameter, text: bytes | None) 
         return None
     tasks = exact.read(text)
     if not tasks or not isinstance(tasks, dict) or not all(isinstance(task, dict | None) for task in tasks.values()):
-        raise click.BadParameter("write tasks by name, as '{charge: {}, ship: {after: [charge]}}', or @FILE")
+        raise click.BadParameter("expected tasks by name, such as '{charge: {}, ship: {after: [charge]}}', or @FILE")
     # In YAML a task of which nothing is said is null. A payload keeps its digits; durations are any number.
     plain = json.loads(text)
     return {
@@ -51,7 +51,7 @@ def _tasks_of(_ctx: click.Context, _param: click.Parameter, text: bytes | None) 
 
 
 tasks_option: Final = click.option(
-    "--tasks", type=_YamlValue(), metavar="YAML", callback=_tasks_of, help="Make it a flow of these tasks (YAML or JSON); @FILE reads them."
+    "--tasks", type=_YamlValue(), metavar="YAML", callback=_tasks_of, help="Create a flow of these tasks (YAML, JSON or @FILE)."
 )
 
 
@@ -74,11 +74,13 @@ def task_rows(tasks: Tasks) -> Iterator[tuple[object, ...]]:
 @click.command()
 @click.argument("job_id")
 @click.argument("names", nargs=-1, metavar="[TASK]...")
-@click.option("--only", is_flag=True, help="Not the tasks that come after them.")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--only", is_flag=True, help="Rerun only the given tasks, not their dependents.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @remote_options
 def clear(session: Session, job_id: str, names: tuple[str, ...], only: bool, yes: bool) -> None:
-    """Run tasks of a flow again: all that did not succeed, or these and what follows them.
+    """Rerun tasks of a flow.
+
+    Reruns the given tasks and their dependents, or by default all tasks that did not succeed.
 
     \b
     Example:
@@ -86,12 +88,12 @@ def clear(session: Session, job_id: str, names: tuple[str, ...], only: bool, yes
       wheelsched jobs clear job_01j9x2m4r8t6v0c3e5g7k9n1p4 invoices --only --yes
     """
     if only and not names:
-        raise click.UsageError("--only is for tasks that are named: wheelsched jobs clear JOB_ID TASK --only")
+        raise click.UsageError("--only needs a task name: wheelsched jobs clear JOB_ID TASK --only")
     output = session.output
     flow = session.remote.asked(session.client.jobs.get, job_id, fetch_blob=False)
     tasks = flow.get("tasks", {})
     if again := _again(tasks, names, following=not only):
-        notes = {"SUCCEEDED": "had succeeded: does its work again, with a new idempotency key"}
+        notes = {"SUCCEEDED": "already succeeded; will repeat its work with a new idempotency key"}
         rows = ((name, tasks[name]["status"], notes.get(tasks[name]["status"])) for name in again)
         output.table(("TASK", "STATUS", "NOTE"), rows, title="will run again")
         be_sure(yes, f"run {len(again)} of {len(tasks)} tasks again")

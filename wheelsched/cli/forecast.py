@@ -12,14 +12,14 @@ _BAR_WIDTH: Final = 40
 
 
 @click.command()
-@click.option("--from", "from_", metavar="INSTANT", help="The minute to begin with.  [default: now]")
-@click.option("--to", metavar="INSTANT", help="The minute to end before, at most seven days later.  [default: a day later]")
-@click.option("--top", type=click.IntRange(min=1), default=20, show_default=True, help="So many of the busiest minutes.")
+@click.option("--from", "from_", metavar="TIME", help="The first minute to include.  [default: now]")
+@click.option("--to", metavar="TIME", help="The end of the range, at most seven days later.  [default: a day later]")
+@click.option("--top", type=click.IntRange(min=1), default=20, show_default=True, help="How many of the busiest minutes to show.")
 @remote_options
 def forecast(session: Session, from_: str | None, to: str | None, top: int) -> None:
-    """Show the minutes in which most jobs will be due, so that a spike is seen before it comes.
+    """Show the upcoming minutes with the most jobs due.
 
-    Counted are waiting jobs and the runs of schedules; retries, and jobs that are yet to be created, are not known. The node counts
+    The forecast counts waiting jobs and the runs of schedules, but not retries. It is refreshed
     at most once a minute.
 
     \b
@@ -35,10 +35,10 @@ def forecast(session: Session, from_: str | None, to: str | None, top: int) -> N
     busiest = sorted(minutes, key=lambda minute: (-minute["jobs"], minute["at"]))[:top]
     most = max((minute["jobs"] for minute in busiest), default=0)
     session.output.table(
-        ("MINUTE", ">JOBS", "", "MOST OF THEM IN"), [_cells(minute, most) for minute in sorted(busiest, key=lambda minute: minute["at"])]
+        ("MINUTE", ">JOBS", "", "BUSIEST QUEUE"), [_cells(minute, most) for minute in sorted(busiest, key=lambda minute: minute["at"])]
     )
     total = sum(minute["jobs"] for minute in minutes)
-    session.output.say(f"{total:,} jobs in {len(minutes):,} minutes of {found['from']} to {found['to']}")
+    session.output.say(f"{total:,} jobs in {len(minutes):,} minutes between {found['from']} and {found['to']}")
 
 
 def _cells(minute: dict[str, Any], most: int) -> tuple[object, ...]:

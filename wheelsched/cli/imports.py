@@ -35,10 +35,10 @@ _MINUTE_MS: Final = 60_000
 
 @click.group("import")
 def imports() -> None:
-    """Take schedules over from cron, Kubernetes, Celery beat, Airflow or EventBridge.
+    """Import schedules from another scheduler.
 
-    A command prints the plan, what cannot be taken over, and where the old scheduler would run otherwise in the coming year;
-    nothing is created without --apply.
+    Each command prints the planned schedules, what cannot be imported, and when the old scheduler would run differently in the coming year.
+    Nothing is created without --apply.
 
     \b
     Example:
@@ -67,13 +67,13 @@ def _name(_ctx: click.Context, _param: click.Parameter, value: str | None) -> st
     from wheelsched.imports.plan import NAME
 
     if value and not NAME.fullmatch(value):
-        raise click.BadParameter(f"{value!r} is not a name: 1 to 128 of A-Z a-z 0-9 . _ -, beginning with a letter or digit")
+        raise click.BadParameter(f"{value!r} is not a valid name; use 1 to 128 of A-Z a-z 0-9 . _ -, starting with a letter or digit")
     return value
 
 
 def _prefix(ctx: click.Context, param: click.Parameter, value: str) -> str:
     if len(value) > _PREFIX_LENGTH_MAX:
-        raise click.BadParameter(f"{len(value)} characters, {_PREFIX_LENGTH_MAX} are allowed")
+        raise click.BadParameter(f"it has {len(value)} characters; the limit is {_PREFIX_LENGTH_MAX}")
     return _name(ctx, param, value) or ""
 
 
@@ -92,14 +92,16 @@ def _plan_options(command: F) -> F:
     """FILE and the options of an importer, handed over as `text` and `wanted`."""
 
     @click.argument("file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True))
-    @click.option("--queue", callback=_name, help="Queue of all jobs, instead of what the source says.")
-    @click.option("--prefix", default="", callback=_prefix, help="Put before every name; one for each machine keeps equal commands apart.")
-    @click.option("--zone", callback=_zone, help="Time zone where the source names none; UTC by default.")
-    @click.option("--source", help="What the source is called, so that the next import tells what it no longer has; FILE by default.")
-    @click.option("--apply", is_flag=True, help="Create the schedules; what is there already stays as it is, or is changed.")
-    @click.option("--shadow", is_flag=True, help="Shadow mode: the schedules record what would have fired and run nothing.")
-    @click.option("--prune", is_flag=True, help="With --apply: delete what an earlier import took from the source and it no longer has.")
-    @click.option("--strict", is_flag=True, help="Exit with 1, and create nothing, if anything cannot be taken over.")
+    @click.option("--queue", callback=_name, help="Send all jobs to this queue.")
+    @click.option(
+        "--prefix", default="", callback=_prefix, help="A prefix for every schedule's name. Use one per machine to avoid clashes."
+    )
+    @click.option("--zone", callback=_zone, help="The time zone to use if the source specifies none.  [default: UTC]")
+    @click.option("--source", help="A stable name for the source, used to detect removed entries.  [default: FILE]")
+    @click.option("--apply", is_flag=True, help="Create or update the schedules.")
+    @click.option("--shadow", is_flag=True, help="Record what would have run, without running it.")
+    @click.option("--prune", is_flag=True, help="With --apply, delete imported schedules that are no longer in the source.")
+    @click.option("--strict", is_flag=True, help="Create nothing and exit with 1 if any entry cannot be imported.")
     @remote_options
     @functools.wraps(command)
     def wrapped(
@@ -116,7 +118,7 @@ def _plan_options(command: F) -> F:
         **options: Any,
     ) -> Any:
         if prune and not apply:
-            raise click.UsageError("--prune is for --apply, which says first what it would delete")
+            raise click.UsageError("--prune needs --apply; run --apply alone first to see what it would delete")
         if source is None and str(file) != "-":
             source = str(file.absolute())
         return command(*args, file=file, wanted=_Wanted(queue, prefix, zone, source, apply, shadow, prune, strict), **options)
@@ -126,17 +128,14 @@ def _plan_options(command: F) -> F:
 
 @imports.command()
 @click.option(
-    "--system/--user-format",
-    "system",
-    default=None,
-    help="Whether a user stands before each command, as in /etc/crontab; judged from path and text by default.",
+    "--system/--user-format", "system", default=None, help="Whether entries have a user column, as in /etc/crontab. Detected by default."
 )
 @_plan_options
 def crontab(session: Session, file: Path, wanted: _Wanted, system: bool | None) -> int:
-    """Import a crontab: FILE, or - for stdin.
+    """Import a crontab from FILE, or - for stdin.
 
-    The command becomes the payload; a worker of the queue runs it. Names come from the commands, so importing again after an edit
-    changes what was edited. Failed commands are not repeated and missed runs not caught up, as with cron.
+    Each command becomes a payload, which your worker must run. Names are derived from the commands, so you can edit the times and import
+    again. As with cron, failed commands are not retried and missed runs are not caught up.
 
     \b
     Example:
@@ -152,7 +151,7 @@ def crontab(session: Session, file: Path, wanted: _Wanted, system: bool | None) 
 @imports.command("k8s-cronjob")
 @_plan_options
 def k8s_cronjob(session: Session, file: Path, wanted: _Wanted) -> int:
-    """Import Kubernetes CronJobs: YAML or JSON, one or many documents.
+    """Import Kubernetes CronJobs from YAML or JSON.
 
     \b
     Example:
@@ -167,9 +166,9 @@ def k8s_cronjob(session: Session, file: Path, wanted: _Wanted) -> int:
 @imports.command("celery-beat")
 @_plan_options
 def celery_beat(session: Session, file: Path, wanted: _Wanted) -> int:
-    """Import a Celery beat schedule: JSON, a dump of django-celery-beat, or a Python module.
+    """Import a Celery beat schedule.
 
-    A Python module is parsed and never run: what only running it would show is told as a problem, with its line.
+    FILE is JSON, a django-celery-beat dump, or a Python module. A module is parsed, never run; computed values are reported as problems.
 
     \b
     Example:
@@ -184,7 +183,9 @@ def celery_beat(session: Session, file: Path, wanted: _Wanted) -> int:
 @imports.command()
 @_plan_options
 def eventbridge(session: Session, file: Path, wanted: _Wanted) -> int:
-    """Import AWS EventBridge schedules and rules: JSON of the AWS CLI, one or many documents.
+    """Import AWS EventBridge schedules and rules.
+
+    FILE holds one or more JSON documents from the AWS CLI.
 
     \b
     Example:
@@ -200,7 +201,9 @@ def eventbridge(session: Session, file: Path, wanted: _Wanted) -> int:
 @imports.command()
 @_plan_options
 def airflow(session: Session, file: Path, wanted: _Wanted) -> int:
-    """Import the timetables of Airflow DAGs: JSON of its REST API or command line, one or many documents.
+    """Import the schedules of Airflow DAGs.
+
+    FILE holds one or more JSON documents from Airflow's REST API or command line.
 
     \b
     Example:
@@ -221,7 +224,7 @@ def _read(file: Path) -> str:
             f"{file}: byte {error.start} is not UTF-8; convert the file with iconv first", exit_code=USAGE, code="usage"
         ) from error
     except OSError as error:
-        raise CommandFailed(f"{file} cannot be read: {error.strerror}", exit_code=USAGE, code="usage") from error
+        raise CommandFailed(f"cannot read {file}: {error.strerror}", exit_code=USAGE, code="usage") from error
 
 
 def _now_ms() -> int:
@@ -238,14 +241,14 @@ def _import(session: Session, wanted: _Wanted, read: Callable[[ImportSettings], 
     document = plan.document(shadow=wanted.shadow)
     failed = wanted.strict and bool(plan.problems)
     if failed:
-        session.output.say("nothing was created: --strict" if wanted.apply else "--strict: there are problems")
+        session.output.say("nothing was created because of --strict" if wanted.apply else "--strict: there are problems")
     elif wanted.apply:
         outcome = _apply(session, plan, shadow=wanted.shadow, prune=wanted.prune)
         document |= outcome.document()
         failed, stopped = bool(outcome.refused), outcome.stopped
         _tell_outcome(session, plan, outcome, shadow=wanted.shadow)
     elif plan.schedules:
-        session.output.say("nothing was created; --apply creates them, --apply --shadow only to watch")
+        session.output.say("nothing was created; use --apply to create the schedules, or --apply --shadow for a trial")
     if session.output.as_json:
         session.output.document(document)
     if stopped is not None:
@@ -351,9 +354,9 @@ def _apply(session: Session, plan: Plan, *, shadow: bool, prune: bool) -> _Outco
         "schedules",
         ((schedule.name, json.dumps({"name": schedule.name, **schedule.spec(shadow=shadow)}).encode()) for schedule in wanted),
         doing="creating schedules",
-        done="schedules put",
+        done="schedules stored",
         on_done=on_done,
-        way_on="repeat the command: what is there already does not change",
+        way_on="repeat the command; schedules that were already stored will not change",
     )
     outcome.refused, outcome.stopped = sent.refused, sent.stopped
     if sent.stopped is None:
@@ -366,7 +369,7 @@ def _there(session: Session, plan: Plan) -> dict[str, dict[str, Any]]:
     planned = {schedule.name for schedule in plan.schedules}
     found: dict[str, dict[str, Any]] = {}
     with session.output.progress() as bar:
-        task = bar.add_task("looking at what is there", total=None) if bar else None
+        task = bar.add_task("reading existing schedules", total=None) if bar else None
         for schedule in session.remote.listed(session.client.schedules.list, key="schedules", limit=None):
             if not planned.isdisjoint((schedule["name"], _first(plan, schedule["name"]))) or _is_of(plan, schedule):
                 found[schedule["name"]] = schedule
@@ -418,20 +421,20 @@ def _take_away(session: Session, plan: Plan, there: Mapping[str, Any], outcome: 
 def _tell_outcome(session: Session, plan: Plan, outcome: _Outcome, *, shadow: bool) -> None:
     output = session.output
     for name, problem in outcome.refused:
-        output.say(f"refused: {name}: {problem.get('detail')}")
-    mode = " in shadow mode: they record what would have fired, and run nothing" if shadow else ""
-    output.say(f"{_counted(len(outcome.applied), 'schedule')} put at {session.remote.url}{mode}")
-    empty = "the source is empty now: delete them by hand if that is meant"
+        output.say(f"rejected: {name}: {problem.get('detail')}")
+    mode = " in shadow mode: they record what would have run, and run nothing" if shadow else ""
+    output.say(f"{_counted(len(outcome.applied), 'schedule')} stored at {session.remote.url}{mode}")
+    empty = "the source is now empty, so delete them manually if that is intended"
     for names, told in (
-        (outcome.taken, "was there, and not from this source; if both are in use, import with a --prefix"),
-        (outcome.live, "left alone, for they run; `wheelsched schedules set NAME --shadow` stops one"),
-        (outcome.deleted, "deleted, for the source does not have them any more"),
-        (outcome.gone, f"not in the source any more, and still here; {'--prune deletes them' if plan.schedules else empty}"),
+        (outcome.taken, "already existed from another source; if you need both, import with --prefix"),
+        (outcome.live, "already live, so left unchanged; `wheelsched schedules set NAME --shadow` stops one"),
+        (outcome.deleted, "no longer in the source, so deleted"),
+        (outcome.gone, f"no longer in the source, but kept; {'--prune deletes them' if plan.schedules else empty}"),
     ):
         if names:
             output.say(f"{', '.join(names)}: {told}")
     if outcome.applied and not shadow:
-        output.say("they run from now on: stop the old scheduler, or both will")
+        output.say("the schedules are live; stop the old scheduler, or jobs will run twice")
 
 
 # diff
@@ -444,21 +447,21 @@ def _tell_outcome(session: Session, plan: Plan, outcome: _Outcome, *, shadow: bo
     "log",
     required=True,
     type=click.Path(path_type=Path, dir_okay=False, allow_dash=True),
-    help="What the old scheduler ran: CSV or JSON Lines with name and time, or syslog with cron's lines; - is stdin.",
+    help="The old scheduler's log: cron's syslog lines, or CSV or JSON Lines with name and time. Use - for stdin.",
 )
-@click.option("--format", "form", type=click.Choice(("csv", "jsonl", "syslog")), help="Form of the log; judged from its text by default.")
-@click.option("--from", "from_text", metavar="INSTANT", help="From when to compare, RFC 3339; the log's first run by default.")
-@click.option("--to", "to_text", metavar="INSTANT", help="Until when, exclusive; the log's last run by default.")
-@click.option("--zone", callback=_zone, default="UTC", show_default=True, help="Zone of times in the log that have no offset.")
+@click.option("--format", "form", type=click.Choice(("csv", "jsonl", "syslog")), help="The log's format. Detected by default.")
+@click.option("--from", "from_text", metavar="TIME", help="The start of the comparison, in RFC 3339.  [default: the log's first run]")
+@click.option("--to", "to_text", metavar="TIME", help="The end of the comparison, exclusive.  [default: the log's last run]")
+@click.option("--zone", callback=_zone, default="UTC", show_default=True, help="The time zone of log times that have no offset.")
 @click.option(
     "--tolerance",
     "tolerance_s",
     type=DURATION,
     default="60",
     show_default=True,
-    help="A run counts as the planned one if it started less than this later.",
+    help="How late a logged run may start and still match a planned one.",
 )
-@click.option("--recorded", is_flag=True, help="Compare what the node recorded in shadow mode, instead of what the plan says.")
+@click.option("--recorded", is_flag=True, help="Compare with what shadow schedules recorded on the node.")
 @remote_options
 def diff(
     session: Session,
@@ -471,9 +474,9 @@ def diff(
     tolerance_s: float,
     recorded: bool,
 ) -> int:
-    """Compare plans with a log of what the old scheduler ran; exit with 1 if they differ.
+    """Compare import plans with the old scheduler's log.
 
-    PLANFILE is what an importer prints with --json. A node is asked only with --recorded.
+    PLANFILE is an importer's --json output. Exits with 1 if they differ. Only --recorded needs a node.
 
     \b
     Example:
@@ -493,13 +496,13 @@ def diff(
     except InvalidRequest as error:
         raise InvalidRequest(f"{log}: {error.detail}") from error
     if not entries and (from_ms is None or to_ms is None):
-        raise click.UsageError(f"{log} has no run; give --from and --to to compare with none")
+        raise click.UsageError(f"{log} contains no runs; give --from and --to to compare anyway")
     if from_ms is None:
         from_ms = entries[0].at_ms // _MINUTE_MS * _MINUTE_MS
     if to_ms is None:
         to_ms = entries[-1].at_ms + 1
     if from_ms >= to_ms:
-        raise click.UsageError("--from is not before --to")
+        raise click.UsageError("--from must be before --to")
     tolerance_ms = round(tolerance_s * 1000)
     bounds = {"from_ms": from_ms, "to_ms": to_ms, "tolerance_ms": tolerance_ms}
     if recorded:
@@ -547,7 +550,7 @@ def _instant(option: str, text: str | None) -> int | None:
     try:
         return parse_instant(text)
     except (ValueError, OverflowError) as error:
-        raise click.UsageError(f"{option} {text!r} is not an instant with an offset, like 2026-11-01T00:00:00Z") from error
+        raise click.UsageError(f"{option} {text!r} is not a timestamp with an offset, such as 2026-11-01T00:00:00Z") from error
 
 
 def _tell_comparison(output: Output, found: Comparison) -> None:
@@ -576,6 +579,6 @@ def _tell_comparison(output: Output, found: Comparison) -> None:
     missing = sum(len(difference.missing_ms) for difference in found.differences)
     extra = sum(len(difference.extra_ms) for difference in found.differences)
     if found.agrees:
-        output.say("the plan would have run what the log says")
+        output.say("the plan matches the log")
     else:
-        output.say(f"{missing} planned runs are missing from the log, {extra} runs of the log were not planned")
+        output.say(f"{missing} planned runs are missing from the log, and {extra} logged runs were not planned")

@@ -26,7 +26,7 @@ def job_cells(job: dict[str, Any]) -> tuple[object, ...]:
 
 @click.group(cls=GroupWithAliases)
 def jobs() -> None:
-    """Create, look at and change jobs.
+    """Create, inspect and change jobs.
 
     \b
     Example:
@@ -41,8 +41,8 @@ jobs.add_command(flows.clear)
 def _job_options(command: Any) -> Any:
     """What `create` and `set` have in common."""
     command = work_options(command)
-    command = click.option("--delay", "delay_s", type=DURATION, help="How long from now: 90, 10m, 2h30m.")(command)
-    return click.option("--at", "run_at", metavar="INSTANT", help="When, RFC 3339 with an offset: 2026-11-01T07:00:00Z.")(command)
+    command = click.option("--delay", "delay_s", type=DURATION, help="Run after this delay, such as 90, 10m or 2h30m.")(command)
+    return click.option("--at", "run_at", metavar="TIME", help="Run at this time, such as 2026-11-01T07:00:00Z.")(command)
 
 
 @jobs.command()
@@ -50,12 +50,18 @@ def _job_options(command: Any) -> Any:
 @callback_option
 @flows.tasks_option
 @_job_options
-@click.option("--start-deadline", "start_deadline_s", type=DURATION, help="Skip the job if it has not started this long after its time.")
-@click.option("--key", type=KEY, help="Idempotency-Key: the same key and body give the same job; with --from, the same key and lines.")
-@click.option("--from", "source", type=click.File("rb"), metavar="FILE", help="Many: one job as JSON a line, as in the API; - is stdin.")
+@click.option("--start-deadline", "start_deadline_s", type=DURATION, help="Skip the job if it has not started this long after it is due.")
+@click.option("--key", type=KEY, help="An idempotency key. Repeating the command with the same key creates no duplicates.")
+@click.option(
+    "--from",
+    "source",
+    type=click.File("rb"),
+    metavar="FILE",
+    help="Create many jobs from JSON Lines, in the API's format. Use - for stdin.",
+)
 @remote_options
 def create(session: Session, queue: str | None, key: str | None, source: IO[bytes] | None, **options: Any) -> int:
-    """Create a job, or many.
+    """Enqueue a job, or many jobs from a file.
 
     \b
     Example:
@@ -68,7 +74,7 @@ def create(session: Session, queue: str | None, key: str | None, source: IO[byte
     given = said(options)
     if source is not None:
         if given or queue:
-            raise click.UsageError("--from takes everything from the file but --key; leave the other options out")
+            raise click.UsageError("--from cannot be combined with job options other than --key; put them in the file")
         return _create_many(session, source, key)
     if queue is None:
         raise click.UsageError("QUEUE is missing: wheelsched jobs create QUEUE")
@@ -83,7 +89,7 @@ def create(session: Session, queue: str | None, key: str | None, source: IO[byte
 def _create_many(session: Session, source: IO[bytes], key: str | None) -> int:
     run = key or uuid.uuid4().hex
     items = ((line, _with_key(text, job, f"{run}-{line}")) for line, text, job in lines_of(source, "a queue"))
-    way_on = f"repeat it with --key {run}: the same lines create no job twice"
+    way_on = f"repeat the command with --key {run} to continue without creating duplicates"
     sent = send(session, "/v1/jobs:batch", "jobs", items, doing="creating jobs", done="jobs created", way_on=way_on)
     tell_lines(session, sent, "jobs created", key=run)
     return FAILURE if sent.refused else OK
@@ -100,7 +106,7 @@ def _with_key(text: bytes, job: dict[str, Any], key: str) -> bytes:
 @click.argument("job_id")
 @remote_options
 def get(session: Session, job_id: str) -> None:
-    """Show a job, whole; the tasks of a flow as a tree.
+    """Show a job's details, and the tasks of a flow.
 
     \b
     Example:
@@ -117,7 +123,7 @@ def get(session: Session, job_id: str) -> None:
 @click.argument("job_id")
 @remote_options
 def why(session: Session, job_id: str) -> None:
-    """Tell why a job does not run.
+    """Explain why a job is not running.
 
     \b
     Example:
@@ -134,12 +140,12 @@ def why(session: Session, job_id: str) -> None:
 
 @jobs.command("list")
 @filter_options
-@click.option("--newest-first", is_flag=True, help="The other way round.")
-@click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="At most so many.")
-@click.option("--all", "everything", is_flag=True, help="No limit.")
+@click.option("--newest-first", is_flag=True, help="List the newest jobs first.")
+@click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The maximum number to show.")
+@click.option("--all", "everything", is_flag=True, help="Show all, ignoring --limit.")
 @remote_options
 def list_(session: Session, newest_first: bool, limit: int, everything: bool, **chosen: Any) -> None:
-    """List jobs, newest fire_at last.
+    """List jobs by due time, oldest first.
 
     \b
     Example:
@@ -153,7 +159,7 @@ def list_(session: Session, newest_first: bool, limit: int, everything: bool, **
         return
     session.output.table(COLUMNS, map(job_cells, found))
     if len(found) == limit and not everything:
-        session.output.say(f"the first {limit}; --all shows the rest")
+        session.output.say(f"showing the first {limit}; use --all for the rest")
 
 
 def _change(session: Session, verb: BulkVerb, job_ids: tuple[str, ...], options: dict[str, Any]) -> int:
@@ -168,7 +174,7 @@ def _change(session: Session, verb: BulkVerb, job_ids: tuple[str, ...], options:
 @choice_options
 @remote_options
 def cancel(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
-    """Cancel jobs; a running one is told to stop.
+    """Cancel jobs, asking running ones to stop.
 
     \b
     Example:
@@ -182,7 +188,7 @@ def cancel(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
 @choice_options
 @remote_options
 def run(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
-    """Fire SCHEDULED or RETRYING jobs now.
+    """Run SCHEDULED or RETRYING jobs now.
 
     \b
     Example:
@@ -194,10 +200,12 @@ def run(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
 
 @jobs.command()
 @choice_options
-@click.option("--rate", "rate_per_s", type=click.FloatRange(min=0.001), help="So many a second; Ctrl-C leaves the rest DEAD.")
+@click.option(
+    "--rate", "rate_per_s", type=click.FloatRange(min=0.001), help="Redrive this many jobs per second. Ctrl-C leaves the rest DEAD."
+)
 @remote_options
 def redrive(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
-    """Let DEAD jobs run again, with the same idempotency key.
+    """Retry DEAD jobs, keeping their idempotency keys.
 
     \b
     Example:
@@ -211,7 +219,7 @@ def redrive(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
 @choice_options
 @remote_options
 def discard(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
-    """Remove DEAD jobs.
+    """Delete DEAD jobs permanently.
 
     \b
     Example:
@@ -227,7 +235,7 @@ def discard(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
 @click.option("--if-version", type=click.IntRange(min=1), help="Only if the job still has this version.")
 @remote_options
 def set_(session: Session, job_id: str, if_version: int | None, **options: Any) -> None:
-    """Change a job that is still SCHEDULED; what is not named stays.
+    """Change the given fields of a SCHEDULED job.
 
     \b
     Example:
@@ -247,7 +255,7 @@ def set_(session: Session, job_id: str, if_version: int | None, **options: Any) 
 @click.argument("job_id")
 @remote_options
 def events(session: Session, job_id: str) -> None:
-    """Show every transition of a job.
+    """Show a job's status history.
 
     \b
     Example:

@@ -32,7 +32,7 @@ def once(session: Session, call: Callable[..., object], *args: Any, key: str | N
     try:
         return session.remote.asked(call, *args, **options, idempotency_key=key)
     except OutcomeUnknown as error:
-        told = f"{error.detail}\nwith --key {key} and the same options it is done once, however often you repeat it"
+        told = f"{error.detail}\nit is safe to repeat the command with --key {key} and the same options"
         raise CommandFailed(told, exit_code=exit_code_of(error), code=error.code) from error
 
 
@@ -64,7 +64,7 @@ def each(
             if not isinstance(error, WheelschedError) or isinstance(error, PASSING) or error.status >= 500:
                 if done == 0:
                     raise
-                stopped = _stop(error, f"{done} of {len(names)} done", f"left are {' '.join(names[done:])}")
+                stopped = _stop(error, f"{done} of {len(names)} done", f"remaining: {' '.join(names[done:])}")
                 break
             code = max(code, exit_code_of(error))
             results.append({member: name, "code": error.code, "detail": error.detail})
@@ -180,7 +180,7 @@ def lines_of(source: IO[bytes], least: str) -> Iterator[tuple[int, bytes, dict[s
             shutil.copyfileobj(source, kept)
             kept.seek(0)
         except OSError as error:
-            raise CommandFailed(f"{tempfile.gettempdir()} has no room for what comes in ({error.strerror}); give a file instead") from error
+            raise CommandFailed(f"no space for the input in {tempfile.gettempdir()} ({error.strerror}); pass a file instead") from error
         return _twice(kept, "<stdin>", least)
     return _twice(source, source.name, least)
 
@@ -212,10 +212,10 @@ def tell_lines(session: Session, sent: Sent[int], done: str, **more: str) -> Non
     if session.output.as_json:
         refused = [{"line": line, "problem": problem} for line, problem in sent.refused]
         session.output.document({done.rpartition(" ")[2]: sent.done, "refused": refused, **more})
-    session.output.say(f"{sent.done} {done}, {len(sent.refused)} refused")
+    session.output.say(f"{sent.done} {done}, {len(sent.refused)} rejected")
     for line, problem in sent.refused[:_REFUSED_SHOWN]:
         session.output.say(f"  line {line}: {problem.get('detail')}")
     if len(sent.refused) > _REFUSED_SHOWN:
-        session.output.say(f"  and {len(sent.refused) - _REFUSED_SHOWN} more; --json tells all")
+        session.output.say(f"  and {len(sent.refused) - _REFUSED_SHOWN} more; use --json to see all")
     if sent.stopped is not None:
         raise sent.stopped

@@ -36,7 +36,7 @@ class Duration(click.ParamType[float]):
             return float(value)
         parts = _DURATION.findall(value)
         if not parts or "".join(number + unit for number, unit in parts) != value:
-            self.fail(f"{value!r} is not a duration; write 90, 1.5s, 10m, 2h30m or 1d", param, ctx)
+            self.fail(f"{value!r} is not a duration; use a value such as 90, 1.5s, 10m, 2h30m or 1d", param, ctx)
         return float(sum(float(number) * _UNITS_S[unit or "s"] for number, unit in parts))
 
 
@@ -53,7 +53,7 @@ class JsonValue(click.ParamType[bytes]):
             try:
                 text = sys.stdin.buffer.read() if value == "@-" else Path(value[1:]).read_bytes()
             except OSError as error:
-                self.fail(f"{value[1:]} cannot be read: {error.strerror}", param, ctx)
+                self.fail(f"cannot read {value[1:]}: {error.strerror}", param, ctx)
         try:
             return exact.encode(self.read(text))
         except ValueError as error:
@@ -70,7 +70,7 @@ class IdempotencyKey(click.ParamType[str]):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
         if not re.fullmatch(rf"[!-~]{{1,{IDEMPOTENCY_KEY_LENGTH_MAX}}}", value):
-            self.fail(f"{value!r} is not 1 to {IDEMPOTENCY_KEY_LENGTH_MAX} visible ASCII characters", param, ctx)
+            self.fail(f"{value!r} is not a valid key; use 1 to {IDEMPOTENCY_KEY_LENGTH_MAX} visible ASCII characters", param, ctx)
         return str(value)
 
 
@@ -79,7 +79,7 @@ def be_sure(yes: bool, what: str) -> None:
     if yes:
         return
     if not sys.stdin.isatty():
-        raise click.UsageError(f"--yes is missing, and nobody is here to be asked: {what}?")
+        raise click.UsageError(f"cannot ask for confirmation without a terminal; pass --yes to {what}")
     click.confirm(f"{what}?", abort=True, err=True)
 
 
@@ -103,7 +103,7 @@ class Session:
 def json_option(command: F) -> F:
     """`--json`, handed over as `output`."""
 
-    @click.option("--json", "as_json", is_flag=True, help="Print one JSON document and nothing else.")
+    @click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
     @functools.wraps(command)
     def wrapped(*args: Any, as_json: bool, **options: Any) -> Any:
         return command(*args, output=Output(as_json), **options)
@@ -115,10 +115,10 @@ def access_options(command: F) -> F:
     """By what a command gets in, handed over as `access`. No option takes a token itself: everybody could read it in the process list."""
 
     # The environment is the client's to read: for a worker it comes after what the application says.
-    @click.option("--token-file", help="File with the token (else WHEELSCHED_TOKEN_FILE, or the token in WHEELSCHED_TOKEN).")
-    @click.option("--tenant", help="For which tenant, where the token does not say it (else WHEELSCHED_TENANT).")
-    @click.option("--ca-file", help="Authority (PEM) of the nodes' certificates (else WHEELSCHED_CA_FILE).")
-    @click.option("--cert-file", help="Certificate and key (PEM) to show if asked (else WHEELSCHED_CERT_FILE).")
+    @click.option("--token-file", help="A file with the API token.  [env var: WHEELSCHED_TOKEN_FILE, or WHEELSCHED_TOKEN]")
+    @click.option("--tenant", help="The tenant to use if the token is not tied to one.  [env var: WHEELSCHED_TENANT]")
+    @click.option("--ca-file", help="The CA that signed the nodes' certificates (PEM).  [env var: WHEELSCHED_CA_FILE]")
+    @click.option("--cert-file", help="A client certificate and key for mutual TLS (PEM).  [env var: WHEELSCHED_CERT_FILE]")
     @functools.wraps(command)
     def wrapped(*args: Any, token_file: str | None, tenant: str | None, ca_file: str | None, cert_file: str | None, **options: Any) -> Any:
         given = {"token_file": token_file, "tenant": tenant, "ca_file": ca_file, "cert_file": cert_file}
@@ -130,9 +130,9 @@ def access_options(command: F) -> F:
 def remote_options(command: F) -> F:
     """`--url`, `--json` and those of `access_options`, handed over as `session`."""
 
-    @click.option("--url", envvar="WHEELSCHED_URL", default=DEFAULT_URL, show_default=True, show_envvar=True, help="The node to ask.")
+    @click.option("--url", envvar="WHEELSCHED_URL", default=DEFAULT_URL, show_default=True, show_envvar=True, help="The node's URL.")
     @access_options
-    @click.option("--json", "as_json", is_flag=True, help="Print one JSON document and nothing else.")
+    @click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
     @functools.wraps(command)
     def wrapped(*args: Any, url: str, access: AccessOptions, as_json: bool, **options: Any) -> Any:
         return command(*args, session=Session(Remote(url, access), Output(as_json)), **options)
@@ -148,15 +148,15 @@ def work_options(command: F) -> F:
     """What is said of a job and of each run of a schedule."""
     for option in reversed(
         (
-            click.option("--payload", type=JSON, metavar="JSON", help="JSON for the handler; @FILE or @- reads it."),
-            click.option("--payload-ref", metavar="BLOB", help="Instead of --payload: what `wheelsched blobs put` printed."),
-            click.option("--window", "window_s", type=DURATION, help="Flexible: any time within this after the instant."),
-            click.option("--priority", type=click.Choice(PRIORITIES), help="Order of claims within the queue."),
-            click.option("--max-attempts", type=click.IntRange(1, 100), help="Attempts before it is DEAD."),
-            click.option("--backoff", "initial_backoff_s", type=DURATION, help="Bound of the first backoff; it doubles."),
-            click.option("--max-backoff", "max_backoff_s", type=DURATION, help="Bound of all backoffs."),
+            click.option("--payload", type=JSON, metavar="JSON", help="The JSON payload. Use @FILE to read a file, or @- for stdin."),
+            click.option("--payload-ref", metavar="BLOB", help="Use a blob from `wheelsched blobs put` as the payload."),
+            click.option("--window", "window_s", type=DURATION, help="Let the job start at any time within this window."),
+            click.option("--priority", type=click.Choice(PRIORITIES), help="The job's priority within its queue."),
+            click.option("--max-attempts", type=click.IntRange(1, 100), help="The number of attempts before the job becomes DEAD."),
+            click.option("--backoff", "initial_backoff_s", type=DURATION, help="The longest wait before the first retry. It then doubles."),
+            click.option("--max-backoff", "max_backoff_s", type=DURATION, help="The longest wait before any retry."),
             click.option("--timeout", "timeout_s", type=DURATION, help="How long one attempt may run."),
-            click.option("--label", "labels", multiple=True, metavar="KEY=VALUE", callback=labels_of, help="May be repeated."),
+            click.option("--label", "labels", multiple=True, metavar="KEY=VALUE", callback=labels_of, help="Add a label; may be repeated."),
         )
     ):
         command = option(command)
@@ -178,7 +178,7 @@ def said(options: Mapping[str, Any]) -> dict[str, Any]:
     found = {name: value for name, value in options.items() if name not in _RETRY and value is not None and value != {}}
     retry = {name: options[name] for name in _RETRY if options.get(name) is not None}
     if found.get("run_at") is not None and found.get("delay_s") is not None:
-        raise click.UsageError("--at and --delay say the same thing twice; give one")
+        raise click.UsageError("give --at or --delay, not both")
     return found | ({"retry": RetryPolicy(**retry)} if retry else {})
 
 

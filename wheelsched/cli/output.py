@@ -86,7 +86,7 @@ class Output:
             self.is_read = False
             if not isinstance(error, BrokenPipeError):
                 Output.is_complete = False
-                click.echo(f"error: the output cannot be written ({error.strerror}); the command goes on without", err=True)
+                click.echo(f"error: cannot write the output ({error.strerror}); continuing without it", err=True)
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
     def progress(self) -> AbstractContextManager[Progress | None]:

@@ -16,7 +16,7 @@ _SHOWN: Final = ("SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "DEAD")
 
 @click.group()
 def queues() -> None:
-    """Look at, tune, pause and resume queues.
+    """Inspect, configure, pause and resume queues.
 
     \b
     Example:
@@ -26,8 +26,8 @@ def queues() -> None:
 
 
 @queues.command("list")
-@click.option("--prefix", help="Only those whose names begin with this.")
-@click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="At most so many.")
+@click.option("--prefix", help="Only queues whose names start with this.")
+@click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="The maximum number to show.")
 @remote_options
 def list_(session: Session, prefix: str | None, limit: int) -> None:
     """List queues with their depth and lateness.
@@ -39,10 +39,10 @@ def list_(session: Session, prefix: str | None, limit: int) -> None:
     found = list(session.remote.listed(session.client.queues.list, key="queues", limit=limit, prefix=prefix))
     if session.output.as_json:
         session.output.document({"queues": found})
-    columns = ("QUEUE", *(f">{status}" for status in _SHOWN), ">OLDEST READY", ">LATE P50", ">LATE P99", "PAUSED", "TROUBLE")
+    columns = ("QUEUE", *(f">{status}" for status in _SHOWN), ">OLDEST QUEUED", ">LATE P50", ">LATE P99", "PAUSED", "PROBLEMS")
     session.output.table(columns, map(_cells, found))
     if len(found) == limit:
-        session.output.say(f"the first {limit}; --limit shows more")
+        session.output.say(f"showing the first {limit}; raise --limit for more")
 
 
 def _cells(queue: dict[str, Any]) -> tuple[object, ...]:
@@ -75,7 +75,7 @@ def seconds(value: float | None) -> str | None:
 @click.argument("queue")
 @remote_options
 def get(session: Session, queue: str) -> None:
-    """Show a queue, whole.
+    """Show a queue's details.
 
     \b
     Example:
@@ -105,23 +105,23 @@ def _weights(_ctx: click.Context, _param: click.Parameter, value: str | None) ->
         return None
     parts = value.split(",")
     if len(parts) != 3 or not all(part.strip().isdigit() for part in parts):
-        raise click.BadParameter(f"{value!r} is not three whole numbers, critical,default,bulk, like 70,25,5")
+        raise click.BadParameter(f"{value!r} is not three integers for critical,default,bulk, such as 70,25,5")
     return dict(zip(("critical", "default", "bulk"), map(int, parts), strict=True))
 
 
 @queues.command("set")
 @click.argument("queue")
-@click.option("--max-concurrency", type=_Cap(int), help="Attempts at once; none: no cap.")
-@click.option("--rate", "rate_per_s", type=_Cap(float), help="Starts a second; none: no cap.")
-@click.option("--lease", "lease_s", type=DURATION, help="Lease of a claim that names none.")
+@click.option("--max-concurrency", type=_Cap(int), help="How many jobs may run at once, or `none` for no limit.")
+@click.option("--rate", "rate_per_s", type=_Cap(float), help="How many jobs may start per second, or `none` for no limit.")
+@click.option("--lease", "lease_s", type=DURATION, help="The lease length for claims that do not specify one.")
 @click.option("--retention", "retention_s", type=DURATION, help="How long finished jobs are kept.")
-@click.option("--weights", callback=_weights, metavar="C,D,B", help="Shares of critical,default,bulk.")
-@click.option("--late-after", "late_after_s", type=DURATION, help="How long a due job may wait before that is trouble.")
-@click.option("--private/--no-private", default=None, help="Show payloads, results and errors to scope operate alone.")
-@click.option("--reset", is_flag=True, help="What is not given returns to its default instead of staying.")
+@click.option("--weights", callback=_weights, metavar="C,D,B", help="The weights of the priorities critical,default,bulk.")
+@click.option("--late-after", "late_after_s", type=DURATION, help="How long a due job may wait before it is reported as late.")
+@click.option("--private/--no-private", default=None, help="Hide payloads, results and errors from tokens without operate.")
+@click.option("--reset", is_flag=True, help="Reset all other settings to their defaults.")
 @remote_options
 def set_(session: Session, queue: str, reset: bool, **given: Any) -> int:
-    """Change a queue's settings; what is not named stays.
+    """Change the given settings of a queue.
 
     \b
     Example:
@@ -147,10 +147,10 @@ def _told(value: Any) -> str:
 
 @queues.command()
 @click.argument("queue")
-@click.option("--note", help="Why, for whoever finds it paused.")
+@click.option("--note", help="The reason for the pause, shown with the queue.")
 @remote_options
 def pause(session: Session, queue: str, note: str | None) -> None:
-    """Stop claims of a queue; its jobs still become due.
+    """Pause a queue, so that workers get none of its jobs.
 
     \b
     Example:
@@ -163,13 +163,13 @@ def pause(session: Session, queue: str, note: str | None) -> None:
 @click.argument("queue")
 @remote_options
 def resume(session: Session, queue: str) -> None:
-    """Let claims of a queue go on.
+    """Resume a paused queue.
 
     \b
     Example:
       wheelsched queues resume mail
     """
-    _switch(session, queue, session.client.queues.resume, "goes on")
+    _switch(session, queue, session.client.queues.resume, "resumed")
 
 
 def _switch(session: Session, queue: str, call: Callable[[str], object], told: str) -> None:

@@ -64,7 +64,7 @@ class Reload:
             self._take_up(node, await asyncio.to_thread(self._load))
         except SettingsError as error:
             faults = [str(fault) for fault in error.faults]
-            log.warning("settings_not_reloaded", faults=faults, remedy="mend them and send SIGHUP again; the old ones stay in use")
+            log.warning("settings_not_reloaded", faults=faults, remedy="fix them and send SIGHUP again; the old settings remain in use")
         try:
             await node.zones.reload()
         except Unavailable as error:

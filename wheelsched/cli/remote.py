@@ -52,11 +52,11 @@ class _Transport(BlockingTransport):
             self._refusals += 1
             if self.was_there or self._refusals < len(self._addresses):
                 raise
-            remedy = "start one with `wheelsched dev`, or name another with --url or WHEELSCHED_URL"
+            remedy = "start one with `wheelsched dev`, or set --url or WHEELSCHED_URL"
             if "certificate verify failed" in error.detail:
-                remedy = "name the authority that signed its certificate with --ca-file or WHEELSCHED_CA_FILE"
+                remedy = "specify the CA that signed its certificate with --ca-file or WHEELSCHED_CA_FILE"
             raise CommandFailed(
-                f"no wheelsched node answers at {address.url} ({error.detail}); {remedy}", exit_code=UNREACHABLE, code="unreachable"
+                f"cannot reach a wheelsched node at {address.url} ({error.detail}); {remedy}", exit_code=UNREACHABLE, code="unreachable"
             ) from error
         except OutcomeUnknown:
             self.was_there = True
@@ -165,5 +165,5 @@ class Remote:
         try:
             return exact.read(answer) if answer else None
         except ValueError:
-            told = f"{self.url} answered with something else than JSON; is that a wheelsched node?"
+            told = f"{self.url} did not return JSON; is it a wheelsched node?"
             raise CommandFailed(told, exit_code=UNREACHABLE, code="unreachable") from None

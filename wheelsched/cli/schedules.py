@@ -45,7 +45,7 @@ def when(schedule: Mapping[str, Any]) -> str:
     """`0 9 * * *`, `every 90 s` or `by hand`."""
     if schedule.get("cron"):
         return str(schedule["cron"])
-    return f"every {schedule['every_s']:g} s" if schedule.get("every_s") else "by hand"
+    return f"every {schedule['every_s']:g} s" if schedule.get("every_s") else "manual"
 
 
 def schedule_cells(schedule: dict[str, Any]) -> tuple[object, ...]:
@@ -58,7 +58,7 @@ def schedule_cells(schedule: dict[str, Any]) -> tuple[object, ...]:
 
 @click.group(cls=GroupWithAliases)
 def schedules() -> None:
-    """Recurring jobs: create, look at, pause, run, backfill.
+    """Manage recurring jobs.
 
     \b
     Example:
@@ -74,12 +74,12 @@ def schedules() -> None:
 def _timing_options(command: Any) -> Any:
     for option in reversed(
         (
-            click.option("--cron", metavar="EXPR", help='When: "0 9 * * *", @daily, H for a minute of its own.'),
-            click.option("--zone", "time_zone", metavar="ZONE", help="Whose clock cron reads, as Europe/Berlin; UTC by default."),
-            click.option("--every", "every_s", type=DURATION, help="Elapsed time between runs instead of cron: 90, 15m, 1h."),
-            click.option("--anchor", "anchor_at", metavar="INSTANT", help="The instant --every counts from; now by default."),
-            click.option("--start", "start_at", metavar="INSTANT", help="No run before."),
-            click.option("--end", "end_at", metavar="INSTANT", help="No run from then on."),
+            click.option("--cron", metavar="EXPR", help='A cron expression, such as "0 9 * * *", "H 6 * * *" or @daily.'),
+            click.option("--zone", "time_zone", metavar="ZONE", help="The time zone for --cron, such as Europe/Berlin.  [default: UTC]"),
+            click.option("--every", "every_s", type=DURATION, help="Run at a fixed interval instead of --cron, such as 90, 15m or 1h."),
+            click.option("--anchor", "anchor_at", metavar="TIME", help="The time that --every counts from.  [default: now]"),
+            click.option("--start", "start_at", metavar="TIME", help="Do not run before this time."),
+            click.option("--end", "end_at", metavar="TIME", help="Do not run at or after this time."),
         )
     ):
         command = option(command)
@@ -90,16 +90,18 @@ def _spec_options(command: Any) -> Any:
     """What `create`, `put` and `set` have in common."""
     for option in reversed(
         (
-            click.option("--queue", help="Where its runs go."),
-            click.option("--jitter", "jitter_s", type=DURATION, help="Start by a stable offset below this after the instant."),
-            click.option("--missed", "missed_runs", type=click.Choice(POLICIES), help="Runs that were due while nothing could fire."),
-            click.option("--starting-deadline", "starting_deadline_s", type=DURATION, help="Skip a run that could only start this late."),
-            click.option("--overlap", type=click.Choice(OVERLAPS), help="When an earlier run is still going."),
-            click.option("--max-concurrency", type=click.IntRange(min=1), help="Runs at once; further ones wait."),
-            click.option("--paused/--not-paused", default=None, help="Fire nothing until resumed."),
-            click.option("--shadow/--no-shadow", default=None, help="Record what would have fired, run nothing."),
+            click.option("--queue", help="The queue for the schedule's jobs."),
+            click.option("--jitter", "jitter_s", type=DURATION, help="Delay every run by a fixed offset of up to this duration."),
+            click.option("--missed", "missed_runs", type=click.Choice(POLICIES), help="What to do about runs missed during an outage."),
             click.option(
-                "--start-deadline", "start_deadline_s", type=DURATION, help="Skip a run whose first attempt has not started by then."
+                "--starting-deadline", "starting_deadline_s", type=DURATION, help="Skip a run that would be triggered more than this late."
+            ),
+            click.option("--overlap", type=click.Choice(OVERLAPS), help="What to do if an earlier run is still active."),
+            click.option("--max-concurrency", type=click.IntRange(min=1), help="How many runs may execute at once; others wait."),
+            click.option("--paused/--not-paused", default=None, help="Create no runs until the schedule is resumed."),
+            click.option("--shadow/--no-shadow", default=None, help="Record what would have run, without running it."),
+            click.option(
+                "--start-deadline", "start_deadline_s", type=DURATION, help="Skip a run that waits longer than this for a worker."
             ),
         )
     ):
@@ -110,7 +112,7 @@ def _spec_options(command: Any) -> Any:
 def _whole(options: Mapping[str, Any]) -> dict[str, Any]:
     given = said(options)
     if "queue" not in given:
-        raise click.UsageError("--queue is missing: it says where the runs go")
+        raise click.UsageError("--queue is missing; it sets the queue for the schedule's jobs")
     return given
 
 
@@ -120,10 +122,10 @@ def _whole(options: Mapping[str, Any]) -> dict[str, Any]:
 @schedules.command()
 @click.argument("name")
 @_spec_options
-@click.option("--key", type=KEY, help="Idempotency-Key: the same key and schedule may be sent twice.")
+@click.option("--key", type=KEY, help="An idempotency key, which makes the command safe to repeat.")
 @remote_options
 def create(session: Session, name: str, key: str | None, **options: Any) -> None:
-    """Create a schedule; refused where the name is taken.
+    """Create a schedule, failing if the name exists.
 
     \b
     Example:
@@ -136,12 +138,12 @@ def create(session: Session, name: str, key: str | None, **options: Any) -> None
 @schedules.command()
 @click.argument("name", required=False)
 @_spec_options
-@click.option(
-    "--from", "source", type=click.File("rb"), metavar="FILE", help="Many: one schedule as JSON a line, as in the API; - is stdin."
-)
+@click.option("--from", "source", type=click.File("rb"), metavar="FILE", help="Store many schedules from JSON Lines. Use - for stdin.")
 @remote_options
 def put(session: Session, name: str | None, source: IO[bytes] | None, **options: Any) -> int:
-    """Create a schedule or replace it; the same again changes nothing.
+    """Create or replace a schedule.
+
+    Repeating the same command changes nothing.
 
     \b
     Example:
@@ -150,7 +152,7 @@ def put(session: Session, name: str | None, source: IO[bytes] | None, **options:
     """
     if source is not None:
         if name or said(options):
-            raise click.UsageError("--from takes everything from the file; leave the other options out")
+            raise click.UsageError("--from cannot be combined with schedule options; put them in the file")
         return _put_many(session, source)
     if name is None:
         raise click.UsageError("NAME is missing: wheelsched schedules put NAME")
@@ -160,7 +162,7 @@ def put(session: Session, name: str | None, source: IO[bytes] | None, **options:
 
 def _put_many(session: Session, source: IO[bytes]) -> int:
     items = ((line, text) for line, text, _ in lines_of(source, "a name and a job_template"))
-    way_on = "repeat it: a schedule that is as its line says does not change"
+    way_on = "repeat the command; schedules that were already stored will not change"
     sent = send(session, "/v1/schedules:batch", "schedules", items, doing="storing schedules", done="schedules stored", way_on=way_on)
     tell_lines(session, sent, "schedules stored")
     return FAILURE if sent.refused else OK
@@ -169,11 +171,11 @@ def _put_many(session: Session, source: IO[bytes]) -> int:
 @schedules.command("set")
 @click.argument("name")
 @_spec_options
-@click.option("--unset", multiple=True, type=click.Choice(UNSETTABLE), help="Back to its default; may be repeated.")
+@click.option("--unset", multiple=True, type=click.Choice(UNSETTABLE), help="Reset this option to its default; may be repeated.")
 @click.option("--if-version", type=click.IntRange(min=1), help="Only if the schedule still has this version.")
 @remote_options
 def set_(session: Session, name: str, unset: tuple[str, ...], if_version: int | None, **options: Any) -> None:
-    """Change a schedule; what is not named stays.
+    """Change the given fields of a schedule.
 
     \b
     Example:
@@ -193,7 +195,7 @@ def _tell(session: Session, schedule: dict[str, Any]) -> None:
         output.document(schedule)
         return
     zone = f" {schedule['time_zone']}" if schedule.get("time_zone") else ""
-    paused = ", paused" if schedule.get("paused") else ", in shadow" if schedule.get("shadow") else ""
+    paused = ", paused" if schedule.get("paused") else ", in shadow mode" if schedule.get("shadow") else ""
     output.say(f"{schedule['name']} version {schedule['version']}: {when(schedule)}{zone}{paused}")
     if schedule.get("next_runs"):
         output.say(f"  next {_both(schedule, 0)}")
@@ -212,11 +214,11 @@ def _both(found: Mapping[str, Any], index: int) -> str:
 
 
 @schedules.command("list")
-@click.option("--queue", help="Only those whose runs go to this queue.")
-@click.option("--prefix", help="Only those whose names begin with this.")
-@click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="At most so many.")
-@click.option("--all", "everything", is_flag=True, help="No limit.")
-@click.option("--recent", type=click.IntRange(0, RECENT_RUNS_MAX), default=0, help="Show what became of so many of the last runs.")
+@click.option("--queue", help="Only schedules that use this queue.")
+@click.option("--prefix", help="Only schedules whose names start with this.")
+@click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The maximum number to show.")
+@click.option("--all", "everything", is_flag=True, help="Show all, ignoring --limit.")
+@click.option("--recent", type=click.IntRange(0, RECENT_RUNS_MAX), default=0, help="Also show this many recent runs of each schedule.")
 @remote_options
 def list_(session: Session, queue: str | None, prefix: str | None, recent: int, limit: int, everything: bool) -> None:
     """List schedules by name.
@@ -237,14 +239,14 @@ def list_(session: Session, queue: str | None, prefix: str | None, recent: int, 
         rows = ((one["name"], run["scheduled_for"], run["status"], run.get("reason")) for one in found for run in one["recent_runs"])
         session.output.table(("SCHEDULE", "SCHEDULED FOR", "STATUS", "REASON"), rows, title="recent runs")
     if len(found) == limit and not everything:
-        session.output.say(f"the first {limit}; --all shows the rest")
+        session.output.say(f"showing the first {limit}; use --all for the rest")
 
 
 @schedules.command()
 @click.argument("name")
 @remote_options
 def get(session: Session, name: str) -> None:
-    """Show a schedule, whole.
+    """Show a schedule's details.
 
     \b
     Example:
@@ -256,13 +258,13 @@ def get(session: Session, name: str) -> None:
 @schedules.command()
 @click.argument("expression", required=False, metavar="[EXPR]")
 @_timing_options
-@click.option("--name", help="The schedule's name, from which H is hashed.")
-@click.option("--after", metavar="INSTANT", help="Runs later than this; now by default.")
-@click.option("--count", type=click.IntRange(1, PREVIEW_MAX), default=NEXT_RUNS, show_default=True, help="How many.")
-@click.option("--local", is_flag=True, help="Compute here, without a node.")
+@click.option("--name", help="The schedule's name, which determines the value of H.")
+@click.option("--after", metavar="TIME", help="Show runs after this time.  [default: now]")
+@click.option("--count", type=click.IntRange(1, PREVIEW_MAX), default=NEXT_RUNS, show_default=True, help="How many runs to show.")
+@click.option("--local", is_flag=True, help="Compute the runs locally, without a node.")
 @remote_options
 def preview(session: Session, expression: str | None, local: bool, count: int, name: str | None, after: str | None, **options: Any) -> None:
-    """Show when a schedule would run, and what may surprise; nothing is stored.
+    """Preview run times and warnings without saving.
 
     \b
     Example:
@@ -271,7 +273,7 @@ def preview(session: Session, expression: str | None, local: bool, count: int, n
       wheelsched schedules preview --every 15m --count 10
     """
     if expression is not None and options["cron"] is not None:
-        raise click.UsageError("the expression is given twice; leave --cron out")
+        raise click.UsageError("give EXPR or --cron, not both")
     spec: dict[str, Any] = said(options) | ({"cron": expression} if expression is not None else {})
     if "cron" not in spec and "every_s" not in spec:
         raise click.UsageError('EXPR is missing: wheelsched schedules preview "0 9 * * *"')
@@ -285,7 +287,7 @@ def preview(session: Session, expression: str | None, local: bool, count: int, n
     for index in range(len(found["next_runs"])):
         session.output.say(_both(found, index))
     if not found["next_runs"]:
-        session.output.say("no run")
+        session.output.say("no upcoming runs")
     for warning in found["warnings"]:
         session.output.say(f"note: {warning}")
 
@@ -296,7 +298,7 @@ def preview_here(spec: Mapping[str, Any], *, name: str | None, after: str | None
     from wheelsched.cron import Timing, ZoneData, parse, warnings
 
     if spec.get("cron") is not None and spec.get("every_s") is not None:
-        raise click.UsageError("--every and a cron expression exclude each other; give one")
+        raise click.UsageError("give --every or a cron expression, not both")
     instants = {}
     for field in ("anchor_at", "start_at", "end_at"):
         instants[field] = _instant(spec[field], field) if spec.get(field) is not None else -1
@@ -305,7 +307,7 @@ def preview_here(spec: Mapping[str, Any], *, name: str | None, after: str | None
     bounds = instants["start_at"], instants["end_at"]
     if spec.get("cron") is None:
         if not EVERY_S_MIN <= spec["every_s"] <= DELAY_S_MAX:
-            raise click.UsageError(f"--every {spec['every_s']:g} s is not {EVERY_S_MIN} to {DELAY_S_MAX:,} s")
+            raise click.UsageError(f"--every {spec['every_s']:g} s is out of range; use {EVERY_S_MIN} to {DELAY_S_MAX:,} s")
         anchor_ms = instants["anchor_at"] if instants["anchor_at"] >= 0 else now_ms
         timing = Timing.of_interval(round(spec["every_s"] * 1000), anchor_ms, *bounds)
         runs = timing.upcoming(after_ms, count)
@@ -326,7 +328,7 @@ def _instant(text: str, field: str) -> int:
     try:
         at_ms = parse_instant(text)
         if at_ms > RUN_MS_MAX and field != "end_at":
-            raise ValueError(f"is later than {format_instant(RUN_MS_MAX)}, and no run can be")
+            raise ValueError(f"is after {format_instant(RUN_MS_MAX)}, the latest possible run time")
         return at_ms
     except ValueError as error:
         raise CommandFailed(f"{field} {text} {error}", exit_code=USAGE, code="usage") from None
@@ -334,10 +336,10 @@ def _instant(text: str, field: str) -> int:
 
 @schedules.command()
 @click.argument("name")
-@click.option("--limit", type=click.IntRange(min=1), default=50, show_default=True, help="At most so many runs.")
+@click.option("--limit", type=click.IntRange(min=1), default=50, show_default=True, help="The maximum number of runs to show.")
 @remote_options
 def runs(session: Session, name: str, limit: int) -> None:
-    """List a schedule's runs, newest first, and what was left out.
+    """List a schedule's runs and skips, newest first.
 
     \b
     Example:
@@ -354,9 +356,9 @@ def runs(session: Session, name: str, limit: int) -> None:
     session.output.table(columns, ((job.get("scheduled_for"), job.get("trigger"), *job_cells(job)) for job in found))
     if skipped:
         rows = ((row["from"], row["to"], row["count"], row["reason"]) for row in skipped)
-        session.output.table(("FROM", "TO", ">COUNT", "REASON"), rows, title="left out")
+        session.output.table(("FROM", "TO", ">COUNT", "REASON"), rows, title="skipped")
     if len(found) == limit:
-        session.output.say(f"the newest {limit}; --limit shows more")
+        session.output.say(f"showing the newest {limit}; raise --limit for more")
 
 
 # --- do --------------------------------------------------------------------------------------------------------------------------
@@ -366,7 +368,9 @@ def runs(session: Session, name: str, limit: int) -> None:
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @remote_options
 def delete(session: Session, names: tuple[str, ...]) -> int:
-    """Delete schedules; what waits is withdrawn, what runs goes on, the history stays.
+    """Delete schedules.
+
+    Upcoming runs are removed. Running jobs continue, and the history is kept.
 
     \b
     Example:
@@ -377,10 +381,10 @@ def delete(session: Session, names: tuple[str, ...]) -> int:
 
 @schedules.command()
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
-@click.option("--note", help="Why, for whoever finds them paused.")
+@click.option("--note", help="The reason for the pause, shown with the schedule.")
 @remote_options
 def pause(session: Session, names: tuple[str, ...], note: str | None) -> int:
-    """Fire no more runs of these schedules.
+    """Pause schedules.
 
     \b
     Example:
@@ -393,7 +397,7 @@ def pause(session: Session, names: tuple[str, ...], note: str | None) -> int:
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @remote_options
 def resume(session: Session, names: tuple[str, ...]) -> int:
-    """Go on from now; what was missed while paused does not run.
+    """Resume schedules, without catching up on skipped runs.
 
     \b
     Example:
@@ -410,20 +414,20 @@ def _state(schedule: dict[str, Any] | None) -> str:
     if schedule is None:
         return "deleted"
     following = f", next {_both(schedule, 0)}" if schedule["next_runs"] else ""
-    return f"{'paused' if schedule['paused'] else 'going'}{following}"
+    return f"{'paused' if schedule['paused'] else 'active'}{following}"
 
 
 @schedules.command()
 @click.argument("name")
-@click.option("--at", "run_at", metavar="INSTANT", help="When, RFC 3339 with an offset; now by default.")
-@click.option("--delay", "delay_s", type=DURATION, help="How long from now: 90, 10m, 2h30m.")
-@click.option("--payload", type=JSON, metavar="JSON", help="Instead of the schedule's; @FILE or @- reads it.")
-@click.option("--payload-ref", metavar="BLOB", help="The same by reference.")
-@click.option("--covers", "data_interval", nargs=2, metavar="FROM TO", help="Its data_interval, two instants; none by default.")
-@click.option("--key", type=KEY, help="Idempotency-Key: the same key and body give the same run.")
+@click.option("--at", "run_at", metavar="TIME", help="Run at this time, in RFC 3339 with an offset.  [default: now]")
+@click.option("--delay", "delay_s", type=DURATION, help="Run after this delay, such as 90, 10m or 2h30m.")
+@click.option("--payload", type=JSON, metavar="JSON", help="Override the schedule's payload (JSON, @FILE, or @- for stdin).")
+@click.option("--payload-ref", metavar="BLOB", help="Override the schedule's payload with a blob.")
+@click.option("--covers", "data_interval", nargs=2, metavar="FROM TO", help="The run's data interval, as two timestamps.")
+@click.option("--key", type=KEY, help="An idempotency key, which makes the command safe to repeat.")
 @remote_options
 def run(session: Session, name: str, key: str | None, **options: Any) -> None:
-    """A run by hand; the timetable stays as it is.
+    """Start a manual run without shifting the schedule.
 
     \b
     Example:
@@ -439,12 +443,12 @@ def run(session: Session, name: str, key: str | None, **options: Any) -> None:
 
 @schedules.command()
 @click.argument("name")
-@click.option("--from", "from_", metavar="INSTANT", required=True, help="Occurrences at or after this.")
-@click.option("--to", metavar="INSTANT", default=None, help="Occurrences before this; now by default.")
-@click.option("--dry-run", is_flag=True, help="Only count.")
+@click.option("--from", "from_", metavar="TIME", required=True, help="The start of the range, inclusive.")
+@click.option("--to", metavar="TIME", default=None, help="The end of the range, exclusive.  [default: now]")
+@click.option("--dry-run", is_flag=True, help="Count the runs without creating them.")
 @remote_options
 def backfill(session: Session, name: str, from_: str, to: str | None, dry_run: bool) -> None:
-    """A run for each occurrence of a stretch that has none yet.
+    """Create the missing runs for a time range.
 
     \b
     Example:
@@ -455,14 +459,14 @@ def backfill(session: Session, name: str, from_: str, to: str | None, dry_run: b
     if session.output.as_json:
         session.output.document(counts)
     else:
-        made = "would be made" if dry_run else "made"
-        session.output.say(f"{counts['created']} runs {made}, {counts['existing']} there already, {counts['skipped']} left out (overlap)")
+        made = "would be created" if dry_run else "created"
+        session.output.say(f"{counts['created']} runs {made}, {counts['existing']} already exist, {counts['skipped']} skipped (overlap)")
 
 
 @schedules.command("reload-zones")
 @remote_options
 def reload_zones(session: Session) -> None:
-    """Let the node read its time-zone data again, after the tzdata package was updated.
+    """Reload time zone data after a tzdata update.
 
     \b
     Example:
@@ -473,4 +477,4 @@ def reload_zones(session: Session) -> None:
         session.output.document(found)
     else:
         changed = ", ".join(found["zones"]) or "none"
-        session.output.say(f"time-zone data {found['version']}; zones that changed: {changed}; runs that moved: {found['moved']}")
+        session.output.say(f"time zone data {found['version']}; zones that changed: {changed}; runs that moved: {found['moved']}")

@@ -42,13 +42,13 @@ _STOP_S: Final = 15.0
 
 
 @click.command()
-@click.option("--data-dir", type=click.Path(path_type=Path, file_okay=False), help="Where the data goes.  [default: ./wheelsched-data]")
+@click.option("--data-dir", type=click.Path(path_type=Path, file_okay=False), help="The data directory.  [default: ./wheelsched-data]")
 @click.option("--port", type=click.IntRange(0, 65535), help="Port on 127.0.0.1; 0 picks a free one.  [default: 8080]")
-@click.option("--clock", type=click.Choice(("real", "virtual")), help="virtual: time stands still until POST /v1/clock:advance.")
-@click.option("--clock-start", metavar="INSTANT", help="First instant of the virtual clock.")
-@click.option("--memory", is_flag=True, help="Keep nothing: an in-memory store instead of --data-dir.")
-@click.option("--log-level", type=click.Choice(("debug", "info", "warning", "error")), help="Least severe level logged.")
-@click.option("--log-format", type=click.Choice(("text", "json")), help="How it is logged, to stderr.")
+@click.option("--clock", type=click.Choice(("real", "virtual")), help="A virtual clock moves only on POST /v1/clock:advance.")
+@click.option("--clock-start", metavar="TIME", help="The virtual clock's initial time.")
+@click.option("--memory", is_flag=True, help="Keep all data in memory, and lose it on exit.")
+@click.option("--log-level", type=click.Choice(("debug", "info", "warning", "error")), help="The minimum level to log.")
+@click.option("--log-format", type=click.Choice(("text", "json")), help="The format of the log, which goes to stderr.")
 @json_option
 def dev(
     output: Output,
@@ -60,7 +60,7 @@ def dev(
     log_level: str | None,
     log_format: str | None,
 ) -> int:
-    """Run one node for development: embedded, loopback, no authentication.
+    """Run a single node for development, on loopback and without authentication.
 
     \b
     Example:
@@ -89,17 +89,21 @@ def dev(
 
 
 @click.command()
-@click.option("-c", "--config", "file", type=click.Path(path_type=Path, dir_okay=False), required=True, help="Settings (YAML).")
-@click.option("--node", "node_id", metavar="ID", help="Which node this is; wins over node.id.")
+@click.option(
+    "-c", "--config", "file", type=click.Path(path_type=Path, dir_okay=False), required=True, help="The configuration file (YAML)."
+)
+@click.option("--node", "node_id", metavar="ID", help="This node's id. Overrides node.id.")
 @click.option(
     "--without",
     metavar="ID",
     multiple=True,
-    help="At the very first start of a cluster: do not wait for this node, which never ran. May be given more than once.",
+    help="On a cluster's first start, do not wait for this node, which must never have run. May be repeated.",
 )
 @json_option
 def serve(output: Output, file: Path, node_id: str | None, without: tuple[str, ...]) -> int:
-    """Run a node from a settings file; one of several where it names them in cluster.nodes.
+    """Run a node from a configuration file.
+
+    If the file lists cluster.nodes, the node runs as one member of that cluster.
 
     \b
     Example:
@@ -198,7 +202,7 @@ async def _open(settings: Settings, output: Output, without: tuple[str, ...]) ->
     own = own_address(settings)
     if own is not None:
         names = ", ".join(node.id for node in settings.cluster.nodes)
-        output.say(f"{own.id} of {settings.cluster.name} ({names}) starts; peers reach it at {own.peer}")
+        output.say(f"starting {own.id} of {settings.cluster.name} ({names}); peers reach it at {own.peer}")
         sys.stdout.flush()
     try:
         return await open_node(settings, without=without)
@@ -223,7 +227,7 @@ async def _answer_until_stopped(
         async with systemd.serving(node):
             asked = await stop.wait_or(running)
         if asked:
-            output.say(f"stopping ({stop.signal_name}); once more quits at once")
+            output.say(f"stopping ({stop.signal_name}); send the signal again to force")
         # No call is accepted any more and long polls are answered, while the node still finishes what it had accepted.
         node.drain()
         await asyncio.gather(server.drain(settings.http.drain_s), executors.drain())
@@ -233,14 +237,14 @@ async def _answer_until_stopped(
     except TimeoutError:
         # What was acknowledged is on disk, so ending now loses nothing. Nothing else may be waited for: the thread that the disk
         # holds up would be joined on the way out.
-        print(f"wheelsched: the node did not stop within {_STOP_S:g} s; it ends without closing its store", file=sys.stderr, flush=True)
+        print(f"wheelsched: the node did not stop within {_STOP_S:g} s; exiting without closing its store", file=sys.stderr, flush=True)
         os._exit(FAILURE)
     finally:
         await server.close()
     if node.removed:
-        output.say(f"ended: {node.removed}")
+        output.say(f"stopped: {node.removed}")
     elif not asked:
-        raise CommandFailed("the node stopped by itself; the log above says why")
+        raise CommandFailed("the node stopped unexpectedly; see the log above")
     return OK
 
 
@@ -261,7 +265,7 @@ def _announce(settings: Settings, port: int, output: Output) -> None:
         click.echo(json.dumps(started))
     where = f"data in {directory}" if kept else "data in memory only"
     clock = ", virtual clock" if settings.clock.kind == "virtual" else ""
-    output.say(f"wheelsched {wheelsched.__version__} listens on {url}, {where}{clock}; Ctrl-C or SIGTERM stops it")
+    output.say(f"wheelsched {wheelsched.__version__} listens on {url}, {where}{clock}; press Ctrl-C to stop")
     if settings.http.console:
         output.say(f"console: {url}/ui/")
     sys.stdout.flush()

@@ -9,7 +9,7 @@ from wheelsched.cli.options import Session, be_sure, remote_options
 
 @click.group()
 def tenants() -> None:
-    """Who shares this cluster: make, look at and delete tenants.
+    """Manage tenants and their limits.
 
     \b
     Example:
@@ -20,15 +20,17 @@ def tenants() -> None:
 
 @tenants.command()
 @click.argument("name")
-@click.option("--weight", type=click.IntRange(1, 1_000), help="Its part of what tenants share while it is short.  [default: 1]")
-@click.option("--max-concurrency", type=click.IntRange(0, 1_000_000), help="Jobs that may run at once.  [default: no limit]")
-@click.option("--creates-per-s", type=click.IntRange(0, 1_000_000), help="Jobs that it may create a second.  [default: no limit]")
-@click.option("--max-pending", type=click.IntRange(min=0), help="Unfinished jobs from which on it may create none.  [default: no limit]")
-@click.option("--max-stored-bytes", type=click.IntRange(min=0), help="Bytes in jobs from which on it may create none.  [default: no limit]")
-@click.option("--max-due-per-minute", type=click.IntRange(min=20_000), help="Jobs that it may create for one minute.  [default: no limit]")
+@click.option("--weight", type=click.IntRange(1, 1_000), help="The tenant's relative share of capacity under load.  [default: 1]")
+@click.option("--max-concurrency", type=click.IntRange(0, 1_000_000), help="How many jobs may run at once.  [default: no limit]")
+@click.option("--creates-per-s", type=click.IntRange(0, 1_000_000), help="How many jobs it may create per second.  [default: no limit]")
+@click.option("--max-pending", type=click.IntRange(min=0), help="How many unfinished jobs it may have.  [default: no limit]")
+@click.option("--max-stored-bytes", type=click.IntRange(min=0), help="How many bytes of jobs it may store.  [default: no limit]")
+@click.option("--max-due-per-minute", type=click.IntRange(min=20_000), help="How many jobs may be due in one minute.  [default: no limit]")
 @remote_options
 def put(session: Session, name: str, **settings: int | None) -> None:
-    """Make a tenant, or replace its settings; what is left out returns to its default.
+    """Create a tenant, or replace its settings.
+
+    Settings that you omit are reset to their defaults.
 
     \b
     Example:
@@ -38,14 +40,14 @@ def put(session: Session, name: str, **settings: int | None) -> None:
     answer = session.remote.asked(session.client.tenants.put, name, **settings)
     if session.output.as_json:
         session.output.document(answer)
-    session.output.say(f"{name} is a tenant; `wheelsched tokens create NAME --tenant {name} --scope …` lets somebody in")
+    session.output.say(f"saved tenant {name}; give it access with `wheelsched tokens create NAME --tenant {name} --scope …`")
 
 
 @tenants.command()
 @click.argument("name")
 @remote_options
 def get(session: Session, name: str) -> None:
-    """Show a tenant, whole.
+    """Show a tenant's settings and usage.
 
     \b
     Example:
@@ -55,7 +57,7 @@ def get(session: Session, name: str) -> None:
 
 
 @tenants.command("list")
-@click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="At most so many.")
+@click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="The maximum number to show.")
 @remote_options
 def list_(session: Session, limit: int) -> None:
     """List tenants by name.
@@ -68,27 +70,27 @@ def list_(session: Session, limit: int) -> None:
     if session.output.as_json:
         session.output.document({"tenants": found})
     settings = ("weight", "max_concurrency", "creates_per_s", "max_pending", "max_stored_bytes", "max_due_per_minute")
-    rows = (
-        (each["name"], *(each["settings"][name] for name in settings), "is being deleted" if each["deleting"] else None) for each in found
-    )
+    rows = ((each["name"], *(each["settings"][name] for name in settings), "deleting" if each["deleting"] else None) for each in found)
     session.output.table(("TENANT", ">WEIGHT", ">MAX RUNNING", ">CREATES/S", ">MAX PENDING", ">MAX BYTES", ">DUE/MIN", "STATE"), rows)
     if len(found) == limit:
-        session.output.say(f"the first {limit}; --limit shows more")
+        session.output.say(f"showing the first {limit}; raise --limit for more")
 
 
 @tenants.command()
 @click.argument("name")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @remote_options
 def delete(session: Session, name: str, yes: bool) -> None:
-    """Delete a tenant with its jobs, schedules, queues and tokens.
+    """Delete a tenant and all its data.
+
+    This deletes its jobs, schedules, queues and tokens.
 
     \b
     Example:
       wheelsched tenants delete acme --yes
     """
-    be_sure(yes, f"delete {name} and all that it has")
+    be_sure(yes, f"delete tenant {name} and all its data")
     answer = session.remote.asked(session.client.tenants.delete, name)
     if session.output.as_json:
         session.output.document(answer)
-    session.output.say(f"nobody knows {name} any more; what it has goes in the background")
+    session.output.say(f"deleted tenant {name}; its data is being removed in the background")

@@ -16,7 +16,7 @@ _LISTS: Final = ("scopes", "queues")
 
 @click.group()
 def tokens() -> None:
-    """The tokens that callers show: make, list, rotate and revoke them.
+    """Manage API tokens.
 
     \b
     Example:
@@ -28,7 +28,9 @@ def tokens() -> None:
 @tokens.command()
 @json_option
 def new(output: Output) -> None:
-    """Print a random token; asks no node. Written to auth.admin_token_file, it may do all.
+    """Generate a random token without contacting a node.
+
+    Put it in auth.admin_token_file to give it full access.
 
     \b
     Example:
@@ -42,15 +44,19 @@ def new(output: Output) -> None:
 
 @tokens.command()
 @click.argument("name")
-@click.option("--scope", "scopes", type=click.Choice(get_args(ScopeName)), multiple=True, required=True, help="What it may do. Repeatable.")
-@click.option("--queue", "queues", multiple=True, help="The only queue it is good for; may end in *. Repeatable.")
-@click.option("--expires-at", metavar="INSTANT", help="When it ends; never by default.")
-@click.option("--cluster", is_flag=True, help="For no tenant: it may act for each, and on the cluster.")
+@click.option(
+    "--scope", "scopes", type=click.Choice(get_args(ScopeName)), multiple=True, required=True, help="A scope to grant; may be repeated."
+)
+@click.option("--queue", "queues", multiple=True, help="Restrict the token to this queue, which may end in *. May be repeated.")
+@click.option("--expires-at", metavar="TIME", help="When the token expires.  [default: never]")
+@click.option("--cluster", is_flag=True, help="Create a cluster token, which is valid for all tenants and the cluster itself.")
 @remote_options
 def create(
     session: Session, name: str, scopes: tuple[ScopeName, ...], queues: tuple[str, ...], expires_at: str | None, cluster: bool
 ) -> None:
-    """Make a token and print it, once and never again.
+    """Create a token and print it.
+
+    The token cannot be shown again.
 
     \b
     Example:
@@ -64,11 +70,11 @@ def create(
 
 @tokens.command()
 @click.argument("token_id")
-@click.option("--overlap", "overlap_s", type=DURATION, help="How long the old one goes on.  [default: 1d]")
-@click.option("--expires-at", metavar="INSTANT", help="When the new one ends; by default it lives as long as the old one was meant to.")
+@click.option("--overlap", "overlap_s", type=DURATION, help="How long the old token stays valid.  [default: 1d]")
+@click.option("--expires-at", metavar="TIME", help="When the new token expires. By default it gets the old token's lifetime.")
 @remote_options
 def rotate(session: Session, token_id: str, overlap_s: float | None, expires_at: str | None) -> None:
-    """Print a token that takes the place of another, which goes on for a while.
+    """Replace a token, keeping the old one valid for a while.
 
     \b
     Example:
@@ -84,14 +90,14 @@ def _show(session: Session, made: dict[str, Any]) -> None:
         return
     click.echo(made["token"])
     whose = "the cluster" if made["tenant"] is None else f"tenant {made['tenant']}"
-    click.echo(f"{made['token_id']}: {made['name']}, of {whose}, for {', '.join(made['scopes'])}; it is shown this once", err=True)
+    click.echo(f"{made['token_id']}: {made['name']}, for {whose}, scopes {', '.join(made['scopes'])}; it cannot be shown again", err=True)
 
 
 @tokens.command("list")
-@click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="At most so many.")
+@click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="The maximum number to show.")
 @remote_options
 def list_(session: Session, limit: int) -> None:
-    """List tokens, without what is secret.
+    """List tokens, without their secret values.
 
     \b
     Example:
@@ -103,7 +109,7 @@ def list_(session: Session, limit: int) -> None:
     columns = ("TOKEN ID", "NAME", "TENANT", "SCOPES", "QUEUES", "EXPIRES", "LAST USED")
     session.output.table(columns, map(_cells, found))
     if len(found) == limit:
-        session.output.say(f"the first {limit}; --limit shows more")
+        session.output.say(f"showing the first {limit}; raise --limit for more")
 
 
 def _cells(token: dict[str, Any]) -> tuple[object, ...]:
@@ -115,7 +121,7 @@ def _cells(token: dict[str, Any]) -> tuple[object, ...]:
 @click.argument("token_id")
 @remote_options
 def revoke(session: Session, token_id: str) -> None:
-    """End a token now.
+    """Revoke a token immediately.
 
     \b
     Example:
@@ -124,4 +130,4 @@ def revoke(session: Session, token_id: str) -> None:
     session.remote.asked(session.client.tokens.revoke, token_id)
     if session.output.as_json:
         session.output.document({"revoked": token_id})
-    session.output.say(f"{token_id} is good for nothing any more, on every node within a second")
+    session.output.say(f"revoked {token_id}; every node will reject it within a second")

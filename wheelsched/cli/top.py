@@ -15,15 +15,15 @@ from wheelsched.cli.queues import seconds
 # A node makes its overview no more often.
 _REFRESH_S: Final = 2.0
 _TROUBLE_LINES: Final = 8
-_COLUMNS: Final = ("QUEUE", ">DUE", ">OLDEST", ">RUNNING", ">STARTS/S", ">EMPTY IN", ">LATER", ">DEAD", ">IDLE WORKERS", "~TROUBLE")
+_COLUMNS: Final = ("QUEUE", ">QUEUED", ">OLDEST", ">RUNNING", ">STARTS/S", ">EMPTY IN", ">SCHEDULED", ">DEAD", ">IDLE WORKERS", "~PROBLEMS")
 
 
 @click.command()
-@click.option("--once", is_flag=True, help="Print once and end, as where the output is no terminal.")
-@click.option("--prefix", help="Only queues whose names begin with this.")
+@click.option("--once", is_flag=True, help="Print once and exit. This is the default if the output is not a terminal.")
+@click.option("--prefix", help="Only queues whose names start with this.")
 @remote_options
 def top(session: Session, once: bool, prefix: str | None) -> None:
-    """What is late, since when and why; refreshed until Ctrl-C.
+    """Show queues and their problems, refreshing until Ctrl-C.
 
     \b
     Example:
@@ -49,10 +49,10 @@ def _show(session: Session, overview: dict[str, Any], queues: list[dict[str, Any
     output, trouble = session.output, overview["trouble"]
     if output.as_json:
         output.document(overview | {"queues": queues})
-    output.say(f"{overview['now']}  " + (f"{len(trouble)} to look at" if trouble else "all on time"))
+    output.say(f"{overview['now']}  " + (f"{len(trouble)} problem{'s' * (len(trouble) != 1)}" if trouble else "all on time"))
     if trouble:
         rows = [(each["severity"], each["code"], each["queue"], each["since"], each["detail"]) for each in trouble[:_TROUBLE_LINES]]
-        output.table(("SEVERITY", "TROUBLE", "QUEUE", "SINCE", "~DETAIL"), rows)
+        output.table(("SEVERITY", "PROBLEM", "QUEUE", "SINCE", "~DETAIL"), rows)
     if len(trouble) > _TROUBLE_LINES:
         output.say(f"and {len(trouble) - _TROUBLE_LINES} more")
     output.say("\n" + ", ".join(f"{count:,} {name}" for name, count in overview["jobs"].items()))

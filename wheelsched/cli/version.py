@@ -15,7 +15,7 @@ from wheelsched.timers import NATIVE
 @click.command()
 @json_option
 def version(output: Output) -> None:
-    """Print the version of wheelsched, of Python, and whether the native parts are in use.
+    """Print the version, and whether the compiled modules are in use.
 
     \b
     Example:

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 @click.argument("application", metavar="MODULE:APP")
 @click.option(
     "--url",
-    help="The node to work for, or several with commas between. Wins over the address in the application, which wins over "
-    f"WHEELSCHED_URL; without any of them {DEFAULT_URL}.",
+    help="The node's URL, or several separated by commas. Overrides the application's URL, which overrides "
+    f"WHEELSCHED_URL.  [default: {DEFAULT_URL}]",
 )
 @access_options
 @click.option(
@@ -33,14 +33,14 @@ if TYPE_CHECKING:
     type=click.Choice(("debug", "info", "warning", "error")),
     default="info",
     show_default=True,
-    help="Least severe level logged.",
+    help="The minimum level to log.",
 )
-@click.option("--log-format", type=click.Choice(("text", "json")), default="text", show_default=True, help="How it is logged, to stderr.")
+@click.option("--log-format", type=click.Choice(("text", "json")), default="text", show_default=True, help="The log format (stderr).")
 @json_option
 def worker(output: Output, application: str, url: str | None, access: AccessOptions, log_level: str, log_format: str) -> int:
-    """Run the handlers of an application until SIGTERM or Ctrl-C; handlers at work may end first.
+    """Run an application's handlers.
 
-    The application is a `wheelsched.worker.App`. Its module is looked for in the current folder first.
+    APP is a `wheelsched.worker.App`. The current directory is searched first for MODULE. On Ctrl-C or SIGTERM, running handlers may finish.
 
     \b
     Example:
@@ -48,7 +48,7 @@ def worker(output: Output, application: str, url: str | None, access: AccessOpti
       wheelsched worker shop.tasks:app --url http://127.0.0.1:9000 --log-format json
     """
     if application.count(":") != 1 or not all(application.split(":")):
-        raise click.UsageError(f"{application!r} is not MODULE:APP, like shop.tasks:app")
+        raise click.UsageError(f"{application!r} is not MODULE:APP, such as shop.tasks:app")
     setup_logs(level=log_level, format=log_format)
     if url is not None:
         # For the clients that handlers make to create further jobs.
@@ -58,7 +58,7 @@ def worker(output: Output, application: str, url: str | None, access: AccessOpti
     tracing.start_export("wheelsched-worker")
     if not app.queues:
         raise CommandFailed(f"{application} has no handlers; register one with @app.task(queue)", exit_code=USAGE, code="usage")
-    output.say(f"working on {', '.join(app.queues)}; Ctrl-C or SIGTERM stops, once more leaves at once")
+    output.say(f"working on {', '.join(app.queues)}; press Ctrl-C to stop gracefully, twice to force")
     try:
         app.run(url=url, **access)
     except ValueError as error:  # of the settings; what goes wrong at work comes in a group
@@ -81,5 +81,5 @@ def _load(application: str) -> App:
     except ModuleNotFoundError as error:
         if error.name is None or not f"{module}.".startswith(f"{error.name}."):
             raise  # one that the application wants
-        told = f"there is no module {error.name} in {os.getcwd()}, nor where Python looks"
+        told = f"cannot find the module {error.name} in {os.getcwd()} or on the Python path"
         raise CommandFailed(told, exit_code=USAGE, code="usage") from error

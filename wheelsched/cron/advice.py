@@ -18,9 +18,9 @@ def warnings(expression: CronExpression, zone: Zone, now_ms: int) -> tuple[str, 
     """A top-of-the-hour minute without need, no run at all, and each clock change of the coming year that skips or repeats a time."""
     found: list[str] = []
     if next_after(expression, zone, now_ms) is None:
-        found.append(f"it never runs: the clock of {zone.name} skips every time it names (without * in minute and hour it would run)")
+        found.append(f"it never runs: DST in {zone.name} skips every matching time (it would run without * in the minute and hour)")
     if expression.minutes == 1 and not expression.hashed_minute:
-        found.append("minute 0 is when most schedules run; if any minute will do, write H for one that is yours")
+        found.append("most schedules run at minute 0; if any minute will do, use H to spread the load")
     for transition in zone.transitions(now_ms + 1, now_ms + AHEAD_MS + 1):
         found.extend(_on_change(expression, zone, transition))
     return tuple(found)
@@ -31,17 +31,17 @@ def _on_change(expression: CronExpression, zone: Zone, change: Transition) -> It
     first = next_reading(expression, low)
     if first >= high or _goes_on_evenly(expression, high - low):
         return
-    others = " (and others of that stretch)" if next_reading(expression, first + 1) < high else ""
+    others = " (and other times in that transition)" if next_reading(expression, first + 1) < high else ""
     at = f"{text_of(first)}{others}"
-    clock = f"the clock of {zone.name} goes from {_time(change.reading_before)} to {_time(change.reading_after)}"
+    clock = f"as clocks in {zone.name} go from {_time(change.reading_before)} to {_time(change.reading_after)}"
     if change.is_gap and expression.kind is RunKind.FIXED_TIME:
         yield f"{at} does not exist, {clock}; it runs at {text_of(change.reading_after)} instead"
     elif change.is_gap:
-        yield f"{at} does not exist, {clock}; it does not run then (without * in minute and hour it would, right after)"
+        yield f"{at} does not exist, {clock}; that run is skipped (without * in the minute and hour, it would run right after)"
     elif expression.kind is RunKind.FIXED_TIME:
-        yield f"{at} comes twice, {clock}; it runs the first time only"
+        yield f"{at} occurs twice, {clock}; it runs the first time only"
     else:
-        yield f"{at} comes twice, {clock}; it runs both times (without * in minute and hour it would run once)"
+        yield f"{at} occurs twice, {clock}; it runs both times (without * in the minute and hour, it would run once)"
 
 
 def _goes_on_evenly(expression: CronExpression, shift_minutes: int) -> bool:

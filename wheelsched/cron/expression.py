@@ -106,20 +106,20 @@ def _lowest(mask: int) -> int:
 def _check_characters(text: str) -> None:
     for column, character in enumerate(text, 1):
         if not (" " <= character <= "~" or character == "\t"):
-            fault(f"character U+{ord(character):04X} is not allowed; between fields write spaces or tabs, else ASCII", column)
+            fault(f"character U+{ord(character):04X} is not allowed; use ASCII, with spaces or tabs between fields", column)
 
 
 def _expand_macro(tokens: list[tuple[str, int]]) -> str:
     macro, column = tokens[0]
     if macro.lower() == "@every":
-        fault("@every is not supported; write every_s with the number of seconds, and anchor_at to say from when", column)
+        fault("@every is not supported; use every_s for the interval in seconds, and anchor_at for its start", column)
     if macro.lower() == "@reboot":
-        fault("@reboot is not a time; run the job by hand or by API", column)
+        fault("@reboot is not a time; run the job manually or through the API", column)
     expansion = MACROS.get(macro.lower())
     if expansion is None:
-        fault(f"macro {shown(macro)} is unknown; there are {', '.join(MACROS)}", column)
+        fault(f"macro {shown(macro)} is unknown; use one of {', '.join(MACROS)}", column)
     if len(tokens) > 1:
-        fault(f"{shown(tokens[1][0])} follows {macro}; a macro stands alone, it means {expansion}", tokens[1][1])
+        fault(f"{shown(tokens[1][0])} follows {macro}; a macro must stand alone, and this one means {expansion}", tokens[1][1])
     return expansion
 
 
@@ -127,12 +127,12 @@ def _check_count(tokens: list[tuple[str, int]]) -> None:
     """Exactly five fields; and what else is found in crontabs is recognised, so that the message says what to do with it."""
     first, column = tokens[0]
     if first[0] in "'\"`":
-        fault("the expression begins with a quote; leave the quotes out", column)
+        fault("the expression begins with a quote; remove the quotes", column)
     if "=" in first:
         fault(f"{shown(first)} is not a field; write the zone in time_zone", column)
     for token, at in tokens:
         if token.startswith("#") and (len(tokens) > 5 or at == column):
-            fault("comments are not allowed; leave it out", at)
+            fault("comments are not allowed; remove the comment", at)
     if len(tokens) == 5:
         return
     if len(tokens) < 5:
@@ -143,12 +143,12 @@ def _check_count(tokens: list[tuple[str, int]]) -> None:
             tokens[-1][1] + len(tokens[-1][0]),
         )
     if len(tokens) == 6 and re.fullmatch(r"(?:19|20)[0-9]{2}.*", tokens[5][0]):
-        fault(f"the expression has six fields; drop the year {shown(tokens[5][0])}, use start_at and end_at", tokens[5][1])
+        fault(f"the expression has six fields; drop the year {shown(tokens[5][0])} and use start_at and end_at", tokens[5][1])
     if len(tokens) == 6:
-        fault("the expression has six fields; drop the seconds, the first, or use every_s for less than a minute", tokens[5][1])
+        fault("the expression has six fields; drop the seconds (the first field), or use every_s for less than a minute", tokens[5][1])
     if len(tokens) == 7:
-        fault("the expression has seven fields; drop the seconds, the first, and the year, the last", tokens[5][1])
-    fault(f"the expression has {len(tokens)} fields; five are minute hour day-of-month month day-of-week", tokens[5][1])
+        fault("the expression has seven fields; drop the seconds (the first field) and the year (the last)", tokens[5][1])
+    fault(f"the expression has {len(tokens)} fields; expected five: minute hour day-of-month month day-of-week", tokens[5][1])
 
 
 def _impossible(days: FieldSet, months: FieldSet, weekdays: FieldSet) -> NoReturn:
@@ -156,7 +156,7 @@ def _impossible(days: FieldSet, months: FieldSet, weekdays: FieldSet) -> NoRetur
     if weekdays.written != "*":
         when += f" on day of week {shown(weekdays.written)}"
     longest = max(max(_LENGTHS_OF[month]) for month in _months(months.mask))
-    fault(f"{when} never comes (days 1-{longest}); change the day or the month, the schedule would never run", days.column)
+    fault(f"{when} never occurs (days 1-{longest}); change the day or the month, or the schedule would never run", days.column)
 
 
 assert set(LENGTHS) == {length for lengths in _LENGTHS_OF.values() for length in lengths}

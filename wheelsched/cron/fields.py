@@ -209,7 +209,7 @@ def _backwards(field: Field, base: str, first: int, last: int, column: int) -> N
 
 def _not_a_value(field: Field, text: str, item: str) -> str:
     """What is wrong with `text` where a value was expected, and what to write."""
-    what = f"{shown(text)} is not a value" if text == item else f"{shown(text)} in {shown(item)} is not a value"
+    what = f"{shown(text)} is not a valid value" if text == item else f"{shown(text)} in {shown(item)} is not a valid value"
     names = list(field.names)
     allowed = f"{field.low}-{field.high} or {names[0]}..{names[-1]}" if names else f"{field.low}-{field.high}"
     return f"{what}; {_advice(field, text.upper(), item.upper())} (allowed: {allowed})"
@@ -218,14 +218,14 @@ def _not_a_value(field: Field, text: str, item: str) -> str:
 def _advice(field: Field, text: str, item: str) -> str:
     """What to write instead, by what the text seems to have meant. Both in upper case."""
     if "?" in item:
-        return "'?' is Quartz's: write *"
+        return "'?' is Quartz syntax: write *"
     if "~" in item:
         low, _, high = item.partition("~")
-        return f"there are no random ranges: write H({low or field.low}-{high or field.star_high}) for a value that stays the same"
+        return f"random ranges are not supported: write H({low or field.low}-{high or field.star_high}) for a fixed, hashed value"
     if item == "R" or item.startswith(("R/", "R(")):
-        return f"there are no random values: write H{item[1:]} for a value that stays the same"
+        return f"random values are not supported: write H{item[1:]} for a fixed, hashed value"
     if item == "H" or item.startswith(("H/", "H(")):
-        return "H, in upper case, is a whole field and in no list: H, H/n, H(a-b) or H(a-b)/n"
+        return "H must be upper case and cannot be part of a list: H, H/n, H(a-b) or H(a-b)/n"
     if not text:
         return "a value is missing"
     if text.isdigit():
@@ -234,7 +234,7 @@ def _advice(field: Field, text: str, item: str) -> str:
         return f"names have three letters: write {text[:3]}"
     for other in (MONTH, WEEKDAY):
         if text in other.names and other is not field:
-            return f"that is a name of the {other.name} field"
+            return f"that name belongs in the {other.name} field"
     if "#" in item or item.endswith("W") or re.search(r"[0-9A-Z]L$|^L", item):
         return _rule_advice(field, item)
     if "*" in text:
@@ -282,7 +282,7 @@ def _hashed(field: Field, found: re.Match[str], column: int, name: str | None) -
     """(the field without H, its mask). The digest is uniform over 2^128, so its remainder is as good as uniform."""
     item = found.group()
     if name is None:
-        fault(f"{field.name} {shown(item)} is hashed from the schedule's name, and there is none; give it one", column)
+        fault(f"{field.name} {shown(item)} is hashed from the schedule's name, which is missing; provide a name", column)
     low, high, offset_max = field.low, field.hash_high, field.hash_high - field.low
     if found["low"] is not None:
         low = _value(field, found["low"], column + found.start("low"), item)

@@ -199,7 +199,7 @@ def _read_index(text: str) -> tuple[str, frozenset[str], dict[str, str]]:
 
 def _unknown_zone(name: str, names: frozenset[str], version: str) -> InvalidSchedule:
     shown = ascii(name) if len(name) <= _NAME_LENGTH_MAX else f"{name[:_NAME_LENGTH_MAX]!a}..."
-    detail = f"time zone {shown} is not a name of the IANA database ({version}); {_zone_advice(name, names)}"
+    detail = f"time zone {shown} is not in the IANA database ({version}); {_zone_advice(name, names)}"
     return InvalidSchedule(detail, errors=[{"pointer": "/time_zone", "detail": detail}])
 
 
@@ -212,7 +212,7 @@ def _zone_advice(name: str, names: frozenset[str]) -> str:
         if meant is not None:
             return f"did you mean {meant}?"
     if name == "localtime":
-        return "the machine's own zone may differ between nodes: name it"
+        return "the local zone may differ between nodes: use its IANA name"
     if any(character.isdigit() for character in name):
         return "offsets and rules are not zones: write a name such as Europe/Berlin, or Etc/GMT+5 for five hours behind UTC"
     return "write a name such as Europe/Berlin"

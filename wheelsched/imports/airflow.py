@@ -38,9 +38,9 @@ def read_airflow(text: str, settings: ImportSettings) -> Plan:
 def _add(collector: Collector, place: str, dag: Members) -> None:
     name, source = dag.needed_text("dag_id"), _timetable(dag)
     if source in _NO_TIME:
-        collector.note(place, f"its schedule is {source}, which is no recurring time; it is left out", "create a job when it is to run")
+        collector.note(place, f"skipped: its schedule is {source}, which is not recurring", "create a job when it should run")
         return
-    collector.note("all DAGs", "their tasks are code and not taken over", "add them with `wheelsched schedules set NAME --tasks @FILE`")
+    collector.note("all DAGs", "their tasks are code and are not imported", "add them with `wheelsched schedules set NAME --tasks @FILE`")
     every_s, start_ms, end_ms = _every_s(source), _instant(dag, "start_date"), _instant(dag, "end_date")
     # Airflow 2 writes `Timezone('Europe/Berlin')`; its command line writes all values as text.
     zone = re.sub(r"Timezone\('(.*)'\)", r"\1", dag.text("timezone") or "") or None
@@ -55,14 +55,16 @@ def _add(collector: Collector, place: str, dag: Members) -> None:
             cron=translate(source) if every_s is None else None,
             every_s=every_s,
             anchor_at_ms=None if every_s is None else start_ms,
-            time_zone=collector.zone_or_default(zone, "all DAGs", "where the export names no timezone, UTC is assumed"),
+            time_zone=collector.zone_or_default(zone, "all DAGs", "UTC is assumed where the export has no timezone"),
             job_template={"queue": collector.queue_or(DEFAULT_QUEUE), **template},
             missed_runs={"policy": "run_all"} if catches_up else None,
             overlap="buffer_one" if str(dag.get("max_active_runs")) == "1" else None,
             paused=str(dag.get("is_paused")) == "True",
             start_at_ms=start_ms,
             end_at_ms=None if end_ms is None else end_ms + 1,
-            warnings=() if every_s is None else ("Airflow counts an interval from its last run; compare the next runs, and set anchor_at",),
+            warnings=()
+            if every_s is None
+            else ("Airflow counts an interval from its last run; compare the next runs, and set anchor_at if they differ",),
         )
     )
 
@@ -89,7 +91,7 @@ def _instant(dag: Members, name: str) -> int | None:
     try:
         return None if text is None else max(parse_instant(text), 0)
     except (ValueError, OverflowError):
-        raise Rejected(f"{name} is {text!r}, not an instant with an offset", "correct it at the source") from None
+        raise Rejected(f"{name} is {text!r}, not a timestamp with an offset", "correct it at the source") from None
 
 
 def translate(source: str) -> str:

@@ -86,7 +86,7 @@ def _read_json(collector: Collector, text: str) -> None:
                     rows.append((f"row {number}", Members.of(row, "")))
             continue
         if not isinstance(document, dict):
-            raise InvalidRequest(f"line {line}: {shown(document)} is no beat schedule; see docs/migrating.md for the forms")
+            raise InvalidRequest(f"line {line}: {shown(document)} is not a beat schedule; see docs/migrating.md for the supported formats")
         zone, entries = _simple_form(document)
         for name, value in entries.items():
             place = f"entry {name}"
@@ -109,7 +109,7 @@ def _simple_form(document: Mapping[str, Any]) -> tuple[str | None, Mapping[str, 
 def _entry(place: str, name: str, members: Members, zone: str | None) -> _Entry:
     unknown = sorted(members.value.keys() - _ENTRY_MEMBERS)
     if unknown:
-        raise Rejected(f"{', '.join(unknown)} is not a member of an entry", f"there are {', '.join(sorted(_ENTRY_MEMBERS))}")
+        raise Rejected(f"{', '.join(unknown)} is not a valid key of an entry", f"use one of {', '.join(sorted(_ENTRY_MEMBERS))}")
     timing = _timing(members.get("schedule"))
     if members.flag("relative") and isinstance(timing, IntervalCall):
         timing = IntervalCall(timing.every_s, relative=True)
@@ -148,16 +148,16 @@ def _timing(value: Any) -> CrontabCall | IntervalCall:
             raise _not_recurring("solar")
         case {"clocked": _}:
             raise _not_recurring("clocked")
-    told = "missing" if value is None else f"{shown(value)}, which is no schedule"
+    told = "missing" if value is None else f"{shown(value)}, which is not a schedule"
     raise Rejected(f"schedule is {told}", 'write seconds, {"crontab": {"hour": 4, "minute": 30}} or {"every_s": 30}')
 
 
 def _not_recurring(kind: str) -> Rejected:
     if kind == "solar":
         return Rejected(
-            "solar(...) follows the sun, which no cron expression does", "let a handler of a frequent schedule decide, or make jobs ahead"
+            "solar(...) follows the sun, which cron cannot express", "check in the handler of a frequent schedule, or create jobs ahead"
         )
-    return Rejected("a clocked schedule runs once", "create a job: wheelsched jobs create QUEUE --at INSTANT")
+    return Rejected("a clocked schedule runs once", "create a job: wheelsched jobs create QUEUE --at TIME")
 
 
 # dumpdata
@@ -172,7 +172,7 @@ def _read_rows(collector: Collector, rows: Iterable[tuple[str, Members]]) -> Non
             if app != "django_celery_beat" or model == "periodictasks":
                 continue  # another application of the same dump; a row that only says when the tables changed
             if model not in _MODELS:
-                collector.note(place, f"model {model} is left out")
+                collector.note(place, f"skipped model {model}")
             elif model == "periodictask":
                 fields = row.members("fields")
                 tasks.append((f"{place} ({fields.get('name')})", fields))
@@ -191,13 +191,13 @@ def _add_row(collector: Collector, place: str, task: Members, tables: Mapping[st
     name = task.needed_text("name")
     kinds = [kind for kind in _KINDS if task.get(kind) is not None]
     if len(kinds) != 1:
-        told = f"{', '.join(kinds)} are set, which is more than one" if kinds else "none of crontab, interval, solar, clocked is set"
+        told = f"{', '.join(kinds)} are all set" if kinds else "none of crontab, interval, solar, clocked is set"
         raise Rejected(told, "set one of them at the source")
     kind = kinds[0]
     if kind in ("solar", "clocked"):
         raise _not_recurring(kind)
     if task.flag("one_off"):
-        raise Rejected("one_off: it runs once", "create a job: wheelsched jobs create QUEUE --at INSTANT")
+        raise Rejected("one_off: it runs once", "create a job: wheelsched jobs create QUEUE --at TIME")
     row = tables[f"{kind}schedule"].get(_key(task.get(kind)))
     if row is None:
         raise Rejected(f"{kind} {shown(task.get(kind))} is not in the dump", "dump all of django_celery_beat, not one table")
@@ -231,7 +231,7 @@ def _row_timing(kind: str, row: Members) -> CrontabCall | IntervalCall:
         return CrontabCall({name: row.get(name) for name in _FIELDS if row.get(name) is not None})
     period = row.needed_text("period")
     if period not in _PERIODS_S:
-        raise Rejected(f"period {period!r} is unknown", f"there are {', '.join(_PERIODS_S)}")
+        raise Rejected(f"period {period!r} is unknown", f"use one of {', '.join(_PERIODS_S)}")
     return IntervalCall((row.number("every") or 0) * _PERIODS_S[period])
 
 
@@ -255,7 +255,7 @@ def _instant(task: Members, name: str, zones: ZoneData) -> int | None:
         # Without USE_TZ Django writes no offset; Celery takes such a time as UTC.
         return parse_instant(text, zones.zone("UTC"))
     except (ValueError, OverflowError):
-        raise Rejected(f"{name} is {text!r}, not an instant", "correct it at the source") from None
+        raise Rejected(f"{name} is {text!r}, not a timestamp", "correct it at the source") from None
 
 
 # An entry becomes a schedule
@@ -263,7 +263,7 @@ def _instant(task: Members, name: str, zones: ZoneData) -> int | None:
 
 def _add(collector: Collector, entry: _Entry) -> None:
     if entry.task == _HOUSEKEEPING:
-        collector.note(entry.place, f"{_HOUSEKEEPING} is left out: it cleans Celery's own results")
+        collector.note(entry.place, f"skipped {_HOUSEKEEPING}: it only cleans up Celery's own results")
         return
     warnings: list[str] = []
     template = _template(collector, entry, warnings)
@@ -273,13 +273,13 @@ def _add(collector: Collector, entry: _Entry) -> None:
     if isinstance(entry.timing, CrontabCall):
         cron = translate(entry.timing.fields)
         source = "crontab(" + ", ".join(f"{name}={value!r}" for name, value in entry.timing.fields.items()) + ")"
-        assumed = "no timezone is set: Celery uses UTC then, and so does the plan"
+        assumed = "no timezone is set, so UTC is assumed, as in Celery"
         zone = collector.zone_or_default(entry.zone, "the file", assumed)
     else:
         every_s = _seconds(entry.timing.every_s)
         source = f"every {every_s:g} s"
         if entry.start_at_ms is None:
-            warnings.append("beat counts an interval from its last run, every_s from the import")
+            warnings.append("beat counts an interval from its last run, but every_s counts from the import")
         if entry.timing.relative:
             warnings.append("relative: beat rounds the run to the interval's unit; set anchor_at to a full minute or hour")
     collector.add(
@@ -303,7 +303,7 @@ def _add(collector: Collector, entry: _Entry) -> None:
 
 def _seconds(every_s: float) -> float:
     if not 0 < every_s < float("inf"):
-        raise Rejected(f"an interval of {every_s:g} s is not above 0", "correct it at the source")
+        raise Rejected(f"the interval of {every_s:g} s must be above 0", "correct it at the source")
     return whole(every_s)
 
 
@@ -312,7 +312,7 @@ def _template(collector: Collector, entry: _Entry, warnings: list[str]) -> dict[
     queue = _queue(options)
     named = valid_name(queue)
     if not NAME.fullmatch(queue) and collector.settings.queue is None:
-        warnings.append(f"queue {queue!r} is not a name here; it is {named}")
+        warnings.append(f"{queue!r} is not a valid queue name, so it becomes {named}")
     payload = {"task": entry.task, "args": entry.args, "kwargs": dict(entry.kwargs)}
     # Celery has no time limit of its own.
     limits = {"retry": {"max_attempts": 1}, "timeout_s": TIMEOUT_S_MAX}
@@ -327,10 +327,10 @@ def _template(collector: Collector, entry: _Entry, warnings: list[str]) -> dict[
     elif isinstance(expires, int | float) and not isinstance(expires, bool):
         template["start_deadline_s"] = whole(expires)
     elif expires is not None:
-        warnings.append(f"options.expires {shown(expires)} is left out; set start_deadline_s")
+        warnings.append(f"options.expires {shown(expires)} is not imported; set start_deadline_s")
     dropped = [name for name in _ROUTING if options.get(name) is not None]
     if dropped:
-        warnings.append(f"left out of the options: {', '.join(dropped)}")
+        warnings.append(f"options not imported: {', '.join(dropped)}")
     return template
 
 
@@ -340,7 +340,7 @@ def _queue(options: Members) -> str:
     if isinstance(value, dict):
         value = value.get("name")
     if value is not None and not isinstance(value, str):
-        raise Rejected(f"options.queue is {shown(value)}, not a name", "give one with --queue")
+        raise Rejected(f"options.queue is {shown(value)}, not a valid name", "give one with --queue")
     return value or DEFAULT_QUEUE
 
 
@@ -351,7 +351,7 @@ def translate(fields: Mapping[str, Any]) -> str:
     """Our expression for the fields of a `crontab`. Raises Refused for what Celery refuses, and for dates ours cannot say."""
     unknown = sorted(fields.keys() - _FIELDS.keys())
     if unknown:
-        raise Rejected(f"crontab(...) has {', '.join(unknown)}", f"only {', '.join(_FIELDS)} can be taken over")
+        raise Rejected(f"crontab(...) has {', '.join(unknown)}", f"only {', '.join(_FIELDS)} can be imported")
     values = {name: _values(kind, fields.get(name, "*")) for name, kind in _FIELDS.items()}
     plain = {
         name: _written_like(kind, fields.get(name, "*"), values[name])
@@ -386,7 +386,7 @@ def days_of(days: frozenset[int], weekdays: frozenset[int]) -> tuple[str, str]:
         return written(DAY, days), _starred(WEEKDAY, weekdays)
     raise Rejected(
         f"Celery runs on days {written(DAY, days)} that are also {written(WEEKDAY, weekdays)}; a cron expression runs on either",
-        f"schedule {written(WEEKDAY, weekdays)} and let the handler leave out the other days of the month",
+        f"schedule {written(WEEKDAY, weekdays)} and have the handler skip the other days of the month",
     )
 
 
@@ -409,7 +409,7 @@ def _values(kind: FieldKind, value: Any) -> frozenset[int]:
     else:
         found = [_number(kind, value)]
     if not found:
-        raise Rejected(f"{kind.name} is empty, it would never run", REWRITE)
+        raise Rejected(f"{kind.name} is empty, so it would never run", REWRITE)
     return frozenset(found)
 
 
@@ -419,12 +419,12 @@ def _part(kind: FieldKind, part: str, text: str) -> list[int]:
         return list(range(kind.low, kind.high + 1))[:: _step(kind, star["step"], part)]
     match = _RANGE.fullmatch(part)
     if match is None:
-        raise Rejected(f"{kind.name} {text!r}: {part!r} is not Celery's, it has *, a, a-b, */step and a-b/step", REWRITE)
+        raise Rejected(f"{kind.name} {text!r}: {part!r} is not Celery syntax, which allows *, a, a-b, */step and a-b/step", REWRITE)
     first = _number(kind, match["first"])
     if match["last"] is None:
         if match["step"] is not None:
             raise Rejected(
-                f"{kind.name} {part!r}: Celery takes a step after * or a range only", f"write {first}-{kind.high}/{match['step']}"
+                f"{kind.name} {part!r}: Celery allows a step only after * or a range", f"write {first}-{kind.high}/{match['step']}"
             )
         return [first]
     # Unlike cron's, Celery's ranges may pass the end of their field.
@@ -446,7 +446,7 @@ def _number(kind: FieldKind, value: Any) -> int:
         elif value[:3].upper() in kind.names:
             value = kind.names[value[:3].upper()]  # Celery looks at three letters: `monday`
     if isinstance(value, bool) or not isinstance(value, int):
-        raise Rejected(f"{kind.name} {shown(value)} is not a value", REWRITE)
+        raise Rejected(f"{kind.name} {shown(value)} is not a valid value", REWRITE)
     if not kind.low <= value <= kind.high:
         raise Rejected(f"{kind.name} {value} is out of Celery's range {kind.low}-{kind.high}", REWRITE)
     return value

@@ -28,7 +28,7 @@ _TIMEDELTA_S: Final = {
     "weeks": 604_800.0,
 }
 _NUMBER_MAX: Final = 1e15
-_REMEDY: Final = "write the value itself there, or export the schedule as JSON"
+_REMEDY: Final = "use a literal value there, or export the schedule as JSON"
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,7 @@ def read_module(text: str) -> BeatModule:
             f"line {error.lineno or 1}: neither JSON nor Python ({error.msg}); give the file with beat_schedule"
         ) from error
     except (ValueError, RecursionError, MemoryError) as error:
-        raise InvalidRequest(f"the file is not readable as Python ({error}); export the schedule as JSON") from error
+        raise InvalidRequest(f"cannot parse the file as Python ({error}); export the schedule as JSON") from error
     found = BeatModule()
     reader = _Reader(_constants(tree))
     seen = False
@@ -92,7 +92,7 @@ def read_module(text: str) -> BeatModule:
     for node in ast.walk(tree):
         if isinstance(node, ast.Call) and _called(node) == "add_periodic_task":
             seen = True
-            what = "add_periodic_task(...) is made by running code, which an import never does"
+            what = "add_periodic_task(...) needs the code to run, and the importer never runs code"
             found.faults.append((node.lineno, Rejected(what, "write the entry in beat_schedule, or as JSON")))
     if not seen:
         raise InvalidRequest("no beat_schedule is assigned in the file; give the module that sets it, or a JSON export")
@@ -195,7 +195,7 @@ def _read_entry(reader: _Reader, key: ast.expr, value: ast.expr, found: BeatModu
 
 
 def _unseen(node: ast.expr) -> Rejected:
-    return Rejected(f"line {node.lineno}: {_source(node)} is only known when the code runs, which an import never does", _REMEDY)
+    return Rejected(f"line {node.lineno}: {_source(node)} is computed at run time, and the importer never runs code", _REMEDY)
 
 
 def _source(node: ast.expr) -> str:
@@ -203,7 +203,7 @@ def _source(node: ast.expr) -> str:
     try:
         text = ast.unparse(node)
     except RecursionError:
-        return "an expression of great depth"
+        return "a deeply nested expression"
     return text if len(text) <= 60 else f"{text[:60]}..."
 
 
@@ -217,7 +217,7 @@ class _Reader:
     def text(self, node: ast.expr) -> str:
         value = self.value(node)
         if not isinstance(value, str):
-            raise Rejected(f"line {node.lineno}: {_source(node)} is not a text", _REMEDY)
+            raise Rejected(f"line {node.lineno}: {_source(node)} is not a string", _REMEDY)
         return value
 
     def resolved(self, node: ast.expr) -> ast.expr:
@@ -263,7 +263,7 @@ class _Reader:
                 raise _unseen(value)
             name = self.value(key)
             if not isinstance(name, str):
-                raise Rejected(f"line {node.lineno}: the key {name!r} is not a text, JSON has no others", _REMEDY)
+                raise Rejected(f"line {node.lineno}: the key {name!r} is not a string, as JSON requires", _REMEDY)
             found[name] = self.value(value)
         return found
 
@@ -292,7 +292,7 @@ class _Reader:
             raise _unseen(node)
         result = operation(first, second)
         if not abs(result) <= _NUMBER_MAX:
-            raise Rejected(f"line {node.lineno}: {_source(node)} is not a number of seconds anybody means", _REMEDY)
+            raise Rejected(f"line {node.lineno}: {_source(node)} is not a plausible number of seconds", _REMEDY)
         return result
 
     def _call(self, node: ast.Call) -> Any:

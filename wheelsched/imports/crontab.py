@@ -120,14 +120,14 @@ def _set_variable(collector: Collector, reading: _Reading, place: str, match: re
         reading.env[name] = value
         if reading.zone is None or reading.zone_is_tz:
             reading.zone, reading.zone_is_tz = value.removeprefix(":") or None, True
-        collector.note(place, f"TZ={value} is taken as the time zone of the entries below it, and kept in payload.env")
+        collector.note(place, f"TZ={value} is used as the time zone of the entries below it, and kept in payload.env")
     elif name == "RANDOM_DELAY":
         if not value.isdecimal():
-            raise Rejected(f"RANDOM_DELAY={value} is not a number of minutes", "correct it; the entries below are taken without a delay")
+            raise Rejected(f"RANDOM_DELAY={value} is not a number of minutes", "correct it; the entries below are imported without a delay")
         reading.delay_s = int(value) * 60 or None
         collector.note(place, f"RANDOM_DELAY={value} becomes jitter_s {int(value) * 60}: the same delay at every run of a schedule")
     elif name in _MAIL:
-        collector.note(place, f"{name}={value} is not kept: nothing is mailed", "a handler's result and error are kept with the job")
+        collector.note(place, f"{name}={value} is ignored: no mail is sent", "a handler's result and error are kept with the job")
     else:
         reading.env[name] = value
         collector.note(place, f"{name}={value} is kept in payload.env of the entries below it")
@@ -137,7 +137,7 @@ def _add_entry(collector: Collector, reading: _Reading, place: str, line: str) -
     warnings: list[str] = []
     if re.match(r"-[0-9*]", line):
         line = line[1:]  # cronie: run it without a line in syslog
-        warnings.append("the leading '-' only kept the run out of syslog; it is dropped")
+        warnings.append("dropped the leading '-', which only kept the run out of syslog")
     entry = _ENTRY.fullmatch(line)
     if entry is None or (entry["time"].startswith("@") and entry["time"].lower() not in _MACROS):
         raise _unreadable(entry["time"] if entry is not None else line)
@@ -145,20 +145,20 @@ def _add_entry(collector: Collector, reading: _Reading, place: str, line: str) -
     flags = _FLAGS.match(command)
     if flags is not None:
         command = command[flags.end() :]
-        warnings.append(f"the flags {flags.group().strip()!r} before the command are cron's; they are dropped")
+        warnings.append(f"dropped cron's flags {flags.group().strip()!r} before the command")
     command, stdin = split_percent(command)
     if not command:
         raise Rejected(f"{line!r} has no command before the first %", "write the command, or \\% for a percent sign")
-    zone = collector.zone_or_default(reading.zone, "the file", "no line names a time zone: cron uses the machine's, UTC is assumed")
+    zone = collector.zone_or_default(reading.zone, "the file", "no time zone is set, so UTC is assumed, although cron uses the machine's")
     if reading.zone_is_tz:
-        warnings.append(f"TZ={reading.zone} moves the schedule in some crons and only the command's clock in others; compare the runs")
+        warnings.append(f"TZ={reading.zone} affects the schedule in some crons, and only the command in others; compare the runs")
     payload: dict[str, Any] = {"command": command}
     payload |= {name: value for name, value in (("stdin", stdin), ("user", user)) if value is not None}
     if reading.env:
         payload["env"] = dict(reading.env)
     name, seen = _name(collector, reading, user, command, stdin)
     if seen > 1:
-        warnings.append(f"the same command stands {seen} times by here; the names are numbered in the order of the file")
+        warnings.append(f"the same command appears {seen} times so far; the names are numbered in file order")
     cron, noted = translate(entry["time"])
     collector.add(
         PlannedSchedule(
@@ -184,13 +184,13 @@ def _add_entry(collector: Collector, reading: _Reading, place: str, line: str) -
 def _unreadable(time: str) -> Rejected:
     macro = time.split()[0] if time.split() else time
     if macro.lower() == "@reboot":
-        return Rejected("@reboot is not a time, no schedule can do it", "start the command from the machine's init system")
+        return Rejected("@reboot is not a time and cannot be scheduled", "start the command from the machine's init system")
     if macro.lower() in ("@every_minute", "@every_second") or re.fullmatch(r"@\d+", macro):
         return Rejected(
-            f"{macro} counts from the end of the last run, which no schedule can do", "create one with every_s and overlap forbid"
+            f"{macro} counts from the end of the last run, which is not supported", "create one with every_s and overlap forbid"
         )
     if macro.startswith("@"):
-        return Rejected(f"{macro} is not a macro of cron's", f"there are {', '.join(sorted(_MACROS))}; intervals are every_s")
+        return Rejected(f"{macro} is not a cron macro", f"use one of {', '.join(sorted(_MACROS))}, or every_s for an interval")
     return Rejected(
         f"{time!r} has {len(time.split())} of five time fields and no command", "an entry is: minute hour day month weekday command"
     )
@@ -204,7 +204,7 @@ def _user_and_command(reading: _Reading, rest: str, line: str) -> tuple[str | No
     match = _USER.fullmatch(rest)
     if match is None or not match["command"]:
         raise Rejected(
-            f"{line!r} has no user and command", "a system entry is: minute hour day month weekday user command; else give --user-format"
+            f"{line!r} has no user and command", "a system entry is: minute hour day month weekday user command; or give --user-format"
         )
     return match["user"], match["command"]
 
@@ -277,10 +277,10 @@ def check_plain(kind: FieldKind, item: Item) -> None:
             continue
         if "~" in item.text:
             low, _, high = item.text.partition("~")
-            remedy = f"write H({low or kind.low}-{high or kind.high}) for a time that stays the same, and create it by hand"
+            remedy = f"write H({low or kind.low}-{high or kind.high}) for a fixed, hashed time, and create the schedule manually"
             raise Rejected(f"{kind.name} {item.text!r} is a random time", remedy)
         if not _NAMED_DAY.fullmatch(value) or value.upper() not in kind.names:
-            raise Rejected(f"{kind.name} {item.text!r} is not cron's: {value!r} is not a value", REWRITE)
+            raise Rejected(f"{kind.name} {item.text!r} is not cron syntax: {value!r} is not a valid value", REWRITE)
 
 
 def _weekdays(items: list[Item], text: str, warnings: list[str]) -> str:
@@ -294,7 +294,7 @@ def _weekdays(items: list[Item], text: str, warnings: list[str]) -> str:
             continue
         step = int(item.step) if item.step is not None and item.step.isdecimal() and int(item.step) else 1
         parts.append(written(WEEKDAY, spread(WEEKDAY, _weekday(item.first) % 7, _weekday(item.last), step)))
-        warnings.append(f"day of week {item.text} passes the end of the week; many crons refuse it, here it is {parts[-1]}")
+        warnings.append(f"day of week {item.text} wraps around the end of the week, which many crons reject; it becomes {parts[-1]}")
     return ",".join(parts)
 
 

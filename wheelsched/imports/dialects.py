@@ -68,7 +68,7 @@ class Divergence:
             if runs:
                 more = f" and {len(runs) - _TOLD_MAX:,} more" if len(runs) > _TOLD_MAX else ""
                 parts.append(f"only {who} would run at {', '.join(map(zone.local_text, runs[:_TOLD_MAX]))}{more}")
-        aside = " (a second opinion: Vixie cron runs as wheelsched does)" if self.scheduler == "croniter" else ""
+        aside = " (for comparison; Vixie cron agrees with wheelsched)" if self.scheduler == "croniter" else ""
         return f"in the coming year {'; '.join(parts)}{aside}"
 
     def document(self) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.imports.plan import Rejected
 
 _SHOWN_MAX: Final = 60
-_DEPTH_REMEDY: Final = "it is no export of a scheduler"
+_DEPTH_REMEDY: Final = "it does not look like a scheduler's export"
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,13 +35,13 @@ class Members:
         return self.value.get(name)
 
     def text(self, name: str) -> str | None:
-        value: str | None = self._typed(name, str, "a text")
+        value: str | None = self._typed(name, str, "a string")
         return value
 
     def needed_text(self, name: str) -> str:
         value = self.text(name)
         if not value:
-            raise Rejected(f"{self.where(name)} is missing", "export it again, complete")
+            raise Rejected(f"{self.where(name)} is missing", "export the complete object again")
         return value
 
     def flag(self, name: str) -> bool:
@@ -82,7 +82,7 @@ class Members:
         found = self.items(name)
         for number, value in enumerate(found):
             if not isinstance(value, str):
-                raise Rejected(f"{self.where(name)}[{number}] is {shown(value)}, not a text", "quote it at the source")
+                raise Rejected(f"{self.where(name)}[{number}] is {shown(value)}, not a string", "quote it at the source")
         return found
 
     def _typed(self, name: str, kind: type[Any], told: str) -> Any:
@@ -112,7 +112,7 @@ def json_documents(text: str) -> Iterator[tuple[int, Any]]:
         except json.JSONDecodeError as error:
             raise InvalidRequest(f"line {error.lineno}, column {error.colno}: not JSON ({error.msg}); export it again") from error
         except (ValueError, RecursionError) as error:
-            raise InvalidRequest(f"the JSON document of line {line} is not readable ({error}); {_DEPTH_REMEDY}") from error
+            raise InvalidRequest(f"cannot parse the JSON document at line {line} ({error}); {_DEPTH_REMEDY}") from error
         yield line, document
         at = _skip_space(text, at)
 

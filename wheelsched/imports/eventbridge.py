@@ -63,20 +63,20 @@ def _add(collector: Collector, place: str, item: Members) -> None:
     name = item.needed_text("Name")
     expression = item.text("ScheduleExpression")
     if item.get("ManagedBy") is not None:
-        collector.note(place, f"left out: the rule is managed by {item.get('ManagedBy')}")
+        collector.note(place, f"skipped: the rule is managed by {item.get('ManagedBy')}")
         return
     is_rule = "Target" not in item.value and "FlexibleTimeWindow" not in item.value
     if not expression:
         if item.get("EventPattern") is not None:
-            collector.note(place, "left out: a rule on events has no schedule")
+            collector.note(place, "skipped: an event rule has no schedule")
             return
         group = item.text("GroupName") or "default"
         raise Rejected(
-            "ScheduleExpression is missing, list-schedules does not give it",
+            "ScheduleExpression is missing, because list-schedules omits it",
             f"import the output of: aws scheduler get-schedule --name {name} --group-name {group}",
         )
     if item.get("EventPattern") is not None:
-        raise Rejected("it has a schedule and an EventPattern", "take the events over by another way, and import the schedule alone")
+        raise Rejected("it has both a schedule and an EventPattern", "migrate the events separately, and import only the schedule")
     targets = [Members.of(target, f"Targets[{number}]") for number, target in enumerate(item.items("Targets"))]
     if item.get("Target") is not None:
         targets = [item.members("Target")]
@@ -101,14 +101,14 @@ def _planned(
     if timing.every_s is not None:
         anchor_ms = start_ms if start_ms is not None else _instant(item, "CreationDate")
         since = "from the import" if anchor_ms is None else f"from {format_instant(anchor_ms)}"
-        warnings.append(f"the interval counts {since}; AWS does not say at which second its own does")
+        warnings.append(f"the interval counts {since}; AWS does not document when its own starts")
     if item.text("ActionAfterCompletion") == "DELETE":
-        warnings.append("ActionAfterCompletion DELETE is left out: a schedule whose end has come stays, and does nothing")
+        warnings.append("ActionAfterCompletion DELETE is not imported: a schedule that has ended is kept, and does nothing")
     group = item.text("GroupName") if not is_rule else item.text("EventBusName")
     full = f"{group}.{name}" if group and group != "default" else name
     state = item.text("State") or "ENABLED"
     if not state.startswith(("ENABLED", "DISABLED")):
-        raise Rejected(f"State is {state!r}", "it is ENABLED or DISABLED")
+        raise Rejected(f"State is {state!r}", "it must be ENABLED or DISABLED")
     return PlannedSchedule(
         name=collector.full_name(full),
         place=place,
@@ -147,7 +147,7 @@ def _instant(item: Members, name: str) -> int | None:
     try:
         return parse_instant(text)
     except (ValueError, OverflowError):
-        raise Rejected(f"{name} is {text!r}, not an instant with an offset", "export it again with the AWS CLI") from None
+        raise Rejected(f"{name} is {text!r}, not a timestamp with an offset", "export it again with the AWS CLI") from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,14 +163,14 @@ class ExpressionTiming:
 def _timing(expression: str, zone: Zone, warnings: list[str]) -> ExpressionTiming:
     match = _EXPRESSION.fullmatch(expression)
     if match is None:
-        raise Rejected(f"ScheduleExpression {shown(expression)} is not one", "there are cron(...), rate(...) and at(...)")
+        raise Rejected(f"ScheduleExpression {shown(expression)} is not valid", "use cron(...), rate(...) or at(...)")
     inside = match["inside"]
     if match["kind"] == "at":
         raise _once(inside.strip(), zone)
     if match["kind"] == "rate":
         rate = _RATE.fullmatch(inside)
         if rate is None or int(rate["count"]) < 1:
-            raise Rejected(f"rate({inside}) is not a rate", "write a number of at least 1 and minutes, hours or days")
+            raise Rejected(f"rate({inside}) is not a valid rate", "write a number of at least 1 and minutes, hours or days")
         return ExpressionTiming(every_s=int(rate["count"]) * _UNITS_S[rate["unit"]])
     cron, years = translate(inside, warnings)
     start_ms, end_ms = _bounds(years, zone)
@@ -181,7 +181,7 @@ def _once(text: str, zone: Zone) -> Rejected:
     try:
         at = format_instant(parse_instant(text, zone))
     except (ValueError, OverflowError):
-        return Rejected(f"at({text}) runs once, at a time that is not one", REWRITE)
+        return Rejected(f"at({text}) runs once, and its time is not valid", REWRITE)
     return Rejected(f"at({text}) runs once", f"create a job: wheelsched jobs create QUEUE --at {at}")
 
 
@@ -192,7 +192,7 @@ def translate(text: str, warnings: list[str]) -> tuple[str, str]:
         raise Rejected(f"cron({text}) has {len(parts)} of six fields", "write minute, hour, day, month, weekday and year")
     *fields, year = parts
     if "?" not in (fields[2], fields[4]):
-        raise Rejected(f"cron({text}) has neither day field '?'", "EventBridge takes one of them only; write ? in the other")
+        raise Rejected(f"cron({text}) has no '?' in either day field", "EventBridge allows only one of them; write ? in the other")
     if fields[2] == fields[4]:
         fields[2] = "*"  # `?` in both is refused there; every day is all that it can mean
     return " ".join(_field(kind, field, warnings) for kind, field in zip(FIELDS, fields, strict=True)), year
@@ -202,7 +202,7 @@ def _field(kind: FieldKind, text: str, warnings: list[str]) -> str:
     if text in ("*", "?"):
         # The other day field decides alone: in ours both must match if one begins with `*`.
         if text == "?" and kind not in (DAY, WEEKDAY):
-            raise Rejected(f"{kind.name} is '?', which the day fields alone may be", "write *")
+            raise Rejected(f"{kind.name} is '?', which is allowed only in the day fields", "write *")
         return "*"
     return ",".join(_item(kind, item, warnings) for item in items_of_rules(kind, text))
 
@@ -221,7 +221,7 @@ def _item(kind: FieldKind, item: Item, warnings: list[str]) -> str:
     text = item.text.upper()
     if kind is DAY and _DAY_RULE.fullmatch(text):
         if text.endswith("W") and text != "LW" and int(text[:-1]) > 28:
-            warnings.append(f"{text} has no day in shorter months here; what EventBridge does then is not documented")
+            warnings.append(f"{text} does not run in shorter months; EventBridge's behaviour is not documented")
         return text
     if kind is WEEKDAY and text == "L":
         warnings.append("day of week L is the last day of the week, Saturday")
@@ -251,7 +251,7 @@ def _number(kind: FieldKind, text: str, item: Item) -> int:
         return kind.names[text.upper()]
     shift = 1 if kind is WEEKDAY else 0
     if not text.isdecimal():
-        raise Rejected(f"{kind.name} {item.text!r}: {text!r} is not a value", REWRITE)
+        raise Rejected(f"{kind.name} {item.text!r}: {text!r} is not a valid value", REWRITE)
     value = int(text)
     if not kind.low + shift <= value <= kind.high + shift:
         raise Rejected(f"{kind.name} {item.text!r}: {value} is out of EventBridge's range {kind.low + shift}-{kind.high + shift}", REWRITE)
@@ -274,14 +274,14 @@ def _bounds(text: str, zone: Zone) -> tuple[int | None, int | None]:
     for part in text.split(","):
         match = re.fullmatch(r"(?P<first>\d{4}|\*)(?:-(?P<last>\d{4}))?(?:/(?P<step>\d+))?", part)
         if match is None or (match["step"] is not None and int(match["step"]) < 1):
-            raise Rejected(f"year {text!r} is not one", f"years are {_YEARS[0]} to {_YEARS[-1]}; write *")
+            raise Rejected(f"year {text!r} is not valid", f"years are {_YEARS[0]} to {_YEARS[-1]}; write *")
         first = _YEARS[0] if match["first"] == "*" else int(match["first"])
         last = int(match["last"]) if match["last"] else _YEARS[-1] if match["first"] == "*" or match["step"] else first
         years.update(range(first, last + 1, int(match["step"] or 1)))
     if not years or not years <= set(_YEARS):
         raise Rejected(f"year {text!r} is not within {_YEARS[0]} to {_YEARS[-1]}", REWRITE)
     if len(years) != max(years) - min(years) + 1:
-        raise Rejected(f"year {text!r} has gaps, and there is no year field", "make one schedule for each stretch of years")
+        raise Rejected(f"year {text!r} has gaps, and there is no year field", "create one schedule for each range of years")
     start_ms = None if min(years) == _YEARS[0] else year_start_ms(zone, min(years))
     return start_ms, None if max(years) == _YEARS[-1] else year_start_ms(zone, max(years) + 1)
 
@@ -292,7 +292,7 @@ def _template(collector: Collector, item: Members, name: str, target: Members | 
     # EventBridge starts a target and does not watch how long it runs.
     template: dict[str, Any] = {"timeout_s": TIMEOUT_S_MAX}
     if target is None:
-        warnings.append("list-rules does not give the targets, so the payload has the rule's name alone; list-targets-by-rule has them")
+        warnings.append("list-rules omits the targets, so the payload has only the rule's name; get them with list-targets-by-rule")
     else:
         arn = target.needed_text("Arn")
         queue = valid_name(target_name(arn))
@@ -301,8 +301,8 @@ def _template(collector: Collector, item: Members, name: str, target: Members | 
             payload["input"] = _input(given)
             if "<aws.scheduler." in given:
                 warnings.append(
-                    "EventBridge puts values in place of <aws.scheduler...>, here a handler gets these words; "
-                    "a job has scheduled_for, attempt and idempotency_key"
+                    "EventBridge substitutes <aws.scheduler...> placeholders, but wheelsched passes them unchanged; "
+                    "use the job's scheduled_for, attempt and idempotency_key instead"
                 )
         template |= _retry(target, warnings)
         _note_extras(target, warnings)
@@ -311,7 +311,7 @@ def _template(collector: Collector, item: Members, name: str, target: Members | 
     if window.text("Mode") == "FLEXIBLE":
         minutes = window.count("MaximumWindowInMinutes")
         if not minutes or minutes * 60 > WINDOW_S_MAX:
-            raise Rejected(f"FlexibleTimeWindow.MaximumWindowInMinutes is {minutes}", f"it is 1 to {WINDOW_S_MAX // 60}")
+            raise Rejected(f"FlexibleTimeWindow.MaximumWindowInMinutes is {minutes}", f"it must be 1 to {WINDOW_S_MAX // 60}")
         template["timing"] = {"class": "flexible", "window_s": minutes * 60}
     return template
 
@@ -348,13 +348,13 @@ def _retry(target: Members, warnings: list[str]) -> dict[str, Any]:
     age_s = policy.count("MaximumEventAgeInSeconds")
     if age_s is not None and age_s != _EVENT_AGE_S_DEFAULT:
         found["start_deadline_s"] = age_s
-        warnings.append("MaximumEventAgeInSeconds bounds all tries there; start_deadline_s bounds the start of the first one here")
+        warnings.append("MaximumEventAgeInSeconds limits all attempts, but start_deadline_s limits only the start of the first")
     return found
 
 
 def _note_extras(target: Members, warnings: list[str]) -> None:
     if target.members("DeadLetterConfig").get("Arn") is not None:
-        warnings.append("DeadLetterConfig is left out: dead letters stay here, see wheelsched dead-letters list")
+        warnings.append("DeadLetterConfig is not imported: wheelsched keeps dead letters itself, see wheelsched dead-letters list")
     extras = [name for name in sorted(target.value) if name.endswith("Parameters") and target.get(name)]
     extras += [name for name in ("InputPath", "InputTransformer") if target.get(name)]
     if extras:

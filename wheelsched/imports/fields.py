@@ -12,7 +12,7 @@ from wheelsched.imports.plan import Rejected
 _MONTHS: Final = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC")
 WEEKDAYS: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 _ITEM: Final = re.compile(r"(?P<base>[^/]*)(?:/(?P<step>.*))?")
-REWRITE: Final = "correct it at the source, or create the schedule by hand"
+REWRITE: Final = "correct it at the source, or create the schedule manually"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ def items_of(kind: FieldKind, text: str, dialect: str) -> list[Item]:
         assert match is not None
         first, hyphen, last = match["base"].partition("-")
         if not first or (hyphen and not last) or match["step"] == "":
-            raise Rejected(f"{kind.name} {part!r} is not complete, {dialect} has *, a, a-b and each with /step", REWRITE)
+            raise Rejected(f"{kind.name} {part!r} is incomplete: {dialect} allows *, a and a-b, each with an optional /step", REWRITE)
         found.append(Item(part, first, last if hyphen else None, match["step"]))
     return found
 

@@ -56,7 +56,7 @@ def read_kubernetes(text: str, settings: ImportSettings) -> Plan:
                 _add(collector, place, top)
             else:
                 kind = shown(top.get("kind"))
-                collector.note(place, f"kind {kind} is left out", "only CronJobs have a schedule")
+                collector.note(place, f"skipped kind {kind}", "only CronJobs have a schedule")
     return collector.plan()
 
 
@@ -85,12 +85,12 @@ def _documents(text: str) -> Iterator[tuple[str, Any]]:
         if mark is None:
             raise InvalidRequest(f"not YAML ({what}); export the CronJobs again") from error
         line = text.split("\n")[mark.line] if mark.line < text.count("\n") + 1 else ""
-        remedy = "quote what begins with @ or *" if _UNQUOTED.search(line) else "correct it there"
+        remedy = "quote values that begin with @ or *" if _UNQUOTED.search(line) else "correct the file"
         raise InvalidRequest(f"line {mark.line + 1}, column {mark.column + 1}: not YAML ({what}); {remedy}") from error
     except RecursionError as error:
         raise InvalidRequest("the YAML is nested too deeply to be CronJobs") from error
     except ValueError as error:
-        raise InvalidRequest(f"the YAML has a value that is none ({error}); quote it if it is a text") from error
+        raise InvalidRequest(f"the YAML has an invalid value ({error}); quote it if it is a string") from error
     finally:
         loader.dispose()
 
@@ -126,7 +126,7 @@ def _planned(collector: Collector, place: str, spec: Members, metadata: Members,
     template["labels"] = own | labels
     deadline_s = spec.count("startingDeadlineSeconds")
     if every_s is not None:
-        warnings.append("@every counts from when the CronJob was made, every_s from the import")
+        warnings.append("@every counts from the CronJob's creation, but every_s counts from the import")
     return PlannedSchedule(
         name=collector.full_name(f"{namespace}.{name}" if namespace else name),
         place=place,
@@ -150,8 +150,8 @@ def _zone_of(collector: Collector, spec: Members, source: str, warnings: list[st
     if match is not None:
         prefix = f"{match['variable']}={match['zone']}"
         if named is not None and named != match["zone"]:
-            raise Rejected(f"spec.schedule begins with {prefix} and spec.timeZone is {named}", "leave one of them out")
-        warnings.append(f"the zone was written in the schedule, {prefix}; Kubernetes does not support that officially")
+            raise Rejected(f"spec.schedule begins with {prefix} and spec.timeZone is {named}", "remove one of them")
+        warnings.append(f"the schedule contains the time zone ({prefix}), which Kubernetes does not officially support")
         return match["zone"], match["rest"]
     assumed = "CronJobs without timeZone follow the clock of kube-controller-manager; UTC is assumed"
     return collector.zone_or_default(named, "all documents", assumed), source
@@ -166,7 +166,7 @@ def _time(text: str) -> tuple[str | None, float | None]:
         return stripped, None
     if stripped.startswith("@every "):
         return None, _duration_s(stripped.removeprefix("@every ").strip())
-    raise Rejected(f"spec.schedule {stripped!r} is not a descriptor", f"there are {', '.join(sorted(_MACROS))} and @every 1h30m")
+    raise Rejected(f"spec.schedule {stripped!r} is not a known macro", f"use one of {', '.join(sorted(_MACROS))} or @every 1h30m")
 
 
 def _duration_s(text: str) -> float:
@@ -212,7 +212,7 @@ def _overlap(spec: Members) -> str | None:
     if policy is None or policy == "Allow":
         return None
     if policy not in _OVERLAPS:
-        raise Rejected(f"spec.concurrencyPolicy {policy!r} is unknown", f"there are {', '.join(_OVERLAPS)}")
+        raise Rejected(f"spec.concurrencyPolicy {policy!r} is unknown", f"use one of {', '.join(_OVERLAPS)}")
     return _OVERLAPS[policy]
 
 
@@ -226,10 +226,10 @@ def _limits(job: Members, warnings: list[str]) -> dict[str, Any]:
     timeout_s, told = capped_timeout(TIMEOUT_S_MAX if deadline_s is None else deadline_s)
     warnings += told
     if deadline_s is not None and attempts > 1:
-        warnings.append("activeDeadlineSeconds bounds all attempts together there; timeout_s bounds each one here")
+        warnings.append("activeDeadlineSeconds limits all attempts together, but timeout_s limits each attempt")
     for name in ("completions", "parallelism"):
         if (job.count(name) or 1) > 1:
-            warnings.append(f"{name} {job.count(name)}: a run is one job here; create several in the handler, or a flow")
+            warnings.append(f"{name} {job.count(name)} is not imported: each run is one job; create several in the handler, or use a flow")
     return {"retry": {"max_attempts": attempts, "initial_backoff_s": 10, "max_backoff_s": 360}, "timeout_s": timeout_s}
 
 
@@ -237,7 +237,7 @@ def _payload(job: Members, name: str, namespace: str | None, warnings: list[str]
     pod = job.members("template").members("spec")
     containers = [Members.of(value, f"{pod.where('containers')}[{number}]") for number, value in enumerate(pod.items("containers"))]
     if not containers:
-        raise Rejected(f"{pod.where('containers')} is missing", "export the CronJob complete: kubectl get cronjob NAME -o yaml")
+        raise Rejected(f"{pod.where('containers')} is missing", "export the complete CronJob: kubectl get cronjob NAME -o yaml")
     payload: dict[str, Any] = {"cronjob": name}
     if namespace:
         payload["namespace"] = namespace
@@ -272,5 +272,5 @@ def _container(container: Members, warnings: list[str]) -> dict[str, Any]:
     if env:
         described["env"] = env
     if elsewhere:
-        warnings.append(f"env that comes from secrets, config maps or fields is left out: {', '.join(elsewhere)}")
+        warnings.append(f"env from secrets, config maps or fields is not imported: {', '.join(elsewhere)}")
     return described

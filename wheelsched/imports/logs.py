@@ -68,7 +68,7 @@ def _instant(text: str, zone: Zone, place: str) -> int:
             return round(float(stripped) * 1000)
         return parse_instant(stripped, zone)
     except (ValueError, OverflowError):
-        raise InvalidRequest(f"{place}: time {stripped!r} is not an instant; write 2026-11-05T03:17:01Z or seconds since 1970") from None
+        raise InvalidRequest(f"{place}: time {stripped!r} is not a timestamp; write 2026-11-05T03:17:01Z or Unix seconds") from None
 
 
 def _csv(text: str, zone: Zone) -> Iterator[LoggedRun]:
@@ -82,11 +82,13 @@ def _csv(text: str, zone: Zone) -> Iterator[LoggedRun]:
             if columns is None:
                 lowered = [cell.strip().lower() for cell in row]
                 if "name" not in lowered or "time" not in lowered:
-                    raise InvalidRequest(f"{place}: the columns are {', '.join(lowered)}; the first line of a CSV names name and time")
+                    raise InvalidRequest(f"{place}: the columns are {', '.join(lowered)}; the CSV header must include name and time")
                 columns = lowered.index("name"), lowered.index("time")
                 continue
             if len(row) <= max(columns):
-                raise InvalidRequest(f"{place}: {len(row)} columns, name and time are the columns {columns[0] + 1} and {columns[1] + 1}")
+                raise InvalidRequest(
+                    f"{place}: found {len(row)} columns, but name and time are columns {columns[0] + 1} and {columns[1] + 1}"
+                )
             yield LoggedRun(row[columns[0]].strip(), _instant(row[columns[1]], zone, place))
     except csv.Error as error:
         raise InvalidRequest(f"line {rows.line_num}: not CSV ({error}); quote names that have commas or quotes") from error
@@ -99,10 +101,10 @@ def _jsonl(text: str, zone: Zone) -> Iterator[LoggedRun]:
         try:
             value = json.loads(line)
         except (ValueError, RecursionError) as error:
-            raise InvalidRequest(f'line {number}: not JSON ({error}); write one {{"name": …, "time": …}} a line') from error
+            raise InvalidRequest(f'line {number}: not JSON ({error}); write one {{"name": …, "time": …}} per line') from error
         name, time = (value.get("name"), value.get("time")) if isinstance(value, dict) else (None, None)
         if not isinstance(name, str) or isinstance(time, bool) or not isinstance(time, str | int | float):
-            raise InvalidRequest(f'line {number}: name and time are missing; write one {{"name": …, "time": …}} a line')
+            raise InvalidRequest(f'line {number}: name and time are missing; write one {{"name": …, "time": …}} per line')
         yield LoggedRun(name, _instant(str(time), zone, f"line {number}"))
 
 
@@ -116,7 +118,7 @@ def _syslog(text: str, zone: Zone, until_ms: int) -> Iterator[LoggedRun]:
             yield LoggedRun(" ".join(match["command"].split()), last_ms, match["user"])
         elif _CMD.search(line) and re.search(r"\bcron", line, re.IGNORECASE):
             raise InvalidRequest(
-                f"line {number}: not a line of cron's in syslog; it looks like `Nov  5 03:17:01 host CRON[812]: (root) CMD (command)`"
+                f"line {number}: not a cron line from syslog; expected `Nov  5 03:17:01 host CRON[812]: (root) CMD (command)`"
             )
 
 

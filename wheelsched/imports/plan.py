@@ -176,7 +176,7 @@ class Collector:
         except Rejected as refused:
             self.problem(refused.place or place, refused.what, refused.remedy)
         except RecursionError:
-            self.problem(place, "a value is nested too deeply", "keep such arguments elsewhere and name them")
+            self.problem(place, "a value is nested too deeply", "store such arguments elsewhere and pass a reference")
 
     def problem(self, place: str, what: str, remedy: str) -> None:
         self._problems.append(ImportProblem(place, what, remedy))
@@ -191,7 +191,7 @@ class Collector:
         if named is not None:
             return named
         if self.settings.zone is None:
-            self.note(place, assumed, "give --zone if that is not so")
+            self.note(place, assumed, "give --zone if that is wrong")
             return "UTC"
         return self.settings.zone
 
@@ -209,11 +209,11 @@ class Collector:
         """Check a schedule, compute its next runs and warnings, and take it into the plan. Raises Refused."""
         if not NAME.fullmatch(schedule.name):
             raise Rejected(
-                f"{schedule.name!r} is not a name", f"names have 1 to {NAME_LENGTH_MAX} of A-Z a-z 0-9 . _ -; give another --prefix"
+                f"{schedule.name!r} is not a valid name", f"names have 1 to {NAME_LENGTH_MAX} of A-Z a-z 0-9 . _ -; give another --prefix"
             )
         taken = self._schedules.get(schedule.name)
         if taken is not None:
-            raise Rejected(f"the name {schedule.name} is taken by {taken.place}", "rename one of them, or import them apart with --prefix")
+            raise Rejected(f"the name {schedule.name} is taken by {taken.place}", "rename one, or import them separately with --prefix")
         schedule = self._marked(schedule)
         _check_template(schedule.job_template)
         _check_bounds(schedule)
@@ -249,7 +249,7 @@ class Collector:
             raise Rejected(
                 f"{schedule.source} has no run after {format_instant(self.settings.now_ms)}: it ended at "
                 f"{format_instant(schedule.end_at_ms or self.settings.now_ms)}",
-                "nothing is left to take over; leave it out",
+                "there is nothing to import; remove it from the source",
             )
         told, found = schedule.warnings, None
         if timing.expression is not None and timing.zone is not None:
@@ -286,7 +286,7 @@ def _refused(schedule: PlannedSchedule, error: InvalidSchedule) -> Rejected:
     text = re.sub(r", column \d+$", "", error.detail)
     what, _, remedy = text.partition("; ")
     shown = schedule.source if schedule.source == schedule.cron or schedule.cron is None else f"{schedule.source} ({schedule.cron})"
-    return Rejected(f"{shown}: {what}", remedy or "correct it at the source, or create the schedule by hand")
+    return Rejected(f"{shown}: {what}", remedy or "correct it at the source, or create the schedule manually")
 
 
 def valid_name(text: str, *, prefix: str = "") -> str:
@@ -325,14 +325,14 @@ def whole(number: float) -> int | float:
 def _check_template(template: Mapping[str, Any]) -> None:
     queue = template["queue"]
     if not NAME.fullmatch(queue):
-        raise Rejected(f"{queue!r} is not a name for a queue", "give one with --queue")
+        raise Rejected(f"{queue!r} is not a valid queue name", "give one with --queue")
     try:
         size = len(json.dumps(template.get("payload"), ensure_ascii=False, allow_nan=False).encode("utf-8", "surrogatepass"))
     except ValueError:
-        raise Rejected("the payload has a number that JSON has not, NaN or one beyond 1e308", "correct it at the source") from None
+        raise Rejected("the payload has a number that JSON cannot represent: NaN or one beyond 1e308", "correct it at the source") from None
     if size > PAYLOAD_BYTES_DEFAULT:
         raise Rejected(
-            f"the payload has {size} bytes, the limit is {PAYLOAD_BYTES_DEFAULT}", "keep large arguments elsewhere and name them"
+            f"the payload has {size} bytes, the limit is {PAYLOAD_BYTES_DEFAULT}", "store large arguments elsewhere and pass a reference"
         )
 
 
@@ -347,7 +347,7 @@ def _check_bounds(schedule: PlannedSchedule) -> None:
         ("start_deadline_s", template.get("start_deadline_s"), 0, DELAY_S_MAX),
     ):
         if value is not None and not low <= value <= high:
-            raise Rejected(f"{name} would be {value}, it is {low} to {high}", "change it at the source, or create the schedule by hand")
+            raise Rejected(f"{name} would be {value}, outside {low} to {high}", "change it at the source, or create the schedule manually")
 
 
 def kept_labels(labels: Mapping[str, str]) -> tuple[dict[str, str], tuple[str, ...]]:
@@ -400,7 +400,7 @@ def _planned(entry: Any, place: str) -> PlannedSchedule:
             jitter_s=spec.get("jitter_s"),
         )
         if (planned.cron is None) == (planned.every_s is None):
-            raise ValueError("neither cron nor every_s, or both")
+            raise ValueError("exactly one of cron and every_s is required")
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         detail = f"{error.args[0]} is missing" if isinstance(error, KeyError) else str(error)
         raise InvalidRequest(f"{place} is not readable ({detail}); write the plan with `wheelsched import ... --json`") from error

@@ -157,7 +157,7 @@ def recorded_runs(planned: PlannedRuns, stretches: Iterable[Stretch], *, from_ms
         if not ends <= runs or (len(ends) == len({stretch.from_ms, stretch.to_ms}) and len(runs) != stretch.count):
             raise InvalidRequest(
                 f"{planned.name}: the node recorded {stretch.count} runs from {format_instant(stretch.from_ms)} to "
-                f"{format_instant(stretch.to_ms)}, the plan has {len(runs)} there; the schedule is not as the plan says, import it again"
+                f"{format_instant(stretch.to_ms)}, but the plan has {len(runs)}; the schedule differs from the plan, so import it again"
             )
         found |= runs
     return replace(planned, runs_ms=tuple(sorted(found)))
