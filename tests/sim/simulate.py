@@ -48,7 +48,7 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
@@ -1429,7 +1429,17 @@ def run_seed(
     return simulation
 
 
-def run_simulation(simulation: Simulation, command: str) -> None:
+class Runnable(Protocol):
+    """What `run_simulation` needs of a simulation."""
+
+    seed: int
+    loop: VirtualLoop
+    log: list[str]
+
+    async def run(self) -> object: ...
+
+
+def run_simulation(simulation: Runnable, command: str) -> None:
     """Run it on its loop. Raises `SeedFailed`, which names the command."""
     seed = simulation.seed
     try:

@@ -128,7 +128,7 @@ class FailoverSimulation:
             await asyncio.sleep(self.rng.uniform(1, 5))
 
             self._inject(fault, home, other)
-            creating = []
+            creating: list[asyncio.Task[None]] = []
             for _ in range(int(FAULT_S / CREATE_EVERY_S)):
                 await asyncio.sleep(CREATE_EVERY_S)
                 # Half come from a client on a healthy node, so that jobs are due while the others are still finding their way.

@@ -258,3 +258,10 @@ async def test_two_nodes_become_one_with_force(leaver: str) -> None:
         await asyncio.wait_for(cluster.running.pop(leaver), 60)
         await cluster.wait(lambda view: is_settled(view) and [row.name for row in view.members] == [stayer], stayer)
         assert await all_there(cluster.nodes[stayer], jobs + await create(cluster.nodes[stayer], 20))
+
+
+@pytest.mark.parametrize("asked", ["n1", "n2"])
+async def test_a_node_that_is_up_is_not_replaced_whichever_node_is_asked(asked: str) -> None:
+    async with cluster_of("n1", "n2", "n3") as cluster:
+        with pytest.raises(InvalidRequest, match="n1 is up"):
+            await cluster.nodes[asked].cluster.replace("n1", "", "")

@@ -93,6 +93,7 @@ async def test_a_group_without_a_majority_makes_no_node_unready(old: tuple[int, 
             await asyncio.sleep(0.25)
             assert ready(cluster) == [1, 2, 3]
         assert cluster.face(1).leaders.leader_of(0) is None, "the dead leader is forgotten"
+        assert (await cluster.call(1, "GET", "/status"))["groups_without_leader"] == 1
         await cluster.nodes[1].crash()
         await cluster.nodes[1].start()
         await asyncio.sleep(NOTICED_S)

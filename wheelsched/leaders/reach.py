@@ -75,7 +75,7 @@ class Reach:
         self._answered_s: dict[int, float] = {}  # when each peer last answered this node
         self._first_look_s: float | None = None
         self._worse_since_s: float | None = None
-        self._missed_count = len(self._groups)
+        self.missed_count = len(self._groups)  # groups with no leader that this node can reach
         self._is_starting = True
         self.standing = Standing.SERVING
         self.unreached: tuple[int, ...] = ()  # peers that calls do not get through to, or do not arrive from
@@ -87,10 +87,10 @@ class Reach:
     def reason(self) -> str:
         """Return why callers should use another node, or "" if this one serves as well as any."""
         if self.standing is Standing.BEHIND:
-            return f"this node cannot reach the leaders of {self._missed_count} groups, and another node reaches more of them"
+            return f"this node cannot reach the leaders of {self.missed_count} groups, and another node reaches more of them"
         if self.standing is Standing.ISOLATED:
-            return f"this node cannot reach {len(self.unreached)} of its peers, nor the leaders of {self._missed_count} groups"
-        return f"{self._missed_count} groups have no leader that this node knows of" if self._is_starting else ""
+            return f"this node cannot reach {len(self.unreached)} of its peers, nor the leaders of {self.missed_count} groups"
+        return f"{self.missed_count} groups have no leader that this node knows of" if self._is_starting else ""
 
     def on_gossip(self, node: int, leads: Leads, now_s: float) -> None:
         self._gossip[node], self._heard_s[node] = leads, now_s
@@ -119,7 +119,7 @@ class Reach:
 
     def own_gossip(self) -> Leads:
         replicas = self._replicas
-        return Leads([(group, replicas.term_of(group)) for group in self._led()], replicas.leads(META_GROUP), self._missed_count)
+        return Leads([(group, replicas.term_of(group)) for group in self._led()], replicas.leads(META_GROUP), self.missed_count)
 
     def look(self, now_s: float) -> None:
         """Bring `standing` up to date."""
@@ -130,7 +130,7 @@ class Reach:
         missed = self._groups.difference(self._led(), *map(self.groups_led_by, reached))
         if self._replicas.leads(META_GROUP):
             missed -= {META_GROUP}
-        self._missed_count = len(missed)
+        self.missed_count = len(missed)
 
         if self._first_look_s is None:
             self._first_look_s = now_s

@@ -51,7 +51,9 @@ class MembershipParts:
         self.local = LocalGroups(
             replicas, groups, clock, release=release, statistics=transport.statistics, address=own, health=health, format_max=format_max
         )
-        self.changes = MemberChanges(self.table, propose, clock, is_connected=transport.is_connected)
+        self.changes = MemberChanges(
+            self.table, propose, clock, is_connected=lambda node: node == identity.raft_id or transport.is_connected(node)
+        )
         self.driver = Membership(
             self.table,
             identity,

@@ -42,6 +42,7 @@ def node_status(node: Node) -> dict[str, Any]:
             "memory_bytes": store.memory_bytes,
             "syncs": store.sync_count,
         },
+        "groups_without_leader": 0 if node.network is None else node.leaders.reach.missed_count,
         "led": list(node.dispatcher.led),
         "peers": [] if node.network is None else [_peer_status(peer) for peer in node.network.statistics()],
     }
