@@ -15,7 +15,7 @@ import pytest
 from backups import back_up, restored_node, state_rows
 
 from tests.harness.node import START_MS, DirectNode, make_settings, open_test_node
-from wheelsched.backup import BackupUnusable, Slice, Views, verify
+from wheelsched.backup import BackupUnusable, Slice, Views, taking, verify
 from wheelsched.backup.backups import Backups
 from wheelsched.backup.directories import check_backup, fill_node
 from wheelsched.backup.files import MANIFEST, file_name, read_manifest
@@ -437,3 +437,52 @@ async def test_a_backup_over_http_has_the_totals_and_is_listed(tmp_path: Path) -
         assert (await asyncio.to_thread(call, again.url, "GET", "/status"))[1]["held"] is True
         assert await asyncio.to_thread(call, again.url, "POST", "/v1/hold:release", {}) == (200, {"was_held": True})
         assert (await asyncio.to_thread(call, again.url, "GET", "/readyz"))[0] == 200
+
+
+async def test_a_second_restore_of_a_backup_mints_higher_tokens_than_the_first(tmp_path: Path) -> None:
+    async with open_test_node() as node:
+        await node.create()
+        await back_up(node, tmp_path)
+    async with restored_node(tmp_path, now_ms=START_MS + 60_000) as first:
+        (lost,) = await first.claim()
+    async with restored_node(tmp_path, now_ms=START_MS + 61_000) as second:
+        (claimed,) = await second.claim()
+        assert lost.state.fencing < claimed.state.fencing < 2**53
+        with pytest.raises(StaleLease):
+            await second.complete(lost)
+
+
+@pytest.mark.parametrize("is_made_again", [False, True])
+async def test_a_tenant_deleted_during_a_backup_is_wiped_after_a_restore(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_made_again: bool
+) -> None:
+    async def wipe_deleted(node: DirectNode) -> None:
+        await node.advance(s=20)
+        for _ in range(2):
+            await node.node.tenants.wipe()
+
+    async with open_test_node() as node:
+        for node.tenant in ("acme", "stays"):
+            await node.node.tenants.put(node.tenant, TenantRow())
+            await node.create()
+            await node.put_schedule()
+        take_group = taking._take_group
+
+        async def delete_before_the_meta_group(folder: Path, group: int, *others: Any) -> Any:
+            if group == META_GROUP:
+                await node.node.tenants.delete("acme")
+                await wipe_deleted(node)
+                assert await node.node.tenants.get("acme") is None
+                if is_made_again:
+                    await node.node.tenants.put("acme", TenantRow())
+            return await take_group(folder, group, *others)
+
+        monkeypatch.setattr(taking, "_take_group", delete_before_the_meta_group)
+        await back_up(node, tmp_path)
+
+    async with restored_node(tmp_path, now_ms=START_MS + 60_000) as node:
+        await wipe_deleted(node)
+        assert await node.node.tenants.put("acme", TenantRow())
+        for node.tenant, count in (("acme", 0), ("stays", 1)):
+            assert len(await node.list_jobs()) == count
+            assert (await node.node.schedules.read(node.tenant, "schedule") is not None) == count

@@ -16,6 +16,7 @@ from scheduling import Scheduling, scheduling
 from tests.harness.callers import Callers, open_callers
 from tests.harness.checks import check_audit, check_depth, check_listing, check_rows, check_schedules
 from tests.harness.node import DirectNode
+from wheelsched.core.errors import WheelschedError
 from wheelsched.model import feed, keys
 
 BILLING = {
@@ -403,6 +404,58 @@ async def test_many_wide_flows_are_replaced_one_after_the_other(api: Scheduling)
     await api.node.advance(s=60)
     assert [run["status"] for run in await api.runs("s")] == ["CANCELLED"] * 8 + ["RUNNING", "SCHEDULED"]
     assert max(large_entries(api)) < 6 * 200
+
+
+async def test_the_next_leader_cancels_the_flows_that_a_replace_left_over(api: Scheduling, monkeypatch: pytest.MonkeyPatch) -> None:
+    await api.put("s", job_template=TEMPLATE | {"tasks": WIDE})
+    for _ in range(7):
+        await api.good("POST", "/v1/schedules/s/runs")
+    await api.patch("s", overlap="replace")
+    monkeypatch.setattr(api.node.node.dispatcher, "_propose", lambda *_: None)  # the leader dies before it proposes the rest
+    await api.good("POST", "/v1/schedules/s/runs")
+    assert [run["status"] for run in await api.runs("s")].count("RUNNING") == 3
+
+    await api.node.crash_and_restart()
+    await api.node.advance(s=1)
+
+    assert [run.status.name for run in (await api.node.runs("s"))[0]].count("RUNNING") == 1
+    assert not [key for key, _ in api.node.store.scan(keys.SCHEDULES, b"", b"", 1_000) if key[2:3] == b"x"]
+
+
+async def claim_tasks(api: Scheduling) -> dict[str, Any]:
+    return {job["flow_task"]: job for job in (await api.good("POST", "/v1/claims", {"queues": ["extract", "load"], "max": 9}))["jobs"]}
+
+
+async def test_redriving_all_dead_letters_keeps_the_order_of_tasks(api: Scheduling) -> None:
+    path = await create(api, tasks={"extract": {}, "load": {"after": ["extract"]}})
+    await end(api, (await claim_tasks(api))["extract"])
+    await end(api, (await claim_tasks(api))["load"], "fatal_failure")
+    await api.good("POST", path + ":clear", {"tasks": ["extract"]})
+    await end(api, (await claim_tasks(api))["extract"], "fatal_failure")
+
+    await api.good("POST", "/v1/jobs:redrive", {"filter": {"status": ["DEAD"]}})
+
+    assert await statuses(api, path) == "RUNNING: QUEUED BLOCKED"
+    await end(api, (await claim_tasks(api))["extract"])
+    await end(api, (await claim_tasks(api))["load"])
+    assert await statuses(api, path) == "SUCCEEDED: SUCCEEDED SUCCEEDED"
+
+
+async def test_a_task_that_waits_for_an_end_is_not_redriven_while_the_task_before_it_runs(api: Scheduling) -> None:
+    path = await create(api, tasks={"extract": {}, "load": {"after": ["extract"], "when": "ended"}})
+    dead = [await end(api, (await claim_tasks(api))[name], "fatal_failure") for name in ("extract", "load")]
+    await api.node.client.jobs.redrive(dead[0]["job_id"])
+    with pytest.raises(WheelschedError, match="comes after extract, which has not ended"):
+        await api.node.client.jobs.redrive(dead[1]["job_id"])
+    assert await statuses(api, path) == "RUNNING: QUEUED DEAD"
+
+
+async def test_redriving_all_dead_letters_leaves_a_cancelled_flow_cancelled(api: Scheduling) -> None:
+    path = await create(api, tasks={"extract": {}, "load": {"after": ["extract"]}, "other": {}})
+    await end(api, (await claim_tasks(api))["extract"], "fatal_failure")
+    await api.good("DELETE", path)
+    await api.good("POST", "/v1/jobs:redrive", {"filter": {"status": ["DEAD"]}})
+    assert await statuses(api, path) == "CANCELLED: DEAD UPSTREAM_FAILED CANCELLED"
 
 
 async def test_the_client_has_short_names_for_flows(api: Scheduling) -> None:

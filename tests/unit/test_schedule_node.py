@@ -247,3 +247,13 @@ async def test_a_pause_is_on_record_whole_also_where_it_ends_with_another_jitter
         _, (row,) = await node.runs()
         assert (row.from_ms, row.to_ms, row.count) == (START_MS + MINUTE_MS, START_MS + 10 * MINUTE_MS, 10)
         assert (await node.schedule()).course.next_at_ms == START_MS + 11 * MINUTE_MS
+
+
+async def test_no_run_is_skipped_when_the_window_is_longer_than_the_period() -> None:
+    """An occurrence is made when the one before it fires, and its own place in the window may have passed by then."""
+    async with open_test_node() as node:
+        await node.put_schedule(every_s=3, window_s=30, starting_deadline_s=5)
+        await node.advance(s=100)
+        jobs, skipped = await node.runs()
+    assert len(jobs) > 23 and not skipped
+    assert {job.status.name for job in jobs} == {"QUEUED", "SCHEDULED"}

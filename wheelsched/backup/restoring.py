@@ -8,18 +8,19 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from wheelsched.backup.files import BackupUnusable, GroupEntry, GroupFile, Manifest
+from wheelsched.backup.files import BackupUnusable, GroupEntry, GroupFile, Manifest, read_manifest
 from wheelsched.core.ids import PARTITION_COUNT
-from wheelsched.model import feed, keys, members
+from wheelsched.core.instants import parse_instant
+from wheelsched.engine.fencing import FENCING_GAP
+from wheelsched.model import access, feed, keys, members
 from wheelsched.model.rows import GroupState
+from wheelsched.replica.snapshots import RowsChunk
 from wheelsched.store import Store
 from wheelsched.store.raftlog import FIRST_INDEX, FIRST_TERM, Puts, add_first_rows
 
-# Tokens that the lost cluster may have minted after the backup: more than it could in years. Without the gap a job that it claimed then
-# could be claimed again under the very same lease token, and its first worker would end the second one's attempt; and whoever keeps the
-# highest fencing token seen would refuse the restored cluster's. Two million restores fit into what JSON numbers can tell apart.
-FENCING_GAP: Final = 1 << 32
 _HOLD_FORMAT: Final = b"\x01"
+# Groups are stamped by the clocks of different leaders.
+_CLOCKS_APART_MS: Final = 1_000
 
 
 def check_target_groups(manifest: Manifest, group_count: int) -> None:
@@ -62,9 +63,40 @@ def fill_group(
         on_rows(len(chunk.rows))
     puts: Puts = {}
     add_first_rows(puts, group, restored_state(file.state))
-    if group == keys.META_GROUP and hold:
-        puts[keys.META] = {keys.HOLD_KEY: _HOLD_FORMAT + hold}
+    if group == keys.META_GROUP:
+        deleted = access.encode(access.TenantRow(deleted_at_ms=max(file.state.time_ms, 1)))
+        puts[keys.META] = {access.tenant_key(tenant): deleted for tenant in _deleted_tenants(store, folder)}
+        if hold:
+            puts[keys.META][keys.HOLD_KEY] = _HOLD_FORMAT + hold
     store.write(puts)
+
+
+def _deleted_tenants(store: Store, folder: Path) -> list[str]:
+    """Return the tenants that were deleted during the backup, after some of their rows had been copied.
+
+    The meta group is copied last, so it no longer has such a tenant, or has a new one of the same name. Marking the tenant as deleted
+    makes the restored cluster wipe those rows. All groups' files are read, because every node must come to the same result."""
+    manifest = read_manifest(folder)
+    began_ms = parse_instant(manifest.began_at)
+    deleted: set[str] = set()
+    for entry in manifest.groups:
+        if entry.group == keys.META_GROUP:
+            continue
+        file = GroupFile(folder, entry)
+        owners = {tenant for chunk in file.chunks() for tenant in _owners(chunk)}
+        for tenant in owners - {access.DEFAULT, access.SYSTEM}:
+            row = store.get(keys.META, access.tenant_key(tenant))
+            if row is None or access.decode_tenant(row).created_at_ms > max(began_ms, file.state.time_ms) + _CLOCKS_APART_MS:
+                deleted.add(tenant)
+    return sorted(deleted)
+
+
+def _owners(chunk: RowsChunk) -> list[str]:
+    """Return the tenants that have jobs, schedules or events in a chunk of a data group."""
+    if chunk.family == keys.COUNTS:
+        return [keys.parse_counts_key(key)[0] for key, _ in chunk.rows]
+    letter = {keys.SCHEDULES: b"d", keys.META: feed.EVENTS}.get(chunk.family)
+    return [key[3:].partition(b"\0")[0].decode() for key, _ in chunk.rows if key[2:3] == letter] if letter else []
 
 
 def _is_of_old_cluster(family: str, key: bytes) -> bool:

@@ -1,41 +1,64 @@
-"""One command may start or cancel 200 tasks, each with a copy of its flow's payload. An entry is applied and written in one piece, on every
-replica, so a full one of such commands would stop them all for seconds and take gigabytes: it is cut short instead."""
+"""Cuts a log entry short when its commands cause much more work than their size suggests.
+
+**The rule: every log entry has a bound on the work that it causes.** An entry is applied and written in one piece on every replica, and
+a leader's lease lasts 0.4 s. One command may start 200 tasks or make 100 runs, so a full entry of such commands would stop the replicas
+for seconds. An entry therefore takes commands only up to `WORK_MAX`, but always at least one; each command has its own limit.
+
+Work is counted in jobs created or cancelled. Every kind of command must be listed either in `WEIGHED` or in `CONSTANT_WORK`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX, FLOW_TASKS_MAX
 from wheelsched.dispatch.flows import RunningFlows
 from wheelsched.engine import Book
+from wheelsched.model import commands as c
 from wheelsched.model import keys
-from wheelsched.model.commands import (
-    AnyCommand,
-    Backfill,
-    Cancel,
-    Clear,
-    Complete,
-    CreateFlow,
-    Expire,
-    Occur,
-    Redrive,
-    Release,
-    RunNow,
-    StartRun,
-    Update,
-)
 from wheelsched.model.flows import task_queues
-from wheelsched.model.rows import decode_definition, decode_state
+from wheelsched.model.rows import decode_course, decode_definition, decode_state
+from wheelsched.model.schedules import Definition, Overlap
 from wheelsched.replica.proposals import Proposal, ProposalRun
 from wheelsched.store import Store
 
-_ENDS: Final = (Complete, Expire, Release)
-_OF_ONE_JOB: Final = (*_ENDS, Cancel, Clear, Redrive, RunNow, Update)
-_OF_A_SCHEDULE: Final = (StartRun, Backfill, Occur)
-_WEIGHED: Final = frozenset({*_OF_ONE_JOB, *_OF_A_SCHEDULE, CreateFlow})
-# What comes by the thousand is not looked at in a group where no flow runs. An occurrence leaves the start of a wide one to its timer.
-_WEIGHED_WITHOUT_FLOWS: Final = _WEIGHED - {*_ENDS, Occur}
+WORK_MAX: Final = FLOW_TASKS_MAX
+# Rewriting or deleting a row, relative to creating a job.
+_ROW: Final = 1 / 8
+# A scan of a tenant's tokens or sinks, of which there may be 1,000.
+_SCAN: Final = 10
+
+# Commands whose work can be read from the command itself.
+_BY_COMMAND: Final[dict[type[c.Command], Callable[[Any], float]]] = {
+    c.CreateFlow: lambda command: command.width,
+    c.Claim: lambda command: len(command.jobs) * _ROW,
+    c.Fire: lambda command: len(command.held) / 2,  # `Firing` limits the flows among them
+    c.Purge: lambda command: command.limit / 2,
+    c.WipeTenant: lambda command: command.limit,
+    c.TrimFeed: lambda command: len(command.tenants),
+    c.NoteTokensUsed: lambda command: len(command.tokens) * _ROW,
+    c.ChangeMembers: lambda command: (len(command.members) + len(command.groups)) * _ROW,
+    c.DropTenant: lambda _: WORK_MAX,
+    c.CreateToken: lambda _: _SCAN,
+    c.RotateToken: lambda _: _SCAN,
+    c.PutSink: lambda _: _SCAN,
+}
+_ENDS: Final = (c.Complete, c.Expire, c.Release)
+_OF_ONE_JOB: Final = (*_ENDS, c.Cancel, c.Clear, c.Redrive, c.RunNow, c.Update)
+_OF_A_SCHEDULE: Final = (c.StartRun, c.Backfill, c.Occur)
+WEIGHED: Final = frozenset({*_BY_COMMAND, *_OF_ONE_JOB, *_OF_A_SCHEDULE, c.PutSchedule})
+# These touch a few rows whatever the state is, so `ENTRY_COMMANDS_MAX` bounds them.
+CONSTANT_WORK: Final = frozenset(
+    {
+        *(c.Create, c.Extend, c.Discard, c.KeepAnswer),
+        *(c.DropSchedule, c.PauseSchedule, c.Rezone),
+        *(c.PutQueue, c.PauseQueue, c.PutTenant, c.RevokeToken, c.PutSigningKey, c.RecordChange, c.ReleaseHold, c.RaiseFormat),
+        *(c.NameFeed, c.TellTrouble, c.DropSink, c.NoteSinkProgress),
+    }
+)
+# Ends of attempts come by the thousand, and they start nothing in a group where no flow runs.
+_WEIGHED_WITHOUT_FLOWS: Final = WEIGHED - {*_ENDS}
 
 
 class FanOut:
@@ -44,11 +67,13 @@ class FanOut:
         self._book = book
         self._flows = flows
 
-    def commands_max(self, group: int, inbox: Iterable[Proposal | ProposalRun]) -> int:
-        """How many commands the group's next entry may take: one, or as many as bring one full flow's worth of tasks."""
+    def commands_max(self, group: int, inbox: Sequence[Proposal | ProposalRun]) -> int:
+        """Return how many commands the group's next entry may take: one, or as many as stay within `WORK_MAX`."""
         has_flows = self._flows.any_in(group)
-        weighed = _WEIGHED if has_flows else _WEIGHED_WITHOUT_FLOWS
-        count = task_count = 0
+        if len(inbox) == 1 and not has_flows:
+            return ENTRY_COMMANDS_MAX  # one command, or one batch of plain creates or ends
+        weighed = WEIGHED if has_flows else _WEIGHED_WITHOUT_FLOWS
+        count, work = 0, 0.0
         counted: set[bytes] = set()
         for item in inbox:
             if count >= ENTRY_COMMANDS_MAX:
@@ -59,19 +84,23 @@ class FanOut:
             for command in item.commands[:ENTRY_COMMANDS_MAX] if isinstance(item, ProposalRun) else (item.command,):
                 count += 1
                 if type(command) in weighed:
-                    task_count += self._task_count(group, command, counted)
-                    if task_count > FLOW_TASKS_MAX:
+                    work += self._work(group, command, counted)
+                    if work > WORK_MAX:
                         return min(max(count - 1, 1), ENTRY_COMMANDS_MAX)
         return ENTRY_COMMANDS_MAX
 
-    def _task_count(self, group: int, command: AnyCommand, counted: set[bytes]) -> int:
+    def _work(self, group: int, command: c.AnyCommand, counted: set[bytes]) -> float:
         """However many tasks of a flow end, each of the others starts once: `counted` has those flows."""
-        if isinstance(command, CreateFlow):
-            return command.width
+        if (weigh := _BY_COMMAND.get(type(command))) is not None:
+            return weigh(command)
+        if isinstance(command, c.PutSchedule):
+            wanted = decode_definition(command.definition)
+            existing = None if wanted.overlap == Overlap.ALLOW else self._definition(group, wanted.tenant, wanted.name)
+            # A schedule that leaves `allow` looks through its last 1,000 runs.
+            return WORK_MAX if existing is not None and existing.overlap == Overlap.ALLOW else 0
         if isinstance(command, _OF_A_SCHEDULE):
-            row = self._store.get(keys.SCHEDULES, keys.definition_key(group, command.tenant, command.name))
-            size = 0 if row is None else len(task_queues(decode_definition(row).spec))
-            return size * len(command.instants) if isinstance(command, Backfill) else size
+            runs = command.instants if isinstance(command, c.Backfill) else command.runs if isinstance(command, c.Occur) else ()
+            return self._work_of_runs(group, command.tenant, command.name, max(len(runs), 1))
         assert isinstance(command, _OF_ONE_JOB)
         if (page := self._book.pages.get(command.job_id)) is not None:
             run = page.state.run
@@ -82,4 +111,19 @@ class FanOut:
             return 0
         if run.flow_run:
             counted.add(run.flow_run)
+        elif isinstance(command, c.RunNow) and run.schedule_id:
+            return max(run.flow_size, self._work_of_runs(group, command.tenant, run.schedule, 1))
         return run.flow_size
+
+    def _work_of_runs(self, group: int, tenant: str, name: str, run_count: int) -> int:
+        """Return the work of starting runs of a schedule, including cancelling the runs that they replace."""
+        definition = self._definition(group, tenant, name)
+        if definition is None:
+            return 0
+        if definition.overlap == Overlap.REPLACE and (row := self._store.get(keys.SCHEDULES, keys.course_key(group, tenant, name))):
+            run_count += len(decode_course(row).runs)
+        return run_count * (1 + len(task_queues(definition.spec)))
+
+    def _definition(self, group: int, tenant: str, name: str) -> Definition | None:
+        row = self._store.get(keys.SCHEDULES, keys.definition_key(group, tenant, name))
+        return None if row is None else decode_definition(row)

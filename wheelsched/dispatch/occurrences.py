@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
+import msgspec
 import structlog
 
 from wheelsched.core.clock import Clock
@@ -22,11 +24,12 @@ from wheelsched.dispatch.timetable import Timetable
 from wheelsched.dispatch.waking import Waking
 from wheelsched.engine.schedules import OUTDATED
 from wheelsched.model import keys
-from wheelsched.model.commands import AnyCommand
+from wheelsched.model.commands import AnyCommand, Cancel
 from wheelsched.model.rows import TIMER, JobState, decode_course, decode_definition, decode_state
 from wheelsched.model.schedules import Course, Definition, Overlap, Phase
 from wheelsched.replica import RaftReplicas
 from wheelsched.store import Store
+from wheelsched.store.scanning import scan_rows
 
 # Rows of so many are read, decided and proposed at once, about 7 ms of the loop: a plain job that falls due meanwhile waits for two or
 # three of these. Larger ones decide little faster.
@@ -91,6 +94,15 @@ class Occurrences:
         """Firing of a group begins."""
         self._began_ms[group] = self._clock.wall_ms()
         self._began_mono_ms = self._clock.mono_ms()
+        if not self.on_hold:
+            self._resume_cancels(group)
+
+    def _resume_cancels(self, group: int) -> None:
+        """Propose the cancellations that `overlap: replace` left to later entries and the last leader did not get to."""
+        rows = scan_rows(self._store, keys.SCHEDULES, keys.pending_cancel_key(group), size=1_000)
+        if cancels := [(group, msgspec.msgpack.decode(row, type=Cancel)) for _, row in rows]:
+            with suppress(Unavailable):  # the group's next leader finds the rows again
+                self._replicas.propose_many(cancels, own=True)
 
     def begin_again(self) -> None:
         """Firing goes on after it stood still."""

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from wheelsched.core.ids import format_job_id
 from wheelsched.engine import schedules
-from wheelsched.engine.context import SCHEDULED, SUCCEEDED, Context, not_found
+from wheelsched.engine.context import CANCELLED, SCHEDULED, SUCCEEDED, Context, not_found
 from wheelsched.engine.flows import Flow, flow_of
 from wheelsched.model.commands import Clear, Reply
 from wheelsched.model.flows import BLOCKED, STARTED, UNENDED, UPSTREAM_FAILED, TaskState, is_flow
@@ -48,10 +48,25 @@ def task_redriven(context: Context, job: JobState, actor: str) -> Reply | None:
     flow, place = found
     if flow.is_being_cancelled:
         return Reply("task-running", f"the flow of {format_job_id(job.job_id)} is being cancelled; redrive it once that has ended", job)
+    if context.group_state.format >= 2 and (refusal := _refusal_to_redrive(flow, place, job)) is not None:
+        return refusal
     flow.tasks[place] = TaskState(STARTED, job.job_id)
     if is_final(flow.state):
         _go_on(context, flow, actor, flow.state.change)
     flow.advance(_block(flow, ()))
+    return None
+
+
+def _refusal_to_redrive(flow: Flow, place: int, job: JobState) -> Reply | None:
+    """A redrive often takes all dead letters at once, so it must neither undo a flow's cancellation nor break the order of its tasks."""
+    task, flow_id = flow.graph.tasks[place], format_job_id(flow.state.job_id)
+    if flow.state.status == CANCELLED:
+        return Reply("job-finished", f"task {task.name} belongs to {flow_id}, which was cancelled; clear the flow to run it again", job)
+    for earlier in task.after:
+        status = flow.tasks[earlier].status
+        if status in UNENDED or not (task.when_ended or status == SUCCEEDED):
+            awaited = f"{flow.graph.tasks[earlier].name}, which has not {'ended' if task.when_ended else 'succeeded'}"
+            return Reply("task-running", f"task {task.name} of {flow_id} comes after {awaited}; it cannot run before that", job)
     return None
 
 

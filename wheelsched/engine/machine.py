@@ -25,6 +25,7 @@ from wheelsched.engine import (
     wiping,
 )
 from wheelsched.engine.context import Context
+from wheelsched.engine.fencing import FENCING_GAP, follow_clock
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import commands as c
 from wheelsched.model.commands import EntryPayload, Reply
@@ -97,6 +98,8 @@ class GroupMachine:
         """
         invariant(OLDEST_SERVED <= entry.version <= NEWEST_FORMAT, "entry_version_known", version=entry.version)
         context = Context(self._group, state, txn, entry.stamp_ms, _run_ended)
+        if state.fencing >= FENCING_GAP:
+            follow_clock(state, entry.stamp_ms)
         commands = entry.commands
         replies: list[Reply] = []
         is_read = False

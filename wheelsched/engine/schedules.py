@@ -64,7 +64,8 @@ OCCURRENCE_DUE: Final = "occurrence-due"
 _NEXT, _SET, _BUFFERED, _FREE, _COUNTED = (int(phase) for phase in Phase)
 _ALLOW, _FORBID, _REPLACE, _BUFFER_ONE = (int(overlap) for overlap in Overlap)
 _ON_TIME, _CATCH_UP, _MANUAL, _BACKFILL = (int(cause) for cause in Cause)
-# Unfinished runs looked for when a schedule leaves `allow`, which keeps no account of them.
+# Unfinished runs looked for when a schedule leaves `allow`, which keeps no account of them. From format 2 on it is also the most that
+# `Course.runs` holds: the row is rewritten at each run's end, and `replace` cancels all of them in one command.
 _ADOPTED_MAX: Final = 1_000
 # Tasks that one `replace` cancels itself: as much work as those runs, were they plain. As flows they may have 200,000.
 _REPLACED_TASKS_MAX: Final = 1_000
@@ -279,7 +280,7 @@ def occur(context: Context, command: Occur) -> Reply:
             _leave(context, definition, course, state, at_ms, int(Reason.REPLACED))
         else:
             _offer(context, definition, course, state, at_ms, nominal, cause)
-    _insert_next(context, definition, course, command.next)
+    _insert_successor(context, definition, course, before, command.next)
     return Reply()
 
 
@@ -342,7 +343,9 @@ def _offer(
         state = _start(context, before, run, phase)
     _note_started(course, state)
     assert state.run is not None
-    return state if is_among_many and state.run.flow_width > _WIDTH_AMONG_MANY else flows.begin_if_due(context, state)
+    # One command may catch up or backfill a hundred runs.
+    width_max = 1 if cause in (_CATCH_UP, _BACKFILL) and context.group_state.format >= 2 else _WIDTH_AMONG_MANY
+    return state if is_among_many and state.run.flow_width > width_max else flows.begin_if_due(context, state)
 
 
 def _uncovered_from_ms(course: Course, at_ms: int) -> int:
@@ -454,11 +457,15 @@ def redriven(context: Context, state: JobState) -> JobState:
 def _count_again(context: Context, state: JobState) -> int:
     """The phase of a run that starts whatever else goes on: it counts where the policy keeps an account."""
     definition, course = _of_run(context, state)
-    if definition is None or course is None or definition.overlap == _ALLOW:
+    if definition is None or course is None or definition.overlap == _ALLOW or _counts_too_many(context, course):
         return _FREE
     course.runs.append(state.job_id)
     context.txn.put_course(definition.tenant, definition.name, course)
     return _COUNTED
+
+
+def _counts_too_many(context: Context, course: Course) -> bool:
+    return len(course.runs) >= _ADOPTED_MAX and context.group_state.format >= 2
 
 
 def _start_buffered(context: Context, definition: Definition, course: Course) -> None:
@@ -507,9 +514,23 @@ def _replace_runs(context: Context, definition: Definition, course: Course) -> N
             _skip_job(context, before, int(Reason.REPLACED))
             _count_skipped(context, definition, course, int(Reason.REPLACED), 1, before.fire_at_ms, before.fire_at_ms)
         elif before.run is not None and is_running_flow(before) and (task_count := task_count + before.run.flow_size) > _REPLACED_TASKS_MAX:
-            context.effects.append(CancelLeft(Cancel(job_id, before.tenant, actor)))
+            _cancel_later(context, Cancel(job_id, before.tenant, actor))
         else:
             cancel_job(context, before, actor=actor, detail="replaced by a later run")
+
+
+def _cancel_later(context: Context, command: Cancel) -> None:
+    """Leave a cancellation to a later entry. The row lets the next leader propose it if this one does not get to."""
+    if context.group_state.format >= 2:
+        context.txn.put(keys.SCHEDULES, keys.pending_cancel_key(context.group, command.job_id), msgspec.msgpack.encode(command))
+    context.effects.append(CancelLeft(command))
+
+
+def forget_pending_cancel(context: Context, job_id: bytes) -> None:
+    """Delete the row of `_cancel_later`, if there is one: the cancellation is being applied, whatever its outcome."""
+    key = keys.pending_cancel_key(context.group, job_id)
+    if context.group_state.format >= 2 and context.txn.get(keys.SCHEDULES, key) is not None:
+        context.txn.delete(keys.SCHEDULES, key)
 
 
 # --- runs by hand ---------------------------------------------------------------------------------------------------------------
@@ -590,7 +611,7 @@ def run_held(context: Context, command: RunNow, before: JobState) -> Reply:
         _note_started(course, after)
         if run.phase == _NEXT:
             assert command.successor is not None
-            _insert_next(context, definition, course, command.successor.next)
+            _insert_successor(context, definition, course, before, command.successor.next)
         context.txn.put_course(definition.tenant, definition.name, course)
     return Reply(state=flows.begin_if_due(context, after))
 
@@ -642,7 +663,7 @@ def take_away(context: Context, before: JobState, successor: Successor | None) -
         _take_next(context, course)
         course.decided_ms = max(course.decided_ms, run.scheduled_for_ms)
         course.skip_count = 0
-        _insert_next(context, definition, course, successor.next)
+        _insert_successor(context, definition, course, before, successor.next)
     context.txn.put_course(definition.tenant, definition.name, course)
     return True
 
@@ -785,6 +806,15 @@ def _insert_next(context: Context, definition: Definition, course: Course, follo
     course.next_at_ms, course.next_fire_at_ms, course.next_job = following.at_ms, fire_at_ms, job_id
 
 
+def _insert_successor(context: Context, definition: Definition, course: Course, before: JobState, following: NextRun) -> None:
+    """Write the occurrence that follows `before`.
+
+    If windows overlap, its own place in the window may have passed while `before` was waiting. That must not count as lateness, so
+    it is due when `before` was, at the earliest. If `before` itself was decided late, that delay still counts."""
+    earliest_ms = min(before.fire_at_ms, context.stamp_ms) if context.group_state.format >= 2 else 0
+    _insert_next(context, definition, course, following, earliest_ms=earliest_ms)
+
+
 def _is_taken(context: Context, schedule_id: bytes, following: NextRun, *, besides: bytes = b"") -> bool:
     """Whether the occurrence has a job already: backfilled, or run before the clock was set back."""
     is_other = following.at_ms != -1 and occurrence_id(schedule_id, following.at_ms) != besides
@@ -826,7 +856,7 @@ def _adopt_runs(context: Context, course: Course) -> None:
     for key in context.txn.newest(keys.SCHEDULES, keys.runs_prefix(context.group, course.schedule_id), _ADOPTED_MAX):
         _, job_id = keys.parse_run_key(key)
         state = context.txn.state(job_id)
-        if state is None or state.run is None or state.run.phase != _FREE or is_final(state):
+        if state is None or state.run is None or state.run.phase != _FREE or is_final(state) or _counts_too_many(context, course):
             continue
         counted = replace(state, run=replace(state.run, phase=_COUNTED))
         context.txn.put_state(job_id, counted)

@@ -130,7 +130,8 @@ def queue_row_key(tenant: str, queue: str) -> bytes:
     return b"%bq%b\0%b" % (_GROUP.pack(META_GROUP), tenant.encode(), queue.encode())
 
 
-# SCHEDULES: after the group a letter tells the kind of row: `d` definition, `c` course, `r` run (empty), `k` left out, `f` flow.
+# SCHEDULES: after the group a letter tells the kind of row: `d` definition, `c` course, `r` run (empty), `k` left out, `f` flow,
+# `x` a `Cancel` that `overlap: replace` has left to a later entry (from format 2 on).
 
 
 def definition_key(group: int, tenant: str, name: str) -> bytes:
@@ -179,6 +180,11 @@ def skip_key(group: int, schedule_id: bytes, from_ms: int, version: int = 0) -> 
 
 def skips_prefix(group: int, schedule_id: bytes) -> bytes:
     return _OF_SCHEDULE.pack(group, b"k", schedule_id)
+
+
+def pending_cancel_key(group: int, job_id: bytes = b"") -> bytes:
+    """Without `job_id`, the prefix of all such rows of the group."""
+    return _GROUP.pack(group) + b"x" + job_id
 
 
 def log_key(group: int, index: int) -> bytes:
