@@ -305,3 +305,7 @@ class _Peers:
 
     def send_snapshot(self, node: int, group: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> asyncio.Future[bool]:
         return self.node.world.network.send_snapshot(self.node.node_id, node, group, snapshot_id, chunks)
+
+    def is_connected(self, node: int) -> bool:
+        world = self.node.world
+        return node in world.nodes and world.nodes[node].replicas is not None and world.network.is_open(self.node.node_id, node)

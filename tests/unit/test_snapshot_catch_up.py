@@ -96,7 +96,8 @@ async def test_logs_kept_for_a_node_that_is_behind_have_a_bound_for_all_groups_t
         await cluster.until(lambda: jobs_of(away) == set(range(160)))
 
 
-async def test_a_node_that_was_away_catches_up_from_the_log() -> None:
+@pytest.mark.parametrize("leader_changes", [False, True])
+async def test_a_node_that_was_away_catches_up_from_the_log(leader_changes: bool) -> None:
     quiet_logs()
     async with ReplicaCluster(3, settings=ReplicaSettings(compact_entries=8)) as cluster:
         await cluster.create(0)
@@ -106,6 +107,11 @@ async def test_a_node_that_was_away_catches_up_from_the_log() -> None:
         await cluster.advance(5_000)
         for number in range(1, 100):
             await cluster.create(number)
+        if leader_changes:
+            follower = next(node for node in cluster.others(cluster.leader) if node is not away)
+            cluster.replicas.transfer(0, follower.node_id)
+            await cluster.advance(2_000)
+            assert cluster.leader is follower
         cluster.network.send_snapshot = lambda *_: pytest.fail("a snapshot was sent")  # type: ignore[method-assign]
 
         cluster._restart(away)

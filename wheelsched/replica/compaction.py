@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from wheelsched.raft import PeerState
+from wheelsched.replica.peers import Peers
 from wheelsched.replica.raft_member import RaftMember
 from wheelsched.replica.raft_settings import ReplicaSettings
 
@@ -15,13 +16,7 @@ def is_much(count: int, held_bytes: int, settings: ReplicaSettings) -> bool:
 
 
 def compacted_to(
-    member: RaftMember,
-    settings: ReplicaSettings,
-    *,
-    start: int,
-    held_bytes: int,
-    sending: Sequence[int],
-    is_connected: Callable[[int], bool] = lambda _node: True,
+    member: RaftMember, settings: ReplicaSettings, *, start: int, held_bytes: int, sending: Sequence[int], peers: Peers
 ) -> int:
     """Return the index up to which entries may be dropped, or `start` (where the log begins now) to drop none.
 
@@ -40,7 +35,7 @@ def compacted_to(
     may_wait = count <= settings.keep_entries and held_bytes <= settings.keep_bytes
     wanted = [*sending]
     if raft.leadership is None:
-        if may_wait and not all(is_connected(node) for node in raft.configuration.members() if node != raft.node_id):
+        if may_wait and not all(peers.is_connected(node) for node in raft.configuration.members() if node != raft.node_id):
             return start
     else:
         for node, peer in raft.leadership.peers.items():

@@ -20,6 +20,10 @@ class Peers(Protocol):
         """Move a group's state beside the messages. The future always ends: whether the peer has it installed."""
         ...
 
+    def is_connected(self, node: int) -> bool:
+        """Return whether there is a connection to the node at the moment."""
+        ...
+
 
 class Nobody:
     """The peers of a node that is alone."""
@@ -31,3 +35,6 @@ class Nobody:
         refused: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         refused.set_result(False)
         return refused
+
+    def is_connected(self, node: int) -> bool:
+        return False

@@ -837,7 +837,8 @@ class RaftReplicas:
         start, held_bytes = self._log.first_index(group) - 1, self._log.bytes_held(group)
         if not is_much(member.state.applied_index - start, held_bytes, self.settings):
             return
-        up_to = compacted_to(member, self.settings, start=start, held_bytes=held_bytes, sending=self._snapshots.wanted_from(member))
+        sending = self._snapshots.wanted_from(member)
+        up_to = compacted_to(member, self.settings, start=start, held_bytes=held_bytes, sending=sending, peers=self._peers)
         if up_to > start:
             self._drop_entries(member, up_to)
 
