@@ -275,7 +275,7 @@ async def test_a_failed_fsync_is_fatal_once_and_never_acknowledged(breaking: Any
         store.write({JOBS: letters("b")})
     assert store.statistics().sync_count == 0
     assert fatal == [
-        "wheelsched: sync of the store failed: [Errno 5] Input/output error; the node stops because what the disk holds is unknown"
+        "wheelsched: sync of the store failed: [Errno 5] Input/output error; the node is stopping because the state of the disk is unknown"
     ]
 
 

@@ -113,7 +113,7 @@ async def test_a_dispatcher_that_stands_still_starves_the_watchdog(manager: Mana
     node.dispatcher.firing.swept_at_mono_ms -= 5_001
     with systemd.reloading():
         systemd.report(node)
-    assert manager.hear() == ["STATUS=the dispatcher has not looked at its timers for 5 s", "READY=1"]
+    assert manager.hear() == ["STATUS=the dispatcher has not checked its timers for 5 s", "READY=1"]
     node.dispatcher.firing.swept_at_mono_ms = node.clock.mono_ms()
     node.drain()
     systemd.report(node)

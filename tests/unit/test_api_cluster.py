@@ -122,7 +122,7 @@ async def test_a_leadership_is_handed_over() -> None:
         assert cluster.name_of(group.leader) == to
         stranger = next(name for name in ("n1", "n2", "n3", "n4") if name not in voters)
         answer = await api.call("POST", "/v1/cluster/groups/1:transfer", {"to": stranger})
-        assert answer.status == 400 and f"{stranger} has no vote in group 1" in answer.json["detail"]
+        assert answer.status == 400 and f"{stranger} is not a voter in group 1" in answer.json["detail"]
         assert (await api.call("POST", "/v1/cluster/groups/99:transfer", {"to": to})).status == 404
 
 
@@ -163,7 +163,7 @@ async def test_a_node_that_is_alone_is_a_cluster_of_one_that_nobody_can_join() -
             ("POST", "/v1/cluster/groups/0:transfer", {"to": "n2"}),
         ):
             answer = await api.call(method, path, body)
-            assert answer.status == 400 and "name it in cluster.nodes" in answer.json["detail"]
+            assert answer.status == 400 and "add it to cluster.nodes" in answer.json["detail"]
 
 
 # ---- the commands

@@ -289,7 +289,7 @@ async def test_commands_and_a_backup_under_a_url(call: Call, tmp_path: Path) -> 
         await run("blobs", "get", ref, tmp_path / "out")
         assert (tmp_path / "out").read_bytes() == b"\xff\n"
         assert (await run("backup", url))[0] == 0
-        assert "has objects already" in (await run("backup", url))[2]
+        assert "already contains objects" in (await run("backup", url))[2]
     assert (await asyncio.to_thread(call, "verify", url))[0] == 0
 
 

@@ -101,7 +101,7 @@ async def test_a_wiped_node_is_refused_with_the_remedy() -> None:
     n1, n2, _ = await founded()
     wiped = MeetingNode("n3", life=2)
     async with network(*(MeetingNode(node.name, node.store.crash()) for node in (n1, n2)), wiped):
-        with pytest.raises(StartRefused, match=r"n[12] has met n3 with another data directory.*wheelsched cluster replace n3"):
+        with pytest.raises(StartRefused, match=r"n[12] knows n3 with a different data directory.*wheelsched cluster replace n3"):
             await wiped.bootstrap()
     assert wiped.identity.is_blank
 
@@ -161,7 +161,7 @@ async def test_the_data_of_a_node_that_was_alone_makes_a_cluster_of_one() -> Non
 
 async def test_the_data_of_a_node_of_several_is_not_run_alone() -> None:
     [n1, *_] = await founded()
-    with pytest.raises(StoreRefused, match=r"the data of n1 belongs to cluster [0-9a-f]{32}, and cluster\.nodes is empty"):
+    with pytest.raises(StoreRefused, match=r"the data of n1 belongs to cluster [0-9a-f]{32}, but cluster\.nodes is empty"):
         await open_alone(Settings(), store=n1.store.crash())
     check_alone(MeetingNode("n1").store)
 
@@ -187,7 +187,7 @@ async def test_a_node_that_was_added_joins_and_only_with_one_data_directory() ->
 
     wiped = MeetingNode("n4", names=names, life=2)
     async with network(*running, wiped, names=names):
-        with pytest.raises(StartRefused, match="has met n4 with another data directory"):
+        with pytest.raises(StartRefused, match="knows n4 with a different data directory"):
             await wiped.bootstrap()
 
 

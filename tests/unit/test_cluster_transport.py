@@ -446,13 +446,13 @@ def hello_of(number: int = 1, *, expects: int = 2, **identity: Any) -> Hello:
 @pytest.mark.parametrize(
     ("identity", "told"),
     [
-        ({"cluster_name": "prod"}, "n1 is of cluster prod, n2 of cluster test; correct cluster.name"),
-        ({"cluster_id": b"d" * 16}, "two clusters of the name test were created apart"),
+        ({"cluster_name": "prod"}, "n1 belongs to cluster prod, but n2 belongs to cluster test; correct cluster.name"),
+        ({"cluster_id": b"d" * 16}, "two clusters named test were created separately"),
         ({"group_count": 64}, "cluster.group_count is 64 at n1 and 32 at n2; it is fixed at creation"),
         ({"partition_count": 512}, "partition count is 512 at n1 and 1024 at n2"),
         ({"versions": (3, 4)}, r"n1 speaks protocol 3 to 4 \(release 0.1\), n2 1 to 2 \(release 0.1\); upgrade the older node"),
-        ({"name": "n2"}, "n2 and n2 are the same node to others"),
-        ({"raft_id": 2}, "n1 and n2 are the same node to others"),
+        ({"name": "n2"}, "n2 and n2 have the same identity"),
+        ({"raft_id": 2}, "n1 and n2 have the same identity"),
     ],
 )
 async def test_a_node_that_does_not_belong_here_is_refused_with_what_differs(identity: dict[str, Any], told: str) -> None:
@@ -564,7 +564,7 @@ async def test_who_does_not_prove_the_secret_is_refused(here: bytes, there: byte
     async with running(one, two, meet=False):
         two.knows(one)
         one.knows(two)
-        assert "does not prove the secret of this cluster" in await one.failures.get()
+        assert "failed to authenticate with the cluster secret" in await one.failures.get()
 
 
 async def test_a_caller_that_asks_for_no_proof_must_give_one_all_the_same() -> None:
@@ -619,7 +619,7 @@ async def test_a_listener_that_cannot_prove_the_secret_gets_no_proof_to_play_bac
     server = await asyncio.start_server(impostor, "127.0.0.1", 0)
     async with running(one, meet=False):
         one.knows(two, port=server.sockets[0].getsockname()[1])
-        assert "n2 does not prove the secret" in await one.failures.get()
+        assert "n2 failed to authenticate with the cluster secret" in await one.failures.get()
     server.close()
     assert set(kinds) <= {FrameKind.HELLO, FrameKind.REFUSAL}
 
@@ -853,7 +853,7 @@ async def test_refusals_reach_the_caller_as_they_are() -> None:
         assert (caught.value.retry_after_s, caught.value.errors) == (7, ({"pointer": "/x", "detail": "y"},))
         with pytest.raises(PayloadTooLarge, match="the answer to huge has 8,388,608 bytes"):
             await one.transport.request(2, "huge", b"", 5_000)
-        with structlog.testing.capture_logs() as logs, pytest.raises(WheelschedError, match="crash failed; the log of that node"):
+        with structlog.testing.capture_logs() as logs, pytest.raises(WheelschedError, match="crash failed; see that node's log"):
             await one.transport.request(2, "crash", b"", 5_000)
         assert any(line["event"] == "peer_request_failed" and line["method"] == "crash" for line in logs)
         assert one.transport.is_connected(2)
@@ -865,7 +865,7 @@ async def test_a_request_without_a_connection_was_not_sent_and_says_why_there_is
         two.knows(one)
         one.knows(two)
         await one.failures.get()
-        with pytest.raises(NotConnected, match=r"n2 is not connected \(refused by the other side: n1 is of cluster other"):
+        with pytest.raises(NotConnected, match=r"n2 is not connected \(refused by the other side: n1 belongs to cluster other"):
             await one.transport.request(2, "echo", b"", 5_000)
 
 
@@ -890,7 +890,7 @@ async def test_a_request_whose_connection_ends_has_an_unknown_outcome_once_it_wa
         await arrived.wait()
         # Not sent yet: it only just came to the queue when the connection ends.
         proxy.cut()
-        with pytest.raises(OutcomeUnknown, match="n2 did not answer create"):
+        with pytest.raises(OutcomeUnknown, match="n2 did not respond to create"):
             await asked
         await cancelled.wait()
 
@@ -930,7 +930,7 @@ async def test_no_answer_in_time_is_an_unknown_outcome_and_ends_the_work() -> No
         assert await one.transport.request(2, "echo", b"x", 5_000) == b"x"
         assert not asked.done()
         clock.advance(ms=100)
-        with pytest.raises(OutcomeUnknown, match="n2 did not answer claim in time"):
+        with pytest.raises(OutcomeUnknown, match="n2 did not respond to claim in time"):
             await asked
         await cancelled.wait()
 
@@ -996,10 +996,10 @@ async def test_too_many_and_too_large_requests_are_refused_and_nothing_is_done(m
     async with running(one, two):
         first = asyncio.create_task(one.transport.request(2, "create", b"a", 5_000))
         await arrived.wait()
-        with pytest.raises(Busy, match="n2: 1 requests of one node are under way"):
+        with pytest.raises(Busy, match="n2: 1 requests from one node are already in progress"):
             await one.transport.request(2, "create", b"b", 5_000)
         monkeypatch.setattr(peer_module, "CALLS_MAX", 1)
-        with pytest.raises(Busy, match="too much waits to be sent to n2"):
+        with pytest.raises(Busy, match="too much data is queued for n2"):
             await one.transport.request(2, "create", b"c", 5_000)
         with pytest.raises(PayloadTooLarge, match="split it"):
             await one.transport.request(2, "create", bytes(REQUEST_BODY_BYTES_MAX), 5_000)
@@ -1456,7 +1456,7 @@ async def test_certificates_and_authority_are_replaced_while_nodes_run(certifica
 
 @pytest.mark.parametrize(
     ("file", "told"),
-    [("n2", "n1 shows a certificate for n2; issue one with DNS:n1"), ("stranger", ""), (None, "")],
+    [("n2", "n1 presented a certificate for n2; issue one with DNS:n1"), ("stranger", ""), (None, "")],
     ids=["certificate of another node", "of another authority", "no TLS at all"],
 )
 async def test_who_has_no_certificate_for_its_name_is_not_let_in(certificates: Path, file: str | None, told: str) -> None:
@@ -1479,7 +1479,7 @@ def test_files_that_cannot_be_used_are_named(certificates: Path, tmp_path: Path)
         read_secret("gone")
     short = tmp_path / "secret"
     short.write_text(" short \n")
-    with pytest.raises(ValueError, match="holds 5 bytes; take 16 random ones or more"):
+    with pytest.raises(ValueError, match="has only 5 bytes; use at least 16 random bytes"):
         read_secret(str(short))
 
 

@@ -120,7 +120,7 @@ def test_duplicate_keys_are_refused(write) -> None:
         ("http:\n  port:", "2: http.port '' is not a whole number"),
         ("scheduler:\n  horizon_s: .nan", "2: scheduler.horizon_s '.nan' is not a number"),
         ("scheduler:\n  horizon_s: nan", "2: scheduler.horizon_s nan is not a number"),
-        ("node:\n  id: a b", "2: node.id 'a b' is not 1 to 128 of"),
+        ("node:\n  id: a b", "2: node.id 'a b' is not 1 to 128 characters from"),
         ("node:\n  data_dir: ''", "2: node.data_dir is empty"),
         ("http: {port: 1", "1: is not valid YAML"),
         ("http:\n\tport: 1", "2: is not valid YAML"),
@@ -268,9 +268,9 @@ def test_lists_of_texts_are_read_from_file_and_environment(write) -> None:
     [
         (
             "host_names: jobs.example.org",
-            "2: http.host_names takes a list, each a name without a port, like jobs.example.org, not a scalar",
+            "2: http.host_names takes a list in which each item is a host name without a port, like jobs.example.org, not a scalar",
         ),
-        ("host_names: [a.example, 'a.example:80']", "2: http.host_names[1] 'a.example:80' is not a name without a port"),
+        ("host_names: [a.example, 'a.example:80']", "2: http.host_names[1] 'a.example:80' is not a host name without a port"),
         ("host_names: [{a: b}]", "2: http.host_names[0] takes one value, not a mapping"),
         ("allowed_origins: ['*']", "2: http.allowed_origins[0] '*' is not an origin, like https://tools.example.org"),
         ("allowed_origins: ['null', 'https://a.example/']", "2: http.allowed_origins[0] 'null' is not an origin"),
@@ -300,7 +300,7 @@ N1 = '{id: n1, http: "127.0.0.1:8081", peer: "127.0.0.1:7081"}'
         ('[{id: n1, http: "127.0.0.1:8081"}]', "4: cluster.nodes[0] is missing peer; it needs id, http, peer"),
         ('[{id: n1, htp: "127.0.0.1:8081"}]', "4: cluster.nodes[0].htp is not a setting; did you mean http?"),
         ('[{id: n1, http: "127.0.0.1", peer: "127.0.0.1:7081"}]', "4: cluster.nodes[0].http '127.0.0.1' is not host:port"),
-        ('[{id: n 1, http: "127.0.0.1:1", peer: "127.0.0.1:7081"}]', "4: cluster.nodes[0].id 'n 1' is not 1 to 128 of"),
+        ('[{id: n 1, http: "127.0.0.1:1", peer: "127.0.0.1:7081"}]', "4: cluster.nodes[0].id 'n 1' is not 1 to 128 characters from"),
         ('[{id: n1, http: "127.0.0.1:0", peer: "127.0.0.1:7081"}]', "4: cluster.nodes[0].http 127.0.0.1:0 has an invalid port"),
         ('[{id: n1, http: "127.0.0.1:7", peer: "127.0.0.1:70000"}]', "4: cluster.nodes[0].peer 127.0.0.1:70000 has an invalid port"),
         (

@@ -185,7 +185,7 @@ asyncio.run(number_batches(RocksStore(sys.argv[1], SMALL, faults=Faults()), 0))
 """
     result = run_child(code, tmp_path)
     assert result.returncode == EXIT_STORAGE_FAILED and result.stdout.strip().isdigit() is False, result
-    assert "wheelsched: sync of the store failed: [Errno 5] Input/output error; the node stops" in result.stderr
+    assert "wheelsched: sync of the store failed: [Errno 5] Input/output error; the node is stopping" in result.stderr
 
 
 SYNCED, UNSYNCED = 40, 20

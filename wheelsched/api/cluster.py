@@ -33,7 +33,7 @@ async def add_node(node: Node, request: Request) -> Response:
         return _accepted(await node.cluster.replace(model.id, http, peer, author=request.author))
     for name, value in (("http", http), ("peer", peer)):
         if not value:
-            raise invalid(f"/{name}", f"{name} is missing: where {model.id} listens, host:port")
+            raise invalid(f"/{name}", f"{name} is required; send the {name} address of {model.id} as host:port")
     return _accepted(await node.cluster.add(model.id, http, peer, author=request.author))
 
 
@@ -87,7 +87,7 @@ def _member(view: MemberView) -> shapes.ClusterMember:
         clock_offset_s=_seconds(view.clock_offset_ms),
         clock_off=view.is_clock_off,
         ready=False,
-        reasons=["the node has not answered"],
+        reasons=["the node did not respond"],
         disk_free_bytes=None,
         dispatch_lag_s=None,
         time_zone_data=None,

@@ -102,7 +102,7 @@ class Backups:
         objects = await _empty_store(path) if is_url(path) else None
         self._check_running()
         if self._recent and self._recent[-1].state == "running":
-            raise Unavailable(f"a backup is being written to {self._recent[-1].path}; wait for it", retry_after_s=10)
+            raise Unavailable(f"a backup is being written to {self._recent[-1].path}; wait for it to finish", retry_after_s=10)
         cluster = self._settings.cluster
         record = BackupRecord(
             f"{self._rng.getrandbits(128):032x}", path, self._clock.wall_ms(), BackupProgress(groups=cluster.group_count + 1)
@@ -159,14 +159,14 @@ class Backups:
             await asyncio.to_thread((folder / CLAIM).unlink)
         except OSError as error:
             await asyncio.to_thread(_clear, folder, made)
-            raise _bad_path(path, f"cannot be written: {error.strerror or error}; free space there, or name another directory") from error
+            raise _bad_path(path, f"cannot be written: {error.strerror or error}; free space there, or choose another directory") from error
         except BaseException:
             await asyncio.to_thread(_clear, folder, made)
             raise
 
     def _check_running(self) -> None:
         if self._draining:
-            raise Unavailable("the node is shutting down; ask another node, or again in a moment", retry_after_s=1)
+            raise Unavailable("the node is shutting down; try another node, or retry shortly", retry_after_s=1)
 
 
 async def _empty_store(url: str) -> ObjectStore:
@@ -176,7 +176,7 @@ async def _empty_store(url: str) -> ObjectStore:
         raise invalid("/path", f"path {error}") from None
     objects = ObjectStore(url, "the backup")
     if await anext(objects.names(), None):
-        raise _bad_path(url, "has objects already; name another prefix")
+        raise _bad_path(url, "already contains objects; choose another prefix")
     return objects
 
 
@@ -184,8 +184,8 @@ def _make_folder(path: str) -> tuple[Path, bool]:
     """Claim an empty directory, and return it and whether it was made here. Raises `InvalidRequest`."""
     folder = Path(path)
     if not folder.is_absolute() or "\0" in path:
-        raise _bad_path(path, "is not absolute; give the whole path of a directory on the node that takes this call")
-    in_use = _bad_path(path, "is there already and is no empty directory; name another one")
+        raise _bad_path(path, "is not absolute; send the full path of a directory on the node that receives this request")
+    in_use = _bad_path(path, "already exists and is not an empty directory; choose another path")
     try:
         is_new = not folder.exists()
         if not is_new and (not folder.is_dir() or any(folder.iterdir())):
@@ -198,7 +198,7 @@ def _make_folder(path: str) -> tuple[Path, bool]:
     except FileExistsError:
         raise in_use from None
     except OSError as error:
-        raise _bad_path(path, f"cannot be made: {error.strerror or error}; name a directory that this node may write") from error
+        raise _bad_path(path, f"cannot be created: {error.strerror or error}; choose a directory that this node can write to") from error
     return folder, is_new
 
 

@@ -90,7 +90,11 @@ class Archive(Purging):
             self._is_unfinished |= not is_done
             self._clear()
         if dropped := self.dropped_count - dropped_before:
-            log.error("archive_dropped", jobs=dropped, remedy="the disk is low and archive.url out of reach; mend either")
+            log.error(
+                "archive_dropped",
+                jobs=dropped,
+                remedy="the disk is low and archive.url is unreachable; free disk space or restore access to the archive",
+            )
         return count
 
     async def _remove(self, group: int, command: Purge, over: Sequence[JobState]) -> int:

@@ -80,7 +80,7 @@ class Blobs:
 
     def _required(self) -> ObjectStore:
         if self.objects is None:
-            raise NotFound("this cluster keeps no blobs; set blobs.url to a bucket or a folder that all nodes reach")
+            raise NotFound("blob storage is not configured; set blobs.url to a bucket or directory that all nodes can reach")
         return self.objects
 
     # In and out.
@@ -89,7 +89,9 @@ class Blobs:
         """(reference, size) of a new blob. `by_content`: the reference ends in a digest of the bytes instead of chance."""
         objects = self._required()
         if len(self._uploading) >= (UPLOADS_MAX if tenant in self._uploading else 2 * UPLOADS_MAX):
-            raise Unavailable(f"{UPLOADS_MAX} blobs are being uploaded already; nothing was accepted, try again soon", retry_after_s=1)
+            raise Unavailable(
+                f"{UPLOADS_MAX} blob uploads are already in progress; nothing was accepted, so retry shortly", retry_after_s=1
+            )
         self._uploading.append(tenant)
         file: IO[bytes] = io.BytesIO()
         try:
@@ -120,7 +122,7 @@ class Blobs:
             async with asyncio.timeout(LOOK_UP_S):
                 size = await objects.size(name)
         except TimeoutError:
-            raise Unavailable(f"the store of blobs.url did not answer within {LOOK_UP_S:g} s", retry_after_s=1) from None
+            raise Unavailable(f"the object store in blobs.url did not respond within {LOOK_UP_S:g} s", retry_after_s=1) from None
         return None if size is None else Download(size, objects.pieces(name, size))
 
     # Away.
@@ -195,7 +197,7 @@ async def _receive(body: AsyncIterator[bytes], file: IO[bytes], writing: asyncio
         async with writing:  # one piece of all uploads at a time: they take one core at most, and little of each turn of the loop
             await asyncio.gather(asyncio.to_thread(file.write, piece), asyncio.sleep(len(piece) / UPLOAD_BYTES_PER_S))
     if not file.tell():
-        raise InvalidRequest("the body is empty; a blob has 1 byte to 64 MiB")
+        raise InvalidRequest("the body is empty; a blob must be 1 byte to 64 MiB")
     return file.tell()
 
 

@@ -46,26 +46,30 @@ _KNOWN_NAMES_MAX: Final = 10_000
 Name = Annotated[
     str,
     Meta(
-        description="1 to 128 of A-Z a-z 0-9 . _ -, starting with a letter or digit.",
+        description="1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit.",
         extra_json_schema={"pattern": NAME_PATTERN, "minLength": 1, "maxLength": limits.NAME_LENGTH_MAX},
     ),
 ]
-Instant = Annotated[str, Meta(description="RFC 3339 with an offset or Z.", extra_json_schema={"format": "date-time"})]
-Json = Annotated[Raw, Meta(description="Any JSON value; given back byte for byte.")]
+Instant = Annotated[str, Meta(description="An RFC 3339 timestamp with an offset or Z.", extra_json_schema={"format": "date-time"})]
+Json = Annotated[Raw, Meta(description="Any JSON value. It is returned byte for byte.")]
 _LabelValue = Annotated[str, Meta(extra_json_schema={"maxLength": limits.LABEL_VALUE_LENGTH_MAX})]
 Labels = Annotated[
     dict[str, _LabelValue],
     Meta(
-        description=f"Up to {limits.LABELS_MAX} string pairs; names of 1 to {limits.LABEL_KEY_LENGTH_MAX}, "
-        f"values of up to {limits.LABEL_VALUE_LENGTH_MAX} characters.",
+        description=(
+            f"Up to {limits.LABELS_MAX} string pairs. Names have 1 to {limits.LABEL_KEY_LENGTH_MAX} characters, and values up to "
+            f"{limits.LABEL_VALUE_LENGTH_MAX}."
+        ),
         max_length=limits.LABELS_MAX,
         extra_json_schema={"propertyNames": {"minLength": 1, "maxLength": limits.LABEL_KEY_LENGTH_MAX}},
     ),
 ]
 
 LeaseS = Annotated[float, Meta(ge=limits.LEASE_S_MIN, le=limits.LEASE_S_MAX, description="Length of the lease in seconds.")]
-DelayS = Annotated[float, Meta(ge=0, description="Seconds from the acceptance.", extra_json_schema={"maximum": limits.DELAY_S_MAX})]
-SpreadS = Annotated[float, Meta(ge=0, le=limits.WINDOW_S_MAX, description="Spread over a window of so many seconds, by job id.")]
+DelayS = Annotated[
+    float, Meta(ge=0, description="Seconds to wait after the request is accepted.", extra_json_schema={"maximum": limits.DELAY_S_MAX})
+]
+SpreadS = Annotated[float, Meta(ge=0, le=limits.WINDOW_S_MAX, description="Spread the jobs over a window of this many seconds, by job id.")]
 TimeoutS = Annotated[float, Meta(ge=limits.TIMEOUT_S_MIN, le=limits.TIMEOUT_S_MAX, description="How long one attempt may run, in seconds.")]
 
 
@@ -77,11 +81,11 @@ class Model(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class Precise(Model, tag_field="class", tag="precise", kw_only=True):
-    """Due at `run_at`."""
+    """The job is due exactly at `run_at`."""
 
 
 class Flexible(Model, tag_field="class", tag="flexible", kw_only=True):
-    """Due somewhere in the window that begins at `run_at`."""
+    """The job is due at some point in the window that starts at `run_at`."""
 
     window_s: Annotated[float, Meta(ge=1, le=limits.WINDOW_S_MAX)]
 
@@ -90,7 +94,7 @@ Timing = Precise | Flexible
 
 
 class Retry(Model, kw_only=True):
-    """Full jitter between 0 and min(max_backoff_s, initial_backoff_s * 2^(attempt - 1))."""
+    """The retry policy. Each delay is random between 0 and min(max_backoff_s, initial_backoff_s * 2^(attempt - 1))."""
 
     max_attempts: Annotated[int, Meta(ge=1, le=limits.ATTEMPTS_MAX)] | UnsetType = UNSET
     initial_backoff_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX)] | UnsetType = UNSET
@@ -98,11 +102,11 @@ class Retry(Model, kw_only=True):
 
 
 class TaskTarget(Model, tag_field="type", tag="task", kw_only=True):
-    """A worker does the work, which claims it."""
+    """A worker claims and runs the job."""
 
 
 class SecretHeader(Model, kw_only=True):
-    """A header's value that a node reads from its folder of secrets when it calls."""
+    """A header value that the node reads from `executor.secrets_dir` when it sends the request."""
 
     secret: Name
 
@@ -112,33 +116,36 @@ TargetUrl = Annotated[
     Meta(
         min_length=1,
         max_length=limits.URL_LENGTH_MAX,
-        description="Absolute, http or https, without user, password or fragment; path and query are sent as they are given.",
+        description="An absolute http or https URL without a user name, password or fragment. The path and query are sent unchanged.",
     ),
 ]
 TargetHeaders = Annotated[
     dict[str, str | SecretHeader],
-    Meta(max_length=limits.TARGET_HEADERS_MAX, description="Names and values, 8 KiB in all; a value may name a secret."),
+    Meta(
+        max_length=limits.TARGET_HEADERS_MAX,
+        description="Request headers, up to 8 KiB in total. A value can be a string or a reference to a secret.",
+    ),
 ]
 
 
 class HttpTarget(Model, tag_field="type", tag="http", kw_only=True):
-    """The cluster makes the call itself."""
+    """The cluster runs the job by sending an HTTP request."""
 
     url: TargetUrl
     method: Annotated[MethodName, Meta(extra_json_schema={"default": "POST"})] | UnsetType = UNSET
     headers: TargetHeaders | UnsetType = UNSET
-    timeout_s: Annotated[TimeoutS, Meta(description="Another place for the job's.")] | UnsetType = UNSET
+    timeout_s: Annotated[TimeoutS, Meta(description="An alias for the job's `timeout_s`.")] | UnsetType = UNSET
     retry_on: (
         Annotated[
             list[Annotated[int, Meta(ge=400, le=499)]],
-            Meta(max_length=limits.RETRY_ON_MAX, description="Further statuses that are tried again."),
+            Meta(max_length=limits.RETRY_ON_MAX, description="Additional 4xx statuses to retry."),
         ]
         | UnsetType
     ) = UNSET
 
 
 Target = TaskTarget | HttpTarget
-PayloadRef = Annotated[str, Meta(description="Instead of payload: a blob, uploaded within the last 24 hours.")]
+PayloadRef = Annotated[str, Meta(description="A blob uploaded within the last 24 hours, to use instead of `payload`.")]
 
 
 class JobContent(Model, kw_only=True):
@@ -152,7 +159,14 @@ class JobContent(Model, kw_only=True):
     retry: Retry | UnsetType = UNSET
     timeout_s: TimeoutS | UnsetType = UNSET
     start_deadline_s: (
-        Annotated[float, Meta(ge=0, le=limits.DELAY_S_MAX, description="First attempt not started so long after fire_at: SKIPPED.")]
+        Annotated[
+            float,
+            Meta(
+                ge=0,
+                le=limits.DELAY_S_MAX,
+                description="The job is SKIPPED if its first attempt has not started this many seconds after `fire_at`.",
+            ),
+        ]
         | UnsetType
     ) = UNSET
     labels: Labels | UnsetType = UNSET
@@ -161,7 +175,10 @@ class JobContent(Model, kw_only=True):
 TasksJson = Annotated[
     Raw,
     Meta(
-        description="Makes the job a flow: tasks by name, instead of target, retry, timeout_s and start_deadline_s; 256 KiB at most.",
+        description=(
+            "Makes the job a flow of named tasks, up to 256 KiB in total. Cannot be combined with target, retry, timeout_s or "
+            "start_deadline_s."
+        ),
         extra_json_schema={
             "type": "object",
             "minProperties": 1,
@@ -174,7 +191,7 @@ TasksJson = Annotated[
 
 
 class JobTemplate(JobContent, kw_only=True):
-    """A job, apart from its time."""
+    """The fields of a job, without a time."""
 
     queue: Name
     tasks: TasksJson | UnsetType = UNSET
@@ -186,7 +203,7 @@ class JobCreate(JobTemplate, kw_only=True):
 
 
 class BatchJob(JobCreate, kw_only=True):
-    """A job of a batch."""
+    """One job in a batch."""
 
     idempotency_key: (
         Annotated[str, Meta(description="1 to 255 visible ASCII characters.", extra_json_schema={"pattern": "^[!-~]{1,255}$"})] | UnsetType
@@ -215,7 +232,7 @@ class JobPatch(Model, kw_only=True):
 
 
 class Nothing(Model, kw_only=True):
-    """A call without a body, or with an empty object."""
+    """An empty request body, or an empty object."""
 
 
 _COMPLETIONS: Final = {"maxItems": limits.BATCH_ITEMS_MAX, "items": {"$ref": "#/components/schemas/BatchCompletion"}}
@@ -227,13 +244,19 @@ class ClaimRequest(Model, kw_only=True):
     wait_s: (
         Annotated[
             float,
-            Meta(ge=0, le=limits.WAIT_S_MAX, description="How long to wait for the first ready job.", extra_json_schema={"default": 0}),
+            Meta(
+                ge=0,
+                le=limits.WAIT_S_MAX,
+                description="How long to wait for the first ready job, in seconds.",
+                extra_json_schema={"default": 0},
+            ),
         ]
         | UnsetType
     ) = UNSET
     worker: Name | UnsetType = UNSET
     completions: (
-        Annotated[list[Raw], Meta(description="Attempts to end before jobs are chosen.", extra_json_schema=_COMPLETIONS)] | UnsetType
+        Annotated[list[Raw], Meta(description="Attempts to complete before new jobs are claimed.", extra_json_schema=_COMPLETIONS)]
+        | UnsetType
     ) = UNSET
 
 
@@ -241,7 +264,9 @@ CLAIM_QUEUES_MAX: Final = 100
 
 
 class ClaimMany(ClaimRequest, kw_only=True):
-    queues: Annotated[list[Name], Meta(min_length=1, max_length=CLAIM_QUEUES_MAX, description="In the order of preference.")]
+    queues: Annotated[
+        list[Name], Meta(min_length=1, max_length=CLAIM_QUEUES_MAX, description="The queues to claim from, in order of preference.")
+    ]
 
 
 class Heartbeat(Model, kw_only=True):
@@ -253,7 +278,9 @@ class BatchHeartbeat(Heartbeat, kw_only=True):
     token: str
 
 
-_ErrorJson = Annotated[Raw, Meta(description="Text or an object; cut at 4 KiB.", extra_json_schema={"type": ["string", "object"]})]
+_ErrorJson = Annotated[
+    Raw, Meta(description="A string or an object, truncated to 4 KiB.", extra_json_schema={"type": ["string", "object"]})
+]
 
 
 class Completion(Model, kw_only=True):
@@ -294,26 +321,38 @@ RETENTION_S_MAX: Final = 10 * limits.DELAY_S_MAX
 
 
 class QueuePut(Model, kw_only=True):
-    """Settings left out return to their defaults; `null` is none."""
+    """A queue's settings. Omitted settings return to their defaults, and `null` means no limit."""
 
     max_concurrency: Annotated[int, Meta(ge=1, le=1000000)] | UnsetType | None = UNSET
     rate_per_s: Annotated[float, Meta(ge=0.001, le=1000000)] | UnsetType | None = UNSET
     lease_s: LeaseS | UnsetType = UNSET
     retention_s: Annotated[float, Meta(ge=0, le=RETENTION_S_MAX)] | UnsetType = UNSET
     weights: Weights | UnsetType = UNSET
-    late_after_s: Annotated[float, Meta(ge=1, le=86_400, description="When `late` and `no-worker` begin.")] | UnsetType = UNSET
-    private: Annotated[bool, Meta(description="Payloads, results, progress and errors are shown to scope `operate` alone.")] | UnsetType = (
-        UNSET
-    )
+    late_after_s: (
+        Annotated[
+            float,
+            Meta(ge=1, le=86_400, description="How many seconds a job may be overdue before the queue reports `late` or `no-worker`."),
+        ]
+        | UnsetType
+    ) = UNSET
+    private: (
+        Annotated[bool, Meta(description="Show payloads, results, progress and errors only to tokens with the `operate` scope.")]
+        | UnsetType
+    ) = UNSET
 
 
 StartingDeadlineS = Annotated[
-    float, Meta(ge=0, le=limits.DELAY_S_MAX, description="How long after its instant a run may still start, in seconds; none by default.")
+    float,
+    Meta(
+        ge=0,
+        le=limits.DELAY_S_MAX,
+        description="How many seconds after its scheduled time a run may still start. There is no deadline by default.",
+    ),
 ]
 
 
 class MissedRuns(Model, kw_only=True):
-    """What becomes of occurrences that were due while nothing could fire."""
+    """What to do with occurrences that were due while nothing could fire."""
 
     policy: Annotated[MissedPolicy, Meta(extra_json_schema={"default": "run_latest"})] | UnsetType = UNSET
     starting_deadline_s: StartingDeadlineS | UnsetType | None = UNSET
@@ -323,17 +362,30 @@ class _ScheduleFields(Model, kw_only=True):
     """What a schedule has beside its name and template. `null` is the default."""
 
     cron: (
-        Annotated[str, Meta(description="Five fields, or @daily and the like; H for a value hashed from the name. Excludes every_s.")]
+        Annotated[
+            str,
+            Meta(
+                description=(
+                    "Five cron fields, or a macro such as @daily. H picks a value from a hash of the name. Cannot be combined with every_s."
+                )
+            ),
+        ]
         | UnsetType
         | None
     ) = UNSET
     time_zone: (
-        Annotated[str, Meta(description="Of cron: a name of the IANA database.", extra_json_schema={"default": "UTC"})] | UnsetType | None
+        Annotated[str, Meta(description="The IANA time zone in which `cron` is evaluated.", extra_json_schema={"default": "UTC"})]
+        | UnsetType
+        | None
     ) = UNSET
     every_s: (
         Annotated[
             float,
-            Meta(ge=limits.EVERY_S_MIN, le=limits.DELAY_S_MAX, description="Elapsed seconds between runs. Excludes cron and time_zone."),
+            Meta(
+                ge=limits.EVERY_S_MIN,
+                le=limits.DELAY_S_MAX,
+                description="Elapsed seconds between runs. Cannot be combined with cron or time_zone.",
+            ),
         ]
         | UnsetType
         | None
@@ -342,7 +394,7 @@ class _ScheduleFields(Model, kw_only=True):
         Annotated[
             str,
             Meta(
-                description="Of every_s: the instant that runs are counted from; by default when every_s was set.",
+                description="The time from which `every_s` is counted. The default is when `every_s` was set.",
                 extra_json_schema={"format": "date-time"},
             ),
         ]
@@ -356,7 +408,7 @@ class _ScheduleFields(Model, kw_only=True):
                 ge=0,
                 le=limits.WINDOW_S_MAX,
                 extra_json_schema={"default": 0},
-                description="Runs start later than their instants by a stable offset below this, hashed from the name.",
+                description="Delays every run by a stable offset below this many seconds, hashed from the name.",
             ),
         ]
         | UnsetType
@@ -364,36 +416,54 @@ class _ScheduleFields(Model, kw_only=True):
     ) = UNSET
     missed_runs: MissedRuns | UnsetType | None = UNSET
     overlap: Annotated[OverlapPolicy, Meta(extra_json_schema={"default": "allow"})] | UnsetType | None = UNSET
-    max_concurrency: Annotated[int, Meta(ge=1, le=1000000, description="Runs leased at once; none by default.")] | UnsetType | None = UNSET
-    start_at: Annotated[str, Meta(description="No run before.", extra_json_schema={"format": "date-time"})] | UnsetType | None = UNSET
-    end_at: Annotated[str, Meta(description="No run from then on.", extra_json_schema={"format": "date-time"})] | UnsetType | None = UNSET
-    paused: Annotated[bool, Meta(description="Left out of a PUT: as it is.", extra_json_schema={"default": False})] | UnsetType | None = (
-        UNSET
-    )
+    max_concurrency: (
+        Annotated[int, Meta(ge=1, le=1000000, description="The most runs that may be in progress at once. There is no limit by default.")]
+        | UnsetType
+        | None
+    ) = UNSET
+    start_at: (
+        Annotated[str, Meta(description="Nothing runs before this time.", extra_json_schema={"format": "date-time"})] | UnsetType | None
+    ) = UNSET
+    end_at: (
+        Annotated[str, Meta(description="Nothing runs at or after this time.", extra_json_schema={"format": "date-time"})]
+        | UnsetType
+        | None
+    ) = UNSET
+    paused: (
+        Annotated[
+            bool,
+            Meta(
+                description="Whether the schedule is paused. A PUT that omits this field leaves it unchanged.",
+                extra_json_schema={"default": False},
+            ),
+        ]
+        | UnsetType
+        | None
+    ) = UNSET
     shadow: (
-        Annotated[bool, Meta(description="Record what would have fired, run nothing.", extra_json_schema={"default": False})]
+        Annotated[bool, Meta(description="Record occurrences without running them.", extra_json_schema={"default": False})]
         | UnsetType
         | None
     ) = UNSET
 
 
 class ScheduleCreate(_ScheduleFields, kw_only=True):
-    """`cron` with `time_zone`, or `every_s` with `anchor_at`, or neither: then it runs by hand only."""
+    """A new schedule. Set `cron` with `time_zone`, or `every_s` with `anchor_at`. With neither, it runs only on demand."""
 
     name: Name
     job_template: JobTemplate
 
 
 class SchedulePut(_ScheduleFields, kw_only=True):
-    """What is left out returns to its default, but for `paused`. `name`, where given, is the one in the path."""
+    """A schedule's full definition. Omitted fields return to their defaults, except `paused`. `name`, if given, must match the path."""
 
     name: Name | UnsetType = UNSET
     job_template: JobTemplate
 
 
 class SchedulePatch(_ScheduleFields, kw_only=True):
-    """What is given replaces, whole; `null` returns to the default; all else stays. `cron` takes the place of `every_s` and the other
-    way round."""
+    """Changes to a schedule. Each given field is replaced as a whole, and `null` resets it to its default. Setting `cron` removes
+    `every_s`, and vice versa."""
 
     name: Name | UnsetType = UNSET
     job_template: JobTemplate | UnsetType = UNSET
@@ -402,7 +472,7 @@ class SchedulePatch(_ScheduleFields, kw_only=True):
 class SchedulePreview(_ScheduleFields, kw_only=True):
     name: Name | UnsetType = UNSET
     job_template: JobTemplate | UnsetType = UNSET
-    after: Annotated[Instant, Meta(description="Runs later than this; now by default.")] | UnsetType = UNSET
+    after: Annotated[Instant, Meta(description="List the runs after this time. The default is now.")] | UnsetType = UNSET
     count: Annotated[int, Meta(ge=1, le=limits.PREVIEW_MAX, extra_json_schema={"default": limits.NEXT_RUNS})] | UnsetType = UNSET
 
 
@@ -421,25 +491,30 @@ class Interval(Model, kw_only=True):
 
 
 class RunCreate(Model, kw_only=True):
-    """A run by hand: now, or at its own time."""
+    """A manual run, now or at a given time."""
 
     run_at: Instant | UnsetType = UNSET
     delay_s: DelayS | UnsetType = UNSET
-    data_interval: Annotated[Interval, Meta(description="What the run covers; none by default.")] | UnsetType = UNSET
-    payload: Annotated[Json, Meta(description="Instead of the template's.")] | UnsetType = UNSET
+    data_interval: Annotated[Interval, Meta(description="The time range that the run covers. There is none by default.")] | UnsetType = (
+        UNSET
+    )
+    payload: Annotated[Json, Meta(description="Replaces the template's payload for this run.")] | UnsetType = UNSET
     payload_ref: PayloadRef | UnsetType = UNSET
 
 
 class BackfillRequest(Interval, kw_only=True):
-    dry_run: Annotated[bool, Meta(description="The same answer, and nothing is made.")] | UnsetType = UNSET
+    dry_run: Annotated[bool, Meta(description="Only count the runs, without creating them.")] | UnsetType = UNSET
 
 
 class PauseRequest(Model, kw_only=True):
-    note: Annotated[str, Meta(max_length=limits.NOTE_LENGTH_MAX, description="Why, for whoever finds it paused.")] | UnsetType = UNSET
+    note: (
+        Annotated[str, Meta(max_length=limits.NOTE_LENGTH_MAX, description="The reason for the pause, shown to other operators.")]
+        | UnsetType
+    ) = UNSET
 
 
 class DeadSelection(Model, kw_only=True):
-    """Either `job_ids`, or `all` with what narrows it."""
+    """Selects dead letters, with either `job_ids` or `all` and its optional filters."""
 
     job_ids: Annotated[list[str], Meta(min_length=1, max_length=limits.BATCH_ITEMS_MAX)] | UnsetType = UNSET
     all: Literal[True] | UnsetType = UNSET
@@ -452,11 +527,11 @@ class DeadRedrive(DeadSelection, kw_only=True):
 
 
 class TargetReset(Model, kw_only=True):
-    target: Annotated[str, Meta(description="`scheme://host:port`, as in `GET /v1/targets`; a whole URL does as well.")]
+    target: Annotated[str, Meta(description="`scheme://host:port`, as in `GET /v1/targets`. A full URL also works.")]
 
 
 class SigningRotation(Model, kw_only=True):
-    """How long the old secrets sign beside the new ones."""
+    """How long requests are signed with both the old and the new secrets."""
 
     overlap_s: (
         Annotated[float, Meta(ge=0, le=limits.OVERLAP_S_MAX, extra_json_schema={"default": limits.OVERLAP_S_DEFAULT})] | UnsetType
@@ -464,7 +539,7 @@ class SigningRotation(Model, kw_only=True):
 
 
 class ClockAdvance(Model, kw_only=True):
-    """Either `by_s` or `to`."""
+    """How far to advance the clock. Set either `by_s` or `to`."""
 
     by_s: Annotated[float, Meta(ge=0)] | UnsetType = UNSET
     to: Instant | UnsetType = UNSET
@@ -491,18 +566,18 @@ class RetryInfo(Answer, kw_only=True):
 
 
 TargetJson = Annotated[Raw, Meta(examples=[{"type": "task"}], extra_json_schema={"type": "object"})]
-_NominalReading = Annotated[str, Meta(description="What the zone's clock was to show, where it jumped over that: 2026-03-08T02:30.")]
+_NominalReading = Annotated[str, Meta(description="The intended local time, if a DST transition skipped it: 2026-03-08T02:30.")]
 
 
 class IntervalInfo(Answer, kw_only=True):
-    """What a run covers: from its predecessor's instant to its own."""
+    """The time range that a run covers, from the previous occurrence to its own."""
 
     from_: Instant = msgspec.field(name="from")
     to: Instant
 
 
 class FlowTaskInfo(Answer, kw_only=True):
-    """`job_id`: of its last job; null before its first start."""
+    """The state of a flow's task. `job_id` is its latest job, or null if it has not started."""
 
     status: TaskStatusName
     after: list[str]
@@ -540,13 +615,13 @@ class Job(Answer, kw_only=True):
     result: Json | UnsetType = UNSET
     progress: Json | UnsetType = UNSET
     schedule: str | UnsetType = UNSET
-    scheduled_for: Annotated[Instant, Meta(description="The occurrence; absent of a run by hand.")] | UnsetType = UNSET
+    scheduled_for: Annotated[Instant, Meta(description="The occurrence's scheduled time. Absent for a manual run.")] | UnsetType = UNSET
     data_interval: IntervalInfo | UnsetType = UNSET
     trigger: TriggerName | UnsetType = UNSET
     scheduled_local: _NominalReading | UnsetType = UNSET
     flow_run: str | UnsetType = UNSET
     flow_task: str | UnsetType = UNSET
-    tasks: Annotated[dict[str, FlowTaskInfo], Meta(description="Of a flow; left out in lists and batches.")] | UnsetType = UNSET
+    tasks: Annotated[dict[str, FlowTaskInfo], Meta(description="A flow's tasks. Omitted in lists and batches.")] | UnsetType = UNSET
 
 
 class JobResult(Result, kw_only=True):
@@ -673,7 +748,7 @@ class QueueSettingsInfo(Answer, kw_only=True):
 
 
 class PauseInfo(Answer, kw_only=True):
-    """`by`: the name of the token; null where calls need none."""
+    """Details of a pause. `by` is the token's name, or null if authentication is off."""
 
     at: Instant
     by: str | None
@@ -693,10 +768,10 @@ class Queue(Answer, kw_only=True):
     lateness: LatenessInfo
     paused: bool
     pause: PauseInfo | None
-    waiting_workers: Annotated[int, Meta(description="Claims that wait for a job now.")]
-    last_claim_at: Annotated[Instant, Meta(description="When a worker last asked, be it in vain.")] | None
-    starts_per_s: Annotated[float, Meta(description="In the last minute.")]
-    empty_in_s: Annotated[float, Meta(description="How long the QUEUED jobs take at that rate.")] | None
+    waiting_workers: Annotated[int, Meta(description="The number of claims that are long-polling.")]
+    last_claim_at: Annotated[Instant, Meta(description="When a worker last polled, even if it got no job.")] | None
+    starts_per_s: Annotated[float, Meta(description="Attempts started per second over the last minute.")]
+    empty_in_s: Annotated[float, Meta(description="The time to drain the QUEUED jobs at the current start rate.")] | None
     trouble: list[TroubleCode]
     settings: QueueSettingsInfo
 
@@ -712,7 +787,7 @@ class MissedRunsInfo(Answer, kw_only=True):
 
 
 class JobTemplateInfo(Answer, kw_only=True):
-    """As it may be sent again: a flow has `tasks` instead of `target`, `retry` and `timeout_s`."""
+    """A job template, in a form that can be sent back. A flow has `tasks` instead of `target`, `retry` and `timeout_s`."""
 
     queue: str
     timing: Timing
@@ -729,14 +804,15 @@ class JobTemplateInfo(Answer, kw_only=True):
 
 class LastRun(Answer, kw_only=True):
     job_id: str
-    scheduled_for: Annotated[Instant, Meta(description="null: a run by hand.")] | None
+    scheduled_for: Annotated[Instant, Meta(description="The occurrence's scheduled time, or null for a manual run.")] | None
     status: StatusName
     fire_at: Instant
     finished_at: Instant | UnsetType = UNSET
 
 
 class RecentRun(Answer, kw_only=True):
-    """`scheduled_for` null: a run by hand. `job_id`: unless it was left out without a job. `reason`: why it was SKIPPED."""
+    """A recent run. `scheduled_for` is null for a manual run. `job_id` is absent if the occurrence has no job. `reason` says why it was
+    SKIPPED."""
 
     scheduled_for: Instant | None
     status: StatusName
@@ -745,7 +821,7 @@ class RecentRun(Answer, kw_only=True):
 
 
 class Schedule(Answer, kw_only=True):
-    """`cron` with `time_zone`, or `every_s` with `anchor_at`, or neither."""
+    """A schedule. It has `cron` with `time_zone`, `every_s` with `anchor_at`, or neither."""
 
     schedule_id: str
     name: str
@@ -753,7 +829,7 @@ class Schedule(Answer, kw_only=True):
     time_zone: str | UnsetType = UNSET
     every_s: float | UnsetType = UNSET
     anchor_at: Instant | UnsetType = UNSET
-    words: Annotated[str, Meta(description="When it runs, in English.")]
+    words: Annotated[str, Meta(description="An English description of when the schedule runs.")]
     job_template: JobTemplateInfo
     jitter_s: float
     missed_runs: MissedRunsInfo
@@ -764,16 +840,19 @@ class Schedule(Answer, kw_only=True):
     paused: bool
     pause: PauseInfo | None
     shadow: bool
-    next_runs: Annotated[list[Instant], Meta(description="The next five instants, without jitter; none while it is paused.")]
-    next_runs_local: Annotated[list[str], Meta(description="The same as the zone's clock shows them, with its offset.")]
+    next_runs: Annotated[list[Instant], Meta(description="The next five occurrences, without jitter. Empty while the schedule is paused.")]
+    next_runs_local: Annotated[list[str], Meta(description="The same occurrences in local time, with their offsets.")]
     warnings: list[str]
     last_run: LastRun | None
-    recent_runs: Annotated[list[RecentRun], Meta(description="In a list with `recent`; newest first.")] | UnsetType = UNSET
+    recent_runs: (
+        Annotated[list[RecentRun], Meta(description="The latest runs, newest first. Present only in a list requested with `recent`.")]
+        | UnsetType
+    ) = UNSET
     skipped: Annotated[dict[str, int], Meta(description="Occurrences that did not run, by reason.")]
     version: int
     created_at: Instant
     updated_at: Instant
-    time_zone_data: Annotated[str, Meta(description="Version of the zone data that the waiting occurrence was computed with.")] | None
+    time_zone_data: Annotated[str, Meta(description="The version of the time zone data used to compute the next occurrence.")] | None
 
 
 class ScheduleResult(Result, kw_only=True):
@@ -796,7 +875,7 @@ class PreviewInfo(Answer, kw_only=True):
 
 
 class SkippedInfo(Answer, kw_only=True):
-    """Occurrences left out without a job: the first, the last, how many, and why."""
+    """A range of occurrences that were skipped without a job, with their count and the reason."""
 
     from_: Instant = msgspec.field(name="from")
     to: Instant
@@ -822,7 +901,7 @@ class QueueDue(Answer, kw_only=True):
 
 
 class MinuteDue(Answer, kw_only=True):
-    """Jobs due in the minute that begins at `at`. `other_jobs`, with `top`: those of the queues that are left out."""
+    """The jobs due in the minute that starts at `at`. With `top`, `other_jobs` sums the queues that are not listed."""
 
     at: Instant
     jobs: int
@@ -831,7 +910,7 @@ class MinuteDue(Answer, kw_only=True):
 
 
 class Forecast(Answer, kw_only=True):
-    """Minutes without a job are left out."""
+    """The jobs due in each minute. Minutes without jobs are omitted."""
 
     from_: Instant = msgspec.field(name="from")
     to: Instant
@@ -845,7 +924,8 @@ class ZonesInfo(Answer, kw_only=True):
 
 
 class TargetInfo(Answer, kw_only=True):
-    """Where callbacks go, as all nodes see it together. `failures`: in a row; `waiting`: jobs that are due and wait for it."""
+    """A callback target, combined across all nodes. `failures` counts consecutive failures, and `waiting` counts the due jobs that are
+    waiting for it."""
 
     target: str
     state: TargetStateName
@@ -868,7 +948,7 @@ class SigningSecret(Answer, kw_only=True):
 
 
 class SigningSecrets(Answer, kw_only=True):
-    """Newest first."""
+    """A host's signing secrets, newest first."""
 
     secrets: list[SigningSecret]
 
@@ -902,11 +982,11 @@ class Ready(Answer, kw_only=True):
 # --- the cluster, and backups ---------------------------------------------------------------------------------------------------
 
 _ADDRESS = r"^([A-Za-z0-9][A-Za-z0-9._-]*|\[[0-9A-Fa-f:.%]+\]):[0-9]{1,5}$"
-Address = Annotated[str, Meta(pattern=_ADDRESS, description="Name or address, IPv6 in brackets, and port.")]
+Address = Annotated[str, Meta(pattern=_ADDRESS, description="host:port, with an IPv6 address in brackets.")]
 
 
 class NodeAdd(Model, kw_only=True):
-    """A node that is to join. `replace`: the node of this id lost its data and never comes back; `http` and `peer` may be left out then."""
+    """A node to add. Set `replace` if the node with this id has permanently lost its data; `http` and `peer` are then optional."""
 
     id: Name
     http: Address | UnsetType = UNSET
@@ -919,9 +999,9 @@ class GroupTransfer(Model, kw_only=True):
 
 
 class ClusterMember(msgspec.Struct, kw_only=True):
-    """`leaves`: it is removed once it holds nothing. `lost`: it never comes back. `leads`, `holds`: groups, the meta group not counted.
-    `clock_offset_s`: how far its clock is ahead of the node that answers. `ready`, `reasons`: what its `/readyz` says.
-    The `id` of one that was replaced has its generation after it, here and in the groups: `n3/1`."""
+    """A node of the cluster. `leaves` means that it is removed once it has no replicas, and `lost` that it is permanently gone. `leads` and
+    `holds` count groups, excluding the meta group. `clock_offset_s` is how far its clock is ahead of the responding node's. `ready` and
+    `reasons` come from its `/readyz`. A replaced node's `id` ends in its generation, such as `n3/1`."""
 
     id: str
     state: Literal["joining", "active", "draining", "removed"]
@@ -945,7 +1025,7 @@ class ClusterMember(msgspec.Struct, kw_only=True):
 
 
 class GroupReplica(msgspec.Struct, kw_only=True):
-    """`lag`: entries it does not hold yet, as the leader knows."""
+    """One replica of a group. `lag` is how many log entries it is behind, according to the leader."""
 
     node: str
     role: Literal["voter", "learner"]
@@ -955,7 +1035,7 @@ class GroupReplica(msgspec.Struct, kw_only=True):
 
 
 class GroupChange(msgspec.Struct, kw_only=True):
-    """A change of members under way. `fault`: what keeps it from going on."""
+    """A membership change in progress. `fault` says what is blocking it."""
 
     enter: str | None
     leave: str | None
@@ -1006,13 +1086,14 @@ class BackupRequest(Model, kw_only=True):
         Meta(
             min_length=1,
             max_length=_PATH_LENGTH_MAX,
-            description="An absolute directory of the node that takes the call, or an s3://, gs:// or az:// URL; not there yet, or empty.",
+            description="An absolute directory path on the receiving node, or an s3://, gs:// or az:// URL. It must be new or empty.",
         ),
     ]
 
 
 class BackupInfo(msgspec.Struct, kw_only=True):
-    """`groups` counts the meta group. `error`: why it failed. `id` is in the backup's manifest and names what is restored from it."""
+    """A backup. `groups` includes the meta group, and `error` says why it failed. `id` is stored in the manifest and identifies clusters
+    restored from it."""
 
     id: str
     path: str
@@ -1031,7 +1112,7 @@ class BackupList(msgspec.Struct, kw_only=True):
 
 
 class HoldReleased(msgspec.Struct, kw_only=True):
-    """`was_held` False: there was nothing to release."""
+    """The result of a release. `was_held` is false if the cluster was not on hold."""
 
     was_held: bool
 
@@ -1055,7 +1136,7 @@ def ms_of(seconds: float | UnsetType | None, default: D) -> int | D:
 def check_item_count(items: Sequence[Raw], field: str) -> None:
     """Raise where a batch holds too many: a limit of size, so a 413, as bytes are."""
     if len(items) > limits.BATCH_ITEMS_MAX:
-        detail = f"{field} has {len(items)} items, above {limits.BATCH_ITEMS_MAX}; send several batches"
+        detail = f"{field} has {len(items)} items, but the limit is {limits.BATCH_ITEMS_MAX}; send several batches"
         raise PayloadTooLarge(detail, errors=({"pointer": "/" + field, "detail": detail},))
 
 
@@ -1065,7 +1146,8 @@ def check_name(name: str, pointer: str, what: str) -> None:
         return
     if _NAME.match(name) is None:
         raise invalid(
-            pointer, f"{what} {shown(name)} {_fault_of_name(name)}; use 1 to 128 of A-Z a-z 0-9 . _ -, starting with a letter or digit"
+            pointer,
+            f"{what} {shown(name)} {_fault_of_name(name)}; use 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit",
         )
     if len(_known_names) >= _KNOWN_NAMES_MAX:
         _known_names.clear()
@@ -1077,9 +1159,9 @@ def _fault_of_name(name: str) -> str:
         return "is empty"
     for character in name:
         if _NAME_LETTER.match(character) is None:
-            return f"holds {shown(character)} (U+{ord(character):04X})"
+            return f"contains {shown(character)} (U+{ord(character):04X})"
     if len(name) > limits.NAME_LENGTH_MAX:
-        return f"has {len(name)} characters, above {limits.NAME_LENGTH_MAX}"
+        return f"has {len(name)} characters, but the limit is {limits.NAME_LENGTH_MAX}"
     return f"starts with {shown(name[0])}"
 
 
@@ -1096,6 +1178,8 @@ def check_labels(labels: dict[str, str], faults: list[Fault]) -> None:
             faults.append(
                 {
                     "pointer": "/labels",
-                    "detail": f"the value of label {shown(key)} has {len(value)} characters, above {limits.LABEL_VALUE_LENGTH_MAX}",
+                    "detail": (
+                        f"the value of label {shown(key)} has {len(value)} characters, but the limit is {limits.LABEL_VALUE_LENGTH_MAX}"
+                    ),
                 }
             )

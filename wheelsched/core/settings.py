@@ -60,47 +60,50 @@ class NodeAddress(_Section, frozen=True):
     """One node of `cluster.nodes`."""
 
     id: Annotated[Name, _doc("Its name.")]
-    http: Annotated[Address, _doc("Where clients reach it, host:port.")]
-    peer: Annotated[Address, _doc("Where the other nodes reach it, host:port.")]
+    http: Annotated[Address, _doc("The address that clients use, as host:port.")]
+    peer: Annotated[Address, _doc("The address that other nodes use, as host:port.")]
 
 
 class TlsSettings(_Section, frozen=True):
     """All three or none."""
 
-    cert_file: Annotated[str, _doc("This node's certificate and chain (PEM), naming the node's id; empty: no TLS.")] = ""
+    cert_file: Annotated[str, _doc("This node's certificate and chain (PEM), which must list its id. Empty disables TLS.")] = ""
     key_file: Annotated[str, _doc("The certificate's private key (PEM), without a password.")] = ""
-    ca_file: Annotated[str, _doc("The authority that signed every node's certificate (PEM).")] = ""
+    ca_file: Annotated[str, _doc("The CA certificate (PEM) that signed every node's certificate.")] = ""
 
 
 class ClusterSettings(_Section, frozen=True):
-    name: Annotated[Name, _doc("Name of the cluster; nodes of another name are refused.")] = "wheelsched"
+    name: Annotated[Name, _doc("The cluster's name. Nodes with a different name are rejected.")] = "wheelsched"
     group_count: Annotated[
-        int, Meta(ge=1, le=128, description="Raft groups the 1,024 partitions are split into; a power of two, fixed at creation.")
+        int,
+        Meta(
+            ge=1, le=128, description="Number of Raft groups that the 1,024 partitions are split into. A power of two, fixed at creation."
+        ),
     ] = GROUP_COUNT_DEFAULT
-    nodes: Annotated[tuple[NodeAddress, ...], _doc("All nodes, the same list on each; empty: this node is alone.")] = ()
+    nodes: Annotated[tuple[NodeAddress, ...], _doc("All nodes of the cluster, listed identically on each. Empty for a single node.")] = ()
     replication_factor: Annotated[
-        int, Meta(ge=1, le=7, description="Nodes that hold each group; an odd number. One node alone holds all, whatever this says.")
+        int, Meta(ge=1, le=7, description="Number of nodes that hold each group; must be odd. Ignored on a single node.")
     ] = 3
     snapshot_mib_per_s: Annotated[
-        int, Meta(ge=1, le=10_000, description="Most that a node sends of snapshots, to all others together, MiB a second.")
+        int, Meta(ge=1, le=10_000, description="Limit on this node's total outgoing snapshot traffic, in MiB per second.")
     ] = 50
     format_max: Annotated[
         int, Meta(ge=0, le=127, description="Newest data format that this node agrees to; it keeps a rollback possible. 0: no limit.")
     ] = 0
     secret_file: Annotated[
-        str, _doc("File with a secret that all nodes share and prove to each other, where TLS is not used; empty: no proof.")
+        str, _doc("File with a shared secret that nodes use to authenticate each other without TLS. Empty disables it.")
     ] = ""
     tls: Annotated[TlsSettings, _doc("Mutual TLS between nodes.")] = TlsSettings()
 
 
 class NodeSettings(_Section, frozen=True):
     id: Annotated[Name, _doc("This node's name.")] = "n1"
-    data_dir: Annotated[str, _doc("Where the node keeps its data; {id} stands for the node's name.")] = "./wheelsched-data"
+    data_dir: Annotated[str, _doc("The node's data directory. {id} is replaced by the node's name.")] = "./wheelsched-data"
     peer_listen: Annotated[
         str,
         Meta(
             pattern=rf"^$|{_ADDRESS}",
-            description="Where to listen for the other nodes, if they reach this one by another address; empty: that one.",
+            description="Address to listen on for other nodes, if it differs from this node's peer address in cluster.nodes.",
         ),
     ] = ""
 
@@ -108,94 +111,103 @@ class NodeSettings(_Section, frozen=True):
 class HttpTlsSettings(_Section, frozen=True):
     """Certificate and key, or neither."""
 
-    cert_file: Annotated[str, _doc("Certificate and chain (PEM) for the names by which clients call this node; empty: no TLS.")] = ""
+    cert_file: Annotated[str, _doc("Certificate and chain (PEM) for the host names that clients use. Empty disables TLS.")] = ""
     key_file: Annotated[str, _doc("The certificate's private key (PEM), without a password.")] = ""
-    client_ca_file: Annotated[str, _doc("Authority (PEM) of which clients must show a certificate, besides their token; empty: none.")] = ""
+    client_ca_file: Annotated[
+        str, _doc("CA certificate (PEM). If set, clients must present a certificate signed by it as well as a token.")
+    ] = ""
 
 
 class HttpSettings(_Section, frozen=True):
-    host: Annotated[str, _doc("Address to listen on. Any but loopback needs auth.mode token, and tls or behind_proxy.")] = "127.0.0.1"
+    host: Annotated[str, _doc("Address to listen on. A non-loopback address requires auth.mode token, and tls or behind_proxy.")] = (
+        "127.0.0.1"
+    )
     port: Annotated[int, Meta(ge=0, le=65535, description="Port to listen on; 0 picks a free one.")] = 8080
     host_names: Annotated[
-        tuple[HostName, ...], _doc("Names with a dot by which this node may be called. Without authentication any other is answered 403.")
+        tuple[HostName, ...], _doc("Host names with a dot that clients may use. Without authentication, any other gets 403.")
     ] = ()
-    allowed_origins: Annotated[tuple[Origin, ...], _doc("Other sites whose pages may call this node from a browser.")] = ()
-    connections_max: Annotated[int, Meta(ge=1, description="Open client connections; further ones are answered 503.")] = 20_000
-    arrive_s: Annotated[Positive, _doc("How long a request may take to arrive, headers and body; then its connection is closed.")] = 30.0
-    drain_s: Annotated[Positive, _doc("How long a shutdown waits for calls under way.")] = 3.0
-    behind_proxy: Annotated[bool, _doc("true: TLS ends before this node, in a proxy or a mesh.")] = False
-    open_metrics: Annotated[bool, _doc("true: /metrics and /status need no token.")] = False
-    console: Annotated[bool, _doc("false: no web console at /ui/, and no login by cookie.")] = True
+    allowed_origins: Annotated[tuple[Origin, ...], _doc("Origins whose web pages may send requests to this node (CORS).")] = ()
+    connections_max: Annotated[int, Meta(ge=1, description="Maximum open client connections. Further connections get 503.")] = 20_000
+    arrive_s: Annotated[Positive, _doc("Seconds allowed for a request's headers and body to arrive before its connection is closed.")] = (
+        30.0
+    )
+    drain_s: Annotated[Positive, _doc("Seconds that a shutdown waits for requests in progress.")] = 3.0
+    behind_proxy: Annotated[bool, _doc("Set to true if a proxy or service mesh terminates TLS in front of this node.")] = False
+    open_metrics: Annotated[bool, _doc("Set to true to serve /metrics and /status without a token.")] = False
+    console: Annotated[bool, _doc("Set to false to disable the web console at /ui/ and cookie login.")] = True
     tls: Annotated[HttpTlsSettings, _doc("TLS for clients.")] = HttpTlsSettings()
 
 
 class LimitSettings(_Section, frozen=True):
-    payload_bytes: Annotated[
-        int, Meta(ge=1, le=limits.PAYLOAD_BYTES_MAX, description="Largest payload or result, as received (64 KiB; at most 256 KiB).")
-    ] = limits.PAYLOAD_BYTES_DEFAULT
+    payload_bytes: Annotated[int, Meta(ge=1, le=limits.PAYLOAD_BYTES_MAX, description="Maximum size of a payload or result, in bytes.")] = (
+        limits.PAYLOAD_BYTES_DEFAULT
+    )
 
 
 class SchedulerSettings(_Section, frozen=True):
-    horizon_s: Annotated[Positive, _doc("How far ahead of now timers are kept in memory.")] = 300.0
+    horizon_s: Annotated[Positive, _doc("How many seconds ahead timers are kept in memory.")] = 300.0
     ready_queue_max: Annotated[
-        int, Meta(ge=1_000, description="Ready jobs kept in memory per queue and priority; later ones are read again from disk.")
+        int, Meta(ge=1_000, description="Maximum due jobs kept in memory per queue and priority. The rest are read from disk when needed.")
     ] = 262_144
-    audit_interval_s: Annotated[Positive, _doc("How often the audit starts to compare memory with disk.")] = 60.0
-    purge_interval_s: Annotated[Positive, _doc("How often finished jobs over their retention are looked for.")] = 10.0
+    audit_interval_s: Annotated[Positive, _doc("Seconds between consistency checks of memory against disk.")] = 60.0
+    purge_interval_s: Annotated[Positive, _doc("Seconds between checks for finished jobs whose retention has ended.")] = 10.0
     time_zone_dir: Annotated[
-        str, _doc("Folder of TZif files with tzdata.zi, the same on all nodes; empty: the installed tzdata package.")
+        str, _doc("Directory of TZif files with tzdata.zi, the same on all nodes. Empty uses the installed tzdata package.")
     ] = ""
-    zone_check_interval_s: Annotated[Positive, _doc("How often the time-zone data is looked at for a newer version.")] = 60.0
+    zone_check_interval_s: Annotated[Positive, _doc("Seconds between checks for newer time zone data.")] = 60.0
     canary_interval_s: Annotated[
-        float, Meta(ge=0, le=86_400, description="How often each group runs a job of its own, to show that it works; 0: never.")
+        float, Meta(ge=0, le=86_400, description="Seconds between canary jobs, which show that each group is working. 0 disables them.")
     ] = 60.0
-    loop_lag_max_ms: Annotated[int, Meta(ge=10, description="Event-loop lag above which new jobs and long polls are answered 503.")] = 500
+    loop_lag_max_ms: Annotated[int, Meta(ge=10, description="Event loop lag above which new jobs and long polls get 503.")] = 500
 
 
 class CallbackSettings(_Section, frozen=True):
     """The processes of a node that make its HTTP callbacks."""
 
     max_concurrency: Annotated[
-        int, Meta(ge=10, le=100_000, description="HTTP callbacks that this node calls at once; each takes an open file.")
+        int, Meta(ge=10, le=100_000, description="Maximum concurrent HTTP callbacks on this node. Each uses an open file.")
     ] = 4_000
     processes: Annotated[
-        int, Meta(ge=1, le=64, description="Processes that make them and share these places; one makes some 3,000 calls a second.")
+        int, Meta(ge=1, le=64, description="Number of processes that send HTTP callbacks. They share max_concurrency.")
     ] = 1
-    allow_networks: Annotated[tuple[Network, ...], _doc("Addresses that may be called though they are not public.")] = ()
+    allow_networks: Annotated[tuple[Network, ...], _doc("Private networks that callbacks are allowed to reach.")] = ()
     proxy: Annotated[
         str,
         Meta(
             pattern=r"^$|^http://[^/?#@\s]+/?$",
-            description="http:// proxy for all calls; it looks names up itself, and has to keep them from what is private. Empty: none.",
+            description=(
+                "HTTP proxy for all callbacks; empty for none. The proxy resolves names, so it must block private addresses itself."
+            ),
         ),
     ] = ""
     secrets_dir: Annotated[
-        str, _doc("Folder with what is known of each host, TENANT/HOST/: values of headers, client.pem, ca.pem; empty: nothing.")
+        str, _doc("Directory with each callback host's header secrets, client.pem and ca.pem, under TENANT/HOST/. Empty for none.")
     ] = ""
 
 
 class FeedSettings(_Section, frozen=True):
-    keep_s: Annotated[int, Meta(ge=3_600, le=604_800, description="How long events are kept for readers of the feed and sinks.")] = 86_400
+    keep_s: Annotated[int, Meta(ge=3_600, le=604_800, description="Seconds that events are kept for feed consumers and sinks.")] = 86_400
 
 
 class StoreSettings(_Section, frozen=True):
-    kind: Annotated[Literal["rocksdb", "memory"], _doc("rocksdb keeps data in node.data_dir; memory forgets it at exit (tests).")] = (
-        "rocksdb"
-    )
-    block_cache_mib: Annotated[int, Meta(ge=8, description="RocksDB block cache.")] = 128
-    write_buffer_mib: Annotated[int, Meta(ge=4, description="All memtables together.")] = 128
+    kind: Annotated[
+        Literal["rocksdb", "memory"], _doc("rocksdb stores data in node.data_dir. memory loses it at exit, and is meant for tests.")
+    ] = "rocksdb"
+    block_cache_mib: Annotated[int, Meta(ge=8, description="Size of the RocksDB block cache, in MiB.")] = 128
+    write_buffer_mib: Annotated[int, Meta(ge=4, description="Total size of the RocksDB memtables, in MiB.")] = 128
     free_bytes_min: Annotated[
-        int, Meta(ge=0, description="Below this much free disk (or 10 % of a smaller disk) new jobs are refused.")
+        int, Meta(ge=0, description="New jobs are rejected when free disk space falls below this, or below 10% of a small disk.")
     ] = 2 * 1024**3
     free_bytes_stop: Annotated[
-        int, Meta(ge=0, description="Below this much free disk (or 2.5 % of a smaller disk) the node stops cleanly.")
+        int, Meta(ge=0, description="The node shuts down cleanly when free disk space falls below this, or below 2.5% of a small disk.")
     ] = 512 * 1024**2
     log_bytes_max: Annotated[
         int,
         Meta(
             ge=64 * 1024**2,
-            description="Most that a node of several keeps of all its logs for others that are behind, and never more than a tenth of the "
-            "free disk; who is further behind gets a snapshot.",
+            description=(
+                "Maximum size of the Raft logs kept for lagging nodes, capped at a tenth of free space. Nodes further behind get snapshots."
+            ),
         ),
     ] = 8 * 1024**3
 
@@ -203,28 +215,39 @@ class StoreSettings(_Section, frozen=True):
 class BlobSettings(_Section, frozen=True):
     url: Annotated[
         str,
-        _doc("Where blobs are kept: file:///folder, s3://bucket/prefix, gs://… or az://…; empty: in node.data_dir, in a cluster nowhere."),
+        _doc(
+            "Blob storage: file:///folder, s3://bucket/prefix, gs://… or az://…. If empty, a single node uses node.data_dir and a "
+            "cluster disables blobs."
+        ),
     ] = ""
 
 
 class ArchiveSettings(_Section, frozen=True):
-    url: Annotated[str, _doc("Where finished jobs are written before they are purged, in the forms of blobs.url; empty: nowhere.")] = ""
+    url: Annotated[
+        str, _doc("Where to archive finished jobs before deleting them, in the same forms as blobs.url. Empty disables the archive.")
+    ] = ""
 
 
 class ClockSettings(_Section, frozen=True):
-    kind: Annotated[Literal["real", "virtual"], _doc("virtual stands still between calls of /v1/clock:advance (tests).")] = "real"
-    start: Annotated[str, _doc("First instant of a virtual clock, RFC 3339; empty: now.")] = ""
-    offset_file: Annotated[str, _doc("File with milliseconds to add to the wall clock, for tests of stepped clocks; empty: none.")] = ""
+    kind: Annotated[Literal["real", "virtual"], _doc("A virtual clock moves only through /v1/clock:advance, and is meant for tests.")] = (
+        "real"
+    )
+    start: Annotated[str, _doc("Initial time of a virtual clock, in RFC 3339. Empty means now.")] = ""
+    offset_file: Annotated[
+        str, _doc("File with a number of milliseconds to add to the wall clock, for testing clock steps. Empty for none.")
+    ] = ""
 
 
 class LoggingSettings(_Section, frozen=True):
-    level: Annotated[Literal["debug", "info", "warning", "error"], _doc("Least severe level written.")] = "info"
+    level: Annotated[Literal["debug", "info", "warning", "error"], _doc("The lowest severity to log.")] = "info"
     format: Annotated[Literal["text", "json"], _doc("text for people, json for log collectors.")] = "text"
 
 
 class AuthSettings(_Section, frozen=True):
-    mode: Annotated[Literal["none", "token"], _doc("none: anybody who reaches the node may do all; on loopback only.")] = "none"
-    admin_token_file: Annotated[str, _doc("File of tokens that may do all, one a line; mode token needs it.")] = ""
+    mode: Annotated[Literal["none", "token"], _doc("With none, every request has full access and the node listens only on loopback.")] = (
+        "none"
+    )
+    admin_token_file: Annotated[str, _doc("File of tokens with full access, one per line. Required if mode is token.")] = ""
 
 
 class Settings(_Section, frozen=True):

@@ -115,13 +115,13 @@ class ClusterAdmin:
         member = self._table.named(name)
         found = next((row for row in picture.groups.values() if group_name(row.group) == group), None)
         if found is None:
-            raise NotFound(f"there is no group {group}; they are 0 to {len(picture.groups) - 2}, and meta")
+            raise NotFound(f"group {group} not found; the groups are 0 to {len(picture.groups) - 2}, and meta")
         if found.group not in picture.leaders:
-            raise Unavailable(f"group {group} has no leader at the moment; try again in a second", retry_after_s=1)
+            raise Unavailable(f"group {group} has no leader right now; retry in a second", retry_after_s=1)
         leader, seen = picture.leaders[found.group]
         if member.raft_id not in seen.voters:
             voters = ", ".join(self._table.name_of(node) for node in seen.voters)
-            raise InvalidRequest(f"{name} has no vote in group {group}; {voters} have")
+            raise InvalidRequest(f"{name} is not a voter in group {group}; choose one of {voters}")
         if leader != member.raft_id:
             await self._membership.send(leader, Order(found.group, OrderKind.TRANSFER, member.raft_id))
 
@@ -146,7 +146,7 @@ class ClusterAdmin:
         table = self._table
         table.refresh()
         if table.cluster is None:
-            raise Unavailable("the cluster is being made; try again in a second", retry_after_s=1)
+            raise Unavailable("the cluster is still forming; retry in a second", retry_after_s=1)
         reports = await self._membership.reports()
         return Picture(table.members, table.groups, table.replication_factor, reports)
 

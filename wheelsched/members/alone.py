@@ -16,10 +16,7 @@ from wheelsched.model.formats import offered_format
 from wheelsched.model.keys import META_GROUP
 from wheelsched.replica.raft_replicas import RaftReplicas
 
-_REMEDY: Final = (
-    "this node is alone, and no other could reach it: name it in cluster.nodes with its addresses, start it again with its data, then "
-    "add others"
-)
+_REMEDY: Final = "this is a single node with no peer address; add it to cluster.nodes, restart it with its data, then add the other nodes"
 
 
 class ClusterOfOne:

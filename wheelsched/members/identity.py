@@ -118,8 +118,8 @@ class LocalIdentity:
         assert self.restored is not None
         if differences := self.restored.differences(self.wanted_founding(settings)):
             raise StoreRefused(
-                f"{self.name} was restored for other settings than it has now: {'; '.join(differences)}. Start it with the settings it was "
-                "restored with, or remove the data directories of all nodes and restore again"
+                f"the settings of {self.name} have changed since it was restored: {'; '.join(differences)}. Start it with the settings "
+                "it was restored with, or remove the data directories of all nodes and restore again"
             )
 
     @property
@@ -212,18 +212,18 @@ def check_alone(store: Store) -> None:
     identity = LocalIdentity.load(store)
     if identity is not None and not identity.is_blank:
         raise StoreRefused(
-            f"the data of {identity.name} belongs to cluster {identity.cluster_id.hex()}, and cluster.nodes is empty; name its nodes "
-            "there, or give this node an empty node.data_dir"
+            f"the data of {identity.name} belongs to cluster {identity.cluster_id.hex()}, but cluster.nodes is empty; list the "
+            "cluster's nodes there, or use an empty node.data_dir"
         )
 
 
 def lost_data(name: str, *, recorder: str, recorder_is_blank: bool) -> str:
     """Why a node that comes back with another data directory is refused, and what helps."""
     if recorder_is_blank:
-        remedy = f"{recorder} has stored nothing yet: stop it, remove its data directory as well, and start both"
+        remedy = f"{recorder} has stored nothing yet, so stop it, remove its data directory as well, and start both nodes"
     else:
-        remedy = f"bring the old directory back, or give {name} a new place with `wheelsched cluster replace {name}`"
+        remedy = f"put the old directory back, or run `wheelsched cluster replace {name}`"
     return (
-        f"{recorder} has met {name} with another data directory; under its old id {name} could vote twice and lose what was acknowledged. "
-        f"{remedy[0].upper()}{remedy[1:]}"
+        f"{recorder} knows {name} with a different data directory; rejoining under its old id could make {name} vote twice and lose "
+        f"acknowledged writes. {remedy[0].upper()}{remedy[1:]}"
     )

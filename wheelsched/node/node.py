@@ -186,14 +186,14 @@ class Node(Parts):
         """Raise `Unavailable` where a call cannot be taken now: draining, not ready, loop lagging. The disk being low refuses only what
         makes `new_jobs`: claiming and ending the jobs there are is what frees it."""
         if self._draining:
-            raise Unavailable("the node is shutting down; try again in a moment", retry_after_s=1)
+            raise Unavailable("the node is shutting down; retry shortly", retry_after_s=1)
         if new_jobs and not self.store.writable:
             raise Unavailable(
-                "the disk is nearly full: new jobs are refused, jobs already taken go on; free space in the data directory",
+                "the disk is nearly full, so new jobs are rejected while existing jobs continue; free space in the data directory",
                 retry_after_s=10,
             )
         if self.lag.lag_ms > self.settings.scheduler.loop_lag_max_ms:
-            raise Unavailable("the node is overloaded; try again in a moment", retry_after_s=1)
+            raise Unavailable("the node is overloaded; retry shortly", retry_after_s=1)
 
     async def propose(self, command: AnyCommand) -> Reply:
         """Through the log of the job's group, wherever that is led; returns when it is applied, and so durable. Not for commands that may
@@ -227,11 +227,11 @@ class Node(Parts):
         if self._draining:
             reasons.append("the node is shutting down")
         if not self.store.writable:
-            reasons.append("the disk is nearly full: new jobs are refused")
+            reasons.append("the disk is nearly full, so new jobs are rejected")
         if self.is_stuck:
-            reasons.append("the dispatcher has not looked at its timers for 5 s")
+            reasons.append("the dispatcher has not checked its timers for 5 s")
         if not self.time_travel.is_settled:
-            reasons.append("what came due while the node was down is being decided")
+            reasons.append("the node is still handling schedule occurrences that were missed while it was down")
         if self.dispatcher.on_hold:
             reasons.append(HELD)
         if self.network is not None and self.network.clock_guard is not None:

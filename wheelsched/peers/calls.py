@@ -60,7 +60,9 @@ class PeerCalls:
         if request.number in self._tasks:
             raise FrameError(f"request {request.number} came twice")
         if len(self._tasks) >= self._count_max:
-            problem = ErrorBody("unavailable", f"{self._count_max:,} requests of one node are under way; repeat in a second", 1.0)
+            problem = ErrorBody(
+                "unavailable", f"{self._count_max:,} requests from one node are already in progress; retry in a second", 1.0
+            )
             self._answer(request.number, ResponseStatus.REFUSED, encode_body(problem))
             return
         deadline = self._mono_ms() + min(request.timeout_ms, _TIMEOUT_MS_MAX)
@@ -104,7 +106,7 @@ class PeerCalls:
             # As at the edge of the API: one request failed, and the log says why.
             log.exception("peer_request_failed", method=request.method)
             return ResponseStatus.ERROR, encode_body(
-                ErrorBody(WheelschedError.code, f"{request.method} failed; the log of that node says why")
+                ErrorBody(WheelschedError.code, f"{request.method} failed; see that node's log for the reason")
             )
         return ResponseStatus.OK, body
 

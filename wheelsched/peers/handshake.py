@@ -94,17 +94,17 @@ def find_refusal(mine: Hello, theirs: Hello) -> Refusal | None:
     if theirs.cluster_name != mine.cluster_name:
         return Refusal(
             "cluster-name",
-            f"{theirs.name} is of cluster {theirs.cluster_name}, {mine.name} of cluster {mine.cluster_name}; "
-            "correct cluster.name or the addresses in cluster.nodes",
+            f"{theirs.name} belongs to cluster {theirs.cluster_name}, but {mine.name} belongs to cluster {mine.cluster_name}; correct "
+            "cluster.name or the addresses in cluster.nodes",
         )
     if theirs.cluster_id and mine.cluster_id and theirs.cluster_id != mine.cluster_id:
         return Refusal(
             "cluster-id",
-            f"{theirs.name} belongs to cluster {theirs.cluster_id.hex()}, {mine.name} to {mine.cluster_id.hex()}: two clusters "
-            f"of the name {mine.cluster_name} were created apart; remove the data of the node that is to join the other one",
+            f"{theirs.name} belongs to cluster {theirs.cluster_id.hex()}, but {mine.name} belongs to {mine.cluster_id.hex()}: two "
+            f"clusters named {mine.cluster_name} were created separately; remove the data of the node that should join the other",
         )
     if theirs.raft_id == mine.raft_id or theirs.name == mine.name:
-        return Refusal("same-node", f"{theirs.name} and {mine.name} are the same node to others; give one another node.id")
+        return Refusal("same-node", f"{theirs.name} and {mine.name} have the same identity; give one of them a different node.id")
     if theirs.expects != mine.raft_id:
         return Refusal(
             "wrong-node",
@@ -166,7 +166,7 @@ def is_proof(given: bytes, expected: bytes) -> bool:
 
 
 def secret_refusal(theirs: Hello) -> Refusal:
-    return Refusal("secret", f"{theirs.name} does not prove the secret of this cluster; give all nodes the same cluster.secret_file")
+    return Refusal("secret", f"{theirs.name} failed to authenticate with the cluster secret; give all nodes the same cluster.secret_file")
 
 
 def certificate_refusal(theirs: Hello, certificate: Mapping[str, Any] | None) -> Refusal | None:
@@ -176,4 +176,4 @@ def certificate_refusal(theirs: Hello, certificate: Mapping[str, Any] | None) ->
     if theirs.name in names:
         return None
     shown = ", ".join(sorted(names)) or "nobody"
-    return Refusal("certificate", f"{theirs.name} shows a certificate for {shown}; issue one with DNS:{theirs.name}")
+    return Refusal("certificate", f"{theirs.name} presented a certificate for {shown}; issue one with DNS:{theirs.name}")

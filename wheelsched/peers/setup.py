@@ -87,5 +87,5 @@ def read_secret(file: str) -> bytes:
     except OSError as error:
         raise ValueError(f"cluster.secret_file {file} cannot be read: {error.strerror}") from error
     if len(secret) < SECRET_BYTES_MIN:
-        raise ValueError(f"cluster.secret_file {file} holds {len(secret)} bytes; take {SECRET_BYTES_MIN} random ones or more")
+        raise ValueError(f"cluster.secret_file {file} has only {len(secret)} bytes; use at least {SECRET_BYTES_MIN} random bytes")
     return secret

@@ -424,7 +424,7 @@ class Transport:
         answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         call = PendingCall(number, method, deadline, answer, encode_body(RequestFrame(number, method, timeout_ms, body)))
         if not peer.add_request(call):
-            raise Busy(f"too much waits to be sent to {peer.address.name}; repeat in a second", retry_after_s=1)
+            raise Busy(f"too much data is queued for {peer.address.name}; retry in a second", retry_after_s=1)
         heapq.heappush(self._deadlines, (deadline, node, number))
         peer.wire.wake()
         try:
@@ -642,13 +642,13 @@ class Transport:
             if theirs.raft_id in self.tombstones and (theirs.cluster_id or not namesakes):
                 return Refusal(
                     "removed",
-                    f"{theirs.name} was removed from the cluster; stop it and delete its data directory, "
-                    f"or add it anew with `wheelsched cluster add {theirs.name}` and an empty one",
+                    f"{theirs.name} was removed from the cluster; stop it and delete its data directory, or add it again with "
+                    f"`wheelsched cluster add {theirs.name}` and an empty data directory",
                 )
             for node in namesakes:
                 return Refusal(
                     "other-raft-id",
-                    f"{theirs.name} has raft id {node} in this cluster and not {theirs.raft_id}: its place was given anew",
+                    f"{theirs.name} has raft id {node} in this cluster, not {theirs.raft_id}, because it was replaced",
                     node,
                 )
             return Refusal(
@@ -752,7 +752,7 @@ class Transport:
                 call.answer.set_exception(NotConnected(f"{peer.address.name} is not connected: {because}", retry_after_s=1))
             else:
                 call.answer.set_exception(
-                    OutcomeUnknown(f"{peer.address.name} did not answer {call.method}: {because}; repeat it with the same key")
+                    OutcomeUnknown(f"{peer.address.name} did not respond to {call.method}: {because}; retry with the same idempotency key")
                 )
         peer.drop_requests()
 
@@ -903,7 +903,7 @@ class Transport:
             else:
                 self._cancel(peer, call)
                 call.answer.set_exception(
-                    OutcomeUnknown(f"{peer.address.name} did not answer {call.method} in time; repeat it with the same key")
+                    OutcomeUnknown(f"{peer.address.name} did not respond to {call.method} in time; retry with the same idempotency key")
                 )
 
 

@@ -60,7 +60,7 @@ class Failure:
         with self._lock:
             first = not self.message
             if first:
-                self.message = f"wheelsched: {what}: {error}; the node stops because what the disk holds is unknown"
+                self.message = f"wheelsched: {what}: {error}; the node is stopping because the state of the disk is unknown"
         if first:
             log.error("store_failed", what=what, error=str(error))
             self.fatal(self.message)

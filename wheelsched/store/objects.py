@@ -219,7 +219,9 @@ class ObjectStore:
         except (ObjectStoreError, RuntimeError) as error:  # RuntimeError: no thread could be started
             self._note_failure(str(error))
             # Buckets and paths are not for tenants to know.
-            raise Unavailable(f"the store of {self._setting} is out of reach; the node's log says why", retry_after_s=1) from error
+            raise Unavailable(
+                f"the object store in {self._setting} is unreachable; see the node's log for the reason", retry_after_s=1
+            ) from error
         self._is_failing = False
         if self._retries == _RETRIES_FIRST:
             self._retries = _RETRIES_PATIENT
