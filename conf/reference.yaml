@@ -63,6 +63,8 @@ http:
     key_file: ""
     # CA certificate (PEM). If set, clients must present a certificate signed by it as well as a token.
     client_ca_file: ""
+  # How long an idle connection stays open. 0 means 75 s, or 620 s with behind_proxy.
+  idle_s: 0.0
 
 limits:
   # Maximum size of a payload or result, in bytes. (1 to 262,144)

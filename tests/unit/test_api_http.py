@@ -599,7 +599,7 @@ async def test_a_transfer_coding_other_than_chunked_is_rejected(codings: bytes, 
         assert (await wire.answer()).status == (400 if b"\n" in codings else 415)
 
 
-@pytest.mark.parametrize(("http", "idle_s"), [({}, 75), ({"behind_proxy": True}, 620)])
+@pytest.mark.parametrize(("http", "idle_s"), [({}, 75), ({"behind_proxy": True}, 620), ({"behind_proxy": True, "idle_s": 900}, 900)])
 async def test_an_idle_connection_outlasts_that_of_a_load_balancer(http: dict[str, Any], idle_s: float) -> None:
     async with serving(ServedNode({"http": http})) as api:
         wire = await api.wire()

@@ -70,7 +70,8 @@ class Server:
         self.arrive_s = node.settings.http.arrive_s
         self._has_clients = isinstance(api, Api)  # and not an executor, which has no proxy before it
         self.is_behind_proxy = self._has_clients and node.settings.http.behind_proxy
-        self.idle_s = IDLE_BEHIND_PROXY_S if self.is_behind_proxy else IDLE_S
+        idle_s = node.settings.http.idle_s if self._has_clients else 0
+        self.idle_s = idle_s or (IDLE_BEHIND_PROXY_S if self.is_behind_proxy else IDLE_S)
         self.draining = False
         self.body_bytes: Counter[str] = Counter()  # of large bodies by tenant, kept by the connections they come in on
         self.host, self.port = "", 0

@@ -136,6 +136,9 @@ class HttpSettings(_Section, frozen=True):
     open_metrics: Annotated[bool, _doc("Set to true to serve /metrics and /status without a token.")] = False
     console: Annotated[bool, _doc("Set to false to disable the web console at /ui/ and cookie login.")] = True
     tls: Annotated[HttpTlsSettings, _doc("TLS for clients.")] = HttpTlsSettings()
+    idle_s: Annotated[
+        float, Meta(ge=0, le=86_400, description="How long an idle connection stays open. 0 means 75 s, or 620 s with behind_proxy.")
+    ] = 0.0
 
 
 class LimitSettings(_Section, frozen=True):
