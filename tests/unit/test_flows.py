@@ -262,6 +262,20 @@ async def test_flow_and_tasks_are_purged_each_by_its_own_queue(api: Scheduling) 
     await api.node.advance(s=2 * DAY_S)
 
 
+async def test_an_unfinished_flow_goes_on_after_its_finished_tasks_are_purged(api: Scheduling) -> None:
+    for queue in ("billing", "extract"):
+        await api.good("PUT", f"/v1/queues/{queue}", {"retention_s": 1})
+    path = await create(api, payload="rows", tasks={"extract": {}, "rates": {}, "load": {"after": ["extract", "rates"]}})
+    extract = await end(api, (await claim_tasks(api))["extract"])
+    await api.node.advance(s=2 * DAY_S)
+    assert (await api.refused("GET", f"/v1/jobs/{extract['job_id']}"))[0] == 404
+
+    await end(api, (await api.http.claim("rates"))[0])
+
+    assert (await end(api, (await claim_tasks(api))["load"]))["payload"] == "rows"
+    assert await statuses(api, path) == "SUCCEEDED: SUCCEEDED SUCCEEDED SUCCEEDED"
+
+
 async def test_a_batch_leaves_tasks_out(api: Scheduling) -> None:
     items = [{"queue": "plain"}, TEMPLATE | {"idempotency_key": "k"}, TEMPLATE | {"tasks": {}}, TEMPLATE, TEMPLATE | {"delay_s": 5}]
     for status in (201, 200):
