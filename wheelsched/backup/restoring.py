@@ -27,12 +27,13 @@ def check_target_groups(manifest: Manifest, group_count: int) -> None:
     """Raise `BackupUnusable` where a cluster of so many groups cannot be made of the backup."""
     if manifest.group_count != group_count:
         raise BackupUnusable(
-            f"the backup has {manifest.group_count} groups and the settings say cluster.group_count {group_count}; it is fixed when a "
-            f"cluster is made, so set cluster.group_count: {manifest.group_count}"
+            f"the backup has {manifest.group_count} groups, but cluster.group_count is {group_count}; the count cannot change, so set "
+            f"cluster.group_count: {manifest.group_count}"
         )
     if manifest.partition_count != PARTITION_COUNT:
         raise BackupUnusable(
-            f"the backup has {manifest.partition_count:,} partitions, this release {PARTITION_COUNT:,}; use the release that wrote it"
+            f"the backup has {manifest.partition_count:,} partitions, but this release uses {PARTITION_COUNT:,}; use the release that "
+            "wrote it"
         )
 
 

@@ -26,10 +26,10 @@ def clear(context: Context, command: Clear) -> Reply:
         return Reply(state=before, replayed=True)
     flow, name = Flow(context, before), format_job_id(before.job_id)
     if flow.is_being_cancelled:
-        return Reply("task-running", f"{name} is being cancelled; clear it once it has ended", before)
+        return Reply("task-running", f"{name} is being cancelled; clear it once it has finished", before)
     chosen = _chosen(flow, command)
     if running := [place for place in chosen if flow.tasks[place].status == STARTED]:
-        detail = f"task {flow.graph.tasks[min(running)].name} of {name} has not ended; wait for its end, or cancel its job"
+        detail = f"task {flow.graph.tasks[min(running)].name} of {name} has not finished; wait for it, or cancel its job"
         return Reply("task-running", detail, before)
     as_they_were = list(flow.tasks)
     ready = _block(flow, chosen)
@@ -47,7 +47,11 @@ def task_redriven(context: Context, job: JobState, actor: str) -> Reply | None:
         return None
     flow, place = found
     if flow.is_being_cancelled:
-        return Reply("task-running", f"the flow of {format_job_id(job.job_id)} is being cancelled; redrive it once that has ended", job)
+        return Reply(
+            "task-running",
+            f"the flow that {format_job_id(job.job_id)} belongs to is being cancelled; redrive the job once the flow has finished",
+            job,
+        )
     if context.group_state.format >= 2 and (refusal := _refusal_to_redrive(flow, place, job)) is not None:
         return refusal
     flow.tasks[place] = TaskState(STARTED, job.job_id)

@@ -121,7 +121,9 @@ def update(context: Context, command: Update) -> Reply:
 
 
 def _other_version(job: JobState, wanted: int) -> Reply:
-    return Reply("version-mismatch", f"{format_job_id(job.job_id)} is at version {job.version}, not {wanted}; read it again", job)
+    return Reply(
+        "version-mismatch", f"{format_job_id(job.job_id)} is at version {job.version}, not {wanted}; fetch it again and retry", job
+    )
 
 
 def _was_made(job: JobState, command: Update | RunNow | Redrive) -> bool:

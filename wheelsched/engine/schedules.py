@@ -96,7 +96,7 @@ def put_schedule(context: Context, command: PutSchedule) -> Reply:
     if existing is None:
         return _create(context, command, wanted)
     if command.if_version and command.if_version != existing.version:
-        detail = f"schedule {existing.name} is at version {existing.version}, not {command.if_version}; read it again"
+        detail = f"schedule {existing.name} is at version {existing.version}, not {command.if_version}; fetch it again and retry"
         return Reply("version-mismatch", detail)
     paused = existing.paused if command.paused == -1 else bool(command.paused)
     if same_definition(existing, wanted) and paused == existing.paused:
@@ -156,9 +156,11 @@ def _create(context: Context, command: PutSchedule, wanted: Definition) -> Reply
 
 def _create_again(existing: Definition, wanted: Definition) -> Reply:
     if not wanted.key_digest or wanted.key_digest != existing.key_digest:
-        return Reply("name-taken", f"there is a schedule {existing.name} already; PUT replaces it, PATCH changes it")
+        return Reply("name-taken", f"schedule {existing.name} already exists; use PUT to replace it or PATCH to change it")
     if wanted.fingerprint != existing.fingerprint:
-        return Reply("idempotency-key-reused", f"schedule {existing.name} was made with this Idempotency-Key and another body")
+        return Reply(
+            "idempotency-key-reused", f"schedule {existing.name} was created with this Idempotency-Key and a different body; use a new key"
+        )
     return Reply(replayed=True)
 
 
@@ -568,11 +570,17 @@ def start_run(context: Context, command: StartRun) -> Reply:
 
 def _refusal_by_hand(context: Context, definition: Definition, course: Course) -> Reply | None:
     if definition.overlap == _FORBID and course.runs:
-        return Reply("concurrency-limit", f"a run of {definition.name} is going and overlap is forbid; wait for its end or cancel it")
+        return Reply(
+            "concurrency-limit", f"a run of {definition.name} is in progress and overlap is forbid; wait for it to finish, or cancel it"
+        )
     if definition.overlap == _BUFFER_ONE and course.runs:
         _drop_late_buffered(context, definition, course)
         if course.buffered:
-            return Reply("concurrency-limit", f"a run of {definition.name} is going and another waits for its end (buffer_one)")
+            return Reply(
+                "concurrency-limit",
+                f"a run of {definition.name} is in progress and another is already waiting (overlap is buffer_one); retry when it has "
+                "finished",
+            )
     return None
 
 
@@ -593,7 +601,7 @@ def run_held(context: Context, command: RunNow, before: JobState) -> Reply:
         return Reply(state=_run_at_once(context, command, before, replace(run, phase=_count_again(context, before))))
     definition, course = _of_run(context, before)
     if run.phase == _BUFFERED and course is not None:
-        return Reply("concurrency-limit", f"an earlier run of {run.schedule} is going, and this one waits for its end")
+        return Reply("concurrency-limit", f"an earlier run of {run.schedule} is in progress, and this run must wait for it to finish")
     if run.phase == _NEXT and not _succeeds(context, definition, course, before, command.successor):
         return Reply(OUTDATED, state=before)
     phase = _FREE
@@ -904,4 +912,4 @@ def _state(context: Context, job_id: bytes) -> JobState:
 
 
 def _no_schedule(name: str) -> Reply:
-    return Reply("not-found", f"no schedule {name}")
+    return Reply("not-found", f"schedule {name} not found")

@@ -269,7 +269,7 @@ class RaftReplicas:
             for group in grouped:
                 self._check_leads(self._members[group], by_lease=False)
         if self._stopping:
-            raise Unavailable("the node is shutting down; send the request to another node or again in a moment", retry_after_s=1)
+            raise Unavailable("the node is shutting down; try another node, or retry shortly", retry_after_s=1)
         batch = Batch(len(commands), self._loop, each=each)
         inboxes = self._inboxes
         if grouped is None:
@@ -406,7 +406,7 @@ class RaftReplicas:
             raft.configuration, changes, matches=known, last_index=raft.log.last_index, voters_min=self.settings.voters_min, force=force
         )
         if member.change is not None or raft.propose_conf(changes) is not Verdict.ACCEPTED:
-            raise Unavailable(f"group {group} has another change or a transfer under way; try again in a second", retry_after_s=1)
+            raise Unavailable(f"group {group} has another change or a transfer in progress; retry in a second", retry_after_s=1)
         future: asyncio.Future[Configuration] = asyncio.get_running_loop().create_future()
         member.change = ConfigurationChange(raft.log.last_index, future)
         self._touch(member)
@@ -516,7 +516,7 @@ class RaftReplicas:
     def abort(self) -> None:
         """Take nothing more, and tell everybody who still waits that the outcome is unknown."""
         self._stopping = self._snapshots.is_closed = True
-        unknown = OutcomeUnknown("the node stopped before the change was durable; repeat it with the same key")
+        unknown = OutcomeUnknown("the node stopped before the write was durable; retry with the same idempotency key")
         for item in self._to_apply:
             fail_all(item.proposals, unknown)
         for member in self._members.values():
@@ -729,7 +729,7 @@ class RaftReplicas:
 
     def _overtake(self, member: RaftMember) -> None:
         """What was committed before and is not applied is in the snapshot, and the rows it would change are going."""
-        unknown = OutcomeUnknown(f"group {member.group} was brought up to date at one stroke; repeat the change with the same key")
+        unknown = OutcomeUnknown(f"group {member.group} was replaced by a snapshot during the write; retry with the same idempotency key")
         overtaken = [item for item in self._to_apply if item.member is member]
         if overtaken:
             self._to_apply = deque(item for item in self._to_apply if item.member is not member)
