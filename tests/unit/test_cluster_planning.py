@@ -98,7 +98,7 @@ def test_a_newcomer_without_its_snapshot_gets_no_vote_however_short_the_log_is()
         learner = ReplicaReport(4, state, match, True)
         picture.leaders[0] = (1, msgspec.structs.replace(seen, replicas=(*seen.replicas, learner)))
         assert next_step(picture, row) == step
-    with pytest.raises(Unavailable, match="has its snapshot"):
+    with pytest.raises(Unavailable, match="after its snapshot arrives"):
         check_change(
             Configuration((1, 2, 3), learners=(4,)),
             [Change(ChangeKind.ADD_VOTER, 4)],

@@ -448,7 +448,7 @@ def hello_of(number: int = 1, *, expects: int = 2, **identity: Any) -> Hello:
     [
         ({"cluster_name": "prod"}, "n1 belongs to cluster prod, but n2 belongs to cluster test; correct cluster.name"),
         ({"cluster_id": b"d" * 16}, "two clusters named test were created separately"),
-        ({"group_count": 64}, "cluster.group_count is 64 at n1 and 32 at n2; it is fixed at creation"),
+        ({"group_count": 64}, "cluster.group_count is 64 at n1 and 32 at n2; it must match, and is fixed when the cluster is created"),
         ({"partition_count": 512}, "partition count is 512 at n1 and 1024 at n2"),
         ({"versions": (3, 4)}, r"n1 speaks protocol 3 to 4 \(release 0.1\), n2 1 to 2 \(release 0.1\); upgrade the older node"),
         ({"name": "n2"}, "n2 and n2 have the same identity"),
@@ -474,7 +474,7 @@ async def test_the_wrong_node_at_an_address_is_refused() -> None:
     async with running(one, two, three, meet=False):
         three.knows(one)
         one.knows(two, port=three.transport.port)
-        assert "n1 looked for the node of raft id 2 and found n3; correct its address in cluster.nodes" in await one.failures.get()
+        assert "n1 expected the node with raft id 2 but reached n3; correct its address in cluster.nodes" in await one.failures.get()
 
 
 async def test_a_stranger_is_refused() -> None:

@@ -117,7 +117,8 @@ def payload_of(node: Node, model: shapes.JobContent | shapes.JobPatch | shapes.R
 
 
 def too_large(field: str, size: int, most: int) -> PayloadTooLarge:
-    way_out = "upload it with POST /v1/blobs and send payload_ref" if field == "payload" else "store it elsewhere and send a reference"
+    as_blob = "upload it with POST /v1/blobs and send payload_ref (a cluster needs the blobs.url setting for this)"
+    way_out = as_blob if field == "payload" else "store it elsewhere and send a reference"
     detail = f"{field} has {size} bytes, but the limit is {most}; {way_out}"
     return PayloadTooLarge(detail, errors=({"pointer": "/" + field, "detail": detail},))
 

@@ -49,11 +49,13 @@ class Finding:
 
 
 @click.command()
-@click.option("-c", "--config", "file", type=click.Path(path_type=Path, dir_okay=False), help="Settings (YAML); the defaults otherwise.")
-@click.option("--node", "node_id", metavar="ID", help="Which node this machine is to be; wins over node.id.")
+@click.option("-c", "--config", "file", type=click.Path(path_type=Path, dir_okay=False), help="The configuration file (YAML).")
+@click.option("--node", "node_id", metavar="ID", help="This node's id. Overrides node.id.")
 @json_option
 def doctor(output: Output, file: Path | None, node_id: str | None) -> int:
-    """Check Python, native parts, disk, limits, clock, data directory and port; say what to do.
+    """Check that this machine is ready to run a node.
+
+    The checks cover Python, the compiled modules, disk, limits, clock, data directory and port.
 
     \b
     Example:

@@ -117,7 +117,7 @@ def _weights(_ctx: click.Context, _param: click.Parameter, value: str | None) ->
 @click.option("--retention", "retention_s", type=DURATION, help="How long finished jobs are kept.")
 @click.option("--weights", callback=_weights, metavar="C,D,B", help="The weights of the priorities critical,default,bulk.")
 @click.option("--late-after", "late_after_s", type=DURATION, help="How long a due job may wait before it is reported as late.")
-@click.option("--private/--no-private", default=None, help="Hide payloads, results and errors from tokens without operate.")
+@click.option("--private/--no-private", default=None, help="Require the operate scope to see payloads, results and errors.")
 @click.option("--reset", is_flag=True, help="Reset all other settings to their defaults.")
 @remote_options
 def set_(session: Session, queue: str, reset: bool, **given: Any) -> int:

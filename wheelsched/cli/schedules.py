@@ -94,7 +94,10 @@ def _spec_options(command: Any) -> Any:
             click.option("--jitter", "jitter_s", type=DURATION, help="Delay every run by a fixed offset of up to this duration."),
             click.option("--missed", "missed_runs", type=click.Choice(POLICIES), help="What to do about runs missed during an outage."),
             click.option(
-                "--starting-deadline", "starting_deadline_s", type=DURATION, help="Skip a run that would be triggered more than this late."
+                "--starting-deadline",
+                "starting_deadline_s",
+                type=DURATION,
+                help="Skip a run if it is overdue by more than this, such as after an outage.",
             ),
             click.option("--overlap", type=click.Choice(OVERLAPS), help="What to do if an earlier run is still active."),
             click.option("--max-concurrency", type=click.IntRange(min=1), help="How many runs may execute at once; others wait."),

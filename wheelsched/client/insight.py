@@ -74,7 +74,10 @@ class Waiting(Struct, frozen=True, kw_only=True):
 
 
 class DeadLetterGroup(Struct, frozen=True, kw_only=True):
-    """DEAD jobs of one queue that failed with a similar error. `job_id` is an example. `error` is None if a private queue hides it."""
+    """A group of DEAD jobs in one queue that failed with similar errors.
+
+    `job_id` is one of those jobs. `error` is None if the queue is private and your token lacks the `operate` scope.
+    """
 
     error_group: str
     queue: str

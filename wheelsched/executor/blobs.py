@@ -38,7 +38,7 @@ class BlobSource:
                 async for piece in response.content.iter_any():
                     await take(piece)
             except aiohttp.ClientPayloadError:
-                raise BlobUnavailable(f"the store of blobs.url failed in the middle of {ref}") from None
+                raise BlobUnavailable(f"blob storage (blobs.url) failed while reading {ref}") from None
             return response.content.total_bytes
 
 

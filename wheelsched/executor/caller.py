@@ -204,7 +204,7 @@ class Caller:
         for name, value in job.target.headers.items():
             if isinstance(value, SecretHeader):
                 if host is None:
-                    raise SecretMissing(f"the header {name} has a secret, and those are sent over https only")
+                    raise SecretMissing(f"the header {name} contains a secret, so the URL must use https")
                 headers[name] = host.value(value.secret)
             else:
                 headers[name] = value

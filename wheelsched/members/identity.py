@@ -59,7 +59,9 @@ class LocalIdentity:
         except msgspec.DecodeError as error:
             raise StoreCorrupt(f"the identity row cannot be read: {error}; restore a backup, or replace this node") from error
         if row.format_version > NEWEST_FORMAT:
-            raise StoreRefused(f"the identity row has format {row.format_version}, but this release reads formats up to {NEWEST_FORMAT}")
+            raise StoreRefused(
+                f"the data has format {row.format_version}, but this release reads formats up to {NEWEST_FORMAT}; use a newer release"
+            )
         return cls(store, row)
 
     @classmethod

@@ -78,7 +78,7 @@ def make_hello(identity: Identity, *, expects: int, nonce: bytes, bulk: bool) ->
 def find_refusal(mine: Hello, theirs: Hello) -> Refusal | None:
     """Why the two cannot talk, in words that name both sides; None where they can."""
     if theirs.magic != MAGIC:
-        return Refusal("magic", f"this is not wheelsched: {theirs.magic[:32]!r}")
+        return Refusal("magic", f"the peer is not a wheelsched node; it sent {theirs.magic[:32]!r}")
     if agreed_version(mine, theirs) is None:
         return Refusal(
             "version",
@@ -108,16 +108,19 @@ def find_refusal(mine: Hello, theirs: Hello) -> Refusal | None:
     if theirs.expects != mine.raft_id:
         return Refusal(
             "wrong-node",
-            f"{theirs.name} looked for the node of raft id {theirs.expects} and found {mine.name}; correct its address in cluster.nodes",
+            f"{theirs.name} expected the node with raft id {theirs.expects} but reached {mine.name}; correct its address in cluster.nodes",
         )
     if theirs.raft_id != mine.expects:
-        return Refusal("wrong-node", f"{mine.name} looked for the node of raft id {mine.expects} and found {theirs.name}")
+        return Refusal("wrong-node", f"{mine.name} expected the node with raft id {mine.expects} but reached {theirs.name}")
     for key, there, here in (
         ("cluster.group_count", theirs.group_count, mine.group_count),
         ("partition count", theirs.partition_count, mine.partition_count),
     ):
         if there != here:
-            return Refusal("counts", f"{key} is {there} at {theirs.name} and {here} at {mine.name}; it is fixed at creation")
+            return Refusal(
+                "counts",
+                f"{key} is {there} at {theirs.name} and {here} at {mine.name}; it must match, and is fixed when the cluster is created",
+            )
     return None
 
 

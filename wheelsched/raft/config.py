@@ -51,4 +51,4 @@ class RaftConfig:
         if self.max_inflight < 1:
             raise ValueError(f"max_inflight {self.max_inflight} is below 1; nothing could be sent")
         if self.read_mode is ReadMode.LEASE and not self.check_quorum:
-            raise ValueError("read_mode 'lease' needs check_quorum: without it a deposed leader would answer for ever")
+            raise ValueError("read_mode 'lease' requires check_quorum, or a deposed leader would keep serving reads")

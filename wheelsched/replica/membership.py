@@ -33,19 +33,21 @@ def check_change(
             after.discard(change.node_id)
     entering, leaving = sorted(after - before), sorted(before - after)
     if len(entering) > 1 or len(leaving) > 1:
-        raise InvalidRequest(f"voters {entering} enter and {leaving} leave; one of each at a time, so split the change")
+        raise InvalidRequest(f"a change can add one voter and remove one, but this adds {entering} and removes {leaving}; split it")
     for node_id in entering:
         if node_id not in configuration.learners:
-            raise InvalidRequest(f"node {node_id} is no learner of the group; add it as one first")
+            raise InvalidRequest(f"node {node_id} is not a learner in the group; add it as a learner first")
         match = matches.get(node_id, 0)
         if not match:
             # However few entries there are: a majority that counts on it would wait for all of a snapshot.
-            raise Unavailable(f"node {node_id} holds nothing of the group yet; promote it when it has its snapshot", retry_after_s=1)
+            raise Unavailable(f"node {node_id} has no data for the group yet; promote it after its snapshot arrives", retry_after_s=1)
         behind = last_index - match
         if behind > CAUGHT_UP_ENTRIES:
-            detail = f"node {node_id} is {behind} entries behind, {CAUGHT_UP_ENTRIES} are allowed; promote it when it has caught up"
+            detail = f"node {node_id} is {behind} entries behind, but the limit is {CAUGHT_UP_ENTRIES}; promote it when it has caught up"
             raise Unavailable(detail, retry_after_s=1)
     if not after:
         raise InvalidRequest("the group would be left without a voter")
     if leaving and not entering and len(after) < voters_min and not force:
-        raise InvalidRequest(f"{len(after)} voters would be left and {voters_min} are wanted; replace node {leaving[0]}, or force it")
+        raise InvalidRequest(
+            f"only {len(after)} voters would remain, but {voters_min} are required; replace node {leaving[0]}, or use force"
+        )

@@ -197,7 +197,7 @@ class Allowances:
         """Raises `NotLeader` where this node is not the coordinator at this instant."""
         if not self._replicas.leads(META_GROUP):
             self._coordinator = None
-            raise NotLeader("another node shares out the caps of queues", leader=self._replicas.leader_of(META_GROUP))
+            raise NotLeader("another node allocates the queue limits", leader=self._replicas.leader_of(META_GROUP))
         coordinator = self._coordinator or self._begin_coordinating()
         answer = coordinator.on_report(sender, report, self._clock.mono_ms())
         for node, names in coordinator.take_asks().items():

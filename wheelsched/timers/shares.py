@@ -130,7 +130,7 @@ class DeficitRoundRobin:
         ValueError for a negative number, KeyError for an unknown key. O(n + keys log keys), keys being those available.
         """
         if n < 0 or any(count < 0 for count in available.values()):
-            raise ValueError(f"n {n} and what is available must be 0 or more")
+            raise ValueError(f"n ({n}) and every count in available must be 0 or more")
         wanting = self._in_turn(available)
         left = min(n, sum(available.values()))
         allotted = dict.fromkeys(wanting, 0)
