@@ -176,7 +176,7 @@ class Occurrences:
                 return
             if self.on_hold:
                 raise Unavailable(
-                    f"an occurrence of {name} is due and has to be decided first, and this cluster is on hold: "
+                    f"an occurrence of {name} is due and must be processed first, but the cluster is on hold: "
                     "release it with `wheelsched cluster release`",
                     retry_after_s=60,
                 )
