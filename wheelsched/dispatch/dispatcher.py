@@ -30,6 +30,7 @@ from wheelsched.dispatch.occurrences import Occurrences
 from wheelsched.dispatch.places import Places
 from wheelsched.dispatch.purging import Purging
 from wheelsched.dispatch.queues import QueueMemory, Queues
+from wheelsched.dispatch.suspended import SuspendedLeases
 from wheelsched.dispatch.timers import Due, Special, Timers, pack
 from wheelsched.dispatch.timetable import Timetable
 from wheelsched.model import keys
@@ -128,10 +129,12 @@ class Dispatcher:
         # A cluster that was restored on hold: nothing fires, is claimed, runs out or is purged until it is released; all else goes on.
         self.on_hold = False
         self.led: list[int] = []  # groups, ascending; the parts look at this very list
+        self._led_terms: dict[int, int] = {}  # by group in `led`
         self.queues = Queues(clock, settings.ready_queue_max)
         self.timers = Timers(group_count, clock.wall_ms())
         replicas.commands_max = FanOut(store, replicas.book, self.timers.flows).commands_max
-        self.leases = Leases(clock, rng, self._propose, is_virtual=isinstance(clock, VirtualClock))
+        self._suspended: SuspendedLeases[Lease] = SuspendedLeases(clock, replicas.term_of, group_count)
+        self.leases = Leases(clock, rng, self._propose, self._suspended, is_virtual=isinstance(clock, VirtualClock))
         self.caps = Caps(self._read_limit, self._count_runs)
         self.claims = Claims(store, replicas, group_count, self.caps, self._on_started)
         self.callbacks = self.claims.calls = Callbacks(self.claims, places, weight_of, lambda: self.firing.give_way())
@@ -207,6 +210,8 @@ class Dispatcher:
         """This node acts for the group from now on; its memory is made by the loader, precise lane first."""
         assert group not in self.led
         insort(self.led, group)
+        self._led_terms[group] = self._replicas.term_of(group)
+        self._suspended.resume(group)
         self._heads.forget(keys.group_prefix(group))  # whoever led it before wrote rows that nothing here was told of
         self._count_rows(group, 1)
         self.occurrences.begin(group)
@@ -221,7 +226,8 @@ class Dispatcher:
         self.timers.clear_group(group)
         self.occurrences.end(group)
         self.purging.end(group)
-        self.leases.end_group(lambda job_id: group_of(job_id, self._group_count) == group)
+        ended = self.leases.end_group(lambda job_id: group_of(job_id, self._group_count) == group)
+        self._suspended.suspend(group, self._led_terms.pop(group), ended)
         self.caps.end_group(lambda tenant, name: self.group_of_schedule(tenant, name) == group)
         width = PARTITION_COUNT // self._group_count
         for queue in self.queues:
@@ -260,6 +266,7 @@ class Dispatcher:
         # As though this node came to lead them now: leases begin anew, and what schedules had due meanwhile was missed.
         for group in list(self.led):
             self.unlead(group)
+            self._suspended.forget(group)
             self.lead(group)
         self.claims.open()
         self.firing.waking.wake()
@@ -304,7 +311,7 @@ class Dispatcher:
         ready: Ready = ([], [])
         packed: tuple[list[bytes], list[bytes]] = ([], [])  # those of many, by lane
         touched: dict[QueueMemory, None] = {}
-        if group in self.led:
+        if group in self._led_terms:
             self.loader.cover_watermark(group)
         for effect in effects:
             match effect:
@@ -549,6 +556,7 @@ class Dispatcher:
 
     def _on_rebuilt(self, group: int) -> None:
         """Every lease of a group is known: runs that waited for that may start."""
+        self._suspended.forget(group)
         for queue in self.caps.unpark_all():
             self.claims.serve(queue)
 
@@ -580,6 +588,7 @@ class Dispatcher:
     async def _refill(self) -> None:
         """Read spilled jobs again before their ready queue runs dry, a slice a turn."""
         while True:
+            self._suspended.tick()  # this loop wakes often enough, and a timer of its own would cost an idle node CPU
             if not await self._refill_once():
                 await asyncio.sleep(REFILL_INTERVAL_S)
 

@@ -1,7 +1,7 @@
 """Who holds which job, until when. Deadlines live here only: the log knows a lease's length, not its heartbeats.
 
 Everything is monotonic time, so that a stepped wall clock ends no lease. A new leader grants every running attempt one full lease
-anew, of the length on record.
+anew, of the length on record. A leader that only lost its own lease for a moment keeps the deadlines (`suspended.py`).
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import msgspec
 
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import BY_CODE, OutcomeUnknown, Unavailable
+from wheelsched.dispatch.suspended import SuspendedLeases
 from wheelsched.dispatch.waking import Waking
 from wheelsched.model.commands import AnyCommand, Expire
 from wheelsched.model.rows import JobState
@@ -59,10 +60,19 @@ class Lease(msgspec.Struct, gc=False):
 class Leases:
     """Running attempts and start deadlines of this node's groups, with the loop that ends them in time."""
 
-    def __init__(self, clock: Clock, rng: Rng, propose: Callable[[bytes, AnyCommand], object], *, is_virtual: bool = False) -> None:
+    def __init__(
+        self,
+        clock: Clock,
+        rng: Rng,
+        propose: Callable[[bytes, AnyCommand], object],
+        suspended: SuspendedLeases[Lease],
+        *,
+        is_virtual: bool = False,
+    ) -> None:
         self._clock = clock
         self._rng = rng
         self._propose = propose
+        self._suspended = suspended
         self._call_lease_ms = CALL_GRACE_VIRTUAL_MS if is_virtual else 0  # an executor's heartbeats come in real time
         self._call_timeout_ms = CALL_GRACE_VIRTUAL_MS if is_virtual else CALL_GRACE_MS
         self._leases: dict[bytes, Lease] = {}
@@ -110,6 +120,9 @@ class Leases:
             state,
             schedule=schedule,
         )
+        before = None if is_claim else self._suspended.take(state.job_id)
+        if before is not None and before.fencing == state.fencing:
+            lease.deadline_ms, lease.claim_ms, lease.progress = before.deadline_ms, before.claim_ms, before.progress
         self._leases[state.job_id] = lease
         if schedule is not None:
             self._runs[schedule] = self._runs.get(schedule, 0) + 1
@@ -209,12 +222,14 @@ class Leases:
             heapq.heappop(self._starts)
         return self._starts[0][0] if self._starts else None
 
-    def end_group(self, is_of_group: Callable[[bytes], bool]) -> None:
-        """A group is led no more: whoever leads it grants its attempts anew."""
-        for job_id in [job_id for job_id in self._leases if is_of_group(job_id)]:
-            self.end(job_id)
+    def end_group(self, is_of_group: Callable[[bytes], bool]) -> list[Lease]:
+        """Remove and return the leases of a group that this node no longer leads."""
+        ended = [lease for job_id, lease in self._leases.items() if is_of_group(job_id)]
+        for lease in ended:
+            self.end(lease.job_id)
         for job_id in [job_id for job_id in self._unstarted if is_of_group(job_id)]:
             self.unwatch_start(job_id)
+        return ended
 
     def clear_starts(self) -> None:
         self._unstarted.clear()
@@ -272,6 +287,7 @@ class Leases:
             await self.waking.wait_until(planned)
             if self._clock.mono_ms() - planned > STALL_MS:
                 await self.waking.breathe()
+            self._suspended.forget_ended_terms()
             self.turn()
 
 

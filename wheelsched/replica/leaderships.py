@@ -20,6 +20,9 @@ from wheelsched.replica.raft_settings import ReplicaSettings
 
 # Ten rounds in a row: a moment of overload moves no leadership.
 LATE_FOR_MS: Final = 1_000
+# This many lapses of leader leases within the window are worth a warning. Groups that lapse within `LATE_FOR_MS` count as one lapse.
+LAPSES_MAX: Final = 5
+LAPSES_WINDOW_MS: Final = 60_000
 
 log = structlog.get_logger()
 
@@ -45,6 +48,7 @@ class Leaderships:
         self._late_from_ms: int | None = None  # when the first was asked of the rounds that have all been confirmed too late
         self._late_at_ms = 0  # when the last of them was confirmed
         self._is_long_late = False
+        self._lapses_at_ms: list[int] = []
 
     @property
     def is_answered_late(self) -> bool:
@@ -92,7 +96,19 @@ class Leaderships:
             # memory is made anew, the worker would be told that its lease goes on, and another one would have the job a moment later.
             self._inboxes.fail_by_lease(member)
             member.acts_from_index = member.raft.log.last_index
+            if not member.transferring:
+                self._note_lapse()
         (self._on_lead if leading else self._on_follow)(member.group)
+
+    def _note_lapse(self) -> None:
+        """Warn about frequent lapses. The groups stay here: every hand-over would give all running jobs a full lease again."""
+        now_ms = self._clock.mono_ms()
+        if self._lapses_at_ms and now_ms - self._lapses_at_ms[-1] < LATE_FOR_MS:
+            return
+        self._lapses_at_ms = [at_ms for at_ms in self._lapses_at_ms if now_ms - at_ms < LAPSES_WINDOW_MS] + [now_ms]
+        if len(self._lapses_at_ms) >= LAPSES_MAX:
+            self._lapses_at_ms = [now_ms]
+            log.warning("peers_slow", remedy="this node keeps losing its leader leases; check its CPU limit, load and network")
 
     def _leave(self, member: RaftMember) -> None:
         if member.leading:

@@ -1,0 +1,80 @@
+"""Keeps the deadlines of jobs' leases while a leader cannot act for a moment.
+
+A stall of the process can end the leader's own lease without an election, and the dispatcher then drops its memory of the group. If every
+running job got a full lease afterwards, a leader that stalls regularly would never end one. Within one Raft term no other node can have
+accepted heartbeats, so the old deadlines still hold. They are extended by the time in which this node could not accept heartbeats.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Final, Generic, Protocol, TypeVar
+
+from wheelsched.core.clock import Clock
+from wheelsched.core.ids import group_of
+
+# A gap this long between two ticks is a stall. A lapse that is noticed this soon after a stall began with the stall.
+STALL_MS: Final = 200
+
+
+class _HasDeadline(Protocol):
+    job_id: bytes
+    deadline_ms: int
+
+
+LeaseT = TypeVar("LeaseT", bound=_HasDeadline)
+
+
+@dataclass(slots=True)
+class _Lapse(Generic[LeaseT]):
+    term: int
+    since_ms: int  # monotonic
+    leases: dict[bytes, LeaseT]
+
+
+class SuspendedLeases(Generic[LeaseT]):
+    """Leases by group, from the lapse of the leader's lease until their rows are read again. `term_of(group)` is the current Raft term."""
+
+    def __init__(self, clock: Clock, term_of: Callable[[int], int], group_count: int) -> None:
+        self._clock = clock
+        self._term_of = term_of
+        self._group_count = group_count
+        self._lapses: dict[int, _Lapse[LeaseT]] = {}
+        self._tick_ms = self._stall_began_ms = self._stall_ended_ms = clock.mono_ms()
+
+    def tick(self) -> None:
+        """Note that the process is running. Call this several times per `STALL_MS`."""
+        now_ms = self._clock.mono_ms()
+        if now_ms - self._tick_ms >= STALL_MS:
+            self._stall_began_ms, self._stall_ended_ms = self._tick_ms, now_ms
+        self._tick_ms = now_ms
+
+    def suspend(self, group: int, term: int, leases: Iterable[LeaseT]) -> None:
+        """Keep the leases of a group that this node led in `term`, along with any still left from an earlier lapse."""
+        earlier = self._lapses.get(group)
+        kept = {} if earlier is None else earlier.leases
+        kept.update((lease.job_id, lease) for lease in leases)
+        self.tick()
+        since_ms = self._stall_began_ms if self._tick_ms - self._stall_ended_ms < STALL_MS else self._tick_ms
+        self._lapses[group] = _Lapse(term, since_ms, kept)
+
+    def resume(self, group: int) -> None:
+        """Extend the group's deadlines by the length of the lapse, or drop them if there was an election."""
+        self.forget_ended_terms()
+        if (lapse := self._lapses.get(group)) is not None:
+            lapse_ms = self._clock.mono_ms() - lapse.since_ms
+            for lease in lapse.leases.values():
+                lease.deadline_ms += lapse_ms
+
+    def take(self, job_id: bytes) -> LeaseT | None:
+        """Remove and return the lease that a job had before the lapse."""
+        lapse = self._lapses.get(group_of(job_id, self._group_count)) if self._lapses else None
+        return None if lapse is None else lapse.leases.pop(job_id, None)
+
+    def forget(self, group: int) -> None:
+        self._lapses.pop(group, None)
+
+    def forget_ended_terms(self) -> None:
+        for group in [group for group, lapse in self._lapses.items() if lapse.term != self._term_of(group)]:
+            del self._lapses[group]
