@@ -176,6 +176,15 @@ async def moves_mark_after_scan(self: Loader, group: int, lane: int) -> None:
     marks[group] = max(until_ms, marks[group])
 
 
+async def loads_group_by_group(self: Loader) -> None:
+    """`Loader.run` moves the marks itself, so the planted `_load_group` needs this loop to be called."""
+    while True:
+        await self.rebuild_lane(0)
+        await self.load_ahead()
+        await self.rebuild_lane(1)
+        await self.waking.wait_until(self._clock.mono_ms() + min(1_000, self._horizon_ms // 3 + 1))
+
+
 def answers_after_expire(self: Attempts, job_id: bytes, attempt: int, fencing: int, tenant: str) -> Any:
     lease = self._dispatcher.find_lease(job_id)
     return None if lease is None or lease.attempt != attempt or lease.fencing != fencing else lease
@@ -305,7 +314,11 @@ BUGS: Final = (
         ((replicas_module, "BY_LEASE", ()), (Leaderships, "may_lead", leads_without_lease)),
         (("cluster_sim", 20), ("simulate", 20)),
     ),
-    Bug("loader mark moved after the scan", ((Loader, "_load_group", moves_mark_after_scan),), (("simulate", 40),)),
+    Bug(
+        "loader mark moved after the scan",
+        ((Loader, "_load_group", moves_mark_after_scan), (Loader, "run", loads_group_by_group)),
+        (("simulate", 40),),
+    ),
     Bug("heartbeat answered after Expire", ((Attempts, "_live_lease", answers_after_expire),), (("simulate", 20),)),
     Bug("held mark ignored", ((Context, "settle_due", never_holds), _BY_HANDLERS), (("simulate clocks", 30),)),
     Bug("membership applied twice", ((Raft, "apply_conf", applies_conf_twice),), (("vectors membership", 0), ("plan churn", 20))),

@@ -36,7 +36,7 @@ async def open_limited(limits: dict[str, dict[str, float]], *, jobs: int = 100, 
         yield cluster
 
 
-async def claim(cluster: TestCluster, node: int, **body: Any) -> list[Any]:
+async def claim(cluster: TestCluster, node: int, **body: Any) -> Any:
     return (await cluster.call(node, "POST", f"{QUEUE}:claim", body))["jobs"]
 
 

@@ -1,4 +1,4 @@
-"""A simulated cluster whose nodes all stall again and again, as under a CPU quota: too briefly for an election, but past a leader's lease."""
+"""A simulated cluster whose nodes all stall repeatedly, as under a CPU quota: past a leader's lease, but without an election."""
 
 from __future__ import annotations
 
