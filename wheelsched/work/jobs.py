@@ -41,6 +41,9 @@ from wheelsched.work.views import JobFilter, JobPage, JobRecord
 
 # Jobs looked at for one page at most: what has no index (labels) is filtered on the way, and a page may then be short.
 LOOKED_AT_MAX: Final = 5_000
+# A job's history shows its newest transitions and errors up to these bounds, so that the response fits a message between nodes.
+TRANSITIONS_MAX: Final = 10_000
+HISTORY_ERROR_BYTES_MAX: Final = 2 * 1024 * 1024
 _JOBS_AT_ONCE: Final = 50
 
 LIST_JOBS: Call[JobPage] = Call("list_jobs", tuple[JobFilter, list[int], bytes | None, int], JobPage, is_safe=True)
@@ -104,11 +107,11 @@ class Jobs:
             # Heartbeats moved it in memory only.
             expires_at_ms = self._clock.wall_ms() + lease.deadline_ms - self._clock.mono_ms()
             record = replace(record, state=replace(record.state, lease_expires_at_ms=expires_at_ms))
-        return record, self.transitions(job_id)
+        return record, _without_old_errors(self.transitions(job_id))
 
     def transitions(self, job_id: bytes) -> list[tuple[int, AttemptRow]]:
         prefix = keys.state_key(group_of(job_id, self._group_count), job_id)
-        rows = self._store.scan(keys.ATTEMPTS, prefix, keys.prefix_end(prefix), 10_000)
+        rows = reversed(self._store.scan_back(keys.ATTEMPTS, prefix, keys.prefix_end(prefix), TRANSITIONS_MAX))
         return [(keys.attempt_version(key), decode_attempt(row)) for key, row in rows]
 
     def record_of(self, state: JobState) -> JobRecord | None:
@@ -233,3 +236,14 @@ class Jobs:
 
 def _is_of_schedule(wanted: JobFilter, state: JobState) -> bool:
     return not wanted.schedule or (state.run is not None and state.run.schedule == wanted.schedule)
+
+
+def _without_old_errors(rows: list[tuple[int, AttemptRow]]) -> list[tuple[int, AttemptRow]]:
+    """Replace the errors beyond the newest `HISTORY_ERROR_BYTES_MAX` with JSON null."""
+    error_bytes = 0
+    for place in reversed(range(len(rows))):
+        version, row = rows[place]
+        error_bytes += len(row.error)
+        if row.error and error_bytes > HISTORY_ERROR_BYTES_MAX:
+            rows[place] = version, replace(row, error=b"null")
+    return rows
