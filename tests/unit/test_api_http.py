@@ -596,7 +596,7 @@ async def test_a_transfer_coding_other_than_chunked_is_rejected(codings: bytes, 
     async with serving(ServedNode({"blobs": {"url": tmp_path.as_uri()}})) as api:
         wire = await api.wire()
         wire.send(b"POST /v1/blobs HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: %b\r\n\r\n1\r\nx\r\n0\r\n\r\n" % codings)
-        assert (await wire.answer()).status == (400 if b"\n" in codings else 415)
+        assert (await wire.answer()).status == (400 if b"\n" in codings else 501)
 
 
 @pytest.mark.parametrize(("http", "idle_s"), [({}, 75), ({"behind_proxy": True}, 620), ({"behind_proxy": True, "idle_s": 900}, 900)])

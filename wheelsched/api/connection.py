@@ -34,7 +34,7 @@ from wheelsched.api.hangup import JUDGE_AFTER_S, HandedOut, came_through_proxy, 
 from wheelsched.api.request import Response
 from wheelsched.contract.bodies import shown
 from wheelsched.core import limits
-from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unavailable, UnsupportedMediaType, WheelschedError
+from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unavailable, UnsupportedTransferCoding, WheelschedError
 
 if TYPE_CHECKING:
     from wheelsched.api.routes import Route
@@ -658,7 +658,7 @@ def _fault_of_headers(message: RawRequestMessage) -> WheelschedError | None:
         if len(message.headers.getall(name, ())) > 1:
             return InvalidRequest(f"the header {name} is given more than once; give it once")
     if "Transfer-Encoding" in message.headers and (codings := message.headers["Transfer-Encoding"]).lower() != "chunked":
-        return UnsupportedMediaType(f"Transfer-Encoding {shown(codings)} is not supported; only chunked is")
+        return UnsupportedTransferCoding(f"Transfer-Encoding {shown(codings)} is not supported; only chunked is")
     # Each line as received: a name, a colon and a space, a value, CRLF.
     size = sum(map(len, chain.from_iterable(message.raw_headers))) + 4 * len(message.raw_headers)
     return (

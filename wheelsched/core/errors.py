@@ -163,6 +163,10 @@ class QuotaExceeded(WheelschedError):
         self.quota = quota
 
 
+class UnsupportedTransferCoding(WheelschedError):
+    code, status, title = "unsupported-transfer-coding", 501, "Unsupported transfer coding"
+
+
 class Unavailable(WheelschedError):
     """The server accepted nothing, so it is safe to retry after `retry_after_s`."""
 
@@ -208,6 +212,7 @@ BY_CODE: dict[str, type[WheelschedError]] = {
         Unavailable,
         OutcomeUnknown,
         CursorExpired,
+        UnsupportedTransferCoding,
     )
 }
 
