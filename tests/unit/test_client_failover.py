@@ -128,3 +128,28 @@ def test_certificates_are_verified_alike_on_every_python(tmp_path: Path, monkeyp
     monkeypatch.setattr(ssl, "create_default_context", default_context)
     flags = Access(ca_file=Authority(tmp_path).ca_file, environment={}).tls.verify_flags
     assert flags == ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+
+
+async def test_a_cancelled_claim_over_tls_ends_without_an_orderly_shutdown(tmp_path: Path) -> None:
+    """An orderly shutdown would tell the node that the client has read everything, including jobs that were on their way."""
+    authority = Authority(tmp_path)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(authority.issue("node", "IP:127.0.0.1").both_file)
+
+    def accept_request(listener: socket.socket) -> ssl.SSLSocket:
+        accepted = listener.accept()[0]
+        accepted.settimeout(30)
+        connection, read = context.wrap_socket(accepted, server_side=True, suppress_ragged_eofs=False), b""
+        while not read.endswith(b"}"):
+            read += connection.recv(4096)
+        return connection
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(30)
+        async with AsyncClient(f"https://127.0.0.1:{listener.getsockname()[1]}", ca_file=authority.ca_file) as client:
+            claim = asyncio.create_task(client.claim("q", wait_s=20))
+            with await asyncio.to_thread(accept_request, listener) as connection:
+                claim.cancel()
+                await asyncio.wait({claim})
+                with pytest.raises((ConnectionResetError, ssl.SSLEOFError)):
+                    await asyncio.to_thread(connection.recv, 1)
