@@ -1,4 +1,4 @@
-# make setup | test | soak | demo | chaos | bench | lint | docs | dist | image | image-test | chart | clean.
+# make setup | test | soak | demo | chaos | bench | lint | docs | release-record | dist | image | image-test | chart | clean.
 # Everything lives in .venv; nothing outside the tree is touched.
 
 # Not .SHELLFLAGS: the make of macOS (3.81) does not know it.
@@ -22,10 +22,11 @@ LANES := -n 4 --dist loadgroup
 PIP_INSTALL := $(PYTHON) -m pip install --quiet --disable-pip-version-check --no-input
 # Names of package hosts are nobody's business in a build log.
 WITHOUT_HOSTS := 2>&1 | sed -E '/is ignored: it is neither/d; s,(https?|file)://[^ ]*,(index),g' >&2
-IMAGE ?= wheelsched:$(shell sed -n 's/^__version__.*"\(.*\)"/\1/p' wheelsched/__init__.py)
+VERSION := $(shell sed -n 's/^__version__.*"\(.*\)"/\1/p' wheelsched/__init__.py)
+IMAGE ?= wheelsched:$(VERSION)
 ENGINE ?= $(shell command -v docker || command -v podman || command -v buildah)
 
-.PHONY: setup test soak demo chaos bench cron-year lint docs dist image image-test chart clean
+.PHONY: setup test soak demo chaos bench cron-year lint docs release-record dist image image-test chart clean
 
 setup: $(STAMP)
 
@@ -84,6 +85,11 @@ lint: $(VENV)/.extra-test $(VENV)/.extra-dev
 
 docs: $(VENV)/.extra-docs
 	@$(PYTHON) docs/build_site.py
+
+# Run once for each release, and commit the result: its public API and, if its format is new, data fixtures. Neither changes again.
+release-record: $(VENV)/.extra-test
+	$(PYTHON) -m tests.public.record $(VERSION)
+	$(PYTHON) -m tests.formats.record
 
 # The sdist, and from it the wheel for this machine; then both are tried.
 dist: $(VENV)/.extra-test $(VENV)/.extra-release

@@ -244,7 +244,7 @@ async def test_another_format_and_another_number_of_groups_are_refused_with_the_
     with pytest.raises(BackupUnusable, match=r"set cluster\.group_count: 4"):
         check_backup(folder, make_settings({"cluster": {"group_count": 8}}))
     document = json.loads((folder / MANIFEST).read_text())
-    (folder / MANIFEST).write_text(json.dumps(document | {"format": 2, "new": 1}))
+    (folder / MANIFEST).write_text(json.dumps(document | {"format": 127, "new": 1}))
     with pytest.raises(BackupUnusable, match="use the release that wrote it"):
         read_manifest(folder)
 

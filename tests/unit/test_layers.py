@@ -48,6 +48,7 @@ BESIDE = {
     "worker": {"client", "core"},
     "executor": {"client", "contract", "core", "runtime", "worker"},
     "imports": {"core", "cron"},
+    "format0": {"core", "engine", "members", "model", "raft", "replica", "store"},
     "_native": set(),
 }
 USERS_OF_SDK = {"cli"}
@@ -108,6 +109,8 @@ def is_allowed(package: str, imported: str) -> bool:
         return imported in BESIDE[package]
     if imported == "_native":
         return package in USERS_OF_NATIVE
+    if imported == "format0":
+        return package in ("node", "backup")
     if imported in BESIDE:
         return package in USERS_OF_SDK
     return LINES[imported] < LINES[package]

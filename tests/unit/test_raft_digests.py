@@ -153,7 +153,7 @@ def test_a_note_is_read_by_who_knows_it_and_passed_over_by_who_does_not() -> Non
 
 def test_a_row_of_a_release_without_checksums_is_read() -> None:
     old = encode_row(GroupState(5, 1, 2, 3, 4, 0, -1))
-    assert decode_group(b"\x01\x95" + old[2:7]) == GroupState(5, 1, 2, 3, 4)
+    assert decode_group(b"\x01\x95" + old[2:7]) == GroupState(5, 1, 2, 3, 4, format=0)
 
 
 def test_a_restored_group_begins_anew() -> None:

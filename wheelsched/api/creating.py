@@ -10,7 +10,7 @@ import msgspec
 from msgspec import UnsetType
 from msgspec.structs import astuple, replace
 
-from wheelsched.api import answers, blobs, flows
+from wheelsched.api import answers, blobs, earlier, flows
 from wheelsched.api.batches import BATCHES
 from wheelsched.api.content import DELAY_MS_MAX, PLAIN, Spec, check_queues, content_of, shown, time_of
 from wheelsched.api.idempotency import checked_key, digest, fingerprint, header_key, job_exists, unquoted_key
@@ -109,7 +109,8 @@ async def _propose(node: Node, request: Request, creates: list[Create], *, in_tu
     task_count = sum([len(task_queues(create.spec)) for create in creates]) if CreateFlow in map(type, creates) else 0
     await admit(node, request, [create.job_id if create.fingerprint else None for create in creates], task_count)
     creates = node.quotas.with_minute_max(request.tenant, creates)
-    return await (flows.propose_in_turns(node, creates) if in_turns else node.propose_many(creates))
+    replies = await (flows.propose_in_turns(node, creates) if in_turns else node.propose_many(creates))
+    return await earlier.replay_creates(request.body, creates, replies, node.propose_many) if earlier.has_reused_key(replies) else replies
 
 
 async def _batch_with_flows(node: Node, request: Request, drafts: list[Draft | WheelschedError], creates: list[Create]) -> Response:

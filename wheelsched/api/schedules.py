@@ -12,6 +12,7 @@ from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import replace
 
 from wheelsched.api import answers, blobs, content, creating, cursors, jobs, preconditions, privacy
+from wheelsched.api.earlier import format_0_fingerprint
 from wheelsched.api.idempotency import fingerprint, header_key, job_exists, unquoted_key
 from wheelsched.api.items import decode_envelope, in_turns, refused
 from wheelsched.api.request import Request, Response, ok
@@ -21,6 +22,7 @@ from wheelsched.contract.problem import Fault, inside, invalid, refusal, refuse
 from wheelsched.contract.shapes import given, ms_of
 from wheelsched.core import instants, limits
 from wheelsched.core.errors import (
+    IdempotencyKeyReused,
     InvalidRequest,
     InvalidSchedule,
     NameTaken,
@@ -67,7 +69,11 @@ async def create(node: Node, request: Request) -> Response:
         definition = replace(definition, key_digest=_digest(key), fingerprint=fingerprint(request.body))
     definition = _anchored(definition, node.clock.wall_ms())
     await _check(node, definition)
-    record, is_new = await node.schedules.put(definition, create=True, paused=_paused(model), author=request.author)
+    put = partial(node.schedules.put, create=True, paused=_paused(model), author=request.author)
+    try:
+        record, is_new = await put(definition)
+    except IdempotencyKeyReused:
+        record, is_new = await put(replace(definition, fingerprint=format_0_fingerprint(request.body)))
     location = b"Location: /v1/schedules/%b\r\n" % record.definition.name.encode()
     if is_new:
         return _answer(node, request, 201, record, location)
@@ -472,7 +478,8 @@ async def start_run(node: Node, request: Request) -> Response:
     if payload_ref := given(model.payload_ref, ""):
         await blobs.check_ref(node, request.tenant, payload_ref)
     await creating.admit(node, request, [keyed_run_id(request.tenant, name, key) if key else None], _task_count(found))
-    reply = await node.schedules.start_run(
+    start = partial(
+        node.schedules.start_run,
         request.tenant,
         name,
         run_at_ms=run_at_ms,
@@ -480,11 +487,13 @@ async def start_run(node: Node, request: Request) -> Response:
         payload=payload,
         payload_ref=payload_ref,
         key=key,
-        fingerprint=fingerprint(request.body) if key else b"",
         actor=request.actor,
         interval=interval,
         traceparent=request.traceparent,
     )
+    reply = await start(fingerprint=fingerprint(request.body) if key else b"")
+    if reply.refusal == IdempotencyKeyReused.code:
+        reply = await start(fingerprint=format_0_fingerprint(request.body))
     if reply.refusal:
         raise refusal(reply)
     assert reply.state is not None

@@ -20,13 +20,15 @@ from typing import Final, NoReturn
 import msgspec
 
 from wheelsched.backup import BackupUnusable, Manifest, check_target_groups, fill_group, verify
-from wheelsched.backup.files import GroupEntry, sync_directory
+from wheelsched.backup.files import GroupEntry
 from wheelsched.core.settings import Settings
 from wheelsched.members.identity import LocalIdentity
 from wheelsched.members.placement import Founding
 from wheelsched.model.keys import META_GROUP
 from wheelsched.store import Store, StoreError
-from wheelsched.store.directory import DB_NAME, PID_NAME, DataDirectory, DirectoryIdentity
+from wheelsched.store.directory import DB_NAME, PID_NAME, DataDirectory, DirectoryIdentity, sync_directory
+from wheelsched.store.format import add_directory_format
+from wheelsched.store.raftlog import Puts
 from wheelsched.store.rocks import RocksStore
 
 # No hidden name: a node that finds it beside no database refuses to start, instead of beginning anew.
@@ -133,6 +135,9 @@ def fill_node(
         identity.restore(founding)
     for entry in held:
         fill_group(store, folder, entry, hold=marker, on_rows=on_rows)
+    puts: Puts = {}
+    add_directory_format(store, puts, manifest.format)
+    store.write(puts)
     assert any(entry.group == META_GROUP for entry in held), "every node has the meta group"
     return held
 

@@ -20,16 +20,17 @@ from zlib import crc32
 
 import msgspec
 
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.model.keys import META_GROUP
 from wheelsched.model.rows import GroupState
 from wheelsched.replica.snapshots import ChunkReader, RowsChunk, SnapshotRefused
+from wheelsched.store.directory import sync_directory
 
-FORMAT: Final = 1
 MANIFEST: Final = "manifest.json"
 _MANIFEST_PART: Final = "manifest.json.part"
 _MAGIC: Final = b"wsback\x00\x01"
 _FRAME: Final = struct.Struct(">II")  # length, crc of the chunk
-# A chunk is 256 KiB and a row more, and no row is larger than a payload and a result.
+# The same as `SLICE_BYTES` in taking.py, above which a chunk is stored in parts.
 _CHUNK_BYTES_MAX: Final = 4 * 1024 * 1024
 _DIGEST_BYTES: Final = 32
 
@@ -56,7 +57,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """`id`: 32 hexadecimal digits, drawn for this backup. `cluster_id`: of the cluster it was taken of, empty of a node that was alone.
     `checksum`: BLAKE2b of this very document with an empty one in its place."""
 
-    format: int = FORMAT
+    format: int = OLDEST_SERVED  # the highest of its groups; format 0 backups say 1
     id: str
     release: str
     cluster: str
@@ -118,14 +119,16 @@ def read_manifest(folder: Path) -> Manifest:
         version = msgspec.json.decode(data, type=_Version).format
     except msgspec.MsgspecError as error:
         raise BackupUnusable(f"{path} cannot be read: {error}; use another copy of the backup") from error
-    if version > FORMAT:
-        raise BackupUnusable(f"{path} has format {version}, but this release reads format {FORMAT}; use the release that wrote it")
+    if version > NEWEST_FORMAT:
+        raise BackupUnusable(
+            f"{path} has format {version}, but this release reads formats up to {NEWEST_FORMAT}; use the release that wrote it"
+        )
     try:
         manifest = msgspec.json.decode(data, type=Manifest)
     except msgspec.MsgspecError as error:
         raise BackupUnusable(f"{path} cannot be read: {error}; use another copy of the backup") from error
     # Byte by byte, so that no change of it goes unnoticed, be it a blank.
-    if data != _encoded(_sealed(manifest)):
+    if manifest.checksum != _checksum_of(data, manifest.checksum):
         raise BackupUnusable(f"{path} is corrupt: its checksum does not match; use another copy of the backup")
     named = [entry.group for entry in manifest.groups]
     if sorted(named) != [*range(manifest.group_count), META_GROUP]:
@@ -135,6 +138,11 @@ def read_manifest(folder: Path) -> Manifest:
 
 class _Version(msgspec.Struct):
     format: int
+
+
+def _checksum_of(data: bytes, checksum: str) -> str:
+    """Hash the bytes as they were read, with the checksum left out. Encoding them again would tie old backups to today's fields."""
+    return _digest(data.replace(b'"checksum": "%b"' % checksum.encode(), b'"checksum": ""')).hexdigest()
 
 
 def _sealed(manifest: Manifest) -> Manifest:
@@ -148,14 +156,6 @@ def _encoded(manifest: Manifest) -> bytes:
 
 def _digest(data: bytes = b"") -> hashlib.blake2b:
     return hashlib.blake2b(data, digest_size=_DIGEST_BYTES)
-
-
-def sync_directory(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 # ---- a group
@@ -177,6 +177,10 @@ class GroupWriter:
     @property
     def row_count(self) -> int:
         return self._reader.row_count
+
+    @property
+    def format(self) -> int:
+        return self._reader.state.format
 
     def add(self, chunks: Sequence[bytes]) -> None:
         """Raises `SnapshotRefused` for what is not the next chunk, `OSError`."""

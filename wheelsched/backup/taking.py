@@ -18,6 +18,7 @@ import structlog
 from wheelsched.backup.buckets import move_file
 from wheelsched.backup.files import MANIFEST, GroupEntry, GroupWriter, Manifest, group_name, write_manifest
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
+from wheelsched.model.formats import OLDEST_SERVED
 from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import Configuration, InstallSnapshot
 from wheelsched.replica.snapshots import SnapshotRefused, SnapshotView
@@ -25,9 +26,8 @@ from wheelsched.store import Store
 from wheelsched.store.objects import ObjectStore
 from wheelsched.store.raftlog import read_group_state
 
-# One call of another node: half of what a message holds, since a chunk may be a large row longer than planned.
+# One call of another node: half of what a message holds. No chunk is larger, so every slice takes at least one.
 SLICE_BYTES: Final = 4 * 1024 * 1024
-_CHUNK_BYTES_MAX: Final = 1024 * 1024
 VIEW_S: Final = 60.0
 VIEWS_MAX: Final = 8
 TRIES_MAX: Final = 10
@@ -104,7 +104,7 @@ class Views:
         state = read_group_state(self._store, group)
         message = InstallSnapshot(group, 0, 0, 0, state.applied_index, state.applied_term, Configuration())
         timer = asyncio.get_running_loop().call_later(self._view_s, self._forget, place)
-        view = self._views[place] = _View(SnapshotView(self._store, message, state).chunks(), timer)
+        view = self._views[place] = _View(SnapshotView(self._store, message, state).chunks(SLICE_BYTES), timer)
         return view
 
     def _forget(self, place: tuple[bytes, int]) -> None:
@@ -138,14 +138,17 @@ async def take_backup(
 
     Raises `OSError`, `Unavailable` where a group cannot be read, and what `check` raises. What was written then is no backup."""
     entries = []
+    highest_format = OLDEST_SERVED
     pace = _Pace(bytes_per_s)
     reader = bytes.fromhex(about.id)
     for group in (*range(about.group_count), META_GROUP):
-        entries.append(await _take_group(folder, group, reader, read, pace, progress, check))
+        entry, group_format = await _take_group(folder, group, reader, read, pace, progress, check)
+        entries.append(entry)
+        highest_format = max(highest_format, group_format)
         if objects is not None:
             await move_file(objects, folder / entries[-1].file)
         progress.groups_done += 1
-    done = msgspec.structs.replace(about, groups=tuple(entries), ended_at=ended_at())
+    done = msgspec.structs.replace(about, format=highest_format, groups=tuple(entries), ended_at=ended_at())
     done = await asyncio.to_thread(write_manifest, folder, done)
     if objects is not None:
         await move_file(objects, folder / MANIFEST)
@@ -154,7 +157,8 @@ async def take_backup(
 
 async def _take_group(
     folder: Path, group: int, reader: bytes, read: Read, pace: _Pace, progress: BackupProgress, check: Callable[[], None]
-) -> GroupEntry:
+) -> tuple[GroupEntry, int]:
+    """Write a group's file, and return its entry in the manifest and its format."""
     reason = ""
     rows, size = progress.rows, progress.bytes
     for attempt in range(TRIES_MAX):
@@ -166,7 +170,7 @@ async def _take_group(
         writer = await asyncio.to_thread(GroupWriter, folder, group)
         try:
             if await _copy(writer, group, reader, read, pace, progress, check):
-                return await asyncio.to_thread(writer.finish)
+                return await asyncio.to_thread(writer.finish), writer.format
             reason = "its leader no longer has the snapshot"
         except (Unavailable, OutcomeUnknown) as error:
             check()
@@ -211,6 +215,3 @@ class _Pace:
         self._due_s = max(self._due_s, now_s - 1.0) + sum(map(len, chunks)) / self._bytes_per_s
         if self._due_s > now_s:
             await asyncio.sleep(self._due_s - now_s)
-
-
-assert _CHUNK_BYTES_MAX < SLICE_BYTES

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from wheelsched import format0
 from wheelsched.backup.files import BackupUnusable, GroupEntry, GroupFile, Manifest, read_manifest
 from wheelsched.model import access, audit, feed, keys, members
 from wheelsched.model.flows import decode_flow
@@ -66,9 +67,14 @@ def verify(folder: Path, *, on_group: Callable[[GroupEntry], None] = lambda _: N
 
 
 def _verify_group(folder: Path, entry: GroupEntry) -> None:
-    for chunk in GroupFile(folder, entry).chunks():
+    file = GroupFile(folder, entry)
+    for chunk in file.chunks():
         try:
-            _read_rows(chunk)
+            if file.state.format == 0:
+                for key, value in chunk.rows:
+                    format0.check_row(chunk.family, key, value)
+            else:
+                _read_rows(chunk)
         except Exception as error:  # whatever a decoder makes of it
             raise BackupUnusable(
                 f"{folder / entry.file} contains a {chunk.family} row that this release cannot read: {error}; use the release that wrote it"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import lru_cache
 from operator import attrgetter
 from typing import Any, Final
@@ -13,7 +14,7 @@ from wheelsched.model import keys
 from wheelsched.model.access import SYSTEM
 from wheelsched.model.commands import NameFeed, Reply, TellTrouble, TrimFeed
 from wheelsched.model.effects import JobsChanged, TroubleTold
-from wheelsched.model.feed import EVENTS, FEED_ID_KEY, POSITION, PROGRESS, TRIMMED, TROUBLE, FeedRow, encode, key_of
+from wheelsched.model.feed import EVENTS, FEED_ID_KEY, POSITION, PROGRESS, ROW_BYTES_MAX, TRIMMED, TROUBLE, FeedRow, decode, encode, key_of
 from wheelsched.model.rows import AttemptRow, JobState
 
 _tenant_of: Final = attrgetter("tenant")
@@ -65,10 +66,23 @@ def _by_tenant(states: list[JobState], records: dict[int, AttemptRow]) -> dict[s
 
 
 def _append(context: Context, tenant: str, row: FeedRow, event_count: int) -> None:
-    if tenant != SYSTEM:
-        group = context.group_state
-        group.event_count += event_count
-        context.txn.put(keys.META, _key_of(context.group, EVENTS, tenant) + POSITION.pack(context.time_ms, group.event_count), encode(row))
+    if tenant == SYSTEM:
+        return
+    group, data = context.group_state, encode(row)
+    if len(data) > ROW_BYTES_MAX and event_count > 1 and group.format >= 2:
+        for part in _split(decode(data), len(data)):
+            _append(context, tenant, part, len(part.states))
+        return
+    group.event_count += event_count
+    context.txn.put(keys.META, _key_of(context.group, EVENTS, tenant) + POSITION.pack(context.time_ms, group.event_count), data)
+
+
+def _split(row: FeedRow, size: int) -> Iterator[FeedRow]:
+    """Cut a row into parts of about half the limit. A part that is still too large, because its events are, is cut again."""
+    count = max(1, len(row.states) * ROW_BYTES_MAX // (2 * size))
+    for start in range(0, len(row.states), count):
+        records = {index - start: row.records[index] for index in range(start, start + count) if index in row.records}
+        yield FeedRow(row.states[start : start + count], records)
 
 
 def tell_trouble(context: Context, command: TellTrouble) -> Reply:

@@ -1,6 +1,6 @@
 """The event feed and its sinks as they are stored. All in the family `meta`, behind the group:
 
-any group    e tenant position      FeedRow: the tenant's events of one log entry, at the position of the last
+any group    e tenant position      FeedRow: the tenant's events of one log entry, or a part of them, at the position of the last
              E tenant               the position of the last event that was trimmed away
              K tenant sink          SinkProgress
              u tenant queue code    TroubleRow: its beginning was told, its end not yet
@@ -24,6 +24,8 @@ Position = tuple[int, int]
 POSITION: Final = struct.Struct(">QQ")
 
 EVENTS, TRIMMED, PROGRESS, TROUBLE, SINKS = b"e", b"E", b"K", b"u", b"k"
+# From format 2 on, an entry's events are cut into rows of at most this size, so that a row fits a snapshot chunk and is cheap to read.
+ROW_BYTES_MAX: Final = 256 * 1024
 FEED_ID_KEY: Final = group_prefix(META_GROUP) + b"i"
 
 

@@ -192,6 +192,7 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return self.pause is not None
 
 
+_ARRAY_OF_11: Final = 0x9B  # msgpack's first byte of such an array
 _encode = msgspec.msgpack.Encoder().encode
 _decode_state = msgspec.msgpack.Decoder(JobState).decode
 _decode_spec = msgspec.msgpack.Decoder(JobSpec).decode
@@ -239,7 +240,10 @@ def decode_counts(row: bytes) -> QueueCounts:
 
 
 def decode_group(row: bytes) -> GroupState:
-    return _decode_group(row_body(row))
+    state = _decode_group(row_body(row))
+    if row[1] < _ARRAY_OF_11:  # formats 0 and 1 did not record their number, but differ in how many fields this row has
+        state.format = 0
+    return state
 
 
 def decode_queue(row: bytes) -> QueueSettings:

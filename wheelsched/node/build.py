@@ -6,14 +6,17 @@ import asyncio
 import random
 import secrets
 from collections.abc import Callable, Collection, Coroutine
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
 import structlog
 
-from wheelsched import __version__
+from wheelsched import __version__, format0
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.instants import parse_instant
+from wheelsched.core.invariants import InvariantBroken
 from wheelsched.core.settings import Settings
 from wheelsched.cron import ZoneData
 from wheelsched.members.bootstrap import BootstrapAnswers, bootstrap
@@ -37,7 +40,7 @@ from wheelsched.replica.raft_replicas import RaftReplicas
 from wheelsched.replica.raft_settings import ReplicaSettings
 from wheelsched.runtime.clock import GuardedClock, OffsetClock, RealClock, VirtualClock
 from wheelsched.runtime.metrics import Metrics
-from wheelsched.store import Store, StoreRefused
+from wheelsched.store import Store, StoreCorrupt, StoreRefused
 from wheelsched.store.directory import DirectoryIdentity
 from wheelsched.store.format import directory_format
 from wheelsched.store.memory import MemoryStore
@@ -58,7 +61,12 @@ async def open_node(settings: Settings, *, without: Collection[str] = ()) -> Nod
     Raises what `RocksStore` raises for a data directory that is locked, foreign or corrupt, other `StoreError`s (`StartRefused` among
     them), ValueError for a file of `cluster.tls` that cannot be used, and OSError where the peer address is taken.
     """
-    return await (open_member(settings, without=without) if settings.cluster.nodes else open_alone(settings))
+    try:
+        return await (open_member(settings, without=without) if settings.cluster.nodes else open_alone(settings))
+    except (msgspec.DecodeError, InvariantBroken) as error:
+        raise StoreCorrupt(
+            f"the data of {settings.node.id} is damaged and cannot be read: {error}; restore a backup or, in a cluster, replace this node"
+        ) from error
 
 
 async def open_alone(
@@ -119,7 +127,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = ()) -> N
         gate = Gate(BootstrapAnswers(identity, settings))
         handlers = Handlers(
             on_raft=gate.on_raft,
-            on_request=gate.on_request,
+            on_request=format0.answering_sources(store, gate.on_request),
             on_snapshot_chunk=gate.on_chunk,
             on_snapshot_lost=gate.on_snapshot_lost,
             on_unreachable=gate.on_unreachable,
@@ -141,6 +149,8 @@ async def open_member(settings: Settings, *, without: Collection[str] = ()) -> N
         await transport.listen()
         running = asyncio.create_task(transport.run(), name="transport")
         await _unless_ended(running, bootstrap(identity, settings, transport, clock, without=without))
+        peers = {peer.node: peer.name for peer in transport.statistics().peers}
+        await _unless_ended(running, format0.settle_sources(store, identity.raft_id, peers, transport.request, clock))
         guard = ClockGuard(clock, transport.offsets)
         await _unless_ended(running, guard.settle())
         # Each job and each end of an attempt draws: what names no secret need not ask the kernel every time.
@@ -251,7 +261,13 @@ def open_store(settings: Settings, metrics: Metrics) -> Store:
     data_dir = Path(settings.node.data_dir.replace("{id}", settings.node.id))
     cluster = settings.cluster
     identity = DirectoryIdentity(cluster_name=cluster.name, group_count=cluster.group_count, node_id=settings.node.id)
-    return RocksStore(data_dir, settings.store, identity=identity, on_sync_s=metrics.fsync.observe)
+    format0.finish_conversion(data_dir)
+    open_rocks = partial(RocksStore, data_dir, settings.store, identity=identity, on_sync_s=metrics.fsync.observe)
+    store = open_rocks()
+    if format0.has_format_0(store):
+        format0.convert_directory(store, data_dir, settings.store, format_max=offered_format(settings))
+        store = open_rocks()
+    return store
 
 
 def read_zone_data(settings: Settings) -> ZoneData:

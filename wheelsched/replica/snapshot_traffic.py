@@ -71,6 +71,8 @@ class SnapshotTraffic:
     def _on_sent(self, member: RaftMember, node: int, sent: asyncio.Future[bool]) -> None:
         index, _ = self._sending.pop((member.group, node))
         ok = not sent.cancelled() and sent.exception() is None and sent.result()
+        if not sent.cancelled() and (error := sent.exception()) is not None:
+            log.warning("snapshot_failed", group=member.group, to=node, reason=str(error))
         if ok:
             self._behind[member.group, node] = index, member.raft.log.last_index
         member.raft.report_snapshot(node, ok)

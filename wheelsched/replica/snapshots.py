@@ -11,7 +11,7 @@ group runs. So a crash at any instant leaves the old state or the new one, and n
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import Final
 from zlib import crc32
 
@@ -29,6 +29,12 @@ CHUNK_ROWS: Final = 400  # `write` holds the GIL, about 1.5 µs a row
 COPY_BYTES: Final = 1024 * 1024
 # Up to here a snapshot is kept in memory and installed in one batch of some milliseconds.
 SMALL_ROWS_MAX, SMALL_BYTES_MAX = 2_000, 4 * 1024 * 1024
+
+# Every chunk must fit one peer frame. A larger one, which only a very large row can cause, travels in parts.
+PART_BYTES: Final = 512 * 1024
+SENT_BYTES_MAX: Final = 1024 * 1024
+# Format 1 put all events of an entry into one row. The largest entry leaves a row of under 100 MiB.
+JOINED_BYTES_MAX: Final = 256 * 1024 * 1024
 
 # No group has this number (data groups end at 127, the meta group is 65,535).
 _STAGING: Final = b"\xff\xfe"
@@ -53,12 +59,19 @@ class RowsChunk(msgspec.Struct, array_like=True, frozen=True, tag="r", gc=False)
     crc: int
 
 
+class Part(msgspec.Struct, array_like=True, frozen=True, tag="p", gc=False):
+    """A slice of an encoded chunk that is too large to travel whole."""
+
+    data: bytes
+    is_last: bool
+
+
 class End(msgspec.Struct, array_like=True, frozen=True, tag="e", gc=False):
     row_count: int
     crc: int
 
 
-_decode_chunk = msgspec.msgpack.Decoder(Header | RowsChunk | End).decode
+_decode_chunk = msgspec.msgpack.Decoder(Header | RowsChunk | Part | End).decode
 _encode_chunk = msgspec.msgpack.Encoder().encode
 
 
@@ -67,6 +80,14 @@ def _seal(crc: int, family: str, rows: Iterable[tuple[bytes, bytes]]) -> int:
     for key, value in rows:
         crc = crc32(value, crc32(key, crc32(b"%d %d " % (len(key), len(value)), crc)))
     return crc
+
+
+def _in_parts(chunk: bytes, bytes_max: int) -> Iterator[bytes]:
+    if len(chunk) <= bytes_max:
+        yield chunk
+        return
+    for start in range(0, len(chunk), PART_BYTES):
+        yield _encode_chunk(Part(chunk[start : start + PART_BYTES], start + PART_BYTES >= len(chunk)))
 
 
 class SnapshotView:
@@ -78,8 +99,11 @@ class SnapshotView:
         # All made in one go: nothing is written in between.
         self._cursors = [(family, store.cursor(family)) for family in keys.STATE_FAMILIES]
 
-    async def chunks(self) -> AsyncIterator[bytes]:
-        """The whole, piece by piece; whoever asks for the next one sets the pace. A view is read once: it keeps old rows alive."""
+    async def chunks(self, bytes_max: int = SENT_BYTES_MAX) -> AsyncIterator[bytes]:
+        """Yield the whole snapshot, at the pace of the reader. A view is read once, because it keeps old rows alive.
+
+        Only a chunk above `bytes_max` is cut into parts. A format 1 release does not know parts, but would reject that chunk too.
+        """
         yield _encode_chunk(self._header)
         crc = count = 0
         while self._cursors:
@@ -94,7 +118,8 @@ class SnapshotView:
                     row = cursor.next()
                 crc = _seal(crc, family, rows)
                 count += len(rows)
-                yield _encode_chunk(RowsChunk(family, rows, crc))
+                for data in _in_parts(_encode_chunk(RowsChunk(family, rows, crc)), bytes_max):
+                    yield data
             del self._cursors[0]
         yield _encode_chunk(End(count, crc))
 
@@ -108,6 +133,7 @@ class ChunkReader:
         self._header: Header | None = None
         self._message: InstallSnapshot | None = None
         self._crc = 0
+        self._parts = bytearray()
         self.row_count = 0
         self.is_complete = False
 
@@ -136,6 +162,8 @@ class ChunkReader:
             case RowsChunk() if self._header is not None:
                 self._add(chunk)
                 return chunk
+            case Part() if self._header is not None:
+                return self._join(chunk)
             case End() if self._header is not None:
                 if (chunk.row_count, chunk.crc) != (self.row_count, self._crc):
                     raise SnapshotRefused(f"it ends after {self.row_count} rows, and {chunk.row_count} were read")
@@ -143,6 +171,15 @@ class ChunkReader:
             case _:
                 raise SnapshotRefused("its first chunk is missing")
         return None
+
+    def _join(self, part: Part) -> RowsChunk | None:
+        self._parts += part.data
+        if len(self._parts) > JOINED_BYTES_MAX:
+            raise SnapshotRefused(f"a chunk is larger than {JOINED_BYTES_MAX:,} bytes")
+        if not part.is_last:
+            return None
+        whole, self._parts = bytes(self._parts), bytearray()
+        return self.take(whole)
 
     def _begin(self, header: Header) -> None:
         if self._header is not None:

@@ -40,6 +40,14 @@ class DirectoryIdentity(msgspec.Struct, array_like=True, frozen=True):
     incarnation: bytes = b""
 
 
+def sync_directory(folder: Path) -> None:
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
 class DataDirectory:
     """`path` exists and is locked for this process until `release`. Raises `StoreRefused` if another process holds it."""
 
@@ -87,11 +95,7 @@ class DataDirectory:
         shutil.rmtree(creating, ignore_errors=True)
         create(creating)
         creating.rename(self.db_path)
-        directory = os.open(self.path, os.O_RDONLY)
-        try:
-            os.fsync(directory)  # the rename itself
-        finally:
-            os.close(directory)
+        sync_directory(self.path)  # the rename itself
 
     def check_identity(self, row: bytes | None, expected: DirectoryIdentity) -> DirectoryIdentity:
         """The identity on record, if it is the expected one but for the incarnation; else raises, naming the remedy."""

@@ -27,7 +27,7 @@ from zlib import crc32
 import structlog
 
 from wheelsched.core.invariants import broken, invariant
-from wheelsched.model.keys import RAFT_LOG, RAFT_META, group_prefix, log_key, prefix_end
+from wheelsched.model.keys import META_GROUP, RAFT_LOG, RAFT_META, group_prefix, log_key, prefix_end
 from wheelsched.model.rows import GroupState, decode_group, encode_row
 from wheelsched.raft import Entry, EntryKind, HardState, entry_crc
 from wheelsched.store import Store
@@ -213,9 +213,10 @@ class RaftLog:
 
     # ---- the end
 
-    def leave(self, puts: Puts, ranges: Ranges, group: int, hard: HardState, configuration: bytes, description: bytes) -> None:
+    def leave(self, puts: Puts, ranges: Ranges, group: int, hard: HardState, configuration: bytes, description: bytes | None) -> None:
         """Put what makes the log blank into the batch that drops the group's rows. Term and vote stay, for the node may come back and
-        must not vote twice; `configuration`: one without members; `description`: the row `L`."""
+        must not vote twice; `configuration`: one without members; `description`: the row `L`, or None if the node stays a member
+        and waits for a snapshot."""
         before = self._groups[group].hard
         is_kept = hard.term > before.term or (hard.term == before.term and (not before.vote or hard.vote == before.vote))
         invariant(is_kept and not hard.commit, "vote_is_never_forgotten", group=group, hard=hard, before=before)
@@ -224,7 +225,8 @@ class RaftLog:
         _put_sealed(rows, b"T", group, _START.pack(0, 0))
         _put_sealed(rows, b"H", group, _HARD.pack(hard.term, hard.vote, 0, 0))
         _put_sealed(rows, b"C", group, configuration)
-        _put_sealed(rows, b"L", group, description)
+        if description is not None:
+            _put_sealed(rows, b"L", group, description)
         rows[_meta_key(b"A", group)] = encode_row(GroupState())
         self._groups[group] = _Group(0, 0, 0, 0, hard, 0)
 
@@ -322,12 +324,18 @@ def read_group_state(store: Store, group: int) -> GroupState:
     return decode_group(row)
 
 
-def add_first_rows(puts: Puts, group: int, group_state: GroupState) -> None:
+def stored_groups(store: Store) -> dict[int, GroupState]:
+    """Return the state of every group that has one in the store."""
+    rows = store.scan(RAFT_META, b"A", b"B", META_GROUP + 1)
+    return {int.from_bytes(key[1:], "big"): decode_group(row) for key, row in rows}
+
+
+def add_first_rows(puts: Puts, group: int, group_state: GroupState, hard: HardState | None = None) -> None:
     """Put the rows of a log that holds nothing and starts behind `group_state` into the batch that completes the rows it describes."""
     index, term = group_state.applied_index, group_state.applied_term
     rows = puts.setdefault(RAFT_META, {})
     _put_sealed(rows, b"T", group, _START.pack(index, term))
-    _put_sealed(rows, b"H", group, _HARD.pack(term, 0, index, index))
+    _put_sealed(rows, b"H", group, _HARD.pack(hard.term if hard else term, hard.vote if hard else 0, index, index))
     rows[_meta_key(b"A", group)] = encode_row(group_state)
 
 

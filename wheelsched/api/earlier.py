@@ -1,0 +1,60 @@
+"""Lets idempotency keys stored by the format 0 release replay.
+
+That release fingerprinted request bodies with another function, and stored fingerprints cannot be converted because the bodies are gone.
+So a request whose key is rejected as reused is tried once more with the old fingerprint. This costs nothing unless the bodies differ.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Awaitable, Callable, Sequence
+from operator import attrgetter, itemgetter
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from wheelsched.api.idempotency import fingerprint
+from wheelsched.core.errors import IdempotencyKeyReused
+from wheelsched.model.commands import Create, Reply
+
+_refusal_of: Final = attrgetter("refusal")
+
+
+class _Batch(msgspec.Struct):
+    jobs: list[msgspec.Raw] = []
+
+
+def format_0_fingerprint(body: bytes) -> bytes:
+    document = json.loads(body, object_pairs_hook=_sorted_object, parse_int=_number, parse_float=_number)
+    members = tuple(pair for pair in document[1] if pair[0] != "idempotency_key") if type(document) is tuple else document
+    return hashlib.blake2b(ascii(members).encode(), digest_size=16, person=b"ws-body").digest()
+
+
+def _sorted_object(pairs: list[tuple[str, Any]]) -> tuple[str, tuple[tuple[str, Any], ...]]:
+    return ("{", tuple(sorted(pairs, key=itemgetter(0))))
+
+
+def _number(text: str) -> tuple[str, str]:
+    return ("#", text)
+
+
+def has_reused_key(replies: Sequence[Reply]) -> bool:
+    return IdempotencyKeyReused.code in map(_refusal_of, replies)
+
+
+async def replay_creates(
+    body: bytes, creates: Sequence[Create], replies: Sequence[Reply], propose: Callable[[list[Create]], Awaitable[list[Reply]]]
+) -> list[Reply]:
+    """Return the replies with each rejected key replaced by a replay, if its job was created from the same body in format 0."""
+    rejected = [place for place, reply in enumerate(replies) if reply.refusal == IdempotencyKeyReused.code]
+    wanted = {creates[place].fingerprint for place in rejected}
+    try:
+        items = [bytes(item) for item in msgspec.json.decode(body, type=_Batch).jobs] or [body]
+        old = {new: format_0_fingerprint(item) for item in items if (new := fingerprint(item)) in wanted}
+        again = [replace(creates[place], fingerprint=old[creates[place].fingerprint]) for place in rejected]
+    except (ValueError, KeyError, RecursionError):  # a body that the format 0 release could not have read either
+        return list(replies)
+    replayed = dict(zip(rejected, await propose(again), strict=True))
+    return [replayed.get(place, reply) for place, reply in enumerate(replies)]

@@ -1,0 +1,15 @@
+"""Converts data written by commit 84557fa (format 0), once, at a node's first start.
+
+A release serves its own format and the one before it. Format 0 is older, so it cannot run beside today's nodes: a cluster is stopped as
+a whole, and every node converts its own directory. `rows.py` converts rows, `log.py` applies the entries that the node had not applied
+yet, and `directory.py` builds the new database beside the old one and swaps them. The replicas of a group stopped at different entries,
+so `sources.py` then keeps one of them, and the others receive it as a snapshot.
+
+Only `node/build.py` and `backup/verifying.py` call into this package.
+"""
+
+from wheelsched.format0.directory import convert_directory, finish_conversion, has_format_0
+from wheelsched.format0.rows import check_row
+from wheelsched.format0.sources import answering_sources, settle_sources
+
+__all__ = ["answering_sources", "check_row", "convert_directory", "finish_conversion", "has_format_0", "settle_sources"]
