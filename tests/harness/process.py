@@ -87,6 +87,7 @@ class NodeProcess:
         self.slow_disk = slow_disk
         self.log_path = data_dir.with_name(data_dir.name + ".log")
         self.out_path = data_dir.with_name(data_dir.name + ".out")
+        self.release: Path | None = None  # the source tree of an earlier release to run instead, see `releases.py`
         self._process: Any = None
         self.url = ""
 
@@ -101,7 +102,8 @@ class NodeProcess:
         arguments = [*self.command, "--json", *self.arguments]
         files = (str(self.out_path), str(self.log_path))
         watched = None if self.notes is None else (self.notes, self.sync_delay_s)
-        self._process = _processes.Process(target=_be_node, args=(arguments, environment, files, watched, self.slow_disk), daemon=True)
+        given = (arguments, environment, files, watched, self.slow_disk, self.release)
+        self._process = _processes.Process(target=_be_node, args=given, daemon=True)
         with _without_main():
             self._process.start()
 
@@ -191,7 +193,12 @@ MakeNode = Callable[..., NodeProcess]
 
 
 def _be_node(
-    arguments: list[str], environment: dict[str, str], files: tuple[str, str], watched: tuple[Path, float] | None, slow_disk: Path | None
+    arguments: list[str],
+    environment: dict[str, str],
+    files: tuple[str, str],
+    watched: tuple[Path, float] | None,
+    slow_disk: Path | None,
+    release: Path | None,
 ) -> None:
     """The forked process, from here on the node."""
     # Whoever started us may be killed as well, with no chance to clean up.
@@ -204,6 +211,8 @@ def _be_node(
         os.close(file)
     sys.stdout, sys.stderr = os.fdopen(1, "w", closefd=False), os.fdopen(2, "w", buffering=1, closefd=False)
     os.environ.update(environment)
+    if release is not None:
+        os.execve(sys.executable, [sys.executable, "-P", "-m", "wheelsched.cli", *arguments], os.environ | {"PYTHONPATH": str(release)})
     from wheelsched.node import build
 
     if watched is not None:

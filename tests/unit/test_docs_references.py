@@ -81,7 +81,7 @@ def test_pages_named_in_code_exist() -> None:
     folders = ("wheelsched", "native", "tests", "benchmarks", "conf")
     files = chain((ROOT / "Makefile", ROOT / "pyproject.toml", ROOT / "setup.py"), *((ROOT / folder).rglob("*.*") for folder in folders))
     for path in files:
-        if path.suffix not in (".so", ".c", ".pyc"):
+        if path.suffix not in (".so", ".c", ".pyc", ".xz"):
             words = [word for word in path.read_text(encoding="utf-8").split() if ".md" in word]
             for name in re.findall(r"[\w./-]*\w\.md\b", " ".join(words)):
                 assert any((folder / name).exists() for folder in (ROOT, ROOT / "docs", path.parent)), (

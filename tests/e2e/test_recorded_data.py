@@ -1,0 +1,185 @@
+"""The directories and backups that each release recorded open, read as they did, and go on working."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+import pytest
+import yaml
+from http_calls import wait_until
+
+from tests.formats.fixtures import CLUSTER_GROUPS, RECORDED, set_clock, single_node, three_nodes, unpack
+from tests.formats.story import Caller
+from wheelsched.core.instants import format_instant
+from wheelsched.model.formats import NEWEST_FORMAT
+
+HOUR_MS, DAY_MS = 3_600_000, 86_400_000
+# These are computed from the clock, from memory or from today's time zone data, or they are prose.
+NOT_STORED = {
+    *("next_cursor", "oldest_ready_age_s", "lateness", "waiting_workers", "last_claim_at", "starts_per_s", "empty_in_s", "trouble"),
+    *("next_runs", "next_runs_local", "warnings", "words", "time_zone_data", "lease_expires_at", "lag_s", "last_used_at"),
+}
+
+
+def differences(then, now, where):
+    """Yield each recorded value that differs today. New fields are allowed."""
+    if isinstance(then, dict) and isinstance(now, dict):
+        for name in then.keys() - NOT_STORED:
+            yield from differences(then[name], now.get(name, "missing"), f"{where} {name}")
+    elif isinstance(then, list) and isinstance(now, list) and len(then) == len(now):
+        for index, (old, new) in enumerate(zip(then, now, strict=True)):
+            yield from differences(old, new, f"{where} {index}")
+    elif then != now:
+        yield f"{where}: {str(then)[:200]} became {str(now)[:200]}"
+
+
+def without_later_writes(answer):
+    """Leave out what was written after the recorded reads: the last jobs, and the audit record of the backup."""
+    for name, is_later in (("jobs", "queue"), ("queues", "name")):
+        if isinstance(answer.get(name), list):
+            answer[name] = [item for item in answer[name] if item[is_later] != "last"]
+    if "entries" in answer:
+        answer["entries"] = [entry for entry in answer["entries"] if "backup" not in entry["action"]]
+    return answer
+
+
+def check_reads(api, story, *, is_restored):
+    found = []
+    for path, then in story["answers"].items():
+        if is_restored and path.startswith("/v1/events"):
+            continue  # a restored cluster has a new feed, and rejects old cursors
+        now = without_later_writes(api.ok("GET", path))
+        if path == "/v1/tenants":
+            then = {"tenants": [{name: value for name, value in tenant.items() if name != "usage"} for tenant in then["tenants"]]}
+        found += differences(then, now, path)
+    assert found == []
+    if not is_restored:
+        assert [api.ok("GET", f"/v1/jobs/{job_id}")["payload"] for job_id in story["last"]] == list(range(20))
+
+
+def check_keys_replay(api, held):
+    for sent in held["replays"]:
+        status, answer = api.call("POST", sent["path"], sent["body"].encode(), sent["key"])
+        assert status == 200, (sent["path"], answer)
+        if sent["key"]:
+            name = "job_id" if "job_id" in answer else "schedule_id"
+            assert answer[name] == sent["answer"][name]
+            changed = json.loads(sent["body"]) | ({"payload": "other"} if name == "job_id" else {"overlap": "forbid"})
+            assert api.call("POST", sent["path"], changed, sent["key"])[0] == 422
+        else:
+            expected = [(200, item["job"]["job_id"]) for item in sent["answer"]["results"]]
+            assert [(item["status"], item["job"]["job_id"]) for item in answer["results"]] == expected
+    assert api.call("POST", "/v1/jobs", {"queue": "dead", "payload": 0}, "dead-0")[1]["code"] == "job-finished"
+    for name, body in held["puts"].items():
+        version = api.ok("GET", f"/v1/schedules/{name}")["version"]
+        assert api.ok("PUT", f"/v1/schedules/{name}", body)["version"] == version
+
+
+def check_work_goes_on(api, held):
+    assert [api.end(job, "succeeded")["status"] for job in held["leases"]] == ["SUCCEEDED"] * 3
+    (capped,) = api.ok("POST", "/v1/queues/capped:claim", {"max": 5, "wait_s": 30})["jobs"]
+    assert capped["schedule"] == "capped"
+    api.end(api.claim("single")[0], "succeeded")
+    assert api.claim("single")[0]["schedule"] == "single"  # the buffered run
+    assert api.ok("POST", "/v1/queues/stopped:claim", {})["jobs"] == []
+    api.ok("POST", "/v1/queues/stopped:resume")
+    assert api.claim("stopped")[0]["payload"] == "waits for a resume"
+    api.ok("POST", f"/v1/jobs/{held['dead']}:redrive")
+    assert held["dead"] in [job["job_id"] for job in api.claim("dead", 2)]
+    if "flow" in held:
+        for task in ("load", "report"):
+            api.end(api.claim(task)[0], "succeeded")
+        assert api.ok("GET", f"/v1/jobs/{held['flow']}")["status"] == "SUCCEEDED"
+
+
+def check_timers_fired_once(api, held):
+    later = api.claim("later", held["later"])
+    assert len({job["job_id"] for job in later}) == held["later"] and {job["attempt"] for job in later} == {1}
+    assert api.ok("POST", "/v1/queues/later:claim", {})["jobs"] == []
+    assert api.claim("retrying")[0]["attempt"] == 2
+    assert api.claim("hourly")[0]["payload"] == {"n": 1}
+    runs = [run["scheduled_for"] for run in api.ok("GET", "/v1/schedules/hourly/runs")["jobs"]]
+    assert len(runs) == len(set(runs)) >= 2
+    for name in held["puts"]:
+        api.ok("DELETE", f"/v1/schedules/{name}")
+
+
+def check_purged(api, held):
+    wait_until(lambda: not api.ok("GET", "/v1/jobs?queue=mail")["jobs"], timeout_s=90, every_s=0.2)
+    assert {api.call("GET", f"/v1/jobs/{job_id}")[0] for job_id in held["finished"]} == {404}
+
+
+def check_formats(api):
+    def formats():
+        cluster = api.ok("GET", "/v1/cluster")
+        return {cluster["format"], *(group["format"] for group in cluster["groups"])}
+
+    wait_until(lambda: formats() == {NEWEST_FORMAT}, timeout_s=60, every_s=0.1)
+
+
+def restore(backup, config, *arguments):
+    for command in (("verify", str(backup)), ("restore", str(backup), "-c", str(config), *arguments)):
+        done = subprocess.run([sys.executable, "-m", "wheelsched.cli", *command], capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("format_version", RECORDED)
+@pytest.mark.parametrize("source", ["directory", "backup"])
+def test_a_single_node(format_version, source, tmp_path):
+    story = unpack(format_version, "single", tmp_path / "recorded")
+    folder, held = tmp_path / ("recorded" if source == "directory" else "restored"), story["held"]
+    node = single_node(folder, arguments=("--clock", "virtual", "--clock-start", format_instant(story["ended_ms"])))
+    if source == "backup":
+        config = tmp_path / "node.yaml"
+        config.write_text(yaml.safe_dump({"cluster": {"group_count": 8}, "node": {"data_dir": str(node.data_dir)}}))
+        restore(tmp_path / "recorded/backup", config)
+    try:
+        api = Caller(node.start())
+        check_formats(api)
+        check_reads(api, story, is_restored=source == "backup")
+        if "token" in held:
+            assert Caller(node.url, held["token"]).call("GET", "/v1/queues")[0] == 200
+        check_keys_replay(api, held)
+        check_work_goes_on(api, held)
+        api.ok("POST", "/v1/clock:advance", {"by_s": 7_200})
+        check_timers_fired_once(api, held)
+        api.ok("POST", "/v1/clock:advance", {"by_s": 3 * 86_400})
+        check_purged(api, held)
+    finally:
+        node.kill()
+    assert node.log_faults() == []
+
+
+@pytest.mark.parametrize("format_version", RECORDED)
+@pytest.mark.parametrize("source", ["directory", "backup"])
+def test_three_nodes(format_version, source, tmp_path):
+    """In the recorded directories, n1 is far behind the others."""
+    story = unpack(format_version, "cluster", tmp_path / "recorded")
+    cluster, held = three_nodes(tmp_path / ("recorded" if source == "directory" else "restored")), story["held"]
+    if source == "backup":
+        restore(tmp_path / "recorded/backup", cluster.file)
+    api = Caller(cluster.nodes["n1"].url)
+
+    def start_at(now_ms):
+        cluster.kill()
+        set_clock([cluster.clock_file(name) for name in cluster.names], now_ms)
+        cluster.start()
+
+    try:
+        start_at(story["ended_ms"])
+        check_formats(api)
+        check_reads(api, story, is_restored=source == "backup")
+        check_keys_replay(api, held)
+        check_work_goes_on(api, held)
+        if source == "directory":
+            wait_until(lambda: {replica["lag"] for group in api.ok("GET", "/v1/cluster")["groups"] for replica in group["replicas"]} == {0})
+            start_at(story["ended_ms"] + 2 * HOUR_MS)
+            check_timers_fired_once(api, held)
+            start_at(story["ended_ms"] + 3 * DAY_MS)
+            check_purged(api, held)
+        assert len(api.ok("GET", "/v1/cluster")["groups"]) == CLUSTER_GROUPS + 1
+    finally:
+        cluster.kill()
+    assert [fault for node in cluster.nodes.values() for fault in node.log_faults()] == []

@@ -1,0 +1,1 @@
+"""Data written by each release, and the tests that keep it readable. `docs/upgrading.md` explains how a release is recorded."""

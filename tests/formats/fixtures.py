@@ -1,0 +1,67 @@
+"""Nodes that run on a fixture's directories, and the archives that hold those directories."""
+
+from __future__ import annotations
+
+import json
+import lzma
+import tarfile
+import time
+from pathlib import Path
+from typing import Any, Final
+
+from tests.formats.story import ADMIN
+from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.process import NodeProcess
+
+FOLDER: Final = Path(__file__).parent
+RECORDED: Final = sorted(int(path.parent.name) for path in FOLDER.glob("*/single.tar.xz"))
+CLUSTER_GROUPS: Final = 4
+
+
+def _settings(folder: Path) -> dict[str, object]:
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / "admin-token").write_text(ADMIN)
+    return {"auth.admin_token_file": str(folder / "admin-token"), "scheduler.canary_interval_s": 0}
+
+
+def single_node(folder: Path, **options: Any) -> NodeProcess:
+    """Return `wheelsched dev` on the directory `n1` of the folder."""
+    return NodeProcess(folder / "n1", settings=_settings(folder) | options.pop("settings", {}), **options)
+
+
+def three_nodes(folder: Path) -> ClusterProcesses:
+    return ClusterProcesses(folder, group_count=CLUSTER_GROUPS, settings=_settings(folder))
+
+
+def use_release(node: NodeProcess, tree: Path, format_version: int) -> None:
+    node.release = tree
+    if format_version == 0:  # it has neither tokens nor canaries
+        node.settings = {name: value for name, value in node.settings.items() if not name.startswith(("auth.", "scheduler.canary"))}
+
+
+def set_clock(files: list[Path], now_ms: int) -> None:
+    """Make the nodes that read these offset files believe that it is `now_ms`."""
+    offset_ms = now_ms - int(time.time() * 1_000)
+    for file in files:
+        file.write_text(str(offset_ms))
+
+
+def pack(folder: Path, names: list[str], story: dict[str, Any], archive: Path) -> None:
+    """Archive the named directories with the story. RocksDB's own text log names the machine's paths, and no release reads it."""
+    (folder / "story.json").write_text(json.dumps(story, sort_keys=True))
+
+    def keep(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+        name = Path(member.name).name
+        return None if name in ("ballast", "wheelsched.pid") or name.startswith("LOG") else member
+
+    with lzma.open(archive, "wb", preset=9) as file, tarfile.open(fileobj=file, mode="w") as tar:
+        for name in (*names, "story.json"):
+            tar.add(folder / name, name, filter=keep)
+
+
+def unpack(format_version: int, name: str, folder: Path) -> dict[str, Any]:
+    """Unpack `single` or `cluster` into the folder, and return its story. Each also holds a `backup`."""
+    with tarfile.open(FOLDER / str(format_version) / f"{name}.tar.xz") as tar:
+        tar.extractall(folder, filter="data")
+    story: dict[str, Any] = json.loads((folder / "story.json").read_text())
+    return story

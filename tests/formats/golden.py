@@ -1,0 +1,249 @@
+"""The golden log of a format: entries that use every command, each with a checksum of what it writes.
+
+`python -m tests.formats.golden` records the working tree's format, which is allowed until that format is released. This module imports
+only names that format 1 had, so that the format 1 release could record its own log.
+"""
+
+from __future__ import annotations
+
+import lzma
+import random
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+from zlib import crc32
+
+import msgspec
+
+from wheelsched.core.ids import keyed_job_id
+from wheelsched.engine import Book, GroupMachine, Transaction
+from wheelsched.model import commands as c
+from wheelsched.model import keys
+from wheelsched.model.access import TenantRow
+from wheelsched.model.audit import Author
+from wheelsched.model.feed import EventFilter, SinkProgress, SinkRow, TroubleRow
+from wheelsched.model.flows import FlowTask, encode_graph
+from wheelsched.model.members import GroupRow, MemberRow
+from wheelsched.model.rows import GroupState, JobSpec, JobState, QueueSettings, decode_course, decode_state, encode_row, encode_spec
+from wheelsched.model.schedules import Course, Definition, NextRun, Successor
+from wheelsched.model.states import Outcome, Status, status_of
+from wheelsched.replica.digests import fold
+from wheelsched.store.memory import MemoryStore
+
+FOLDER: Final = Path(__file__).parent
+DATA, META = 0, keys.META_GROUP
+MINUTE_MS, DAY_MS = 60_000, 86_400_000
+Line = tuple[int, bytes, int, int]  # the group, the entry, the checksum that replicas compare, and one of all bytes written
+
+
+class Replica:
+    """Applies entries to rows in memory, as a node does."""
+
+    def __init__(self) -> None:
+        self.store, self._book = MemoryStore(), Book()
+        self.states = {DATA: GroupState(), META: GroupState()}
+        self.written: list[tuple[str, bytes, bytes]] = []
+
+    def apply(self, group: int, payload: bytes) -> tuple[Line, list[c.Reply]]:
+        state, txn = self.states[group], Transaction(group, self.store, None, self._book)
+        replies, _ = GroupMachine(group).apply(state, txn, c.decode_entry(payload))
+        txn.finish()
+        self.store.write(txn.writes, txn.ranges)
+        state.digest = fold(state.digest, txn.writes, txn.ranges)
+        rows = sorted((family, key, row) for family, of_family in txn.writes.items() for key, row in of_family.items())
+        self.written += [(family, key, row) for family, key, row in rows if row]
+        counters = (state.time_ms, state.watermark_ms, state.fencing, state.order, state.event_count)
+        return (group, payload, state.digest, crc32(repr((rows, txn.ranges, counters)).encode())), replies
+
+
+class Writer:
+    """Draws commands that fit the rows, so that most take effect and some are rejected."""
+
+    def __init__(self, format_version: int) -> None:
+        self.replica, self.lines = Replica(), list[Line]()
+        self.effective: set[type] = set()
+        self._format, self._rng, self._now_ms = format_version, random.Random(1), 1_800_000_000_000
+
+    def enter(self, group: int, *commands: Any) -> None:
+        line, replies = self.replica.apply(group, c.encode_entry(c.EntryPayload(self._format, self._now_ms, list(commands), True)))
+        self.lines.append(line)
+        self.effective |= {type(command) for command, reply in zip(commands, replies, strict=True) if not reply.refusal}
+
+    def write(self) -> None:
+        if self._format > 1:
+            for group in (META, DATA):
+                self.enter(group, c.RaiseFormat(self._format))
+        for command in self._of_meta():
+            self.enter(META, command)
+        for _ in range(1_200):
+            self._now_ms += self._rng.choice((0, 5, 1_000, 20_000))
+            draw = self._rng.choice((self._creates, self._claim, self._claim, self._ends, self._ends, self._change, self._schedule))
+            self.enter(DATA, *draw(), c.Fire(self._now_ms, [(job.job_id, job.version) for job in self._held_and_due()]))
+        spec = encode_spec(JobSpec())
+        burst = [c.Create(number.to_bytes(16, "big"), "b" * 60, "q" * 60, 1, -1, DAY_MS, 0, 0, spec, b"1") for number in range(1_300)]
+        self.enter(DATA, *burst)
+        for command in self._of_upkeep():
+            self.enter(DATA, command)
+        self.enter(META, c.DropTenant("b", self._author()))
+        for group in (DATA, DATA, DATA, META):
+            self.enter(group, c.WipeTenant("b"))
+
+    def _author(self) -> Author:
+        return Author("ada", "tok_1", "change", "detail", self._now_ms, self._rng.getrandbits(16))
+
+    def _jobs(self, *statuses: Status) -> list[JobState]:
+        watermark_ms = self.replica.states[DATA].watermark_ms
+        states = [decode_state(row) for _, row in self.replica.store.scan(keys.STATE, b"", b"", 10_000)]
+        return [state for state in states if status_of(state, watermark_ms) in statuses]
+
+    def _some(self, count: int, *statuses: Status) -> list[JobState]:
+        jobs = self._jobs(*statuses)
+        return self._rng.sample(jobs, min(count, len(jobs)))
+
+    def _held_and_due(self) -> list[JobState]:
+        return [job for job in self._jobs(Status.SCHEDULED) if job.held and job.fire_at_ms <= self._now_ms][:100]
+
+    def _spec(self, **fields: Any) -> bytes:
+        rng = self._rng
+        labels = rng.choice(({}, {"team": "a"}))
+        return encode_spec(JobSpec(max_attempts=rng.choice((1, 3)), start_deadline_ms=rng.choice((-1, -1, 5_000)), labels=labels, **fields))
+
+    def _flow_spec(self) -> bytes:
+        tasks = [FlowTask("a", "q", self._spec()), FlowTask("b", "r", self._spec(), (0,)), FlowTask("c", "q", self._spec(), (1,), True)]
+        return encode_spec(JobSpec(graph=encode_graph(tasks)))
+
+    def _creates(self) -> Iterator[Any]:
+        rng = self._rng
+        for _ in range(rng.randint(1, 3)):
+            tenant, key, kind = rng.choice("ab"), rng.randrange(200), rng.randrange(8)
+            job_id, fingerprint = (keyed_job_id(tenant, str(key)), bytes(16)) if key < 60 else (rng.randbytes(16), b"")
+            start = (job_id, tenant, rng.choice("qr"), rng.randrange(3), -1, rng.choice((0, 0, 0, 90_000)))
+            if kind == 0:
+                yield c.CreateFlow(*start, 0, 0, self._flow_spec(), b"{}", fingerprint)
+            elif kind == 1:
+                yield c.Create(*start, 30_000, 5_000, self._spec(window_ms=30_000), b"[1]", fingerprint, minute_max=50)
+            elif kind == 2:
+                yield c.Create(*start, 0, 0, self._spec(payload_ref=f"blob_{self._now_ms:012x}{rng.randbytes(10).hex()}"), b"", fingerprint)
+            else:
+                yield c.Create(*start, 0, 0, self._spec(target=b'{"url":"http://h/"}' if kind == 3 else b""), b'"p"', fingerprint)
+
+    def _claim(self) -> Iterator[Any]:
+        yield c.Claim([(job.job_id, job.version) for job in self._some(4, Status.QUEUED)], 45_000, "w")
+
+    def _ends(self) -> Iterator[Any]:
+        rng = self._rng
+        for job in self._some(4, Status.RUNNING, Status.CANCEL_REQUESTED):
+            lease, jitter = (job.job_id, job.attempt, job.fencing), rng.getrandbits(32)
+            success = c.Complete(*lease, Outcome.SUCCEEDED, jitter, result=rng.choice((b"", b"7")))
+            failure = c.Complete(*lease, rng.choice((Outcome.RETRYABLE_FAILURE, Outcome.FATAL_FAILURE)), jitter, b'"no"')
+            expiry = c.Expire(*lease, rng.choice((Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)), jitter)
+            yield rng.choice(
+                (success, success, success, failure, failure, expiry, c.Extend(*lease, 60_000), c.Release(*lease, bool(jitter % 2)))
+            )
+
+    def _change(self) -> Iterator[Any]:
+        rng, author = self._rng, self._author()
+        for job in self._some(1, Status.DEAD):
+            name = (job.job_id, job.tenant)
+            yield rng.choice((c.Redrive(*name, 0, author), c.Redrive(*name, 9_000, author), c.Discard(*name, author), c.Clear(*name)))
+        for job in self._some(1, *rng.choice(((Status.SCHEDULED,), (Status.RUNNING, Status.RETRYING, Status.SUCCEEDED)))):
+            name, course = (job.job_id, job.tenant), self._course(job.run.schedule if job.run else "")
+            successor = course and Successor(course.version, course.next_at_ms, NextRun(course.next_at_ms + MINUTE_MS))
+            update = c.Update(*name, delay_ms=30_000, priority=0, spec_changes={"max_attempts": 2}, payload=b"2", successor=successor)
+            yield rng.choice((update, c.Cancel(*name, "ada", successor), c.RunNow(*name, "ada", successor), c.Clear(*name, ["a"])))
+
+    def _course(self, name: str) -> Course | None:
+        row = self.replica.store.get(keys.SCHEDULES, keys.course_key(DATA, "a", name))
+        return None if row is None else decode_course(row)
+
+    def _schedule(self) -> Iterator[Any]:
+        rng, now_ms, author = self._rng, self._now_ms, self._author()
+        overlap = rng.randrange(4)
+        name = f"s{overlap}"
+        course, kind = self._course(name), rng.randrange(12)
+        following = NextRun(max(now_ms, course.next_at_ms if course else 0) + MINUTE_MS, "", "2026a", "digest")
+        if course is None or kind == 0:
+            spec = self._flow_spec() if rng.random() < 0.4 else self._spec()
+            window_ms = rng.choice((0, 300_000))
+            definition = Definition(rng.randbytes(16), "a", name, "q", every_ms=MINUTE_MS, overlap=overlap, window_ms=window_ms, spec=spec)
+            yield c.PutSchedule(encode_row(definition), following, author=author)
+        elif course.next_at_ms == -1 or kind == 1:
+            yield c.PauseSchedule(
+                "a", name, course.next_at_ms != -1, course.version, following, (now_ms - 9, now_ms - 1, 2), author, "note"
+            )
+        elif course.next_fire_at_ms <= now_ms and kind > 4:
+            at_ms = course.next_at_ms
+            runs = rng.choice(([(at_ms, "")], [(at_ms, "")], [(at_ms, ""), (at_ms + 1, "")], []))
+            after = NextRun(max(at_ms + MINUTE_MS, now_ms - rng.choice((0, 20_000))))
+            yield c.Occur("a", name, course.version, at_ms, after, runs, len(runs) != 1, 3, [], at_ms + 1)
+        else:
+            past_ms = now_ms - DAY_MS - rng.randrange(DAY_MS)
+            yield rng.choice(
+                (
+                    c.StartRun(rng.randbytes(16), "a", name, payload=b"3", fingerprint=bytes(16), actor="ada"),
+                    c.StartRun(rng.randbytes(16), "a", name, delay_ms=10_000, interval=(1, 2)),
+                    c.Backfill("a", name, course.version, [(past_ms, past_ms - 9, ""), (past_ms + 9, past_ms, "")], author),
+                    c.Rezone("a", name, course.version, course.next_at_ms, following),
+                    c.KeepAnswer(rng.randbytes(16), "a", "q", bytes(16), b"{}"),
+                )
+            )
+
+    def _of_meta(self) -> Iterator[Any]:
+        author, digest = self._author(), bytes(32)
+        yield c.ChangeMembers(0, [MemberRow(1, "n1", "h:1", "h:2", 1, b"i" * 16)], [GroupRow(0, (1,))], b"c" * 16, 1, author)
+        yield c.PutTenant("b", author, TenantRow(weight=2, max_pending=9))
+        yield c.PutQueue("b", "q", encode_row(QueueSettings(max_concurrency=3, rate_per_s=0.5, private=True)), author)
+        yield c.PutQueue("b", "r")
+        yield c.PauseQueue("b", "q", True, author, "note")
+        yield c.CreateToken("b", digest, "t", 5, ("q*",), self._now_ms + DAY_MS, author)
+        yield c.NoteTokensUsed([("b", digest)], self._now_ms)
+        yield c.RotateToken("b", digest, b"n" * 32, 1_000, -1, author)
+        yield c.RevokeToken("b", digest, author)
+        yield c.PutSigningKey("b", b"k" * 32)
+        yield c.PutSigningKey("b", b"l" * 32, 1_000, author)
+        yield c.NameFeed(b"feed-one")
+        yield c.PutSink("b", "s", SinkRow(b'{"url":"http://h/"}', EventFilter(("dead",)), 100, [(1, 2)]), author)
+        yield c.DropSink("b", "s", author)
+        yield c.RecordChange(author, "b", "thing")
+        yield c.ReleaseHold(author)
+
+    def _of_upkeep(self) -> Iterator[Any]:
+        trouble = TroubleRow("q", "late", "error", 3, self._now_ms, "detail")
+        yield c.TellTrouble("a", trouble)
+        yield c.TellTrouble("a", msgspec.structs.replace(trouble, until_ms=self._now_ms))
+        yield c.NoteSinkProgress("a", "s", SinkProgress((self._now_ms, 1)))
+        definition = Definition(b"d" * 16, "a", "dropped", "q", cron="@daily", spec=self._spec())
+        yield c.PutSchedule(encode_row(definition), NextRun(self._now_ms + DAY_MS), create=True)
+        yield c.DropSchedule("a", "dropped", self._author())
+        middle_ms = (1_800_000_000_000 + self._now_ms) // 2
+        for before_ms in (middle_ms, self._now_ms):
+            yield c.TrimFeed(["a"], before_ms)
+            for status in (Status.SUCCEEDED, Status.DEAD, Status.CANCELLED, Status.SKIPPED, Status.DISCARDED):
+                yield c.Purge("a", "q", status, before_ms, 50)
+            self._now_ms += 2 * DAY_MS
+
+
+def read_golden(format_version: int) -> list[Line]:
+    return msgspec.msgpack.decode(lzma.decompress((FOLDER / str(format_version) / "golden.msgpack.xz").read_bytes()), type=list[Line])
+
+
+def main() -> None:
+    if sys.argv[1:]:
+        format_version = int(sys.argv[1])
+    else:
+        from wheelsched.model.formats import NEWEST_FORMAT as format_version
+    target = FOLDER / str(format_version) / "golden.msgpack.xz"
+    if target.exists() and target.with_name("single.tar.xz").exists():
+        sys.exit(f"Format {format_version} is released, so its golden log cannot change. Gate the change on a new format.")
+    writer = Writer(format_version)
+    writer.write()
+    unused = {kind.__name__ for kind in c.AnyCommand.__args__ if kind not in writer.effective}
+    assert not unused, f"add commands that take effect to the golden log: {sorted(unused)}"
+    target.parent.mkdir(exist_ok=True)
+    target.write_bytes(lzma.compress(msgspec.msgpack.encode(writer.lines)))
+    print(f"Recorded {len(writer.lines):,} entries in {target}.")
+
+
+if __name__ == "__main__":
+    main()

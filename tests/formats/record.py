@@ -1,0 +1,78 @@
+"""Records the data fixtures of a format, once: `python -m tests.formats.record [FORMAT COMMIT]`.
+
+Without arguments, the working tree records its own format. Each fixture holds the directories of killed nodes, a backup, and the
+responses that the release gave before the kill.
+"""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from tests.formats.fixtures import FOLDER, pack, set_clock, single_node, three_nodes, use_release
+from tests.formats.story import START_MS, Caller, read_story, write_story
+from tests.harness.releases import release_tree
+from wheelsched.model.formats import NEWEST_FORMAT
+
+
+def _tell(api: Caller, folder: Path, format_version: int, halfway: Callable[[], None] = lambda: None) -> dict[str, Any]:
+    began_s = time.monotonic()
+    held = write_story(api, format_version, halfway=halfway)
+    answers = read_story(api, held, format_version)
+    api.ok("POST", "/v1/backups", {"path": str(folder / "backup")})
+    # The kill follows at once, so these jobs are still in the log's unapplied tail on some replicas.
+    last = api.ok("POST", "/v1/jobs:batch", {"jobs": [{"queue": "last", "idempotency_key": f"last-{n}", "payload": n} for n in range(20)]})
+    ended_ms = START_MS + int((time.monotonic() - began_s) * 1_000) + 1_000
+    return {"held": held, "answers": answers, "last": [item["job"]["job_id"] for item in last["results"]], "ended_ms": ended_ms}
+
+
+def record(format_version: int, tree: Path | None, target: Path, folder: Path) -> None:
+    clock = folder / "clock"
+    node = single_node(folder / "single", settings={"clock.offset_file": str(clock)})
+    cluster = three_nodes(folder / "cluster")
+    for each in (node, *cluster.nodes.values()) if tree is not None else ():
+        use_release(each, tree, format_version)
+    try:
+        set_clock([clock], START_MS - 60_000)
+        api = Caller(node.start())
+        set_clock([clock], START_MS)
+        story = _tell(api, folder / "single", format_version)
+        node.kill()
+        pack(folder / "single", ["n1", "backup"], story, target / "single.tar.xz")
+
+        clocks = [cluster.clock_file(name) for name in cluster.names]
+        set_clock(clocks, START_MS - 60_000)
+        cluster.start()
+        set_clock(clocks, START_MS)
+
+        def lose_one_node() -> None:
+            """Leave n1 far behind, and let the others elect new leaders for its groups."""
+            cluster.nodes["n1"].kill()
+            cluster.wait("new leaders", lambda: len(cluster.leaders()) == cluster.group_count)
+
+        story = _tell(Caller(cluster.nodes["n2"].url), folder / "cluster", format_version, lose_one_node)
+        cluster.kill()
+        pack(folder / "cluster", [*cluster.names, "backup"], story, target / "cluster.tar.xz")
+    finally:
+        node.kill()
+        cluster.kill()
+
+
+def main() -> None:
+    format_version, tree = (int(sys.argv[1]), release_tree(sys.argv[2])) if sys.argv[1:] else (NEWEST_FORMAT, None)
+    target = FOLDER / str(format_version)
+    if (target / "cluster.tar.xz").exists():
+        print(f"Format {format_version} is already recorded. Its fixtures never change.")
+        return
+    target.mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory() as folder:
+        record(format_version, tree, target, Path(folder))
+    print(f"Recorded format {format_version} in {target}.")
+
+
+if __name__ == "__main__":
+    main()

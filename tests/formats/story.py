@@ -1,0 +1,155 @@
+"""The requests that fill a fixture, and what a user holds afterwards. They use plain HTTP, so that every release can serve them."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+from tests.e2e.http_calls import Http
+
+# Every fixture is recorded on a clock that starts here, so that a test can set its clock to the time of the recording.
+START: Final = "2027-01-05T09:10:00Z"
+START_MS: Final = 1_799_140_200_000
+ADMIN: Final = "fixture-admin-token-of-no-real-cluster"
+LONG: Final = {"timeout_s": 43_200}
+
+
+class Caller:
+    """Sends requests with a token, and retries while a group has no leader."""
+
+    def __init__(self, url: str, token: str = ADMIN) -> None:
+        self._url, self._token = url, token
+
+    def call(self, method: str, path: str, body: Any = None, key: str = "") -> tuple[int, Any]:
+        headers = {"Authorization": f"Bearer {self._token}"} | ({"Idempotency-Key": key} if key else {})
+        give_up = time.monotonic() + 60
+        while True:
+            with Http(self._url) as http:
+                answer = http.call(method, path, body, headers)
+            if answer.status != 503 or time.monotonic() > give_up:
+                return answer.status, answer.body
+            time.sleep(0.1)
+
+    def ok(self, method: str, path: str, body: Any = None, key: str = "") -> Any:
+        status, answer = self.call(method, path, body, key)
+        assert status < 300, (method, path, status, answer)
+        return answer
+
+    def create(self, queue: str, key: str = "", **fields: Any) -> str:
+        return str(self.ok("POST", "/v1/jobs", {"queue": queue, **fields}, key)["job_id"])
+
+    def claim(self, queue: str, count: int = 1) -> list[Any]:
+        jobs: list[Any] = []
+        while len(jobs) < count:
+            body = {"max": min(count - len(jobs), 100), "wait_s": 30, "lease_s": 3_000, "worker": "w1"}
+            found = self.ok("POST", f"/v1/queues/{queue}:claim", body)["jobs"]
+            assert found, f"only {len(jobs)} of {count} jobs of {queue} could be claimed"
+            jobs += found
+        return jobs
+
+    def end(self, job: Any, outcome: str, **fields: Any) -> Any:
+        return self.ok("POST", f"/v1/attempts/{job['lease_token']}:complete", {"outcome": outcome, **fields})
+
+
+def write_story(api: Caller, format_version: int, *, halfway: Callable[[], None] = lambda: None) -> dict[str, Any]:
+    """Use every kind of stored thing, and return what a user would hold: keys with their bodies, leases, tokens and cursors."""
+    held: dict[str, Any] = {"replays": []}
+
+    def keyed(path: str, key: str, body: Any) -> Any:
+        text = json.dumps(body, ensure_ascii=False)
+        answer = api.ok("POST", path, text.encode(), key)
+        held["replays"].append({"path": path, "key": key, "body": text, "answer": answer})
+        return answer
+
+    api.ok("PUT", "/v1/queues/mail", {"max_concurrency": 50, "rate_per_s": 1000, "lease_s": 90, "retention_s": 172_800})
+    api.ok("POST", "/v1/queues/stopped:pause")
+    api.create("stopped", payload="waits for a resume")
+    keyed("/v1/jobs", "invoice-7", {"queue": "later", "delay_s": 5_000, "payload": {"b": 1.50, "a": ["ü", None]}, "labels": {"k": "v"}})
+    items = [
+        {"queue": "later", "run_at": "2027-01-05T10:30:00Z", "idempotency_key": f"b{number}", "payload": number} for number in range(12)
+    ]
+    keyed("/v1/jobs:batch", "", {"jobs": items})
+    api.create("later", delay_s=4_000, timing={"class": "flexible", "window_s": 600}, priority="bulk", start_deadline_s=86_400)
+    moved = api.create("later", delay_s=900_000)
+    api.ok("PATCH", f"/v1/jobs/{moved}", {"delay_s": 4_500, "payload": "changed", "priority": "critical"})
+    held["later"] = 15
+    api.ok("DELETE", f"/v1/jobs/{api.create('mail', delay_s=600)}")
+    _finish_jobs(api, held)
+    halfway()
+    _write_schedules(api, held, keyed)
+    for number in range(3):
+        api.create("leased", payload=number, **LONG)
+    held["leases"] = api.claim("leased", 3)
+    api.ok("DELETE", f"/v1/jobs/{held['leases'][0]['job_id']}")
+    api.ok("POST", f"/v1/attempts/{held['leases'][1]['lease_token']}:heartbeat", {"lease_s": 3_100})
+    if format_version >= 1:
+        _write_format_1(api, held)
+    return held
+
+
+def _finish_jobs(api: Caller, held: dict[str, Any]) -> None:
+    held["finished"] = [api.create("mail", payload=number) for number in range(40)]
+    for job in api.claim("mail", 40):
+        api.end(job, "succeeded", result={"sent": job["payload"]})
+    api.create("retrying", retry={"max_attempts": 3})
+    api.end(api.claim("retrying")[0], "retryable_failure", error="try later", retry_after_s=3_000)
+    dead = [api.create("dead", f"dead-{number}", payload=number) for number in range(3)]
+    for job in api.claim("dead", 3):
+        api.end(job, "fatal_failure", error={"type": "ValueError", "message": "no recipient"})
+    api.ok("POST", f"/v1/jobs/{dead[0]}:discard")
+    api.ok("POST", f"/v1/jobs/{dead[1]}:redrive")
+    api.ok("POST", f"/v1/attempts/{api.claim('dead')[0]['lease_token']}:release")
+    held["dead"] = dead[2]
+    api.ok("POST", f"/v1/jobs/{api.create('early', delay_s=9_000)}:run")
+
+
+def _write_schedules(api: Caller, held: dict[str, Any], keyed: Callable[[str, str, Any], Any]) -> None:
+    hourly = {"cron": "H * * * *", "time_zone": "Europe/Berlin", "jitter_s": 30, "max_concurrency": 2, "start_at": "2027-01-05T09:30:00Z"}
+    held["puts"] = {"hourly": hourly | {"job_template": {"queue": "hourly", "payload": {"n": 1}, "labels": {"team": "a"}}}}
+    held["puts"]["capped"] = {"cron": "0 3 * * *", "max_concurrency": 1, "job_template": {"queue": "capped", **LONG}}
+    held["puts"]["single"] = {"cron": "0 4 * * *", "overlap": "buffer_one", "job_template": {"queue": "single", **LONG}}
+    held["puts"]["shadow"] = {"every_s": 1, "shadow": True, "job_template": {"queue": "never"}}
+    held["puts"]["ticks"] = {"every_s": 1, "job_template": {"queue": "ticks"}}
+    for name, body in held["puts"].items():
+        api.ok("PUT", f"/v1/schedules/{name}", body)
+    keyed("/v1/schedules", "schedule-key", {"name": "manual", "job_template": {"queue": "manual"}})
+    keyed("/v1/schedules/manual/runs", "run-key", {"payload": "by hand"})
+    api.ok("POST", "/v1/schedules/capped:backfill", {"from": "2027-01-01T00:00:00Z", "to": "2027-01-04T00:00:00Z"})
+    api.ok("POST", "/v1/schedules/single:backfill", {"from": "2027-01-01T00:00:00Z", "to": "2027-01-04T00:00:00Z"})
+    api.end(api.claim("capped")[0], "succeeded")
+    for job in api.claim("ticks", 2):
+        api.end(job, "succeeded")
+    for name in ("ticks", "shadow"):
+        api.ok("POST", f"/v1/schedules/{name}:pause")
+    api.ok("PUT", "/v1/schedules/gone", {"cron": "@daily", "job_template": {"queue": "gone"}})
+    api.ok("POST", "/v1/schedules/gone/runs", {})
+    api.ok("DELETE", "/v1/schedules/gone")
+
+
+def _write_format_1(api: Caller, held: dict[str, Any]) -> None:
+    api.ok("PUT", "/v1/tenants/acme", {"weight": 3, "max_pending": 1_000})
+    held["token"] = api.ok("POST", "/v1/tokens", {"name": "reader", "scopes": ["read"]})["token"]
+    api.ok("PUT", "/v1/sinks/quiet", {"url": "http://127.0.0.1:9/events", "queues": ["no-such-queue"]})
+    api.create("hooks", delay_s=30_000_000, target={"type": "http", "url": "http://127.0.0.1:9/paid"})
+    api.ok("GET", "/v1/signing-secrets?host=example.org")
+    api.ok("POST", "/v1/signing-secrets:rotate", {})
+    held["flow"] = api.create("etl", tasks={"extract": {}, "load": {"after": ["extract"]}, "report": {"after": ["load"]}})
+    api.end(api.claim("extract")[0], "succeeded")
+    held["events_cursor"] = api.ok("GET", "/v1/events?limit=20")["next_cursor"]
+    held["jobs_cursor"] = api.ok("GET", "/v1/jobs?queue=mail&limit=5")["next_cursor"]
+
+
+def read_story(api: Caller, held: dict[str, Any], format_version: int) -> dict[str, Any]:
+    """Return the responses to every read that shows stored data, by path."""
+    paths = ["/v1/jobs?limit=1000", "/v1/queues", "/v1/queues/dead/dead-letters", "/v1/schedules", "/v1/jobs?label=k:v"]
+    paths += [f"/v1/jobs?status={status}&limit=1000" for status in ("SCHEDULED", "QUEUED", "RUNNING", "DEAD", "CANCELLED")]
+    paths += [f"/v1/schedules/{name}/runs" for name in (*held["puts"], "manual")]
+    for job in api.ok("GET", paths[0])["jobs"]:
+        if job["job_id"] not in held["finished"][3:]:
+            paths += [f"/v1/jobs/{job['job_id']}{suffix}" for suffix in ("", "/attempts", "/events")]
+    if format_version >= 1:
+        paths += ["/v1/tenants", "/v1/tokens", "/v1/sinks", "/v1/audit", "/v1/signing-secrets?host=example.org"]
+        paths += [f"/v1/events?limit=30&cursor={held['events_cursor']}", f"/v1/jobs?queue=mail&limit=5&cursor={held['jobs_cursor']}"]
+    return {path: api.ok("GET", path) for path in paths}

@@ -1,0 +1,71 @@
+"""Every format that is served turns its golden log into the recorded bytes, with and without compiled code."""
+
+from __future__ import annotations
+
+from typing import get_args
+
+import msgpack
+import pytest
+
+from tests.formats.golden import Replica, read_golden
+from wheelsched.engine import context, streaks
+from wheelsched.model import keys, rows
+from wheelsched.model.commands import AnyCommand, decode_entry, encode_entry
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
+
+SERVED = range(OLDEST_SERVED, NEWEST_FORMAT + 1)
+ADVICE = (
+    "Replicas of two releases would now write different rows. Gate the change on `group_state.format`. "
+    "If this format is not released yet, record it again with `python -m tests.formats.golden`."
+)
+
+
+def first_difference(format_version):
+    replica = Replica()
+    for number, line in enumerate(read_golden(format_version)):
+        group, payload, *_ = line
+        entry = decode_entry(payload)
+        if encode_entry(entry) != payload or replica.apply(group, payload)[0] != line:
+            return f"entry {number}, with {sorted({type(command).__name__ for command in entry.commands})}"
+    return None
+
+
+@pytest.mark.parametrize("format_version", SERVED)
+@pytest.mark.parametrize("engine", ["compiled", "plain"])
+def test_each_entry_writes_the_recorded_bytes(format_version, engine, monkeypatch):
+    if engine == "plain":
+        monkeypatch.setattr(streaks, "STREAKS", None)
+    assert first_difference(format_version) is None, ADVICE
+
+
+def test_the_newest_log_holds_every_command():
+    used = {type(command) for _, payload, *_ in read_golden(NEWEST_FORMAT) for command in decode_entry(payload).commands}
+    assert used == set(get_args(AnyCommand))
+
+
+def test_a_field_appended_without_a_gate_is_noticed(monkeypatch):
+    class LongerAttemptRow(rows.AttemptRow, array_like=True, frozen=True):
+        appended: int = 0
+
+    monkeypatch.setattr(context, "AttemptRow", LongerAttemptRow)
+    assert first_difference(OLDEST_SERVED) is not None
+
+
+def test_a_rule_changed_without_a_gate_is_noticed(monkeypatch):
+    monkeypatch.setattr(context, "placed", lambda _job_id, base_ms, window_ms: (int(window_ms > 0), base_ms))
+    assert first_difference(OLDEST_SERVED) is not None
+
+
+@pytest.mark.parametrize("format_version", SERVED)
+def test_the_reference_msgpack_package_reads_and_writes_the_same_bytes(format_version):
+    replica = Replica()
+    encoded = [replica.apply(group, payload)[0][1] for group, payload, *_ in read_golden(format_version)]
+    for family, key, row in replica.written:
+        if family in (keys.STATE, keys.ATTEMPTS, keys.DONE, keys.COUNTS, keys.SCHEDULES):
+            encoded.append(row[1:])
+        elif family == keys.JOBS:
+            encoded.append(rows.split_job(row)[0])
+        elif family == keys.META and key[2:3] in b"aegkKmnqtuvw":
+            encoded.append(row.removeprefix(rows.FORMAT))
+    assert len(encoded) > 10_000
+    assert [data for data in encoded if msgpack.packb(msgpack.unpackb(data, strict_map_key=False)) != data] == []
