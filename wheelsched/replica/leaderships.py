@@ -173,7 +173,7 @@ class Leaderships:
         if answer is Verdict.NOT_LEADER:
             raise member.not_leader()
         if answer is Verdict.REFUSED:
-            raise InvalidRequest(f"node {to} cannot take over group {member.group}: it is no voter of it, or is taking over already")
+            raise InvalidRequest(f"node {to} cannot take over group {member.group}: it is not a voter, or is already taking over")
         member.transferring = to
         self.review(member)  # a level successor was told to stand at once, and with that the lease is gone
         self._touch(member)
