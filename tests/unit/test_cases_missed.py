@@ -19,7 +19,7 @@ import pytest
 from tests.harness.checks import check_audit, check_rows
 from tests.harness.node import DirectNode, open_test_node
 from tests.harness.zone_data import zone_data
-from wheelsched.core.errors import ConcurrencyLimit, Unavailable
+from wheelsched.core.errors import ConcurrencyLimit, InvalidSchedule, Unavailable
 from wheelsched.cron import ZoneData
 from wheelsched.model.schedules import Reason
 from wheelsched.model.states import Status
@@ -418,8 +418,27 @@ async def test_one_schedule_that_cannot_be_computed_stops_no_other(tmp_path: Pat
         berlin.rename(tmp_path / "Berlin")
         await node.advance(s=3_600)
         assert [job.state.run.schedule for job in await node.claim(jobs_max=9) if job.state.run] == ["other"]
-        with pytest.raises(Unavailable, match="time-zone data"):
+        with pytest.raises(Unavailable, match="time zone data"):
             await node.pause_schedule("berlin")
         (tmp_path / "Berlin").rename(berlin)
         await node.advance(s=10)
         assert [job.state.run.schedule for job in await node.claim(jobs_max=9) if job.state.run] == ["berlin"]
+
+
+async def test_a_missing_zone_file_is_invalid_for_a_new_schedule_and_temporary_for_an_existing_one(tmp_path: Path) -> None:
+    folder = zone_data(tmp_path / "zones", "2098a")
+    async with open_test_node(start_ms=START_MS, read_zones=lambda: ZoneData.of_folder(folder)) as node:
+        await node.put_schedule("berlin", cron="0 9 * * *", zone="Europe/Berlin")
+        existing = (await node.schedule("berlin")).definition
+        berlin = folder / "Europe" / "Berlin"
+        berlin.rename(tmp_path / "Berlin")
+        await node.node.zones.reload()  # empties the cache of zones
+        with pytest.raises(InvalidSchedule, match="not installed") as rejected:
+            node.node.schedules.preview(msgspec.structs.replace(existing, name="new"), after_ms=START_MS, count=1)
+        assert [error["pointer"] for error in rejected.value.errors] == ["/time_zone"]
+        with pytest.raises(Unavailable, match="time zone data"):
+            node.node.schedules.preview(existing, after_ms=START_MS, count=1)
+        with pytest.raises(Unavailable, match="time zone data"):
+            await node.schedule("berlin")
+        (tmp_path / "Berlin").rename(berlin)
+        assert (await node.schedule("berlin")).definition == existing

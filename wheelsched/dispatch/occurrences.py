@@ -176,14 +176,11 @@ class Occurrences:
                 return
             if self.on_hold:
                 raise Unavailable(
-                    f"an occurrence of {name} is due and must be processed first, but the cluster is on hold: "
+                    f"schedule {name} has an occurrence due and cannot be changed while the cluster is on hold; "
                     "release it with `wheelsched cluster release`",
                     retry_after_s=60,
                 )
-            try:
-                command = self._timetable.decide(*found, now_ms=now_ms, began_ms=began_ms, check=True)
-            except OSError as error:
-                raise Unavailable(f"the time-zone data cannot be read: {error}", retry_after_s=10) from error
+            command = self._timetable.decide(*found, now_ms=now_ms, began_ms=began_ms, check=True)
             await self._replicas.propose_many(((group, command),), own=True).future
 
     async def _slice(self, patience_s: float | None) -> bool:
@@ -303,7 +300,7 @@ class Occurrences:
             self._retries.append(item)
             self._waking.wake()
         else:
-            self._rest(item, "", "its schedule changed under each try")
+            self._rest(item, "", "its schedule changed during every attempt")
 
     def _rest(self, item: _Waiting, schedule: str, error: str) -> None:
         """Try it again in a while, and again; it is told of once."""

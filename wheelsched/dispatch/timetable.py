@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from wheelsched.core.errors import InvalidSchedule, Unavailable
 from wheelsched.core.ids import group_of, occurrence_id
 from wheelsched.cron import Timing, Zone, ZoneData, parse, warnings
 from wheelsched.engine.context import placed
@@ -47,7 +48,7 @@ class Timetable:
         self._advice.clear()
 
     def timing(self, definition: Definition) -> Timing:
-        """Raises InvalidSchedule for an expression or a zone that is none."""
+        """Raise `InvalidSchedule` for an invalid expression or zone, and `Unavailable` if the zone's file cannot be read."""
         if not definition.cron and not definition.every_ms:
             return Timing.none()
         # The name counts where a field is hashed by it; a few other expressions have the letter too.
@@ -63,7 +64,7 @@ class Timetable:
     def _make(self, definition: Definition) -> Timing:
         start_ms, end_ms = definition.start_ms, definition.end_ms
         if definition.cron:
-            return Timing.of_cron(parse(definition.cron, name=definition.name), self._zones.zone(definition.zone), start_ms, end_ms)
+            return Timing.of_cron(parse(definition.cron, name=definition.name), self.zone_named(definition.zone), start_ms, end_ms)
         return Timing.of_interval(definition.every_ms, definition.anchor_ms, start_ms, end_ms)
 
     def advice(self, definition: Definition, now_ms: int) -> tuple[str, ...]:
@@ -81,7 +82,16 @@ class Timetable:
         return found
 
     def zone(self, definition: Definition) -> Zone | None:
-        return self._zones.zone(definition.zone) if definition.cron else None
+        return self.zone_named(definition.zone) if definition.cron else None
+
+    def zone_named(self, name: str) -> Zone:
+        """Return a zone. Raise `Unavailable` if it is listed but its file cannot be read, as happens while the data is upgraded."""
+        try:
+            return self._zones.zone(name)
+        except (InvalidSchedule, OSError) as error:
+            if name not in self._zones.names:
+                raise
+            raise Unavailable(f"the time zone data cannot be read: {error}", retry_after_s=10) from error
 
     def next_run(self, definition: Definition, after_ms: int, *, besides: bytes = b"", check: bool = True) -> NextRun:
         """The first occurrence after an instant that has no job yet, `besides` apart. `check` False: whether it has one is left to

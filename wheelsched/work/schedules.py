@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from wheelsched.contract.problem import refusal
 from wheelsched.core import limits
 from wheelsched.core.clock import Clock, Rng
-from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, Unavailable
+from wheelsched.core.errors import InvalidRequest, InvalidSchedule, NotFound, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of, keyed_run_id, new_run_id, new_schedule_id
 from wheelsched.cron import Timing
 from wheelsched.cron.words import in_words
@@ -108,6 +108,22 @@ class Schedules:
     # Definitions.
 
     def preview(self, definition: Definition, *, after_ms: int, count: int) -> Preview:
+        """Validate a submitted definition and return its next runs.
+
+        A zone whose file is missing is invalid, unless the schedule already uses that zone: then the error is `Unavailable`.
+        """
+        try:
+            return self._preview(definition, after_ms=after_ms, count=count)
+        except Unavailable as error:
+            if isinstance(error.__cause__, InvalidSchedule) and not self._already_uses_zone(definition):
+                raise error.__cause__ from None
+            raise
+
+    def _already_uses_zone(self, definition: Definition) -> bool:
+        found = self._timetable.read(self._group(definition.tenant, definition.name), definition.tenant, definition.name)
+        return found is not None and bool(found[0].cron) and found[0].zone == definition.zone
+
+    def _preview(self, definition: Definition, *, after_ms: int, count: int) -> Preview:
         zone = self._timetable.zone(definition)
         # What cannot be written is not shown.
         runs = [at_ms for at_ms in self._timetable.timing(definition).upcoming(after_ms, count) if at_ms <= SHOWN_MS_MAX]
@@ -207,7 +223,7 @@ class Schedules:
         if course.last_job:
             row = self._store.get(keys.STATE, keys.state_key(group_of(course.last_job, self._group_count), course.last_job))
             last_run = None if row is None else self._complete(decode_state(row))
-        preview = self.preview(definition, after_ms=self._clock.wall_ms(), count=limits.NEXT_RUNS)
+        preview = self._preview(definition, after_ms=self._clock.wall_ms(), count=limits.NEXT_RUNS)
         if definition.paused:
             preview = Preview((), (), preview.warnings)
         elif course.next_at_ms != -1 and (not preview.next_runs or course.next_at_ms != preview.next_runs[0]):
@@ -220,7 +236,7 @@ class Schedules:
 
     def _from_next(self, definition: Definition, course: Course, preview: Preview) -> Preview:
         """The next runs begin with the occurrence that waits: one before it was taken away, or it is due this very moment."""
-        rest = self.preview(definition, after_ms=course.next_at_ms, count=limits.NEXT_RUNS - 1)
+        rest = self._preview(definition, after_ms=course.next_at_ms, count=limits.NEXT_RUNS - 1)
         zone = self._timetable.zone(definition)
         local = () if zone is None else (zone.local_text(course.next_at_ms), *rest.local)
         return Preview((course.next_at_ms, *rest.next_runs), local, preview.warnings)

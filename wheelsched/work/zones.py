@@ -148,7 +148,7 @@ class Zones:
         if course.zone not in zones.names:
             log.error("zone_unknown", zone=course.zone, version=zones.version, remedy="install time zone data that includes this zone")
             return False
-        return zones.zone(course.zone).digest != course.zone_digest
+        return self._timetable.zone_named(course.zone).digest != course.zone_digest
 
     async def _rezone(self, group: int, tenant: str, name: str) -> bool:
         """Move a schedule's waiting occurrence to its instant by the data now in use; whether it moved."""
