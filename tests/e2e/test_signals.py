@@ -172,7 +172,7 @@ def test_a_directory_in_use_is_refused_with_the_owner(node: NodeProcess, http: H
     message = str(failed.value)
     assert "code 1" in message
     assert f"is in use by process {owner}" in message
-    assert "stop that node, or name another node.data_dir" in message
+    assert "stop that node, or choose another node.data_dir" in message
     assert http.create()["status"] == "QUEUED"
 
 

@@ -377,7 +377,7 @@ async def test_what_is_wrong_is_refused_with_its_place_on_every_path() -> None:
         ({"cron": "0 0 9 * * *"}, "drop the seconds"),
         ({"cron": "@every 5m"}, "use every_s"),
         ({"overlap": "queue"}, "allow, forbid, replace, buffer_one"),
-        ({"cron": "0 9 * * *", "every_s": 60}, "exclude each other"),
+        ({"cron": "0 9 * * *", "every_s": 60}, "cannot be combined"),
     ],
 )
 async def test_a_refusal_names_the_way_out(fields: dict[str, Any], words: str) -> None:

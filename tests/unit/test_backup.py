@@ -233,9 +233,9 @@ async def test_a_whole_file_of_another_backup_is_found_though_it_looks_alike(tmp
 async def test_without_a_manifest_it_is_no_backup(tmp_path: Path) -> None:
     folder = await a_backup(tmp_path / "b")
     (folder / MANIFEST).unlink()
-    with pytest.raises(BackupUnusable, match=r"holds no manifest\.json"):
+    with pytest.raises(BackupUnusable, match=r"has no manifest\.json"):
         verify(folder)
-    with pytest.raises(BackupUnusable, match="holds no"):
+    with pytest.raises(BackupUnusable, match="has no"):
         check_backup(tmp_path / "nowhere", make_settings())
 
 

@@ -304,7 +304,7 @@ async def test_a_restore_that_was_cut_short_leaves_nothing_to_start_on_and_can_b
         patched.setattr(restoring, "fill_group", fail_at_the_last)
         with pytest.raises(BackupUnusable):
             await asyncio.to_thread(restore, folder, manifest, settings, ["n1"])
-    with pytest.raises(StoreRefused, match="holds restoring but no wheelsched database"):
+    with pytest.raises(StoreRefused, match="contains restoring but no wheelsched database"):
         await open_node(settings)
     await asyncio.to_thread(restore, folder, manifest, settings, ["n1"])
     node = await open_node(settings)

@@ -76,9 +76,9 @@ def test_a_second_process_is_told_directory_and_pid_file(open_store: OpenStore, 
 @pytest.mark.parametrize(
     ("identity", "message"),
     [
-        (DirectoryIdentity(cluster_name="other"), "cluster.name wheelsched, the configuration says other"),
-        (DirectoryIdentity(group_count=16), "cluster.group_count 32, the configuration says 16"),
-        (DirectoryIdentity(node_id="n2"), "node.id n1, the configuration says n2"),
+        (DirectoryIdentity(cluster_name="other"), "cluster.name wheelsched, but the configuration says other"),
+        (DirectoryIdentity(group_count=16), "cluster.group_count 32, but the configuration says 16"),
+        (DirectoryIdentity(node_id="n2"), "node.id n1, but the configuration says n2"),
     ],
 )
 def test_a_foreign_directory_is_refused(open_store: OpenStore, tmp_path: Path, identity: DirectoryIdentity, message: str) -> None:
@@ -107,7 +107,7 @@ def test_a_lost_identity_row_is_not_taken_for_a_new_directory(open_store: OpenSt
 
 def test_a_directory_of_something_else_is_refused(open_store: OpenStore, tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").write_text("")
-    with pytest.raises(StoreRefused, match=r"holds thesis\.tex but no wheelsched database"):
+    with pytest.raises(StoreRefused, match=r"contains thesis\.tex but no wheelsched database"):
         open_store(tmp_path)
 
 

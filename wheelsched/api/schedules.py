@@ -270,7 +270,7 @@ def _is_given(value: object) -> bool:
 
 
 def _contradict(one: str, other: str, faults: list[Fault]) -> None:
-    detail = f"{one} and {other} exclude each other: send cron with time_zone, or every_s with anchor_at, or neither"
+    detail = f"{one} and {other} cannot be combined; send cron with time_zone, or every_s with anchor_at, or neither"
     faults += ({"pointer": f"/{one}", "detail": detail}, {"pointer": f"/{other}", "detail": detail})
 
 

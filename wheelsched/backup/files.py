@@ -110,9 +110,7 @@ def read_manifest(folder: Path) -> Manifest:
     try:
         data = path.read_bytes()
     except FileNotFoundError:
-        raise BackupUnusable(
-            f"{folder} holds no {MANIFEST}: it is no backup, or one that was cut short and cannot be used; take another"
-        ) from None
+        raise BackupUnusable(f"{folder} has no {MANIFEST}, so it is not a backup or is incomplete; use another backup") from None
     except OSError as error:
         raise BackupUnusable(f"{path} cannot be read: {error.strerror}") from error
     try:

@@ -129,7 +129,7 @@ class Leaderships:
             return
         member.lost_ticks += 1
         if member.lost_ticks >= 2 * self._settings.raft.election_tick:
-            detail = f"the leader of group {member.group} changed while the change was on its way; repeat it with the same key"
+            detail = f"the leader of group {member.group} changed during the write; retry with the same idempotency key"
             self._inboxes.fail_in_log(member.take_all_waiting(), OutcomeUnknown(detail))
 
     # Reads.

@@ -57,7 +57,9 @@ class DataDirectory:
             path.mkdir(parents=True, exist_ok=True)
             self._lock = os.open(path / PID_NAME, os.O_RDWR | os.O_CREAT, 0o644)
         except OSError as error:
-            raise StoreError(f"data directory {path} cannot be used: {error}; make it a directory this user may write") from error
+            raise StoreError(
+                f"data directory {path} cannot be used: {error}; it must be a directory that this user can write to"
+            ) from error
         try:
             # flock and not the pid decides: the kernel lets go of it when the owner dies, however it dies.
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -65,7 +67,7 @@ class DataDirectory:
             owner = os.pread(self._lock, 32, 0).decode(errors="replace").strip() or "unknown"
             os.close(self._lock)
             raise StoreRefused(
-                f"data directory {path} is in use by process {owner} ({path / PID_NAME}); stop that node, or name another node.data_dir"
+                f"data directory {path} is in use by process {owner} ({path / PID_NAME}); stop that node, or choose another node.data_dir"
             ) from error
         os.ftruncate(self._lock, 0)
         os.pwrite(self._lock, f"{os.getpid()}\n".encode(), 0)
@@ -88,8 +90,8 @@ class DataDirectory:
         strangers = sorted(entry for entry in os.listdir(self.path) if entry not in _OURS and not entry.startswith("."))
         if strangers:
             raise StoreRefused(
-                f"data directory {self.path} holds {', '.join(strangers[:3])} but no wheelsched database;"
-                " name an empty directory, or restore the backup this was to be"
+                f"data directory {self.path} contains {', '.join(strangers[:3])} but no wheelsched database;"
+                " choose an empty directory, or restore a backup"
             )
         creating = self.path / CREATING_NAME
         shutil.rmtree(creating, ignore_errors=True)
@@ -102,7 +104,7 @@ class DataDirectory:
         if row is None:
             raise StoreCorrupt(
                 f"the database in {self.path} has lost its identity row; restore a backup, or remove the directory"
-                " and let this node join anew"
+                " and replace this node (`wheelsched cluster replace`)"
             )
         try:
             format_version = msgspec.msgpack.decode(row)[0]
@@ -121,7 +123,7 @@ class DataDirectory:
         ):
             if ours != theirs:
                 raise StoreRefused(
-                    f"{self.path} was created with {name} {theirs}, the configuration says {ours};"
-                    " correct the configuration, or name another node.data_dir"
+                    f"{self.path} was created with {name} {theirs}, but the configuration says {ours};"
+                    " correct the configuration, or choose another node.data_dir"
                 )
         return found

@@ -264,7 +264,7 @@ class RaftLog:
         applied_index = decode_group(applied_row).applied_index
         if not start_index <= applied_index <= last_index or commit > last_index:
             raise StoreCorrupt(
-                _fault(group, f"start {start_index}, applied {applied_index}, commit {commit} and last {last_index} do not fit")
+                _fault(group, f"start {start_index}, applied {applied_index}, commit {commit} and last {last_index} are inconsistent")
             )
         hard = HardState(term, vote, max(commit, applied_index))  # what was applied was committed
         state = _Group(start_index, start_term, last_index, start_term, hard, applied_index)
@@ -348,7 +348,7 @@ def _decode(group: int, index: int, row: bytes | None) -> Entry:
     if row is None:
         raise StoreCorrupt(_fault(group, f"entry {index} is missing"))
     if len(row) < _ENTRY_SIZE:
-        raise StoreCorrupt(_fault(group, f"entry {index} is cut short"))
+        raise StoreCorrupt(_fault(group, f"entry {index} is truncated"))
     term, kind, crc = _ENTRY.unpack_from(row)
     payload = row[_ENTRY_SIZE:]
     if crc != entry_crc(group, index, term, kind, payload):
@@ -369,4 +369,7 @@ def _unsealed(letter: bytes, group: int, row: bytes) -> bytes:
 
 
 def _fault(group: int, what: str) -> str:
-    return f"the log of group {group} is broken: {what}; restore a backup, or remove the data directory and join anew"
+    return (
+        f"the log of group {group} is corrupt: {what}; restore a backup, or remove the data directory"
+        " and replace this node (`wheelsched cluster replace`)"
+    )
