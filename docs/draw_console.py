@@ -61,7 +61,7 @@ async def draw_overview() -> None:
         await an_hour(node)
         async with open_page(browser, viewport={"width": 1280, "height": 800}, device_scale_factor=1.5) as page:
             await page.goto(f"{node.url}/ui/")
-            await User(page).sees("need a look")
+            await User(page).sees(" problems")
             await page.screenshot(path=Path(__file__).with_name("console.png"))
 
 

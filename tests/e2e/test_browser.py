@@ -87,7 +87,7 @@ async def user(request: pytest.FixtureRequest, node: TestNode, page: Page) -> As
     """Starts at /ui/, and has four clicks."""
     await page.goto(f"{node.url}/ui/")
     user = User(page, by_keyboard=request.param == "keyboard")
-    await user.sees("need a look")
+    await user.sees(" problems")
     yield user
     assert user.clicks <= 4
 
@@ -137,16 +137,16 @@ async def axe_faults(page: Page) -> list[str]:
 
 
 async def test_see_what_is_late_and_since_when(user: User) -> None:
-    await user.sees("4 things need a look", "thumbnails no worker 56 jobs wait", "since 08:58:02 (3 min ago)", "Late now 3 min")
+    await user.sees("4 problems", "thumbnails no worker 56 jobs queued", "since 08:58:02 (3 min ago)", "Late now 3 min")
     fetched = await user.page.evaluate("performance.getEntriesByType('resource').map(entry => entry.name)")
     assert 1 + len(set(fetched)) <= 12
 
 
 async def test_tell_no_workers_a_full_cap_and_a_pause_apart(user: User) -> None:
-    for queue, words in (("thumbnails", "no worker asks"), ("mail", "4 of 4 jobs of the queue run"), ("exports", "the queue is paused")):
+    for queue, words in (("thumbnails", "no worker polling"), ("mail", "4 of 4 jobs of the queue run"), ("exports", "the queue is paused")):
         await expect(user.page.get_by_role("listitem").filter(has_text=queue)).to_contain_text(words)
     await user.follow("Open queue →")
-    await user.sees("no worker asks for them")
+    await user.sees("but no worker is polling")
 
 
 async def test_pause_a_queue_and_raise_a_cap(user: User, node: TestNode) -> None:
@@ -162,9 +162,9 @@ async def test_pause_a_queue_and_raise_a_cap(user: User, node: TestNode) -> None
 
 
 async def test_run_the_dead_again_no_faster_than_the_target_stands(user: User, node: TestNode) -> None:
-    await user.follow("See, redrive →")
+    await user.follow("View dead letters →")
     await user.press("Redrive…")
-    await user.write("Jobs a second", "0.5")
+    await user.write("Jobs per second", "0.5")
     await user.sees("Done at 09:01:31")
     await user.press("Redrive 13 jobs")
     await user.sees("13 of 13. Done.")
@@ -176,17 +176,17 @@ async def test_run_the_dead_again_no_faster_than_the_target_stands(user: User, n
 async def test_find_a_job_and_read_what_happened(user: User, node: TestNode) -> None:
     (job,) = (await node.client.jobs.list(queue="invoices", limit=1)).items
     await user.write("Search", "nightly", enter=True)
-    await user.follow("Its jobs →")
+    await user.follow("View jobs →")
     await user.sees("All that match schedule nightly-rollup", "disk full")
     await user.write("Search", f"invoices:{job.labels['invoices']}", enter=True)
     await user.follow(f"…{job.job_id[-8:]}")
-    await user.sees("claimed by host-9, attempt 1", "dead: failed for good", "KeyError: 'vat_id'")
+    await user.sees("claimed by host-9, attempt 1", "dead: failed fatally", "KeyError: 'vat_id'")
 
 
 async def test_learn_why_a_job_still_waits(user: User, node: TestNode) -> None:
     job = (await node.client.jobs.list(queue="mail")).items[-1]
     await user.write("Search", job.job_id, enter=True)
-    await user.sees("QUEUED for 3 min", "Waits because 4 of 4 jobs of the queue run", "7 jobs are before it")
+    await user.sees("QUEUED for 3 min", "Waiting because 4 of 4 jobs of the queue run", "7 jobs are ahead of it")
 
 
 async def test_learn_why_a_schedule_did_not_run_and_when_it_does_next(user: User) -> None:
@@ -196,7 +196,7 @@ async def test_learn_why_a_schedule_did_not_run_and_when_it_does_next(user: User
     await user.sees("the schedule was paused", "25 Mar 02:30:00", "28 Mar 03:00:00 +02:00")
     await user.press("Backfill")
     await user.write("From", "2027-03-22T00:00")
-    await user.sees("would make 1 run, 2 exist")
+    await user.sees("would create 1 run, 2 exist")
     await user.press("Make 1 run")
     await user.sees("Made 1 run", "QUEUED")
 
@@ -209,7 +209,7 @@ async def test_drain_a_node_and_see_when_it_may_be_stopped(page: Page, cluster: 
     await user.press("Drain node")
     await user.sees("draining may be stopped now")
     assert member(await cluster.view(), "n2").leads == 0
-    await user.press("Take back n2")
+    await user.press("Undrain n2")
     await cluster.wait(lambda view: member(view, "n2").state == "active")
     assert user.clicks <= 4
 
@@ -245,7 +245,7 @@ async def test_cancel_a_wrong_batch_and_nothing_else(user: User, node: TestNode)
     await user.sees(f"{slices},000 of {jobs:,}. Stopped")
     await user.page.unroute("**/jobs:cancel")
     await node.client.jobs.create_many([wrong])
-    await user.press("Go on")
+    await user.press("Continue")
     await user.sees(f"{jobs:,} of {jobs:,}. Done.")
     assert await count(node, "campaigns", "SCHEDULED") == 31
     assert await count(node, "others", "SCHEDULED") == others
@@ -263,7 +263,7 @@ async def test_a_redrive_keeps_to_five_a_second_until_it_is_stopped_or_handed_ov
         await page.clock.install(time=began)
         user = await visit(page, node, "jobs?queue=hooks&status=DEAD")
         await user.press("Redrive…")
-        await user.write("Jobs a second", "5")
+        await user.write("Jobs per second", "5")
         await page.clock.pause_at(began + timedelta(hours=1))
         await user.press("Redrive 610 jobs")
         for seconds in (55, 5):
@@ -276,8 +276,8 @@ async def test_a_redrive_keeps_to_five_a_second_until_it_is_stopped_or_handed_ov
         assert await count(node, "hooks", "DEAD") == 10
         due = [job.fire_at - began async for job in node.client.jobs.iterate(queue="hooks") if job.status != "DEAD"]
         assert sorted(due) == [timedelta(milliseconds=200 * number) for number in range(600)]
-        await user.press("Go on")
-        await user.press("Go on without this page")
+        await user.press("Continue")
+        await user.press("Continue in the background")
         await user.sees("610 of 610. Done.")
 
 
@@ -300,8 +300,8 @@ async def test_a_flow_shows_its_tasks_and_clears_them(node: TestNode, page: Page
     flow = await node.client.jobs.create("orders", tasks={"charge": {}, "ship": {"after": ["charge"]}})
     await work(node, "charge", "fatal_failure", error="declined")
     user = await visit(page, node, f"jobs/{flow.job_id}", "charge DEAD", "ship UPSTREAM_FAILED")
-    await user.press("Clear charge")
-    await user.press("Clear and run again")
+    await user.press("Retry charge")
+    await user.press("Run again")
     await user.sees("charge QUEUED", "ship BLOCKED")
 
 
@@ -322,10 +322,10 @@ async def test_a_payload_is_copied_and_downloaded_byte_for_byte(node: TestNode, 
 
 async def test_empty_pages_say_what_would_be_there(page: Page) -> None:
     async with open_test_node(serve=True) as node:
-        await visit(page, node, "", "No job yet", f"curl -s {node.url}/v1/jobs")
+        await visit(page, node, "", "No jobs yet", f"curl -s {node.url}/v1/jobs")
         for address, text in EMPTY_PAGES.items():
             await visit(page, node, address, text)
-        await visit(page, node, f"jobs/job_{'0' * 32}", "unknown, purged after its retention, or another tenant's", "req_")
+        await visit(page, node, f"jobs/job_{'0' * 32}", "its retention has expired, or it belongs to another tenant", "req_")
         await node.client.jobs.create("mail", delay_s=60)
         await visit(page, node, "", "All on time")
 
@@ -337,22 +337,22 @@ async def test_every_page_passes_axe_light_and_wide_as_well_as_dark_and_narrow(n
         await visit(page, node, address, text)
         found += await axe_faults(page)
     await user.press("Redrive…")
-    await user.sees("Jobs a second")
+    await user.sees("Jobs per second")
     assert found + await axe_faults(page) == []
 
 
 async def test_ten_tabs_of_one_browser_all_stay_live(node: TestNode, browser: Browser) -> None:
     """They share six connections. Without a window none is hidden, so all poll."""
     async with open_page(browser) as first:
-        users = [await visit(first, node, "", "4 things need a look")]
+        users = [await visit(first, node, "", "4 problems")]
         for _ in range(9):
             async with first.expect_popup() as opened:  # which, unlike a new page, costs no process
                 await first.evaluate("void open('.')")
             users.append(User(await opened.value))
-            await users[-1].sees("4 things need a look")
+            await users[-1].sees("4 problems")
         await work(node, "thumbnails")
         for user in users:
-            await user.sees("3 things need a look", "live")
+            await user.sees("3 problems", "live")
         assert await first.evaluate("performance.getEntriesByType('navigation')[0].nextHopProtocol") == "http/1.1"
 
 
@@ -373,14 +373,14 @@ async def test_hostile_text_is_text(node: TestNode, page: Page) -> None:
     await client.schedules.pause("digest", note=HOSTILE)
     await client.queues.pause("evil", note=HOSTILE)
     pages = {
-        "": "need a look",
+        "": " problems",
         f"jobs/{dead.job_id}": "Last error",
         f"jobs/{done.job_id}": "Result",
         f"jobs/{running.job_id}": "Progress",
         f"jobs?label=x:{HOSTILE}": "All that match",
         "schedules": "Last runs",
         "schedules/digest": "Next runs",
-        "queues": "Trouble first",
+        "queues": "Problems first",
         "queues/evil": "Weight of",
         "dead-letters": "Example",
         f"search?for={HOSTILE}": "Nothing found",
@@ -407,7 +407,7 @@ async def test_a_login_leaves_the_token_nowhere_and_ends_with_it(page: Page, tmp
         assert await axe_faults(page) == []
         await user.write("Token", made.token, enter=True)
         await page.get_by_role("button", name="Pause mail", disabled=True).press("Enter")
-        await user.sees("needs a token with the scope operate")
+        await user.sees("needs a token with the operate scope")
         send = "([method, path]) => fetch(path, {method}).then(answer => answer.status)"
         let_in = {path for method, path in WRITES if path != "/v1/session" and await page.evaluate(send, [method, path]) != 403}
         assert let_in == {"/v1/schedules:preview"}
@@ -420,10 +420,10 @@ async def test_a_login_leaves_the_token_nowhere_and_ends_with_it(page: Page, tmp
         await user.sees("Theme", "Tenant")
         assert await axe_faults(page) == []
         await page.get_by_label("Tenant").select_option("acme")
-        await user.sees("No queue here")
+        await user.sees("No queues found")
         await user.press("admin-file · acme")
         await user.press("Log out")
-        await user.sees("With a token")
+        await user.sees("Log in with an API token")
         assert await page.context.cookies() == []
 
 
@@ -445,12 +445,12 @@ async def test_a_page_of_another_origin_changes_nothing(node: TestNode, page: Pa
 async def test_it_tells_of_a_leader_that_dies_and_is_replaced(page: Page, cluster: SocketCluster) -> None:
     user = User(page)
     await user.follow("Cluster")
-    await user.sees("all led")
+    await user.sees("all have a leader")
     name = next(group.leader for group in (await cluster.view()).groups if group.leader != "n1")
     await cluster.kill(name)
     await cluster.wait(lambda view: all(group.leader for group in view.groups))
     await ask_now(page)
-    await user.sees("changed, seen at", "all led · 5 replicas down", "live")
+    await user.sees("changed, seen at", "all have a leader · 5 replicas down", "live")
     await user.follow("Overview")
     await user.sees(f"node down node {name} is not responding")
     await cluster.nodes["n1"].cluster.replace(name, "", "")
@@ -478,15 +478,15 @@ async def test_behind_a_path_of_a_proxy_it_outlives_its_node(node: TestNode, pag
     async with test_utils.TestServer(app) as proxy:
         await page.goto(str(proxy.make_url("/tools/jobs/ui")))
         user = User(page)
-        await user.sees("need a look", "live")
+        await user.sees(" problems", "live")
         await node.crash()
-        await user.sees("no answer since 09:01:05", "Below is how it was", "thumbnails")
+        await user.sees("no response since 09:01:05", "Showing data from", "thumbnails")
         await node.open()
-        await user.sees("need a look", "live")
+        await user.sees(" problems", "live")
         # The files of a page that was not open yet cannot be fetched either.
         await node.crash()
         await user.follow("Queues")
-        await user.sees("No answer")
+        await user.sees("No response")
         await node.open()
         await user.press("Resume exports")
         await user.sees("Resumed exports.")

@@ -20,8 +20,8 @@ _TABS_MAX: Final = 300
 EMPTY_PAGES: Final = {
     "": "Create the first one",
     "jobs": "Jobs of all queues",
-    "schedules": "No schedule here",
-    "queues": "No queue here",
+    "schedules": "No schedules found",
+    "queues": "No queues found",
     "dead-letters": "No dead letters",
     "forecast": "Nothing is due",
 }
@@ -115,7 +115,7 @@ async def every_page(node: TestNode) -> dict[str, str]:
     """After `things_go_wrong`: addresses, each with a text that says that its data has come."""
     job = (await node.client.jobs.list(queue="invoices")).items[0]
     return {
-        "": "need a look",
+        "": " problems",
         "jobs?queue=exports": "exports:2",
         f"jobs/{job.job_id}": '"order"',
         "schedules": "digest",
@@ -123,8 +123,8 @@ async def every_page(node: TestNode) -> dict[str, str]:
         "schedules/nightly-rollup": "Next runs",
         "queues/mail": "Weight of",
         "forecast": "Busiest",
-        "cluster": "all led",
-        "search?for=m": "Its jobs",
+        "cluster": "all have a leader",
+        "search?for=m": "View jobs",
         "dead-letters": "vat_id",
     }
 

@@ -209,7 +209,7 @@ def test_status_is_two_tables_or_the_document(fake: ScriptedNode, call: Call) ->
     fake.answers["GET", "/v1/cluster"] = (200, document)
     code, out, _ = call("cluster", "status", "--url", fake.url)
     assert code == 0
-    assert "cluster prod, 3 replicas a group" in out and "+4 ms" in out and "n1 -1,234" in out
+    assert "cluster prod, 3 replicas per group" in out and "+4 ms" in out and "n1 -1,234" in out
     code, out, _ = call("cluster", "status", "--url", fake.url, "--json")
     assert code == 0 and json.loads(out) == document
 

@@ -49,7 +49,7 @@ async def test_a_queue_has_the_first_cause_that_applies(api: Callers) -> None:
         "queue": "default",
         "count": 5,
         "since": began,
-        "detail": "5 jobs wait; no worker asks",
+        "detail": "5 jobs queued; no worker polling",
     }
     assert (await overview(api))["trouble"] == [told]
     assert (await overview(api, tenant="acme"))["trouble"] == []

@@ -58,7 +58,7 @@ def _show(session: Session, found: Cluster) -> None:
     session.output.table(
         ("NODE", "STATE", "UP", ">LEADS", ">HOLDS", ">CLOCK", ">UPTIME", "RELEASE", "HTTP", "PEER"),
         map(_node_cells, found["nodes"]),
-        title=f"cluster {found['name']}, {found['replication_factor']} replicas a group",
+        title=f"cluster {found['name']}, {found['replication_factor']} replicas per group",
     )
     session.output.table(("GROUP", "LEADER", ">TERM", ">COMMIT", "VOTERS", "LEARNERS", "IN PROGRESS"), map(_group_cells, found["groups"]))
     _show_upgrade(session, found)

@@ -121,8 +121,8 @@ def _check_native(_settings: Settings) -> Finding:
     if NATIVE:
         return Finding("native", "good", "compiled timing wheel in use")
     if os.environ.get("WHEELSCHED_PURE") == "1":
-        return Finding("native", "warning", "WHEELSCHED_PURE=1: the Python twin is in use", "unset WHEELSCHED_PURE for full speed")
-    return Finding("native", "warning", "not built: the Python twin is in use", "install a C compiler and run `make setup` again")
+        return Finding("native", "warning", "WHEELSCHED_PURE=1: using the slower Python fallback", "unset WHEELSCHED_PURE for full speed")
+    return Finding("native", "warning", "not built: using the slower Python fallback", "install a C compiler and run `make setup` again")
 
 
 def _check_data_dir(settings: Settings) -> Finding:
@@ -130,9 +130,11 @@ def _check_data_dir(settings: Settings) -> Finding:
     existing = _existing(folder)
     if not os.access(existing, os.W_OK | os.X_OK):
         return Finding("data directory", "bad", f"{existing} is not writable", "change its owner, or set node.data_dir (dev: --data-dir)")
-    state = "there" if folder == existing else "will be made"
+    state = "exists" if folder == existing else "will be created"
     if _is_memory_disk(existing):
-        return Finding("data directory", "warning", f"{folder} ({state}) lies in memory", "set node.data_dir to a directory on a disk")
+        return Finding(
+            "data directory", "warning", f"{folder} ({state}) is on a memory file system", "set node.data_dir to a directory on a disk"
+        )
     return Finding("data directory", "good", f"{folder} ({state})")
 
 
@@ -165,7 +167,7 @@ def _check_space(settings: Settings) -> Finding:
         return Finding("disk space", "bad", found, f"a node stops below {stop / 2**30:.2f} GiB; free some, or lower store.free_bytes_stop")
     if usage.free < refuse:
         return Finding(
-            "disk space", "bad", found, f"new jobs are refused below {refuse / 2**30:.2f} GiB; free some, or lower store.free_bytes_min"
+            "disk space", "bad", found, f"new jobs are rejected below {refuse / 2**30:.2f} GiB; free some, or lower store.free_bytes_min"
         )
     return Finding("disk space", "good", found)
 
@@ -177,14 +179,14 @@ def _check_fsync(settings: Settings) -> Finding:
     try:
         times_ms = measure_fsync_ms(folder)
     except OSError as error:  # a full disk, a quota, a limit on the size of files
-        advice = "a node could not write there either: free some space, or see `ulimit -f` and quotas"
+        advice = "a node could not write there either; free some space, or check `ulimit -f` and disk quotas"
         return Finding("disk fsync", "bad", f"not measured: {folder}: {error.strerror}", advice)
     middle, worst = statistics.median(times_ms), max(times_ms)
     found = f"median {middle:.2f} ms, worst {worst:.1f} ms of {len(times_ms)}"
     if middle > _FSYNC_BAD_MS:
-        return Finding("disk fsync", "bad", found, "each write waits for this; put the data on a local SSD")
+        return Finding("disk fsync", "bad", found, "every write waits for an fsync; put the data on a local SSD")
     if middle > _FSYNC_GOOD_MS:
-        return Finding("disk fsync", "warning", found, "jobs start later than they could; a local SSD takes 0.1 to 2 ms")
+        return Finding("disk fsync", "warning", found, "slow fsyncs delay jobs; a local SSD takes 0.1 to 2 ms")
     return Finding("disk fsync", "good", found)
 
 
@@ -223,22 +225,22 @@ def _check_clock(_settings: Settings) -> Finding:
     except OSError:
         source = "unknown source"
     monotonic = "CLOCK_BOOTTIME" if hasattr(time, "CLOCK_BOOTTIME") else "CLOCK_MONOTONIC"
-    found = f"{source}, {each_ns:.0f} ns a reading, leases by {monotonic}"
+    found = f"{source}, {each_ns:.0f} ns per read, leases use {monotonic}"
     if each_ns > 1_000 and source not in _FAST_CLOCKS:
-        return Finding("clock", "warning", found, "readings leave the fast path; prefer a host whose clock source is tsc or kvm-clock")
+        return Finding("clock", "warning", found, "reading the clock is slow; prefer a host whose clock source is tsc or kvm-clock")
     return Finding("clock", "good", found)
 
 
 def _check_port(settings: Settings) -> Finding:
     host, port = settings.http.host, settings.http.port
     if port == 0:
-        return Finding("port", "good", "0: a free one is picked")
+        return Finding("port", "good", "0: a free port will be chosen")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((host.strip("[]"), port))
         except OSError as error:
-            advice = "stop what listens there, or set http.port (dev: --port); a node that already runs is fine"
-            return Finding("port", "warning", f"{host}:{port} cannot be had: {error.strerror}", advice)
+            advice = "stop the process that uses it, or set http.port (dev: --port); ignore this if the node is already running"
+            return Finding("port", "warning", f"{host}:{port} is not available: {error.strerror}", advice)
     return Finding("port", "good", f"{host}:{port} is free")

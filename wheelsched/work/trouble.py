@@ -100,7 +100,7 @@ def trouble_of(load: Load, settings: QueueSettings, now_ms: int) -> list[Trouble
     found = []
     if load.ready and (cause := _cause(load, settings, now_ms)) is not None:
         code, since_ms, why = cause
-        waiting = "1 job waits" if load.ready == 1 else f"{load.ready:,} jobs wait"
+        waiting = "1 job queued" if load.ready == 1 else f"{load.ready:,} jobs queued"
         found.append(Trouble(code, load.name, load.ready, since_ms, f"{waiting}; {why}"))
     if load.deaths:
         error = "" if settings.private else load.last_death[1]
@@ -120,9 +120,9 @@ def _cause(load: Load, settings: QueueSettings, now_ms: int) -> tuple[TroubleCod
         if load.is_at_tenant_cap:
             return "at-cap", load.due_at_ms, "the tenant runs as many as it may (its max_concurrency)"
     if now_ms - load.task_due_at_ms >= settings.late_after_ms and load.is_deserted(settings, now_ms):
-        return "no-worker", max(load.task_due_at_ms, load.last_claim_at_ms), "no worker asks"
+        return "no-worker", max(load.task_due_at_ms, load.last_claim_at_ms), "no worker polling"
     if now_ms - load.precise_due_at_ms >= settings.late_after_ms:
-        why = "their targets do not take them in time" if load.task_due_at_ms == NEVER else "workers ask, but do not keep up"
+        why = "their callback targets cannot keep up" if load.task_due_at_ms == NEVER else "workers cannot keep up"
         return "late", load.precise_due_at_ms, why
     return None
 

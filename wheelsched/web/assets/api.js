@@ -91,8 +91,8 @@ export async function request(method, path, body, signal) {
   const isProblem = response?.headers.get("Content-Type")?.includes("problem+json");
   if (!response?.ok && !isProblem) {
     update({ isSilent: true });
-    const detail = response ? `A proxy answered ${response.status} in the node's place.` : "The node cannot be reached.";
-    throw Object.assign(new Error(detail), { title: "No answer" });
+    const detail = response ? `A proxy returned ${response.status} instead of the node's response.` : "The node cannot be reached.";
+    throw Object.assign(new Error(detail), { title: "No response" });
   }
   state.now = Date.parse(response.headers.get("Date")) || Date.now();
   if (state.isSilent) update({ isSilent: false });

@@ -53,7 +53,7 @@ function Tools() {
         ${viewerZone()}
       </button>
       <button class="quiet" title="Settings and shortcuts" onClick=${openSettings}>${who || "Settings"}</button>
-      <span class="pulse ${state.isSilent ? "bad" : "good"}">${state.isSilent ? `no answer since ${clock(state.now)}` : "live"}</span>
+      <span class="pulse ${state.isSilent ? "bad" : "good"}">${state.isSilent ? `no response since ${clock(state.now)}` : "live"}</span>
     </div>
   `;
 }
@@ -78,7 +78,7 @@ function Router() {
   if (state.session === null) return html`<${LazyPage} key="login" module="login" />`;
   const { section, name, query } = address();
   const module = ROUTES.find(({ path }) => path === section)?.[name ? "one" : "list"];
-  if (!module) return html`<${Page} title="No such page"><${Empty} title="Nothing has this address">Choose a page above.<//><//>`;
+  if (!module) return html`<${Page} title="No such page"><${Empty} title="This address does not exist">Choose a page above.<//><//>`;
   return html`<${LazyPage} key="${module} ${name} ${query.get("tenant")}" module=${module} name=${name} query=${query} />`;
 }
 

@@ -134,7 +134,7 @@ function BulkDialog({ verb, selection, what }) {
   }
 
   function stop(event) {
-    event.preventDefault(); // else the same click would submit the form, once this button has become "Go on"
+    event.preventDefault(); // else the same click would submit the form, once this button has become "Continue"
     work.stop();
   }
 
@@ -143,7 +143,7 @@ function BulkDialog({ verb, selection, what }) {
   const buttons = {
     asking: matched > 0 && html`<button class=${isFinal ? "danger" : "primary"} disabled=${!isConfirmed}>${label}</button>`,
     working: html`<button type="button" onClick=${stop}>Stop</button>`,
-    stopped: html`<button class="primary">Go on</button>`,
+    stopped: html`<button class="primary">Continue</button>`,
   };
   const title = `${name} jobs`;
   if (phase === "counting") return html`<${Dialog} title=${title} error=${work.error}>${!work.error && html`<p>Counting…</p>`}<//>`;
@@ -166,23 +166,23 @@ function Export({ queue }) {
 }
 
 function Pace({ work, rate, setRate }) {
-  if (work.phase === "done") return html`<p class="muted">They start at ${rate} a second, also without this page.</p>`;
+  if (work.phase === "done") return html`<p class="muted">They start at ${rate} per second, even if you close this page.</p>`;
   if (work.phase === "working") {
     return html`
       <p class="muted">
-        This tab sends a minute's worth at a time, and Stop leaves the rest dead. Without this page all are sent at once, spread to the same
-        rate: then only a pause of the queue holds them up.
+        This tab redrives a minute's worth at a time, and Stop leaves the rest dead. In the background, all are scheduled at once at the same
+        rate, and only pausing the queue can hold them back.
       </p>
-      <div><button type="button" disabled=${!work.isExact} onClick=${() => work.handOver()}>Go on without this page</button></div>
+      <div><button type="button" disabled=${!work.isExact} onClick=${() => work.handOver()}>Continue in the background</button></div>
     `;
   }
   const hint = rate >= 0.1 && `Done at ${time(state.now + (work.left / rate) * 1000)}.`;
   const onInput = ({ target }) => setRate(target.value);
-  return html`<${Field} label="Jobs a second" type="number" min="0.1" step="any" required value=${rate} hint=${hint} onInput=${onInput} />`;
+  return html`<${Field} label="Jobs per second" type="number" min="0.1" step="any" required value=${rate} hint=${hint} onInput=${onInput} />`;
 }
 
 function Account({ work: { phase, matched, changed, refused, left }, done }) {
-  const ending = { working: "Closing this stops it.", stopped: "Stopped: the rest is as it was.", done: "Done." }[phase];
+  const ending = { working: "Closing this stops it.", stopped: "Stopped. The remaining jobs are unchanged.", done: "Done." }[phase];
   return html`
     <progress aria-label="Progress" max=${matched} value=${phase === "done" ? matched : matched - left} />
     <div role="status" aria-busy=${phase === "working"}>

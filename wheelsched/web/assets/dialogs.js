@@ -68,8 +68,8 @@ export async function act(path, body, announcement) {
 // --- pausing a queue or a schedule
 
 const PAUSE_MEANS = {
-  queue: "Workers get no more jobs of it. Jobs still become due, and those that run go on.",
-  schedule: "It starts no more runs. What falls into the pause is not made up for.",
+  queue: "Workers get no more jobs from this queue. Jobs still become due, and running jobs continue.",
+  schedule: "No more runs start. Runs skipped during the pause are not caught up.",
 };
 
 export function PauseButton({ kind, of: { name, paused }, look }) {
@@ -80,7 +80,7 @@ export function PauseButton({ kind, of: { name, paused }, look }) {
     openDialog(html`
       <${Confirm} title="Pause ${name}" verb="Pause ${kind}" action=${pause}>
         <p>${PAUSE_MEANS[kind]}</p>
-        <${Field} label="Note" name="note" maxlength="200" hint="Why, for whoever finds it paused." />
+        <${Field} label="Note" name="note" maxlength="200" hint="The reason for the pause, shown to others." />
       <//>
     `);
   return html`<${Button} needs="operate" class=${look} aria-label="${verb} ${name}" onClick=${paused ? resume : ask}>${verb}<//>`;

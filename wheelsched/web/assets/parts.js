@@ -87,7 +87,7 @@ export function Pager({ next }) {
 /** Shows `children(data)` of a poll: a skeleton before the first data; after an error the old data, greyed. */
 export function Loaded({ poll: { data, error, at }, children }) {
   return html`
-    <${Problem} error=${error}>${data && html`<p>Below is how it was at <${Time} at=${at} />. The page keeps trying.</p>`}<//>
+    <${Problem} error=${error}>${data && html`<p>Showing data from <${Time} at=${at} />. The page keeps trying.</p>`}<//>
     ${!data && !error && html`<div class="skeleton" aria-busy="true" />`}
     ${data && html`<div class=${error ? "stack stale" : "stack"}>${children(data)}</div>`}
   `;
@@ -139,7 +139,7 @@ export const Labels = ({ of }) => Object.entries(of).map(([name, value]) => html
 /** Grey where the token lacks the scope that it `needs`, or for the reason in `refusal`; pressed then, it says why. */
 export function Button({ needs, refusal, ...rest }) {
   const lacks = needs && !state.session?.scopes.some((scope) => scope === needs || scope === "admin");
-  const why = lacks ? `This needs a token with the scope ${needs}.` : refusal;
+  const why = lacks ? `This needs a token with the ${needs} scope.` : refusal;
   if (why) return html`<button ...${rest} type="button" aria-disabled="true" title=${why} onClick=${() => announce(why)} />`;
   return html`<button type="button" ...${rest} />`;
 }

@@ -25,7 +25,7 @@ export function Settings({ sections }) {
     <${Dialog} title="Settings" error=${error} buttons=${hasToken && html`<button type="button" onClick=${logOut}>Log out</button>`}>
       ${hasToken && html`<${Facts} of=${token} />`}
       <div class="fields">
-        <${Preference} label="Theme" name="theme" options=${{ system: "As the system", light: "Light", dark: "Dark" }} />
+        <${Preference} label="Theme" name="theme" options=${{ system: "System", light: "Light", dark: "Dark" }} />
         <${Preference} label="Times in" name="zone" options=${{ local: LOCAL_ZONE, UTC: "UTC" }} />
         <${Preference} label="Shortcuts" name="shortcuts" options=${{ on: "On", off: "Off" }} />
         ${!(hasToken && tenant) && html`<${TenantChoice} />`}

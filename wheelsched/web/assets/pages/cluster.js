@@ -25,11 +25,11 @@ function Body({ nodes: all, groups }) {
     { title: "Node", cell: ({ id, http }) => html`<strong>${id}</strong><small>${http}</small>` },
     { title: "State", cell: (node) => html`<${State} node=${node} groups=${groups} />` },
     { title: "Leads", look: "number", cell: ({ leads }) => leads },
-    { title: "Holds", look: "number", cell: ({ holds }) => holds },
+    { title: "Replicas", look: "number", cell: ({ holds }) => holds },
     { title: "Clock", look: "number", cell: clockOffset },
     { title: "Dispatch lag", look: "number", cell: ({ dispatch_lag_s }) => duration(dispatch_lag_s) },
     { title: "Disk free", look: "number", cell: ({ disk_free_bytes: bytes }) => (bytes == null ? NONE : `${number(bytes / 1e9)} GB`) },
-    { title: "Up for", look: "number", cell: ({ uptime_s }) => duration(uptime_s) },
+    { title: "Uptime", look: "number", cell: ({ uptime_s }) => duration(uptime_s) },
     {
       title: "Release",
       cell: (node) => html`${node.release ?? NONE}${node.time_zone_data && html`<small>zones ${node.time_zone_data}</small>`}`,
@@ -64,8 +64,8 @@ function drainNote(node, groups) {
     const voters = replicas.filter(({ role }) => role === "voter");
     return voters.filter((voter) => voter.up && voter.node !== node.id).length <= voters.length / 2;
   }
-  if (node.leaves) return "leaves, and stops by itself when it holds nothing";
-  if (isHandingOver(node, groups)) return "may be stopped when it leads 0";
+  if (node.leaves) return "leaving; it stops once it has no replicas";
+  if (isHandingOver(node, groups)) return "may be stopped once it leads no groups";
   return groups.some(needsIt) ? "keep it running: without it there is no majority" : "may be stopped now";
 }
 
@@ -73,16 +73,16 @@ function Drain({ node: { id, http, peer, leaves, state: standing }, isAlone }) {
   if (leaves) return null; // for ever: it cannot be taken back
   if (standing === "draining") {
     const takeBack = () => act("cluster/nodes", { id, http, peer }, `Took ${id} back.`);
-    return html`<${Button} needs="admin" class="small" aria-label="Take back ${id}" onClick=${takeBack}>Take back<//>`;
+    return html`<${Button} needs="admin" class="small" aria-label="Undrain ${id}" onClick=${takeBack}>Undrain<//>`;
   }
   const drain = () => post(`cluster/nodes/${id}:drain`).then(() => `${id} is draining.`);
   const ask = () =>
     openDialog(html`
       <${Confirm} title="Drain ${id}" verb="Drain node" action=${drain}>
-        <p>It hands over the groups that it leads, and what it holds where another node has room. Jobs go on, and it can be taken back.</p>
+        <p>The node hands over its leaderships, and its replicas if other nodes have room. Jobs keep running, and you can undo this.</p>
       <//>
     `);
-  const refusal = isAlone && "A node that is alone has nobody to hand over to.";
+  const refusal = isAlone && "A single node cannot be drained.";
   return html`<${Button} needs="admin" class="small" aria-label="Drain ${id}" refusal=${refusal} onClick=${ask}>Drain…<//>`;
 }
 
@@ -111,7 +111,7 @@ function summary(groups) {
   const [last] = replicas.filter(({ lag }) => lag).sort((one, other) => other.lag - one.lag);
   const behind = last && `most behind: group ${last.group} on ${last.node}, ${count(last.lag, "entry", "entries")}`;
   const down = replicas.filter(({ up }) => !up).length;
-  const notes = [unled ? `${unled} without a leader` : "all led", down && `${count(down, "replica")} down`, behind];
+  const notes = [unled ? `${unled} without a leader` : "all have a leader", down && `${count(down, "replica")} down`, behind];
   return `${count(groups.length - 1, "group")} and the meta group: ${notes.filter(Boolean).join(" · ")}`;
 }
 

@@ -26,7 +26,7 @@ function actions({ queue, error_group, error }) {
 export default function DeadLetters({ query }) {
   const poll = usePoll((get) => get("dead-letters", pick(query, "queue")), 5);
   const { jobs, is_exact } = poll.data ?? {};
-  const note = jobs > 0 && `${is_exact ? "" : "The newest "}${count(jobs, "job")} that failed for good, by error.`;
+  const note = jobs > 0 && `${is_exact ? "" : "The newest "}${count(jobs, "job")} that failed permanently, grouped by error.`;
   return html`<${Page} title="Dead letters" note=${note} actions=${html`<${QueueFilter} />`}><${Loaded} poll=${poll}>${list}<//><//>`;
 }
 
@@ -37,7 +37,7 @@ function list({ groups }) {
   const more = groups.length - GROUPS_SHOWN;
   return html`
     <${Table} label="Dead letters" columns=${COLUMNS} rows=${groups.slice(0, GROUPS_SHOWN)} rowKey="error_group" />
-    <small># stands for any number. Groups are counted anew every 10 seconds.</small>
+    <small># stands for any number. Groups are recounted every 10 seconds.</small>
     ${more > 0 && html`<p class="muted">And ${count(more, "smaller group")}: choose a queue.</p>`}
   `;
 }

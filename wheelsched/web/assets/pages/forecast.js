@@ -102,7 +102,7 @@ function Grid({ forecast, chosen, choose }) {
         <tbody>${hours.map((hour) => html`<${Hour} key=${hour} forecast=${forecast} hour=${hour} chosen=${chosen} />`)}</tbody>
       </table>
       <small class="row">
-        Of the busiest minute, over
+        Share of the busiest minute: over
         ${SHADES.map((share, index) => html`<span><i class="shade-${index + 1}" /> ${share * 100} %</span>`)}
         <span>Click, or move with the arrow keys.</span>
       </small>

@@ -9,7 +9,7 @@ import { Button, Card, Copy, Facts, Field, JobLink, Labels, Loaded, Page, Proble
 import { ScheduleLink, STATUS_TONES, Status, Table, Time, html } from "../parts.js";
 
 const AHEAD_MAX = 1000;
-const OUTCOMES = { retryable_failure: "failed", fatal_failure: "failed for good", lease_expired: "lease ran out" };
+const OUTCOMES = { retryable_failure: "failed", fatal_failure: "failed fatally", lease_expired: "lease expired" };
 const outcomeText = (outcome) => OUTCOMES[outcome] ?? spaced(outcome);
 const took = (from, to) => (from && to ? duration(secondsBetween(from, to)) : NONE);
 
@@ -34,7 +34,7 @@ async function load(get, id) {
     const [job, waiting, { events }, { attempts }] = await Promise.all(parts.map((part) => get(`jobs/${id}${part}`)));
     return { job, waiting, events, attempts };
   } catch (error) {
-    if (error.status === 404) error.message += ": it is unknown, purged after its retention, or another tenant's.";
+    if (error.status === 404) error.message += ": it never existed, its retention has expired, or it belongs to another tenant.";
     throw error;
   }
 }
@@ -74,12 +74,12 @@ function Body({ job, waiting, events, attempts }) {
 
 function Why({ job, reasons, until, ahead }) {
   if (!reasons.length) return null;
-  const lead = reasons[0].code === "running" ? "Under way:" : "Waits because";
+  const lead = reasons[0].code === "running" ? "In progress:" : "Waiting because";
   return html`
     <div class="notice ${STATUS_TONES[job.status]}">
       <strong>${lead} ${reasons.map(({ detail }) => inViewerZone(detail)).join("; ")}.</strong>
       ${until && html`<p>Due ${relative(until)}.</p>`}
-      ${ahead > 0 && html`<p>${ahead >= AHEAD_MAX && "At least "}${count(ahead, "job is", "jobs are")} before it.</p>`}
+      ${ahead > 0 && html`<p>${ahead >= AHEAD_MAX && "At least "}${count(ahead, "job is", "jobs are")} ahead of it.</p>`}
     </div>
   `;
 }
@@ -145,7 +145,7 @@ function Value({ of }) {
 
 function Payload({ job }) {
   if (job.payload != null || job.payload_ref) return html`<${Bytes} title="Payload" job=${job} part="payload" blob=${job.payload_ref} />`;
-  const why = "payload" in job ? "None." : "The queue is private: payloads, results and errors are shown to the scope operate alone.";
+  const why = "payload" in job ? "None." : "The queue is private: payloads, results and errors are visible only to tokens with the operate scope.";
   return html`<${Card} title="Payload"><p class="muted">${why}</p><//>`;
 }
 
@@ -197,9 +197,9 @@ function Details({ job, events }) {
 function Tasks({ flow }) {
   function clear(task) {
     const open = () => openDialog(html`<${Clear} flow=${flow} task=${task} />`);
-    const label = `Clear ${task ?? "what failed"}`;
-    const refusal = flow.status === "SCHEDULED" && "The flow has not begun.";
-    const text = task ? "Clear" : label;
+    const label = `Retry ${task ?? "failed tasks"}`;
+    const refusal = flow.status === "SCHEDULED" && "The flow has not started.";
+    const text = task ? "Retry" : label;
     return html`<${Button} needs="operate" class="small" aria-label=${label} refusal=${refusal} onClick=${open}>${text}…<//>`;
   }
   const columns = [
@@ -207,7 +207,7 @@ function Tasks({ flow }) {
     { title: "Status", cell: ({ status }) => html`<${Status} of=${status} />` },
     {
       title: "After",
-      cell: ({ after, when }) => (after.length ? after.join(", ") + (when === "ended" ? " (however it ends)" : "") : NONE),
+      cell: ({ after, when }) => (after.length ? after.join(", ") + (when === "ended" ? " (any outcome)" : "") : NONE),
     },
     { title: "Job", cell: ({ job_id }) => html`<${JobLink} id=${job_id} />` },
     { title: "Started", cell: ({ started_at }) => html`<${Time} at=${started_at} />` },
@@ -224,13 +224,13 @@ function Clear({ flow, task }) {
     return "Cleared.";
   }
   return html`
-    <${Confirm} title="Clear ${task ?? "what failed"}" verb="Clear and run again" action=${clear}>
-      <p>A task that had not succeeded goes on as the same job, with the same idempotency key.</p>
+    <${Confirm} title="Retry ${task ?? "failed tasks"}" verb="Run again" action=${clear}>
+      <p>A task that has not succeeded continues as the same job, with the same idempotency key.</p>
       ${
         task &&
         html`
-        <p>One that had succeeded does its work again, with a new key.</p>
-        <${Field} label="Run again" name="only" options=${{ "": `${task} and all that comes after it`, only: `${task} alone` }} />
+        <p>A task that has succeeded repeats its work, with a new key.</p>
+        <${Field} label="Tasks to run" name="only" options=${{ "": `${task} and its dependents`, only: `only ${task}` }} />
       `
       }
     <//>

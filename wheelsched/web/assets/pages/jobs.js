@@ -84,9 +84,9 @@ async function load(get, query) {
 }
 
 function NoJobs({ isFiltered, goesOn }) {
-  if (goesOn) return html`<${Empty} title="No match so far">The next page searches on. A queue, a status or a time narrows the search.<//>`;
-  if (isFiltered) return html`<${Empty} title="No job matches">Finished jobs are kept as long as their queue's retention says.<//>`;
-  return html`<${Empty} title="No job yet" command="wheelsched jobs create mail --delay 10s">Jobs of all queues are listed here.<//>`;
+  if (goesOn) return html`<${Empty} title="No match so far">The next page continues the search. Filter by queue, status or time to narrow it.<//>`;
+  if (isFiltered) return html`<${Empty} title="No job matches">Finished jobs are deleted when their queue's retention expires.<//>`;
+  return html`<${Empty} title="No jobs yet" command="wheelsched jobs create mail --delay 10s">Jobs of all queues are listed here.<//>`;
 }
 
 // --- many at once

@@ -7,7 +7,7 @@ import { Command, Field, Page, Problem, html, submitting } from "../parts.js";
 export default function Login() {
   const [logIn, error] = useAction(async ({ token }) => {
     await post("session", { token }).catch(explain("This token is unknown, expired or revoked."));
-    const session = await get("session").catch(explain("The browser did not keep the cookie. Open the console by https."));
+    const session = await get("session").catch(explain("The browser did not keep the cookie. Open the console over HTTPS."));
     // The overview is closed to a token that is good for some queues alone.
     if (session.queues && !location.hash) location.replace(href("queues"));
     update({ session });
@@ -15,12 +15,12 @@ export default function Login() {
   });
   return html`
     <form class="card stack login" onSubmit=${submitting(logIn)}>
-      <${Page} title="Log in" note="With a token, for 12 hours.">
+      <${Page} title="Log in" note="Log in with an API token. The session lasts 12 hours.">
         <${Field} label="Token" name="token" type="password" autocomplete="current-password" placeholder="wst_…" required />
         <${Problem} error=${error} />
         <button class="primary">Log in</button>
         <div>
-          <small>An administrator makes you one of your own:</small>
+          <small>An administrator can create a token for you:</small>
           <${Command} text="wheelsched tokens create ada --scope read --scope operate" />
         </div>
       <//>

@@ -26,8 +26,8 @@ async function load(get) {
 }
 
 function verdict({ isNew, trouble }) {
-  if (isNew) return "No job yet";
-  return trouble.length ? `${count(trouble.length, "thing needs", "things need")} a look` : "All on time";
+  if (isNew) return "No jobs yet";
+  return trouble.length ? count(trouble.length, "problem") : "All on time";
 }
 
 function note({ trouble, history }) {
@@ -62,7 +62,7 @@ function Dashboard({ trouble, jobs, lateness, oldest_ready_age_s, history }) {
   const figures = {
     "Late now": duration(oldest_ready_age_s),
     "Precise p99": duration(lateness.precise?.p99_s),
-    Due: link("QUEUED", jobs.ready),
+    Queued: link("QUEUED", jobs.ready),
     Running: link("RUNNING", jobs.running),
     Started: lastMinute.length ? `${number(sum(lastMinute) / lastMinute.length / history.step_s)}/s` : NONE,
     Retrying: link("RETRYING", jobs.retrying),
@@ -106,7 +106,7 @@ function Trouble({ code, severity, queue, since, detail }) {
 
 function remedy(code, queue) {
   if (!queue) return [href("cluster"), "Open cluster"];
-  return code === "dying" ? [href("dead-letters", { queue }), "See, redrive"] : [href(`queues/${queue}`), "Open queue"];
+  return code === "dying" ? [href("dead-letters", { queue }), "View dead letters"] : [href(`queues/${queue}`), "Open queue"];
 }
 
 // --- the last hour
@@ -122,7 +122,7 @@ function knownPart(history) {
 function Charts({ history }) {
   const perSecond = (values) => values.slice(0, -1).map((value) => value && value / history.step_s);
   const depth = [
-    { name: "due", tone: "warn", values: history.ready },
+    { name: "queued", tone: "warn", values: history.ready },
     { name: "running", tone: "busy dashed", values: history.running },
   ];
   const rates = [
@@ -131,8 +131,8 @@ function Charts({ history }) {
   ];
   return html`
     <div class="columns">
-      <${Chart} title="Due and waiting" history=${history} series=${depth} />
-      <${Chart} title="Attempts a second" history=${history} series=${rates} />
+      <${Chart} title="Queue depth" history=${history} series=${depth} />
+      <${Chart} title="Attempts per second" history=${history} series=${rates} />
     </div>
   `;
 }

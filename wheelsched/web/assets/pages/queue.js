@@ -7,18 +7,18 @@ import { Button, Card, Facts, Field, Loaded, Page, Problem, html, submitting } f
 import { FIGURES, badges, workers } from "./queues.js";
 
 const ADVICE = {
-  "no-worker": "Jobs are due and no worker asks for them. Start one, or see why they have stopped.",
-  late: "Workers ask, but they do not keep up. Add some.",
-  "at-cap": "Jobs wait because a cap or a rate is reached. Raise it below, if what they call can stand that.",
-  dying: "Jobs have died in the last 15 minutes. The dead letters say of what.",
+  "no-worker": "Jobs are queued, but no worker is polling. Start one, or find out why they stopped.",
+  late: "Workers are polling, but cannot keep up. Add more.",
+  "at-cap": "Jobs are waiting on a concurrency or rate limit. Raise it below if the services they call can take the load.",
+  dying: "Jobs have died in the last 15 minutes. See the dead letters for the errors.",
 };
 
 export default function Queue({ name }) {
   const poll = usePoll((get) => get(`queues/${name}`), 2);
   const queue = poll.data;
   const actions = html`
-    <a class="button" href=${href("jobs", { queue: name })}>Its jobs</a>
-    <a class="button" href=${href("dead-letters", { queue: name })}>Its dead letters</a>
+    <a class="button" href=${href("jobs", { queue: name })}>View jobs</a>
+    <a class="button" href=${href("dead-letters", { queue: name })}>View dead letters</a>
     ${queue && html`<${PauseButton} kind="queue" of=${queue} />`}
   `;
   return html`
@@ -56,12 +56,12 @@ function Settings({ name, settings }) {
     <form class="stack" onSubmit=${submitting(save)}>
       <div class="fields three">
         ${field("Running at once", "max_concurrency", { hint: "max_concurrency, in the whole cluster", placeholder: "No limit" })}
-        ${field("Starts a second", "rate_per_s", { hint: "rate_per_s", placeholder: "No limit" })}
-        ${field("Lease, seconds", "lease_s", { hint: "lease_s, unless the worker names one", required: true })}
-        ${field("Late after, seconds", "late_after_s", { hint: "late_after_s, when waiting becomes trouble", required: true })}
+        ${field("Starts per second", "rate_per_s", { hint: "rate_per_s", placeholder: "No limit" })}
+        ${field("Lease, seconds", "lease_s", { hint: "lease_s, unless the worker sets its own", required: true })}
+        ${field("Late after, seconds", "late_after_s", { hint: "late_after_s, when waiting counts as a problem", required: true })}
         ${field("Keep finished jobs, seconds", "retention_s", { hint: `retention_s, now ${kept}`, required: true })}
         <${Field} label="Payloads, results and errors" name="privacy" hint="private" value=${String(settings.private)}
-          options=${{ false: "Shown to the scope read", true: "Shown to the scope operate alone" }} />
+          options=${{ false: "Visible to read-only tokens", true: "Visible only with the operate scope" }} />
         ${Object.entries(settings.weights).map(([priority, value]) => field(`Weight of ${priority}`, priority, { value, required: true }))}
       </div>
       <${Problem} error=${error} />

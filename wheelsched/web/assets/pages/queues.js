@@ -8,13 +8,13 @@ import { Badge, Empty, Filter, Loaded, Page, Pager, QueueLink, Table, Time, html
 
 /** What is told of a queue, here in columns and on its own page in large. */
 export const FIGURES = {
-  Due: (queue) => jobsIn(queue, "QUEUED"),
+  Queued: (queue) => jobsIn(queue, "QUEUED"),
   Oldest: (queue) => duration(queue.oldest_ready_age_s),
   "p99 late": (queue) => duration(queue.lateness.p99_s),
   Running: ({ running, settings }) => number(running) + (settings.max_concurrency ? ` of ${number(settings.max_concurrency)}` : ""),
   "Rate/s": (queue) => number(queue.starts_per_s),
   "Empty in": (queue) => duration(queue.empty_in_s || null),
-  Later: (queue) => jobsIn(queue, "SCHEDULED", "RETRYING"),
+  Scheduled: (queue) => jobsIn(queue, "SCHEDULED", "RETRYING"),
   Dead: (queue) => jobsIn(queue, "DEAD"),
 };
 
@@ -24,9 +24,9 @@ function jobsIn({ name, depth }, ...status) {
 }
 
 export function workers({ waiting_workers, last_claim_at, trouble }) {
-  if (waiting_workers) return count(waiting_workers, "waits", "wait");
+  if (waiting_workers) return count(waiting_workers, "idle", "idle");
   if (!last_claim_at) return "none seen";
-  return html`${trouble.includes("no-worker") ? "none since" : "asked at"} <${Time} at=${last_claim_at} />`;
+  return html`${trouble.includes("no-worker") ? "none since" : "last polled"} <${Time} at=${last_claim_at} />`;
 }
 
 export function badges({ trouble, paused }) {
@@ -50,8 +50,8 @@ export default function Queues({ query }) {
     2,
   );
   const filters = html`
-    <${Filter} label="Name begins with" name="prefix" />
-    <${Filter} label="Order" name="order" options=${{ "": "Trouble first", name: "By name" }} />
+    <${Filter} label="Name starts with" name="prefix" />
+    <${Filter} label="Order" name="order" options=${{ "": "Problems first", name: "By name" }} />
   `;
   return html`<${Page} title="Queues" actions=${filters}><${Loaded} poll=${poll}>${list}<//><//>`;
 }
@@ -59,7 +59,7 @@ export default function Queues({ query }) {
 function list({ queues, next_cursor }) {
   if (!queues.length) {
     const command = "wheelsched jobs create mail";
-    return html`<${Empty} title="No queue here" command=${command}>A queue exists from its first job, claim or setting.<//>`;
+    return html`<${Empty} title="No queues found" command=${command}>A queue is created by its first job, claim or setting.<//>`;
   }
   return html`<${Table} label="Queues" columns=${COLUMNS} rows=${queues} rowKey="name" /><${Pager} next=${next_cursor} />`;
 }

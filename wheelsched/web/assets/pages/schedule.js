@@ -107,7 +107,7 @@ function Runs({ jobs, skipped, next_cursor }) {
 }
 
 function Upcoming({ zone, next_runs, next_runs_local }) {
-  if (!next_runs.length) return html`<p class="muted">None is planned.</p>`;
+  if (!next_runs.length) return html`<p class="muted">No upcoming runs.</p>`;
   const offset = (index) => next_runs_local[index].slice(19);
   const change = (index) => index > 0 && offset(index) !== offset(index - 1) && html`<${Badge} tone="warn">${offset(index)}<//>`;
   const columns = [
@@ -119,7 +119,7 @@ function Upcoming({ zone, next_runs, next_runs_local }) {
 
 function RunNow({ name }) {
   const run = () => post(`schedules/${name}/runs`).then(() => `Started a run of ${name}.`);
-  return html`<${Confirm} title="Run ${name} now" verb="Start a run" action=${run}><p>One more run. The timetable stays as it is.</p><//>`;
+  return html`<${Confirm} title="Run ${name} now" verb="Start a run" action=${run}><p>This starts an extra run. The schedule does not change.</p><//>`;
 }
 
 function Backfill({ name }) {
@@ -136,17 +136,17 @@ function Backfill({ name }) {
   }, [inputs]);
 
   const { created, existing, skipped, error } = dryRun.inputs === inputs ? dryRun : {};
-  const leftOut = skipped ? `, ${number(skipped)} would be left out (overlap or shadow)` : "";
+  const leftOut = skipped ? `, ${number(skipped)} would be skipped (overlap or shadow)` : "";
   const backfill = () => post(path, range).then((made) => `Made ${count(made.created, "run")} of ${name}.`);
   const onInput = ({ target }) => setInputs({ ...inputs, [target.name]: target.value });
   return html`
     <${Confirm} title="Backfill ${name}" verb="Make ${created ? count(created, "run") : "runs"}" action=${backfill} disabled=${!created}>
-      <p>A run for each occurrence that has none. Times in ${viewerZone()}.</p>
+      <p>Creates the missing runs for a time range. Times in ${viewerZone()}.</p>
       <div class="fields" onInput=${onInput}>
         <${Field} label="From" name="from" type="datetime-local" value=${inputs.from} />
         <${Field} label="To" name="to" type="datetime-local" value=${inputs.to} />
       </div>
-      <p role="status">${created >= 0 && `This would make ${count(created, "run")}, ${count(existing, "exists", "exist")}${leftOut}.`}</p>
+      <p role="status">${created >= 0 && `This would create ${count(created, "run")}, ${count(existing, "exists", "exist")}${leftOut}.`}</p>
       <${Problem} error=${error} />
     <//>
   `;

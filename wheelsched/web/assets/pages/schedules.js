@@ -9,15 +9,15 @@ import { QueueFilter } from "./queues.js";
 const SHAPES = { SUCCEEDED: "●", DEAD: "▲", SKIPPED: "○", CANCELLED: "×" };
 const UNFINISHED = "◆";
 const SKIP_REASONS = {
-  overlap: "an earlier run was still going",
-  buffer_full: "an earlier run was still going, and another one waited",
+  overlap: "an earlier run was still active",
+  buffer_full: "an earlier run was still active, and another was waiting",
   replaced: "a later run took its place",
-  missed: "it was due while nothing could fire",
+  missed: "it was missed during an outage",
   missed_deadline: "it could not start within its deadline",
-  superseded: "it was due while nothing could fire, and a later one ran",
-  catch_up_cap: "more were missed than are caught up",
+  superseded: "it was missed during an outage, and a later one ran",
+  catch_up_cap: "the catch-up limit was exceeded",
   paused: "the schedule was paused",
-  shadow: "the schedule runs in shadow",
+  shadow: "the schedule is in shadow mode",
   start_deadline: "no worker took it within its deadline",
 };
 export const skipText = (reason) => SKIP_REASONS[reason] ?? spaced(reason);
@@ -42,14 +42,14 @@ const COLUMNS = [
 
 export default function Schedules({ query }) {
   const poll = usePoll((get) => get("schedules", { ...pick(query, "prefix", "queue", "cursor"), recent: 10, limit: 50 }), 10);
-  const filters = html`<${Filter} label="Name begins with" name="prefix" /><${QueueFilter} />`;
+  const filters = html`<${Filter} label="Name starts with" name="prefix" /><${QueueFilter} />`;
   return html`<${Page} title="Schedules" actions=${filters}><${Loaded} poll=${poll}>${list}<//><//>`;
 }
 
 function list({ schedules, next_cursor }) {
   if (!schedules.length) {
     const command = `wheelsched schedules create digest --queue report \\\n  --cron "30 7 * * MON-FRI" --zone ${viewerZone()}`;
-    return html`<${Empty} title="No schedule here" command=${command}>A schedule makes a job again and again, by cron or by interval.<//>`;
+    return html`<${Empty} title="No schedules found" command=${command}>A schedule creates jobs from a cron expression or at a fixed interval.<//>`;
   }
   return html`
     <${Table} label="Schedules" columns=${COLUMNS} rows=${schedules} rowKey="name" />
@@ -76,7 +76,7 @@ function ClockChange({ warnings, next_runs_local }) {
 
 function Strip({ name, runs }) {
   function mark({ scheduled_for, status, job_id, reason }) {
-    const text = `${scheduled_for ? time(scheduled_for) : "By hand"}: ${status}${reason ? `, ${skipText(reason)}` : ""}`;
+    const text = `${scheduled_for ? time(scheduled_for) : "Manual"}: ${status}${reason ? `, ${skipText(reason)}` : ""}`;
     const target = href(job_id ? `jobs/${job_id}` : `schedules/${name}`);
     return html`<a class=${STATUS_TONES[status]} href=${target} aria-label=${text}>${SHAPES[status] ?? UNFINISHED}</a>`;
   }

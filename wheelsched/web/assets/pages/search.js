@@ -6,7 +6,7 @@ import { Empty, Loaded, Page, QueueLink, ScheduleLink, Table, html } from "../pa
 const COLUMNS = [
   { title: "Name", cell: ({ kind, name }) => html`<${kind === "queue" ? QueueLink : ScheduleLink} name=${name} />` },
   { title: "Kind", cell: ({ kind }) => kind },
-  { title: "Jobs", look: "actions", cell: ({ kind, name }) => html`<a href=${href("jobs", { [kind]: name })}>Its jobs →</a>` },
+  { title: "Jobs", look: "actions", cell: ({ kind, name }) => html`<a href=${href("jobs", { [kind]: name })}>View jobs →</a>` },
 ];
 
 export default function Search({ query }) {
