@@ -212,7 +212,8 @@ def _be_node(
     sys.stdout, sys.stderr = os.fdopen(1, "w", closefd=False), os.fdopen(2, "w", buffering=1, closefd=False)
     os.environ.update(environment)
     if release is not None:
-        os.execve(sys.executable, [sys.executable, "-P", "-m", "wheelsched.cli", *arguments], os.environ | {"PYTHONPATH": str(release)})
+        path = os.pathsep.join(filter(None, (str(release), environment.get("PYTHONPATH"))))
+        os.execve(sys.executable, [sys.executable, "-P", "-m", "wheelsched.cli", *arguments], os.environ | {"PYTHONPATH": path})
     from wheelsched.node import build
 
     if watched is not None:

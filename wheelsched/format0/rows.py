@@ -178,7 +178,9 @@ def convert_done(row: bytes) -> DoneRow:
 def convert_queue(row: bytes, paused_at_ms: int) -> bytes:
     """Format 0 did not record when something was paused, so the caller supplies a time."""
     *shared, paused = _fields(row)
-    settings = msgspec.convert(shared[:_QUEUE_FIELDS], QueueSettings)
+    if len(shared) != _QUEUE_FIELDS:
+        raise ValueError(f"a queue's settings have {len(shared) + 1} fields instead of {_QUEUE_FIELDS + 1}")
+    settings = msgspec.convert(shared, QueueSettings)
     return encode_row(replace(settings, pause=Pause(paused_at_ms) if paused else None))
 
 

@@ -1,0 +1,304 @@
+"""Upgrades and rollbacks, with real processes of the earlier releases."""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import subprocess
+import sys
+import threading
+from collections import Counter
+from contextlib import contextmanager, suppress
+
+import msgspec
+import pytest
+from http_calls import wait_until
+
+from tests.formats.fixtures import set_clock, single_node, three_nodes, unpack, use_release
+from tests.formats.story import Caller
+from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.process import NodeFailed
+from tests.harness.releases import ROOT, release_tree
+from wheelsched.core.settings import StoreSettings
+from wheelsched.model import keys
+from wheelsched.model.formats import NEWEST_FORMAT
+from wheelsched.store.directory import IDENTITY_KEY, DirectoryIdentity
+from wheelsched.store.raftlog import stored_groups
+from wheelsched.store.rocks import RocksStore
+
+PREVIOUS = "9f19729"
+# The same for both releases, so that checksums are compared many times within a short test.
+WINDOW = 50
+SITE = f"""
+from functools import partial
+from wheelsched.node import build
+build.ReplicaSettings = partial(build.ReplicaSettings, digest_window={WINDOW})
+"""
+
+
+class Load(threading.Thread):
+    """Creates, fails, retries and completes jobs, and changes a queue, so that a data group and the meta group keep writing."""
+
+    def __init__(self, cluster):
+        super().__init__()
+        self._apis = [Caller(node.url) for node in cluster.nodes.values()]
+        self.created, self.completed = [], Counter()
+        self.is_over = threading.Event()
+
+    def run(self):
+        for number in itertools.count():
+            if self.is_over.is_set():
+                return
+            with suppress(OSError):  # that node is being replaced
+                self._step(self._apis[number % len(self._apis)], number)
+
+    def _step(self, api, number):
+        status, job = api.call("POST", "/v1/jobs", {"queue": "mail", "payload": number, "retry": {"max_attempts": 100}}, f"key-{number}")
+        if status in (200, 201):
+            self.created.append(job["job_id"])
+        api.call("PUT", "/v1/queues/other", {"max_concurrency": number + 1})
+        self.work(api, fails=number % 3 == 0)
+
+    def work(self, api, *, fails=False):
+        for job in api.call("POST", "/v1/queues/mail:claim", {"max": 10, "lease_s": 5})[1].get("jobs", []):
+            end = {"outcome": "retryable_failure", "error": "no", "retry_after_s": 0} if fails else {"outcome": "succeeded"}
+            if api.call("POST", f"/v1/attempts/{job['lease_token']}:complete", end)[1].get("status") == "SUCCEEDED":
+                self.completed[job["job_id"]] += 1
+
+
+@contextmanager
+def under_load(cluster):
+    load = Load(cluster)
+    load.start()
+    try:
+        yield
+    finally:
+        load.is_over.set()
+        load.join()
+    api = Caller(cluster.nodes["n1"].url)
+
+    def is_drained():
+        load.work(api)
+        return not any(api.ok("GET", f"/v1/jobs?queue=mail&status={status}")["jobs"] for status in ("QUEUED", "RUNNING", "RETRYING"))
+
+    wait_until(is_drained, timeout_s=90)
+    assert load.created and set(load.completed.values()) == {1}
+    wait_until(lambda: all(api.ok("GET", f"/v1/jobs/{job_id}")["status"] == "SUCCEEDED" or load.work(api) for job_id in load.created))
+
+
+@pytest.fixture
+def previous(tmp_path, monkeypatch):
+    """Three nodes of the previous release, with two data groups."""
+    tree = release_tree(PREVIOUS)
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/sitecustomize.py").write_text(SITE)
+    cluster = ClusterProcesses(tmp_path / "cluster", group_count=2)
+    cluster.site, cluster.previous = tmp_path / "site", tree
+    for name in cluster.names:
+        run_as(cluster, name, tree)
+    try:
+        cluster.start()
+        yield cluster
+    finally:
+        cluster.kill()
+
+
+def run_as(cluster, name, tree, **settings):
+    node = cluster.nodes[name]
+    node.release = tree
+    node.environment = {"PYTHONPATH": str(cluster.site)}
+    node.settings = {key: value for key, value in node.settings.items() if key != "cluster.format_max"} | settings
+
+
+def replace(cluster, name, tree, **settings):
+    assert cluster.nodes[name].terminate(60)[0] == 0
+    run_as(cluster, name, tree, **settings)
+    cluster.nodes[name].start()
+    cluster.wait_ready()
+
+
+def view(cluster, name):
+    return Caller(cluster.nodes[name].url).ok("GET", "/v1/cluster")
+
+
+def formats(cluster, name):
+    found = view(cluster, name)
+    return {found["format"], *(group["format"] for group in found["groups"])}
+
+
+def pass_a_checksum_led_by(cluster, name):
+    """Let a node lead a data group and the meta group until each has ended a whole window, and all replicas have compared it."""
+    api = Caller(cluster.nodes[name].url)
+    led_from = {}
+
+    def is_past():
+        for group in view(cluster, name)["groups"]:
+            if group["group"] == "1" or led_from.get(group["group"]) == -1:
+                continue
+            if group["leader"] != name:
+                led_from.pop(group["group"], None)
+                api.call("POST", f"/v1/cluster/groups/{group['group']}:transfer", {"to": name})
+            elif group["commit"] > (led_from.setdefault(group["group"], group["commit"]) // WINDOW + 1) * WINDOW + 5:
+                led_from[group["group"]] = -1
+        return list(led_from.values()) == [-1, -1]
+
+    cluster.wait(f"{name} has led past a checksum", is_past)
+
+
+def open_store(data_dir, cluster="processes", group_count=2):
+    return RocksStore(data_dir, StoreSettings(), identity=DirectoryIdentity(1, cluster, group_count, data_dir.name))
+
+
+def rows_of(data_dir, **identity):
+    store = open_store(data_dir, **identity)
+    try:
+        rows = [store.scan(family, b"", b"", 1_000_000) for family in keys.FAMILIES]
+        return hashlib.sha256(msgspec.msgpack.encode(rows)).hexdigest()
+    finally:
+        store.close()
+
+
+def refusal(node):
+    with pytest.raises(NodeFailed) as failed:
+        node.start()
+    assert "Traceback" not in str(failed.value)
+    return str(failed.value)
+
+
+@pytest.mark.timeout(600)
+def test_a_rolling_upgrade_a_rollback_and_the_switch(previous, tmp_path):
+    cluster, old = previous, previous.previous
+    with under_load(cluster):
+        # With format_max, the old and new release run side by side, and each node can go back.
+        replace(cluster, "n1", ROOT, **{"cluster.format_max": 1})
+        pass_a_checksum_led_by(cluster, "n1")
+        pass_a_checksum_led_by(cluster, "n2")
+        for name in ("n2", "n3"):
+            replace(cluster, name, ROOT, **{"cluster.format_max": 1})
+        pass_a_checksum_led_by(cluster, "n2")
+        assert formats(cluster, "n1") == {1}
+        Caller(cluster.nodes["n1"].url).ok("POST", "/v1/backups", {"path": str(tmp_path / "before")})
+        for name in cluster.names:
+            replace(cluster, name, old)
+        pass_a_checksum_led_by(cluster, "n3")
+
+        # Without it, the last old node holds the format, and then it rises by itself.
+        for name in ("n1", "n2"):
+            replace(cluster, name, ROOT)
+        pass_a_checksum_led_by(cluster, "n1")
+        assert view(cluster, "n1")["format"] == 1
+        assert [node["format_max"] for node in view(cluster, "n1")["nodes"]] == [NEWEST_FORMAT, NEWEST_FORMAT, 1]
+        replace(cluster, "n3", ROOT)
+        cluster.wait("the format has risen", lambda: formats(cluster, "n3") == {NEWEST_FORMAT})
+        pass_a_checksum_led_by(cluster, "n3")
+    assert [fault for node in cluster.nodes.values() for fault in node.log_faults()] == []
+
+    # The previous release now refuses new backups, the directory and its peers.
+    Caller(cluster.nodes["n1"].url).ok("POST", "/v1/backups", {"path": str(tmp_path / "after")})
+    for backup, is_readable in (("before", True), ("after", False)):
+        command = [sys.executable, "-P", "-m", "wheelsched.cli", "verify", str(tmp_path / backup)]
+        done = subprocess.run(command, env={"PYTHONPATH": str(old)}, capture_output=True, text=True, check=False)
+        assert (done.returncode == 0, f"has format {NEWEST_FORMAT}" in done.stdout) == (is_readable, not is_readable), done
+    last = cluster.nodes["n3"]
+    last.terminate(60)
+    store = open_store(last.data_dir)
+    assert all(state.checked_index for state in stored_groups(store).values() if state.applied_index > 3 * WINDOW)
+    store.close()
+    before = rows_of(last.data_dir)
+    run_as(cluster, "n3", old)
+    assert f"has format {NEWEST_FORMAT}, this release reads format 1" in refusal(last)
+    run_as(cluster, "n3", ROOT, **{"cluster.format_max": 1})
+    assert "but cluster.format_max is 1" in refusal(last)
+    assert rows_of(last.data_dir) == before
+    last.data_dir.rename(tmp_path / "n3-away")
+    run_as(cluster, "n3", old)
+    last.spawn()
+    wait_until(lambda: f"{NEWEST_FORMAT} to {NEWEST_FORMAT}" in last.log(), timeout_s=60)
+
+
+@pytest.mark.timeout(300)
+def test_a_node_of_the_first_release_that_was_stopped_is_converted(tmp_path):
+    node = single_node(tmp_path)
+    settings = dict(node.settings)
+    use_release(node, release_tree("84557fa"), 0)
+    try:
+        job_id = Caller(node.start()).create("mail", "key", delay_s=600, payload="kept")
+        assert node.terminate()[0] == 0
+        node.release, node.settings = None, settings
+        api = Caller(node.start())
+        assert api.ok("POST", "/v1/jobs", {"queue": "mail", "delay_s": 600, "payload": "kept"}, "key")["job_id"] == job_id
+        node.terminate()
+
+        # The first release refuses the converted database, and starts again on the one that was kept for it.
+        use_release(node, release_tree("84557fa"), 0)
+        assert "has format 2" in refusal(node)
+        (node.data_dir / "db").rename(tmp_path / "converted")
+        (node.data_dir / "db.format-0").rename(node.data_dir / "db")
+        assert Caller(node.start()).ok("GET", f"/v1/jobs/{job_id}")["payload"] == "kept"
+    finally:
+        node.kill()
+
+
+@pytest.mark.timeout(300)
+def test_a_converted_cluster_waits_for_all_members_and_ends_with_equal_replicas(tmp_path):
+    story = unpack(0, "cluster", tmp_path)
+    cluster = three_nodes(tmp_path)
+    set_clock([cluster.clock_file(name) for name in cluster.names], story["ended_ms"])
+    first, *others = cluster.nodes.values()
+    try:
+        for node in others:
+            node.spawn()
+        cluster.wait("n1 is missed", lambda: all('"nodes":["n1"]' in node.log().replace(" ", "") for node in others))
+        others[0].kill()
+        others[0].spawn()
+        first.spawn()
+        # n1 has told its positions by now, and is killed before or while it receives its snapshots.
+        cluster.wait("the sources are chosen", lambda: any("conversion_settled" in node.log() for node in others))
+        first.kill()
+        cluster.wait_ready(["n2", "n3"])
+        api = Caller(others[0].url)
+        assert [api.ok("GET", f"/v1/jobs/{job_id}")["payload"] for job_id in story["last"]] == list(range(20))
+        first.start()
+
+        def is_level():
+            found = api.ok("GET", "/v1/cluster")
+            return {(group["format"], replica["lag"]) for group in found["groups"] for replica in group["replicas"]} == {(NEWEST_FORMAT, 0)}
+
+        cluster.wait("all replicas are level", is_level)
+        for node in cluster.nodes.values():
+            node.terminate(60)
+    finally:
+        cluster.kill()
+    replicas = []
+    for node in cluster.nodes.values():
+        store = open_store(node.data_dir, group_count=cluster.group_count)
+        replicas.append([store.scan(family, b"", b"", 100_000) for family in (keys.STATE, keys.JOBS, keys.DONE, keys.SCHEDULES)])
+        store.close()
+    assert replicas[0][0] and replicas[0] == replicas[1] == replicas[2]
+    assert [fault for node in cluster.nodes.values() for fault in node.log_faults()] == []
+
+
+def change_row(data_dir, family, change):
+    store = open_store(data_dir, "wheelsched", 8)
+    store.write({family: dict(map(change, store.scan(family, b"", b"", 1_000)))})
+    store.close()
+
+
+@pytest.mark.parametrize(("format_version", "told"), [(0, "has format 0 and cannot be converted"), (1, "is damaged and cannot be read")])
+def test_damaged_rows_are_refused_and_left_as_they_are(format_version, told, tmp_path):
+    unpack(format_version, "single", tmp_path)
+    node = single_node(tmp_path, settings={"cluster.format_max": 1} if format_version else {})
+    change_row(node.data_dir, keys.META, lambda row: (row[0], b"\x01\x91\xc0") if row[0].startswith(b"\xff\xffq") else row)
+    before = rows_of(node.data_dir, cluster="wheelsched", group_count=8)
+    assert told in refusal(node)
+    assert rows_of(node.data_dir, cluster="wheelsched", group_count=8) == before
+
+
+def test_a_directory_of_a_later_format_is_refused_and_left_as_it_is(tmp_path, monkeypatch):
+    unpack(1, "single", tmp_path)
+    node = single_node(tmp_path)
+    change_row(node.data_dir, keys.RAFT_META, lambda row: (row[0], row[1][:1] + b"\x63" + row[1][2:]) if row[0] == IDENTITY_KEY else row)
+    monkeypatch.setattr("wheelsched.store.directory.NEWEST_FORMAT", 99)
+    before = rows_of(node.data_dir, cluster="wheelsched", group_count=8)
+    assert f"has format 99, but this release reads formats up to {NEWEST_FORMAT}; start the release that wrote it" in refusal(node)
+    assert rows_of(node.data_dir, cluster="wheelsched", group_count=8) == before
