@@ -164,6 +164,8 @@ class QuotaExceeded(WheelschedError):
 
 
 class UnsupportedTransferCoding(WheelschedError):
+    """The request uses a `Transfer-Encoding` other than `chunked`."""
+
     code, status, title = "unsupported-transfer-coding", 501, "Unsupported transfer coding"
 
 
