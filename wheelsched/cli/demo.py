@@ -34,7 +34,7 @@ from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output, console
 from wheelsched.cli.remote import TIMEOUT_S, Remote
 from wheelsched.client import Client
-from wheelsched.core.errors import OutcomeUnknown, Unavailable
+from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 
 _WORKERS: Final = 2
 KILL_AT_S: Final = 15.0
@@ -42,6 +42,8 @@ _DOWN_S: Final = 3.0
 _STEADY_FROM_S: Final = 11.0
 _STEADY_EVERY_S: Final = 0.2
 _BATCH_JOBS: Final = 100
+# On a busy machine, leaders can keep changing for many seconds before any node is killed.
+_CREATE_RETRIES: Final = 10
 _FAST: Final = 0.3
 _REPEATED: Final = 40
 START_S: Final = 40.0
@@ -167,16 +169,17 @@ class Demo:
         return outage
 
     def _create_planned(self) -> None:
-        remote = self._remote()
+        remote = Remote(self.url, retries=_CREATE_RETRIES)
         jobs = list(planned_jobs(self.start_s, self._callback_url, self.pace))
         for first in range(0, len(jobs), _BATCH_JOBS):
             batch = jobs[first : first + _BATCH_JOBS]
-            items = [{"idempotency_key": job.key, **job.body} for job in batch]
-            results = remote.post("/v1/jobs:batch", {"jobs": items})["results"]
-            for job, result in zip(batch, results, strict=True):
-                if result["status"] >= 300:
-                    raise CommandFailed(f"job {job.key} was rejected: {result['problem'].get('detail')}")
-                self._acknowledge(job, result["job"]["job_id"])
+            items = [json.dumps({"idempotency_key": job.key, **job.body}).encode() for job in batch]
+            for job, result in zip(batch, remote.send_batch("/v1/jobs:batch", "jobs", items), strict=True):
+                if isinstance(result, WheelschedError):
+                    raise result
+                if result.status >= 300:
+                    raise CommandFailed(f"job {job.key} was rejected: {result.problem.get('detail')}")
+                self._acknowledge(job, result.job["job_id"])
         self._flow_id = remote.post("/v1/jobs", flow_job(self.pace * (KILL_AT_S - 2)), headers={"Idempotency-Key": "flow"})["job_id"]
         self.output.say(f"{len(jobs)} jobs created in batches, due over the next {40 * self.pace:.0f} s; some fail on purpose")
 

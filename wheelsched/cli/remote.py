@@ -71,6 +71,7 @@ class Result(msgspec.Struct):
     """One result of a batch."""
 
     status: int
+    job: dict[str, Any] = {}
     schedule: dict[str, Any] = {}
     problem: dict[str, Any] = {}
 
