@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from wheelsched.core.ids import format_job_id
 from wheelsched.engine import schedules
-from wheelsched.engine.context import CANCELLED, SCHEDULED, SUCCEEDED, Context, not_found
+from wheelsched.engine.context import SCHEDULED, SUCCEEDED, Context, not_found
 from wheelsched.engine.flows import Flow, flow_of
 from wheelsched.model.commands import Clear, Reply
 from wheelsched.model.flows import BLOCKED, STARTED, UNENDED, UPSTREAM_FAILED, TaskState, is_flow
@@ -62,10 +62,8 @@ def task_redriven(context: Context, job: JobState, actor: str) -> Reply | None:
 
 
 def _refusal_to_redrive(flow: Flow, place: int, job: JobState) -> Reply | None:
-    """A redrive often takes all dead letters at once, so it must neither undo a flow's cancellation nor break the order of its tasks."""
+    """A redrive often takes all dead letters at once, so it must not break the order of a flow's tasks."""
     task, flow_id = flow.graph.tasks[place], format_job_id(flow.state.job_id)
-    if flow.state.status == CANCELLED:
-        return Reply("job-finished", f"task {task.name} belongs to {flow_id}, which was cancelled; clear the flow to run it again", job)
     for earlier in task.after:
         status = flow.tasks[earlier].status
         if status in UNENDED or not (task.when_ended or status == SUCCEEDED):
