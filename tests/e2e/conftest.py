@@ -2,7 +2,7 @@
 
 E2E_CRASH_ROUNDS=200 E2E_HANGUP_ROUNDS=1000 E2E_WAITERS=1000 pytest tests/e2e
 
-`make soak` is such a run. Where tests run side by side (`make test`), those that start nodes keep to three lanes: they mostly wait, and
+`make soak` is such a run. Where tests run side by side (`make test`), those that start nodes keep to four lanes: they mostly wait, and
 what they wait for comes later the more of them there are. Each lane goes on with other tests when it is through.
 """
 
@@ -18,7 +18,8 @@ from http_calls import Http
 from tests.harness.process import MakeNode, NodeProcess
 
 KILLS = ("test_crash", "test_demo", "test_cluster_processes", "test_callback_processes")
-LANES = {"test_fuzz_schema": "schema"} | dict.fromkeys(KILLS, "kills")
+RELEASES = ("test_upgrade", "test_recorded_data", "test_earlier_programs")
+LANES = {"test_fuzz_schema": "schema"} | dict.fromkeys(KILLS, "kills") | dict.fromkeys(RELEASES, "releases")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
