@@ -161,8 +161,8 @@ async def test_what_the_command_line_says_wins_over_the_application(
         ({"tenant": "a b"}, "tenant has ' ' at position 1"),
         ({"ca_file": "gone"}, "ca_file gone cannot be used: No such file"),
         ({"ca_file": __file__}, "test_access.py cannot be used"),
-        ({"cert_file": __file__}, "it holds certificate and key"),
-        ({"token": OLD, "base_url": "http://me:pw@node"}, "has a user, and a token is given as well"),
+        ({"cert_file": __file__}, "it must contain the certificate and its key"),
+        ({"token": OLD, "base_url": "http://me:pw@node"}, "includes credentials, and a token was also given"),
     ],
 )
 def test_what_cannot_be_used_is_told_at_once_and_no_secret_with_it(access: dict[str, Any], told: str) -> None:

@@ -158,9 +158,9 @@ def test_a_mutated_batch_is_refused_or_another_batch(batch: list[tuple[int, AnyM
 
 def test_a_length_above_the_bound_is_refused_before_its_body_comes() -> None:
     frame = encode_frame(FrameKind.HELLO, bytes(5_000), 1)
-    with pytest.raises(FrameError, match="a frame says 5,000 bytes, above 4,096"):
+    with pytest.raises(FrameError, match="a frame declares 5,000 bytes, but the limit is 4,096"):
         read_all(FrameReader(4_096), frame[:HEADER_BYTES])
-    with pytest.raises(ValueError, match="above 8,388,608"):
+    with pytest.raises(ValueError, match="the limit is 8,388,608"):
         encode_frame(FrameKind.RAFT, bytes(BODY_BYTES_MAX + 1), 1)
 
 

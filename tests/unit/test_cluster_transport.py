@@ -367,7 +367,7 @@ async def test_a_peer_that_falls_silent_is_given_up() -> None:
         with structlog.testing.capture_logs() as logs:
             proxy.flows.clear()
             assert await one.unreachable.get() == 2
-        assert any(line["event"] == "peer_lost" and "silent for" in line["reason"] for line in logs)
+        assert any(line["event"] == "peer_lost" and "the peer sent nothing for" in line["reason"] for line in logs)
 
 
 async def test_a_node_that_was_itself_stopped_gives_nobody_up() -> None:
@@ -427,7 +427,7 @@ async def test_peers_that_left_are_let_go_and_new_ones_found() -> None:
         del one.peers[2]
         one.transport.set_peers(one.peers)
         assert await two.unreachable.get() == 1
-        with pytest.raises(NotConnected, match="no node of raft id 2"):
+        with pytest.raises(NotConnected, match="no node with raft id 2"):
             await one.transport.request(2, "echo", b"", 1_000)
         assert "n2 (raft id 2) is not known to n1" in await two.failures.get()
         one.knows(two)
@@ -462,7 +462,7 @@ async def test_a_node_that_does_not_belong_here_is_refused_with_what_differs(ide
         one.transport._peers = {2: Peer(2, PeerAddress("n2", "127.0.0.1", two.transport.port))}
         one.transport._dial_new_peers()
         reason = await one.failures.get()
-        assert reason.startswith("refused by the other side: ")
+        assert reason.startswith("the peer rejected the connection: ")
         assert re.search(told, reason), reason
         assert one.statistics_of(two).last_refusal == reason
         assert two.transport.statistics().greetings_refused >= 1
@@ -502,7 +502,7 @@ async def test_the_node_may_refuse_a_peer_of_another_incarnation() -> None:
     async with running(one, two, meet=False):
         one.knows(two)
         two.knows(one)
-        assert await one.failures.get() == "refused by the other side: n1 lost its data"
+        assert await one.failures.get() == "the peer rejected the connection: n1 lost its data"
         assert {hello.incarnation for hello in two.hellos} == {bytes([1]) * 16}
         two.refuse_hello = None
         await one.transport.wait_connected(2)
@@ -669,7 +669,7 @@ async def test_who_answers_at_the_address_of_a_node_that_is_down_cannot_change_w
     server = await asyncio.start_server(impostor, "127.0.0.1", 0)
     async with running(one, meet=False):
         one.knows(two, port=server.sockets[0].getsockname()[1])
-        assert await one.failures.get() == f"refused by the other side: {refusal.reason}"
+        assert await one.failures.get() == f"the peer rejected the connection: {refusal.reason}"
         assert heeds_nobody(one)
     server.close()
 
@@ -710,7 +710,7 @@ async def test_a_greeting_is_not_kept_beyond_its_length() -> None:
             with contextlib.suppress(OSError):
                 assert await reader.read() == b""
             writer.close()
-    assert "too many frames in the greeting" in {line.get("reason") for line in logs}
+    assert "the peer sent too many frames during the handshake" in {line.get("reason") for line in logs}
 
 
 async def test_who_says_nothing_is_sent_away_and_keeps_nobody_out() -> None:
@@ -851,7 +851,7 @@ async def test_refusals_reach_the_caller_as_they_are() -> None:
         with pytest.raises(Unavailable) as caught:
             await one.transport.request(2, "later", b"", 5_000)
         assert (caught.value.retry_after_s, caught.value.errors) == (7, ({"pointer": "/x", "detail": "y"},))
-        with pytest.raises(PayloadTooLarge, match="the answer to huge has 8,388,608 bytes"):
+        with pytest.raises(PayloadTooLarge, match="the response to huge has 8,388,608 bytes"):
             await one.transport.request(2, "huge", b"", 5_000)
         with structlog.testing.capture_logs() as logs, pytest.raises(WheelschedError, match="crash failed; see that node's log"):
             await one.transport.request(2, "crash", b"", 5_000)
@@ -865,7 +865,7 @@ async def test_a_request_without_a_connection_was_not_sent_and_says_why_there_is
         two.knows(one)
         one.knows(two)
         await one.failures.get()
-        with pytest.raises(NotConnected, match=r"n2 is not connected \(refused by the other side: n1 belongs to cluster other"):
+        with pytest.raises(NotConnected, match=r"n2 is not connected \(the peer rejected the connection: n1 belongs to cluster other"):
             await one.transport.request(2, "echo", b"", 5_000)
 
 
@@ -1001,7 +1001,7 @@ async def test_too_many_and_too_large_requests_are_refused_and_nothing_is_done(m
         monkeypatch.setattr(peer_module, "CALLS_MAX", 1)
         with pytest.raises(Busy, match="too much data is queued for n2"):
             await one.transport.request(2, "create", b"c", 5_000)
-        with pytest.raises(PayloadTooLarge, match="split it"):
+        with pytest.raises(PayloadTooLarge, match="split the request"):
             await one.transport.request(2, "create", bytes(REQUEST_BODY_BYTES_MAX), 5_000)
         go.set()
         assert await first == b"a"
@@ -1239,7 +1239,7 @@ async def test_pieces_whose_beginning_is_unknown_are_refused() -> None:
         first.set()
         with structlog.testing.capture_logs() as logs:
             assert await result is False
-        assert any(line["event"] == "snapshot_refused" and "start anew" in line["reason"] for line in logs)
+        assert any(line["event"] == "snapshot_refused" and "send the snapshot again" in line["reason"] for line in logs)
 
 
 @pytest.mark.parametrize("bad", [0, 2, 3])

@@ -211,7 +211,7 @@ async def test_nothing_whole_until_the_deadline_is_a_timeout(caller: Caller, rep
         end = await called(caller, a_callback(receiver.url, timeout_s=0.1))
         assert (end.outcome, end.endpoint, end.http_status) == ("retryable_failure", "failure", None if reply is silence else 200)
         assert isinstance(end.error, dict)
-        assert end.error["type"] == "timeout" and "timeout_s 0.1" in end.error["message"]
+        assert end.error["type"] == "timeout" and "after 0.1 s (timeout_s)" in end.error["message"]
         assert (await called(caller, a_callback(receiver.url))).outcome == "succeeded"
 
 
@@ -296,7 +296,7 @@ async def test_a_connection_that_does_not_come_about_is_given_up_before_the_dead
     monkeypatch.setattr(caller_module, "CONNECT_S", 0.05)
     async with Caller(allowed=(), hosts=Hosts(""), names=Names(lambda _: time.sleep(0.3) or ())) as caller:
         came = await caller.call(a_callback("http://shop.example/", timeout_s=30))
-    assert came == NoAnswer("connection", "no connection within 0.05 s")
+    assert came == NoAnswer("connection", "the connection attempt timed out after 0.05 s")
 
 
 # Connections that are used again

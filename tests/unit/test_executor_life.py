@@ -74,7 +74,7 @@ async def test_callbacks_are_claimed_called_and_reported(tmp_path: Path) -> None
         "outcome": "retryable_failure",
         "http_status": 503,
         "endpoint": "failure",
-        "error": {"type": "http-status", "message": "answered 503", "http_status": 503},
+        "error": {"type": "http-status", "message": "the server returned 503", "http_status": 503},
     }
     assert node.claims[0] == {"max": 250, "wait_s": 1.0, "worker": "executor.n1"}
 
@@ -148,7 +148,7 @@ async def test_a_batch_is_sent_byte_for_byte_and_its_report_has_the_status_and_r
         await node.give_batches({1: a_callback(receiver.url, payload=msgspec.Raw(body))})
         await node.until(lambda: bool(node.batch_reports))
     assert [request.body for request in receiver.received] == [body]
-    assert node.batch_reports == {1: {"error": "http-status: answered 429", "http_status": 429, "retry_after_s": 60}}
+    assert node.batch_reports == {1: {"error": "http-status: the server returned 429", "http_status": 429, "retry_after_s": 60}}
 
 
 # One bad value affects only its own job

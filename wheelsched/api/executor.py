@@ -132,7 +132,7 @@ class ExecutorApi:
             if route is not None and route.handler is blobs.download:
                 return await blobs.with_blob(self._node, headers["Wheelsched-Tenant"], name), request_id
             if route is None or route.path not in self._calls:
-                raise NotFound(f"{method} {target} is no call of an executor")
+                raise NotFound(f"{method} {target} is not an executor endpoint")
             body.on_route(route)
             raw = await body.read(route.body_bytes_max)
             return await self._calls[route.path](name, raw), request_id
@@ -225,7 +225,7 @@ def _shown(job: ClaimedJob, signing: Sequence[SigningKey]) -> CallbackInfo:
 def _token(text: str) -> tuple[bytes, int, int]:
     token = ids.parse_token(text)
     if token is None:
-        raise InvalidRequest(f"{text} is no lease token")
+        raise InvalidRequest(f"{text} is not a lease token")
     return token
 
 

@@ -123,7 +123,7 @@ class Backups:
 
     async def _take_to(self, record: BackupRecord, objects: ObjectStore) -> None:
         if not await objects.claim(CLAIM, record.id.encode()):
-            raise _bad_path(record.path, "is being used by another backup; name another prefix")
+            raise _bad_path(record.path, "is being used by another backup; choose another prefix")
         # In a container nothing may be writable but the data directory.
         parent = data_dir(self._settings).absolute() if self._settings.store.kind == "rocksdb" else None
         with tempfile.TemporaryDirectory(prefix=".backup-", dir=parent) as folder:

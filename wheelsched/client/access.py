@@ -119,7 +119,7 @@ def _context(ca_file: str | os.PathLike[str] | None, cert_file: str | os.PathLik
             context.load_cert_chain(cert_file, password=_no_password)
         except (OSError, ValueError) as error:
             told = getattr(error, "strerror", None) or error
-            raise ValueError(f"cert_file {cert_file} cannot be used: {told}; it holds certificate and key") from error
+            raise ValueError(f"cert_file {cert_file} cannot be used: {told}; it must contain the certificate and its key") from error
     return context
 
 

@@ -77,7 +77,7 @@ class Silent(TimeoutError):
     """The node answered neither a request nor the probe that followed it."""
 
     def __init__(self) -> None:
-        super().__init__(f"the node is silent, and did not answer /livez within {PROBE_S:g} s either")
+        super().__init__(f"the node did not respond to the request, or to /livez within {PROBE_S:g} s")
 
 
 class Repeat(Enum):
@@ -166,7 +166,7 @@ class Transport(ABC):
         self._addresses = parse_addresses(base_urls)
         self._access = access or Access(environment={})
         if self._access.is_token_given and (named := [address.url for address in self._addresses if address.authorization]):
-            raise ValueError(f"the address of {named[0]} has a user, and a token is given as well; choose one")
+            raise ValueError(f"the URL of {named[0]} includes credentials, and a token was also given; use only one of them")
         self.timeout_s = timeout_s
         self.retries = retries
         self.backoff = backoff
@@ -299,7 +299,7 @@ def is_silence(error: BaseException | None) -> bool:
 
 def unanswered(address: Address, request: Request, error: Exception) -> OutcomeUnknown:
     """What is raised where an answer did not come."""
-    return OutcomeUnknown(f"{request.method} {request.target} got no answer from {address.url}: {error or type(error).__name__}")
+    return OutcomeUnknown(f"{request.method} {request.target} got no response from {address.url}: {error or type(error).__name__}")
 
 
 def is_repeatable(result: object, repeat: Repeat) -> bool:
@@ -324,7 +324,7 @@ def _error_of(request: Request, status: int, headers: Headers, content: bytes) -
         problem = {**problem, "code": Unavailable.code if is_refused_read else _CODE_BY_STATUS[status]}
     if not problem.get("detail") and not problem.get("title"):
         shown = content[:200].decode(errors="replace")
-        problem["detail"] = f"{request.method} {request.target} was answered {status}: {shown}"
+        problem["detail"] = f"{request.method} {request.target} returned {status}: {shown}"
     error = from_problem(problem, retry_after_s=parse_retry_after(headers.get("Retry-After")))
     # A code of a later release: its class is unknown, its status is not.
     if type(error) is WheelschedError:

@@ -44,6 +44,6 @@ async def send_batches(client: AsyncClient, caller: Caller) -> None:
 def _report(number: int, came: HttpAnswer | NoAnswer) -> bytes:
     if isinstance(came, NoAnswer):
         return encode_json({"number": number, "error": f"{came.trouble}: {came.text[:200]}"})
-    error = "" if came.status < 300 else f"http-status: answered {came.status}"
+    error = "" if came.status < 300 else f"http-status: the server returned {came.status}"
     wait_s = requested_wait_s(came, now_s=time.time()) or 0
     return encode_json({"number": number, "error": error, "http_status": came.status, "retry_after_s": wait_s})

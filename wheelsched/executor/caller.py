@@ -143,7 +143,9 @@ class Caller:
             return NoAnswer("secret-missing", str(error))
         except Exception as error:
             if progress.is_signing_blob or isinstance(error.__cause__, BlobUnavailable):
-                return NoAnswer("blob-unavailable", f"{job.payload_ref} cannot be read: {str(error.__cause__ or error) or 'not in time'}")
+                return NoAnswer(
+                    "blob-unavailable", f"{job.payload_ref} cannot be read: {str(error.__cause__ or error) or 'the read timed out'}"
+                )
             if progress.refused and not progress.is_dialled:
                 return _refused(progress.refused)
             return _no_answer(error, job, progress.status)
@@ -268,7 +270,7 @@ async def _exchange(session: aiohttp.ClientSession, request: dict[str, Any], pro
         status = response.status
         if not 200 <= status <= 599:
             response.close()
-            return NoAnswer("invalid-answer", f"answered {status}, which is no final status of HTTP")
+            return NoAnswer("invalid-answer", f"the server returned {status}, which is not a valid final HTTP status")
         progress.status = status
         body = bytearray()
         while len(body) < BODY_BYTES_MAX and (part := await response.content.read(BODY_BYTES_MAX - len(body))):
@@ -291,39 +293,41 @@ def _plain(value: str | None) -> str | None:
 
 
 def _refused(address: str) -> NoAnswer:
-    return NoAnswer("address-refused", f"{address} is not a public address; executor.allow_networks can allow it")
+    return NoAnswer("address-refused", f"{address} is not a public address; add it to executor.allow_networks to allow it")
 
 
 def _no_answer(error: Exception, job: OutgoingCall, status: int | None) -> NoAnswer:
     match error:
         case aiohttp.ConnectionTimeoutError():
-            return NoAnswer("connection", f"no connection within {CONNECT_S:g} s")
+            return NoAnswer("connection", f"the connection attempt timed out after {CONNECT_S:g} s")
         case TimeoutError():
-            return NoAnswer("timeout", f"no whole answer within timeout_s {job.timeout_s:g}", status)
+            return NoAnswer("timeout", f"the response was not complete after {job.timeout_s:g} s (timeout_s)", status)
         case aiohttp.ClientConnectorCertificateError(certificate_error=cause):
-            return NoAnswer("tls", f"the certificate is not accepted: {getattr(cause, 'verify_message', cause)}")
+            return NoAnswer("tls", f"the server's certificate was rejected: {getattr(cause, 'verify_message', cause)}")
         case aiohttp.ClientConnectorError(os_error=cause):
             trouble: Trouble = "connection"
             if isinstance(error, aiohttp.ClientConnectorDNSError):
                 trouble = "dns"
             elif isinstance(error, aiohttp.ClientSSLError):
                 # Its errno is OpenSSL's, which the system would read as "Operation not permitted".
-                return NoAnswer("tls", f"no TLS with {error.host}:{error.port}: {getattr(cause, 'reason', None) or cause}")
+                return NoAnswer(
+                    "tls", f"the TLS handshake with {error.host}:{error.port} failed: {getattr(cause, 'reason', None) or cause}"
+                )
             why = os.strerror(cause.errno) if cause.errno is not None and cause.errno > 0 else cause.strerror or str(cause)
-            return NoAnswer(trouble, f"no connection to {error.host}:{error.port}: {why}")
+            return NoAnswer(trouble, f"cannot connect to {error.host}:{error.port}: {why}")
         case aiohttp.ClientHttpProxyError():
-            return NoAnswer("connection", f"the proxy answered {error.status} {error.message}")
+            return NoAnswer("connection", f"the proxy returned {error.status} {error.message}")
         case aiohttp.ClientResponseError():
-            return NoAnswer("invalid-answer", f"the answer is not HTTP: {' '.join(error.message.split())[:200]}")
+            return NoAnswer("invalid-answer", f"the response is not valid HTTP: {' '.join(error.message.split())[:200]}")
         case aiohttp.ClientPayloadError():
-            return NoAnswer("connection", "the connection ended before the answer did", status)
+            return NoAnswer("connection", "the connection closed before the response was complete", status)
         case aiohttp.ServerDisconnectedError():
-            return NoAnswer("connection", f"the connection was closed without {'an' if _is_silent(error) else 'a whole'} answer")
+            return NoAnswer("connection", f"the connection was closed without {'a' if _is_silent(error) else 'a complete'} response")
         case aiohttp.ClientError() | OSError():
             return NoAnswer("connection", f"the connection was lost: {error}", status)
     # Ours. It ends this attempt and no other.
     log.error("callback_failed", idempotency_key=job.idempotency_key, exc_info=error)
-    return NoAnswer("internal", f"the call could not be made: {error}", status)
+    return NoAnswer("internal", f"the request could not be sent: {error}", status)
 
 
 def _is_silent(error: aiohttp.ClientError) -> bool:

@@ -51,7 +51,9 @@ class _Bounded(ResponseHandler):
                 self._heads_bytes += len(piece)
             if self._heads_bytes > _HEADS_BYTES_MAX or len(self._buffer) > _HEADS_MAX:
                 self._buffer.clear()
-                self.set_exception(HttpProcessingError(message=f"headers of more than {_HEADS_BYTES_MAX} bytes, or many answers"))
+                self.set_exception(
+                    HttpProcessingError(message=f"the headers exceed {_HEADS_BYTES_MAX} bytes, or the server sent too many responses")
+                )
                 self.transport.abort()
                 return
 

@@ -54,7 +54,7 @@ class NoAnswer(msgspec.Struct, frozen=True):
         return self.message.encode(errors="replace").decode()
 
 
-INTERNAL_ERROR: Final = NoAnswer("internal", "an unexpected error in the executor, recorded in the node's log")
+INTERNAL_ERROR: Final = NoAnswer("internal", "the executor failed unexpectedly; see the node's log for the reason")
 
 
 class CallReport(Completion, frozen=True):
@@ -81,10 +81,12 @@ def end_of(token: str, came: HttpAnswer | NoAnswer, *, retry_on: Collection[int]
         result = {"http_status": status, "content_type": came.content_type, "body": _text(came.body)}
         return CallReport(token, "succeeded", result=result, http_status=status, endpoint="success")
     if 300 <= status < 400:
-        leads = f" to {came.location}" if came.location else ""
-        error = _error("redirect", f"answered {status}{leads}; redirects are not followed, so name the URL they lead to", came)
+        leads = f" (redirect to {came.location})" if came.location else ""
+        error = _error(
+            "redirect", f"the server returned {status}{leads}; redirects are not followed, so use the final URL as the target", came
+        )
         return CallReport(token, "fatal_failure", error=error, http_status=status, endpoint="alive")
-    error = _error("http-status", f"answered {status}", came)
+    error = _error("http-status", f"the server returned {status}", came)
     if status in _BUSY or status >= 500:
         asked_s = requested_wait_s(came, now_s=now_s)
         # Never earlier than asked, and those who were asked together do not come back together.

@@ -42,7 +42,7 @@ class Outbox:
             async with asyncio.timeout(call.timeout_s + _SLACK_S):
                 return await self._ends[number]
         except TimeoutError:
-            return Delivery("timeout: the executor has not reported")
+            return Delivery("timeout: the executor did not report in time")
         finally:
             for table in (self._waiting, self._takers, self._ends):
                 table.pop(number, None)
@@ -67,4 +67,4 @@ class Outbox:
         """An executor has ended, and its calls with it."""
         for number, whose in self._takers.items():
             if whose is taker:
-                self.report(number, "connection: the executor ended during the call")
+                self.report(number, "connection: the executor exited during the request")

@@ -194,7 +194,7 @@ class Sinks:
         except Exception:
             # Ours. It holds up this stream, which keeps its task, and not the node.
             log.exception("sink_stopped", tenant=stream.sink.tenant, sink=stream.sink.name, group=stream.group)
-            stream.error = "internal: an error of the node, recorded in its log"
+            stream.error = "internal: the node failed unexpectedly; see its log for the reason"
         else:
             stream.task = None
 

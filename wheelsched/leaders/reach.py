@@ -89,7 +89,7 @@ class Reach:
         if self.standing is Standing.BEHIND:
             return f"this node cannot reach the leaders of {self.missed_count} groups, and another node reaches more of them"
         if self.standing is Standing.ISOLATED:
-            return f"this node cannot reach {len(self.unreached)} of its peers, nor the leaders of {self.missed_count} groups"
+            return f"this node cannot reach {len(self.unreached)} of its peers or the leaders of {self.missed_count} groups"
         return f"{self.missed_count} groups have no leader that this node knows of" if self._is_starting else ""
 
     def on_gossip(self, node: int, leads: Leads, now_s: float) -> None:

@@ -152,7 +152,7 @@ class LocalGroups:
         try:
             order = msgspec.msgpack.decode(body, type=Order)
         except msgspec.DecodeError as error:
-            raise InvalidRequest(f"the order cannot be read: {error}") from error
+            raise InvalidRequest(f"the request cannot be decoded: {error}") from error
         self.order(order)
         return b""
 

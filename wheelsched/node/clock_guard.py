@@ -54,7 +54,7 @@ class ClockGuard:
                 self._take_time_of(list(offsets.values()))
                 return
             await clock.sleep_until(clock.mono_ms() + LOOK_MS)
-        log.warning("clocks_unknown", waited_ms=SETTLE_MS, reason="no other node was reached")
+        log.warning("clocks_unknown", waited_ms=SETTLE_MS, reason="no other node is reachable")
 
     def _take_time_of(self, offsets: list[int]) -> None:
         # Of two clocks none can be told to be wrong: then the later start is the safer one, for nothing fires early by it.

@@ -58,7 +58,7 @@ class PeerCalls:
 
     def on_request(self, request: RequestFrame) -> None:
         if request.number in self._tasks:
-            raise FrameError(f"request {request.number} came twice")
+            raise FrameError(f"request {request.number} was received twice")
         if len(self._tasks) >= self._count_max:
             problem = ErrorBody(
                 "unavailable", f"{self._count_max:,} requests from one node are already in progress; retry in a second", 1.0
@@ -117,13 +117,13 @@ class PeerCalls:
 def check_request(method: str, body: bytes, name: str) -> None:
     """Raise `PayloadTooLarge` where a request to the node `name` does not fit into a message."""
     if len(body) + len(method) > REQUEST_BODY_BYTES_MAX:
-        raise PayloadTooLarge(f"{method} to {name} has {len(body):,} bytes, above {REQUEST_BODY_BYTES_MAX:,}; split it")
+        raise PayloadTooLarge(f"{method} to {name} has {len(body):,} bytes, but the limit is {REQUEST_BODY_BYTES_MAX:,}; split the request")
 
 
 def check_answer(method: str, body: bytes) -> None:
     """Raise `PayloadTooLarge` where an answer does not fit into a message."""
     if len(body) > _ANSWER_BYTES_MAX:
-        raise PayloadTooLarge(f"the answer to {method} has {len(body):,} bytes, above {_ANSWER_BYTES_MAX:,}")
+        raise PayloadTooLarge(f"the response to {method} has {len(body):,} bytes, but the limit is {_ANSWER_BYTES_MAX:,}")
 
 
 def problem_of(response: ResponseFrame, name: str) -> WheelschedError:

@@ -226,7 +226,7 @@ def chunk_crc(group: int, snapshot_id: int, sequence: int, data: bytes) -> int:
 def encode_frame(kind: int, body: bytes, version: int) -> bytes:
     """One frame. Raises ValueError for a body above the bound: whoever makes bodies splits or refuses before it comes to this."""
     if len(body) > BODY_BYTES_MAX:
-        raise ValueError(f"a frame of {len(body):,} bytes is above {BODY_BYTES_MAX:,}")
+        raise ValueError(f"a frame has {len(body):,} bytes, but the limit is {BODY_BYTES_MAX:,}")
     head = _HEAD.pack(len(body), kind, 0, version)
     return b"".join((head, _CRC.pack(crc32(body, crc32(head))), body))
 
@@ -267,7 +267,7 @@ def decode_problem(body: bytes) -> ErrorBody:
     try:
         return _PROBLEM.decode(body)
     except _UNREADABLE as error:
-        raise FrameError(f"a problem cannot be read: {error}") from error
+        raise FrameError(f"an error response cannot be read: {error}") from error
 
 
 class FrameReader:
@@ -296,7 +296,7 @@ class FrameReader:
         while end - start >= HEADER_BYTES:
             length, kind, flags, version = _HEAD.unpack_from(view, start)
             if length > self.bytes_max:
-                raise FrameError(f"a frame says {length:,} bytes, above {self.bytes_max:,}")
+                raise FrameError(f"a frame declares {length:,} bytes, but the limit is {self.bytes_max:,}")
             body_start = start + HEADER_BYTES
             if end - body_start < length:
                 break

@@ -176,7 +176,7 @@ class OutgoingSnapshot:
     async def _read(self) -> Chunk:
         data = await anext(self._chunks, None)
         if data is not None and not 0 < len(data) <= CHUNK_BYTES_MAX:
-            raise ValueError(f"a piece of a snapshot has {len(data):,} bytes; allowed: 1 to {CHUNK_BYTES_MAX:,}")
+            raise ValueError(f"a snapshot chunk has {len(data):,} bytes; allowed: 1 to {CHUNK_BYTES_MAX:,}")
         self._is_read = data is None
         data = data or b""
         crc = chunk_crc(self.group, self.snapshot_id, self._sequence, data)
@@ -249,7 +249,7 @@ class IncomingSnapshots:
             abandon = decode_body(FrameKind.ABANDON, body, Abandon)
             incoming = self._incoming.get((sender, abandon.group))
             if incoming is not None and incoming.stream == abandon.stream:
-                self._forget(incoming, "the sender gave up")
+                self._forget(incoming, "the sender abandoned the snapshot")
 
     def sweep(self, now_mono_ms: int) -> None:
         """Forget what nobody will finish."""
@@ -257,7 +257,7 @@ class IncomingSnapshots:
             if incoming.wire.is_open:
                 incoming.heard_mono_ms = now_mono_ms
             elif now_mono_ms - incoming.heard_mono_ms > RECEIVER_PATIENCE_MS:
-                self._forget(incoming, "the sender does not come back")
+                self._forget(incoming, "the sender did not reconnect")
 
     def _take(self, wire: Wire, sender: int, chunk: Chunk) -> None:
         key = (sender, chunk.group)
@@ -265,10 +265,10 @@ class IncomingSnapshots:
         if incoming is None or incoming.stream != chunk.stream:
             if chunk.sequence:
                 # Of a life of this process before, or of a snapshot that was given up: the beginning is gone.
-                self._answer(wire, chunk, ChunkVerdict.REFUSED, "the pieces before are not here; start anew")
+                self._answer(wire, chunk, ChunkVerdict.REFUSED, "the earlier chunks are missing; send the snapshot again")
                 return
             if incoming is not None:
-                self._forget(incoming, f"snapshot {chunk.snapshot_id} takes its place")
+                self._forget(incoming, f"it was replaced by snapshot {chunk.snapshot_id}")
             incoming = self._incoming[key] = _Incoming(sender, chunk, wire)
             incoming.task = self._start(self._install(incoming), f"snapshot {chunk.snapshot_id} of group {chunk.group}")
         incoming.wire, incoming.heard_mono_ms = wire, self._mono_ms()
@@ -278,15 +278,15 @@ class IncomingSnapshots:
                 self._acknowledge(incoming)
             return
         if chunk.sequence > incoming.expected:
-            raise FrameError(f"piece {chunk.sequence} of a snapshot where {incoming.expected} was due")
+            raise FrameError(f"expected snapshot chunk {incoming.expected}, but received {chunk.sequence}")
         if chunk.crc != chunk_crc(chunk.group, chunk.snapshot_id, chunk.sequence, chunk.data):
-            self._answer(wire, chunk, ChunkVerdict.REFUSED, f"piece {chunk.sequence} does not match its checksum; start anew")
-            self._forget(incoming, "a piece does not match its checksum")
+            self._answer(wire, chunk, ChunkVerdict.REFUSED, f"chunk {chunk.sequence} does not match its checksum; send the snapshot again")
+            self._forget(incoming, "a chunk does not match its checksum")
             return
         try:
             incoming.pieces.put_nowait(chunk)
         except asyncio.QueueFull:
-            raise FrameError(f"more than {WINDOW} pieces of a snapshot without acknowledgement") from None
+            raise FrameError(f"the sender has more than {WINDOW} unacknowledged snapshot chunks") from None
         incoming.expected += 1
 
     async def _install(self, incoming: _Incoming) -> None:
@@ -304,7 +304,7 @@ class IncomingSnapshots:
         incoming.task = None
 
     def _acknowledge(self, incoming: _Incoming) -> None:
-        reason = "this node cannot take it" if incoming.verdict is ChunkVerdict.REFUSED else ""
+        reason = "the receiver rejected the snapshot; see its log for the reason" if incoming.verdict is ChunkVerdict.REFUSED else ""
         ack = ChunkAck(incoming.group, incoming.stream, incoming.handled, incoming.verdict, reason)
         incoming.wire.write(FrameKind.CHUNK_ACK, encode_body(ack))
 

@@ -270,7 +270,7 @@ class Transport:
                     self._start_task(self._sweep(), "peer sweep")
                     await self._server.start_serving()
                     if self.tls is None and not self.identity.secret:
-                        log.info("peers_not_authenticated", port=self.port, advice="set cluster.tls, or cluster.secret_file")
+                        log.info("peers_not_authenticated", port=self.port, advice="set cluster.tls or cluster.secret_file")
                     await self._failure
                 finally:
                     # In one go, and before the tasks are cancelled: nothing may start a task in a group that ends.
@@ -314,7 +314,7 @@ class Transport:
         self.identity = replace(self.identity, raft_id=raft_id)
         self.offered_raft_id = 0
         for wire in list(self._links):
-            wire.close("this node has another raft id")
+            wire.close("this node's raft id changed")
 
     def set_peers(self, peers: Mapping[int, PeerAddress]) -> None:
         """All other nodes, from now on; connections to those that left or moved end."""
@@ -338,11 +338,11 @@ class Transport:
             dialer.cancel()
         for link in list(self._links.values()):
             if link.peer is peer:
-                link.wire.abort("the node is no peer any more")
+                link.wire.abort("the node is no longer a peer")
         for snapshot in list(self._outgoing):
             if snapshot.node == peer.node:
                 snapshot.result.cancel()
-        self._end_calls(peer, f"{peer.address.name} is no peer any more")
+        self._end_calls(peer, f"{peer.address.name} is no longer a peer")
 
     def _dial_new_peers(self) -> None:
         if self._tasks is not None:
@@ -414,7 +414,7 @@ class Transport:
         was sent and no answer came, and what the other side's handler raised. Cancelling it cancels the handler, too."""
         peer = self._peers.get(node)
         if peer is None:
-            raise NotConnected(f"there is no node of raft id {node} in this cluster", retry_after_s=1)
+            raise NotConnected(f"there is no node with raft id {node} in this cluster", retry_after_s=1)
         if peer.wire is None:
             why = f" ({peer.last_refusal})" if peer.last_refusal else ""
             raise NotConnected(f"{peer.address.name} is not connected{why}", retry_after_s=1)
@@ -439,7 +439,7 @@ class Transport:
         """Return when our connection to the node stands. Raises `NotConnected` for a node that is no peer."""
         peer = self._peers.get(node)
         if peer is None:
-            raise NotConnected(f"there is no node of raft id {node} in this cluster")
+            raise NotConnected(f"there is no node with raft id {node} in this cluster")
         await peer.connected.wait()
 
     def is_connected(self, node: int) -> bool:
@@ -514,7 +514,7 @@ class Transport:
             await self._connect(wire, host, port)
             await self._greet_as_caller(link)
         except (OSError, ssl.SSLError, ConnectionEnded, FrameError, TimeoutError) as error:
-            why = str(error) or f"no connection within {self._options.connect_ms:,} ms"
+            why = str(error) or f"the connection attempt timed out after {self._options.connect_ms:,} ms"
             wire.abort(why)
             peer.not_there()
             peer.last_refusal = why
@@ -577,7 +577,7 @@ class Transport:
         greeting = [link.wire for link in self._links.values() if not link.is_caller and not link.wire.is_talking and link.wire.is_open]
         if len(greeting) >= self._options.greetings_max:
             # The oldest goes: a peer greets in milliseconds, and those who say nothing must not keep it out.
-            greeting[0].abort("too many connections that have not said who they are")
+            greeting[0].abort("too many connections have not completed the handshake")
         link = self._links[wire] = _Link(wire, is_caller=False, address=str((wire.extra("peername") or ("unknown",))[0]))
         self._start_task(self._greet_as_listener(link), "peer greeting")
 
@@ -617,7 +617,7 @@ class Transport:
         if not theirs.bulk:
             # One that is there already is its predecessor, whose end the network kept from us.
             if peer.accepted is not None:
-                peer.accepted.abort("the node connected anew")
+                peer.accepted.abort("the node reconnected")
             peer.accepted = wire
             if theirs.cluster_id:
                 peer.told = address_told(theirs)
@@ -684,9 +684,9 @@ class Transport:
             refusal = decode_body(FrameKind.REFUSAL, body, Refusal)
             if is_proven:
                 self._heed(refusal)
-            raise ConnectionEnded(f"refused by the other side: {refusal.reason}")
+            raise ConnectionEnded(f"the peer rejected the connection: {refusal.reason}")
         if found != kind:
-            raise FrameError(f"a frame of kind {found} where a {kind.name.lower()} was due")
+            raise FrameError(f"expected a {kind.name.lower()} frame, but received one of kind {found}")
         return body
 
     def _heed(self, refusal: Refusal) -> None:
@@ -800,7 +800,7 @@ class Transport:
 
     def _check_member(self, hello: Hello) -> None:
         if not (hello.cluster_id and self.identity.cluster_id):
-            raise FrameError(f"{hello.name} sends state before both belong to the cluster")
+            raise FrameError(f"{hello.name} sent Raft data before both nodes had joined the cluster")
 
     def _on_raft(self, peer: Peer, hello: Hello, body: memoryview) -> None:
         self._check_member(hello)
@@ -809,7 +809,7 @@ class Transport:
         for group, message in batch:
             if message.group != group or message.sender != peer.node or message.to != self.identity.raft_id:
                 raise FrameError(
-                    f"a message of group {message.group} from {message.sender} to {message.to} came as group {group} from {peer.node}"
+                    f"a message for group {message.group} from {message.sender} to {message.to} arrived as group {group} from {peer.node}"
                 )
             if isinstance(message, Append):
                 for entry in message.entries:
@@ -876,10 +876,10 @@ class Transport:
         wire = link.wire
         if not wire.is_talking:
             if now_mono_ms - wire.made_mono_ms > self._options.greeting_ms:
-                wire.abort(f"no greeting within {self._options.greeting_ms:,} ms")
+                wire.abort(f"the handshake did not finish within {self._options.greeting_ms:,} ms")
             return
         if (silent_ms := now_mono_ms - wire.heard_mono_ms) > self._options.silence_ms:
-            wire.abort(f"silent for {silent_ms:,} ms")
+            wire.abort(f"the peer sent nothing for {silent_ms:,} ms")
             return
         if link.calls is not None:
             link.calls.sweep(now_mono_ms)

@@ -114,7 +114,7 @@ class Wire(asyncio.Protocol):
             return
         self._put(encode_frame(kind, body, self.version))
         if self.waiting_bytes > WAITING_BYTES_MAX:
-            self.abort(f"{self.waiting_bytes:,} bytes wait for it to read")
+            self.abort(f"the peer is reading too slowly: {self.waiting_bytes:,} bytes are queued for it")
 
     def wake(self) -> None:
         """Ask `on_writable` for frames at the end of this turn."""
@@ -187,12 +187,12 @@ class Wire(asyncio.Protocol):
     def _hand_on(self, kind: int, version: int, body: memoryview) -> None:
         if not self.is_talking:
             if len(self._inbox) >= _GREETING_FRAMES_MAX:
-                raise FrameError("too many frames in the greeting")
+                raise FrameError("the peer sent too many frames during the handshake")
             self._inbox.append((kind, bytes(body)))
             self._wake_reader()
             return
         if version != self.version:
-            raise FrameError(f"a frame of protocol {version} where {self.version} was agreed")
+            raise FrameError(f"a frame uses protocol {version}, but {self.version} was negotiated")
         assert self._on_frame is not None
         try:
             self._on_frame(self, kind, body)
@@ -212,7 +212,7 @@ class Wire(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
         self._is_closing = True
-        self.ended_because = self.ended_because or (str(error) if error else "the other side closed it")
+        self.ended_because = self.ended_because or (str(error) if error else "the peer closed the connection")
         self._wake_reader()
         if not self._ended.done():
             self._ended.set_result(None)

@@ -191,7 +191,7 @@ class RaftMember(Member):
     def fail_change(self) -> None:
         change, self.change = self.change, None
         if change is not None:
-            fail(change.future, OutcomeUnknown(f"group {self.group} changed its leader; look at its configuration before repeating"))
+            fail(change.future, OutcomeUnknown(f"group {self.group} changed its leader; check its membership before retrying"))
 
     # Entries.
 

@@ -125,12 +125,14 @@ class SnapshotTraffic:
                 incoming.take(chunk)
                 left = member.left
                 if left is not None and incoming.message.index <= left.index:
-                    raise SnapshotRefused(f"this node left the group at {left.index}, and it is of {incoming.message.index}")
+                    raise SnapshotRefused(
+                        f"this node left the group at index {left.index}, but the snapshot ends at {incoming.message.index}"
+                    )
             if not incoming.is_complete:
-                raise SnapshotRefused("its end is missing")
+                raise SnapshotRefused("the snapshot's last chunk is missing")
             message = incoming.message
             if (message.sender, message.snapshot_id) != (node, snapshot_id):
-                raise SnapshotRefused(f"it says it is number {message.snapshot_id} of node {message.sender}")
+                raise SnapshotRefused(f"the header describes a different snapshot: number {message.snapshot_id} of node {message.sender}")
             is_whole = True
         except SnapshotRefused as refused:
             log.warning("snapshot_refused", group=member.group, sender=node, reason=str(refused))

@@ -155,7 +155,7 @@ class ChunkReader:
         except msgspec.MsgspecError as error:
             raise SnapshotRefused(f"a chunk cannot be read: {error}") from error
         if self.is_complete:
-            raise SnapshotRefused("a chunk came behind the last one")
+            raise SnapshotRefused("a chunk arrived after the last one")
         match chunk:
             case Header():
                 self._begin(chunk)
@@ -166,10 +166,10 @@ class ChunkReader:
                 return self._join(chunk)
             case End() if self._header is not None:
                 if (chunk.row_count, chunk.crc) != (self.row_count, self._crc):
-                    raise SnapshotRefused(f"it ends after {self.row_count} rows, and {chunk.row_count} were read")
+                    raise SnapshotRefused(f"the snapshot ends after {self.row_count} rows, but the sender read {chunk.row_count}")
                 self.is_complete = True
             case _:
-                raise SnapshotRefused("its first chunk is missing")
+                raise SnapshotRefused("the snapshot's first chunk is missing")
         return None
 
     def _join(self, part: Part) -> RowsChunk | None:
@@ -183,14 +183,14 @@ class ChunkReader:
 
     def _begin(self, header: Header) -> None:
         if self._header is not None:
-            raise SnapshotRefused("a second header came")
+            raise SnapshotRefused("the snapshot has a second header")
         try:
             message = decode_message(header.message)
             decode_group(header.state)
         except msgspec.MsgspecError as error:
-            raise SnapshotRefused(f"its header cannot be read: {error}") from error
+            raise SnapshotRefused(f"the snapshot's header cannot be read: {error}") from error
         if not isinstance(message, InstallSnapshot) or message.group != self.group:
-            raise SnapshotRefused(f"it is not of group {self.group}")
+            raise SnapshotRefused(f"the snapshot does not belong to group {self.group}")
         self._header, self._message = header, message
 
     def _add(self, chunk: RowsChunk) -> None:
@@ -221,9 +221,9 @@ class IncomingSnapshot(ChunkReader):
         super()._begin(header)
         message, state = self.message, self.state
         if message.to != self._node_id:
-            raise SnapshotRefused(f"it is not meant for node {self._node_id}")
+            raise SnapshotRefused(f"the snapshot is not meant for node {self._node_id}")
         if (state.applied_index, state.applied_term) != (message.index, message.snap_term):
-            raise SnapshotRefused(f"its state ends at index {state.applied_index}, its header says {message.index}")
+            raise SnapshotRefused(f"the snapshot's state ends at index {state.applied_index}, but its header says {message.index}")
 
     def _add(self, chunk: RowsChunk) -> None:
         super()._add(chunk)

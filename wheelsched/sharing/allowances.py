@@ -240,7 +240,7 @@ class Allowances:
         position = 1 << 62
         while self._replicas.status(META_GROUP).applied < position:
             if self._clock.mono_ms() >= until_ms:
-                log.warning("settings_may_be_old", waited_ms=CATCH_UP_MS, reason="the meta group's leader was not reached")
+                log.warning("settings_may_be_old", waited_ms=CATCH_UP_MS, reason="the meta group's leader is unreachable")
                 break
             with suppress(*NO_ANSWER):
                 leader = self._replicas.leader_of(META_GROUP)

@@ -301,7 +301,9 @@ class RaftLog:
             row = found[1] if found and found[0] == log_key(group, index) else None
             entry = _decode(group, index, row)
             if not term <= entry.term <= state.hard.term:
-                raise StoreCorrupt(_fault(group, f"entry {index} has term {entry.term} after {term}, with {state.hard.term} current"))
+                raise StoreCorrupt(
+                    _fault(group, f"entry {index} has term {entry.term} after term {term}, and the current term is {state.hard.term}")
+                )
             term = state.last_term = entry.term
             state.bytes_held += len(entry.payload) + _ENTRY_SIZE
             found = cursor.next()
