@@ -143,7 +143,11 @@ async def test_see_what_is_late_and_since_when(user: User) -> None:
 
 
 async def test_tell_no_workers_a_full_cap_and_a_pause_apart(user: User) -> None:
-    for queue, words in (("thumbnails", "no worker polling"), ("mail", "4 of 4 jobs of the queue run"), ("exports", "the queue is paused")):
+    for queue, words in (
+        ("thumbnails", "no worker polling"),
+        ("mail", "the queue is running 4 of at most 4 jobs"),
+        ("exports", "the queue is paused"),
+    ):
         await expect(user.page.get_by_role("listitem").filter(has_text=queue)).to_contain_text(words)
     await user.follow("Open queue →")
     await user.sees("but no worker is polling")
@@ -186,7 +190,7 @@ async def test_find_a_job_and_read_what_happened(user: User, node: TestNode) -> 
 async def test_learn_why_a_job_still_waits(user: User, node: TestNode) -> None:
     job = (await node.client.jobs.list(queue="mail")).items[-1]
     await user.write("Search", job.job_id, enter=True)
-    await user.sees("QUEUED for 3 min", "Waiting because 4 of 4 jobs of the queue run", "7 jobs are ahead of it")
+    await user.sees("QUEUED for 3 min", "Waiting because the queue is running 4 of at most 4 jobs", "7 jobs are ahead of it")
 
 
 async def test_learn_why_a_schedule_did_not_run_and_when_it_does_next(user: User) -> None:

@@ -118,7 +118,7 @@ def _cause(load: Load, settings: QueueSettings, now_ms: int) -> tuple[TroubleCod
         if load.is_at_rate(settings, now_ms):
             return "at-cap", load.due_at_ms, rate_words(settings)
         if load.is_at_tenant_cap:
-            return "at-cap", load.due_at_ms, "the tenant runs as many as it may (its max_concurrency)"
+            return "at-cap", load.due_at_ms, "the tenant is at its concurrency limit (max_concurrency)"
     if now_ms - load.task_due_at_ms >= settings.late_after_ms and load.is_deserted(settings, now_ms):
         return "no-worker", max(load.task_due_at_ms, load.last_claim_at_ms), "no worker polling"
     if now_ms - load.precise_due_at_ms >= settings.late_after_ms:
@@ -138,8 +138,8 @@ def pause_words(settings: QueueSettings) -> str:
 
 
 def cap_words(load: Load, settings: QueueSettings) -> str:
-    return f"{load.running:,} of {settings.max_concurrency:,} jobs of the queue run (max_concurrency)"
+    return f"the queue is running {load.running:,} of at most {settings.max_concurrency:,} jobs (max_concurrency)"
 
 
 def rate_words(settings: QueueSettings) -> str:
-    return f"the queue starts at most {settings.rate_per_s:g} a second (rate_per_s)"
+    return f"the queue is at its rate limit of {settings.rate_per_s:g} per second (rate_per_s)"
