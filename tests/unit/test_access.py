@@ -154,8 +154,8 @@ async def test_what_the_command_line_says_wins_over_the_application(
 @pytest.mark.parametrize(
     ("access", "told"),
     [
-        ({"token": OLD, "token_file": "x"}, "token and token_file are both given"),
-        ({"token": OLD + "\n"}, "is there a line end in it"),
+        ({"token": OLD, "token_file": "x"}, "token and token_file cannot be combined"),
+        ({"token": OLD + "\n"}, "check it for spaces or a line break"),
         ({"token_file": "gone"}, "token_file gone cannot be read: No such file"),
         ({"token_file": __file__}, "line 1 is not a token"),
         ({"tenant": "a b"}, "tenant has ' ' at position 1"),

@@ -590,7 +590,7 @@ def test_a_blocking_client_goes_on_after_a_fork_in_both_processes(server: FakeSe
 def test_a_client_in_a_second_event_loop_says_so(server: FakeServer) -> None:
     client = client_of(server)
     job = asyncio.run(client.jobs.create("mail"))
-    with pytest.raises(RuntimeError, match="second event loop"):
+    with pytest.raises(RuntimeError, match="another event loop"):
         asyncio.run(client.jobs.get(job.job_id))
 
 

@@ -47,7 +47,7 @@ class Access:
         environment: Mapping[str, str] = os.environ,
     ) -> None:
         if token is not None and token_file is not None:
-            raise ValueError("token and token_file are both given; choose one")
+            raise ValueError("token and token_file cannot be combined; pass only one of them")
         self.is_token_given = token is not None or token_file is not None
         if not self.is_token_given:
             token_file = environment.get("WHEELSCHED_TOKEN_FILE")
@@ -55,7 +55,7 @@ class Access:
         self._token_file = token_file
         self.token = _read_token(token_file) if token_file else token or ""
         if self.token and not all("!" <= letter <= "~" for letter in self.token):
-            raise ValueError("the token has characters that no token has; is there a line end in it?")
+            raise ValueError("the token contains invalid characters; check it for spaces or a line break")
         tenant = tenant or environment.get("WHEELSCHED_TENANT")
         self._tenant = header_value("tenant", tenant, length_max=NAME_LENGTH_MAX) if tenant else ""
         self._ca_file = ca_file or environment.get("WHEELSCHED_CA_FILE") or None

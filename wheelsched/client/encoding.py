@@ -61,7 +61,7 @@ def _checked(raw: bytes) -> bytes:
         raw.decode()
         decode(raw, msgspec.Raw)
     except msgspec.DecodeError as error:
-        raise ValueError(f"the bytes are not one JSON value: {error}") from None
+        raise ValueError(f"the bytes are not a single valid JSON value: {error}") from None
     return raw
 
 

@@ -67,7 +67,7 @@ class PooledTransport(Transport):
             self._loop = asyncio.get_running_loop()
         elif self._loop is not asyncio.get_running_loop():
             # Its connections wait for the first loop, which may be over: what aiohttp says of that names neither client nor cause.
-            raise RuntimeError("the client is used in a second event loop; make one in each asyncio.run, or use the blocking Client")
+            raise RuntimeError("the client belongs to another event loop; create one in each asyncio.run, or use the blocking Client")
         if not self._has_fallback:
             return await self._send(address, request)
         try:

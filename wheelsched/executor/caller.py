@@ -128,7 +128,7 @@ class Caller:
         family, kind, protocol, _, at = address
         if self._proxy is None and not self._may_be_called(at[0]):
             progress.refused = at[0]
-            raise AddressRefused(f"{at[0]} is refused")
+            raise AddressRefused(f"{at[0]} is not an allowed address")
         progress.is_dialled = True
         return socket.socket(family=family, type=kind, proto=protocol)
 

@@ -143,7 +143,7 @@ class Heartbeats:
             answer = finished(call)
             results = msgspec.json.decode(answer.body, type=_Beats).results
             if len(results) != len(beats):
-                raise ValueError(f"{len(results)} results for {len(beats)} heartbeats")
+                raise ValueError(f"the server returned {len(results)} results for {len(beats)} heartbeats")
         except (WheelschedError, ValueError) as error:
             if isinstance(error, WheelschedError) and error.status in _NEWS_REFUSED:
                 self._drop_progress(token for token, _progress in beats)
