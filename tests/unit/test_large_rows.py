@@ -102,11 +102,9 @@ async def test_a_group_with_the_largest_rows_is_copied_and_backed_up(format_max,
         await store_the_largest_inputs(first)
         await claim_in_a_burst(first)
         if format_max:  # what a format 1 release left after a larger burst
-            key = feed.key_of(0, feed.EVENTS, "default") + feed.POSITION.pack(1, 1)
+            key = feed.key_of(0, feed.EVENTS, "default") + feed.POSITION.pack(first.clock.wall_ms(), 0)
             states = feed.decode(event_rows(first.store.scan(keys.META, b"", b"", 1_000))[-1][1]).states[:1]
             first.store.write({keys.META: {key: feed.encode(feed.FeedRow(states * 15_000, {}))}})
-        largest = max(len(row) for _, row in event_rows(first.store.scan(keys.META, b"", b"", 1_000)))
-        assert largest > SLICE_BYTES if format_max else largest <= feed.ROW_BYTES_MAX
 
         address = f"127.0.0.1:{cluster.ports['n2']}"
         await first.cluster.add("n2", address, address)
@@ -117,6 +115,8 @@ async def test_a_group_with_the_largest_rows_is_copied_and_backed_up(format_max,
 
         async with asyncio.timeout(600):
             await first.backups.take(str(tmp_path / "backup"))
+        largest = max(len(row) for _, row in event_rows(second.store.scan(keys.META, b"", b"", 1_000)))
+        assert largest > SLICE_BYTES if format_max else largest <= feed.ROW_BYTES_MAX
         manifest, faults = verify(tmp_path / "backup")
         assert (manifest.format, faults) == (format_max or NEWEST_FORMAT, [])
     finally:
