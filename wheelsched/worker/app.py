@@ -263,7 +263,7 @@ def load_app(spec: str) -> App:
     found: Any = importlib.import_module(module_name)
     for name in (attribute or "app").split("."):
         if not hasattr(found, name):
-            raise ValueError(f"{spec!r}: {found!r} has no {name!r}")
+            raise ValueError(f"cannot load {spec!r}, because {found!r} has no {name!r}; write it as module:app")
         found = getattr(found, name)
     if not isinstance(found, App):
         raise ValueError(f"{spec!r} is a {type(found).__name__}, not an App")
