@@ -234,3 +234,13 @@ async def test_nothing_that_is_over_stays_whatever_happens_between_the_sweeps(se
         for _ in range(20):
             await node.advance(s=600)
         assert not check_rows(node.store, node.settings.cluster.group_count)
+
+
+async def test_a_queue_that_was_deleted_with_its_tenant_is_forgotten(node: DirectNode) -> None:
+    dispatcher = node.node.dispatcher
+    queue = dispatcher.queues.ensure("gone", "mail")
+    await node.advance(s=60)
+    assert queue in dispatcher.purging._looks
+    dispatcher.queues.forget("gone", "mail")
+    await node.advance(s=60)
+    assert queue not in dispatcher.purging._looks

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.formats.golden import DATA, Replica, read_golden
+from tests.harness.cluster import open_test_cluster
 from tests.harness.http import call
 from tests.harness.socket_cluster import SocketCluster, in_memory, is_settled, member
 from tests.unit.builders import EngineGroup, a_create
@@ -122,3 +123,16 @@ async def test_a_group_with_the_largest_rows_is_copied_and_backed_up(format_max,
     finally:
         for name in list(cluster.running):
             await cluster.kill(name)
+
+
+@pytest.mark.virtual_time
+async def test_a_page_of_runs_that_grows_as_json_is_served_by_every_node():
+    labels = {f"label{number}": '"' * limits.LABEL_VALUE_LENGTH_MAX for number in range(limits.LABELS_MAX)}
+    schedule = {"cron": "* * * * *", "job_template": {"queue": "q", "labels": labels, "payload": "p" * 3_000}}
+    async with open_test_cluster() as cluster:
+        await cluster.call(1, "PUT", "/v1/schedules/s", schedule)
+        await cluster.call(1, "POST", "/v1/schedules/s:backfill", {"from": "2020-01-01T00:00:00Z", "to": "2020-01-01T16:00:00Z"})
+        for node in cluster.nodes:
+            first = await cluster.call(node, "GET", "/v1/schedules/s/runs?limit=1000")
+            second = await cluster.call(node, "GET", f"/v1/schedules/s/runs?limit=1000&cursor={first['next_cursor']}")
+            assert len({job["job_id"] for job in first["jobs"] + second["jobs"]}) == 961

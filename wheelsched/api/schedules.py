@@ -34,6 +34,7 @@ from wheelsched.core.errors import (
 )
 from wheelsched.core.ids import keyed_run_id
 from wheelsched.cron import jitter_of, parse
+from wheelsched.leaders.pages import ANSWER_BYTES_MAX
 from wheelsched.model.flows import task_queues
 from wheelsched.model.schedules import Definition, Missed, Overlap
 from wheelsched.node import Node
@@ -537,16 +538,17 @@ async def list_runs(node: Node, request: Request) -> Response:
     limit = cursors.limit_of(request.query)
     seal = cursors.Seal(node.settings.cluster.name, "runs", f"{request.tenant} {name}")
     position = cursors.position_of(request.query, seal)
-    page = await node.schedules.runs(request.tenant, name, cursor=position, limit=limit)
-    if page is None:
-        raise missing(name)
-    return ok(
-        shapes.RunPage(
-            jobs=[privacy.job(node, request, record) for record in page.jobs if request.may_name(record.state.queue)],
-            skipped=[answers.skipped(row) for row in page.skipped],
-            next_cursor=seal.cursor(page.cursor),
-        )
-    )
+    while True:
+        page = await node.schedules.runs(request.tenant, name, cursor=position, limit=limit)
+        if page is None:
+            raise missing(name)
+        jobs = [privacy.job(node, request, record) for record in page.jobs if request.may_name(record.state.queue)]
+        skipped = [answers.skipped(row) for row in page.skipped]
+        response = ok(shapes.RunPage(jobs=jobs, skipped=skipped, next_cursor=seal.cursor(page.cursor)))
+        # The page was bounded as msgpack, but is forwarded to another node as JSON, which can be several times larger.
+        if len(response.body) <= ANSWER_BYTES_MAX or len(page.jobs) <= 1:
+            return response
+        limit = len(page.jobs) // 2
 
 
 # --- time zones -----------------------------------------------------------------------------------------------------------------

@@ -106,7 +106,11 @@ class Purging:
     async def _sweep(self, now_ms: int) -> int:
         begun, self._begun = self._begun, set()
         removed = 0
-        for number, queue in enumerate(list(self._queues)):
+        queues = list(self._queues)
+        if deleted := {queue.number for queue in self._looks.keys() - queues}:  # with their tenants
+            self._looks = {queue: look for queue, look in self._looks.items() if queue.number not in deleted}
+            self._forget(place for place in self._stretches if place[1] in deleted)
+        for number, queue in enumerate(queues):
             if groups := self._groups_to_look_at(queue, begun, now_ms):
                 removed += await self._look(queue, groups, now_ms)
             if groups or not number % QUEUES_A_TURN:
