@@ -66,10 +66,10 @@ async def test_schedules_of_other_sources_are_left_alone(node: DirectNode, apply
     await node.put_schedule("by-hand", cron="1 1 * * *")
     await apply("2 2 * * * /bin/b\n", file="other")
     await apply("3 3 * * * /bin/c\n", "--prefix", "web1-")
-    assert "not in the source" not in await apply("4 4 * * * /bin/d\n", "--prune")
+    assert "no longer in the source" not in await apply("4 4 * * * /bin/d\n", "--prune")
     assert len(await times(node)) == 4
     assert "already existed from another source" in await apply("2 5 * * * /bin/b\n")
-    assert "was there" not in await apply("2 5 * * * /bin/b\n")
+    assert "already existed" not in await apply("2 5 * * * /bin/b\n")
 
 
 async def test_only_watching_stops_nothing_that_runs(node: DirectNode, apply: Apply) -> None:
