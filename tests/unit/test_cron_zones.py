@@ -86,7 +86,7 @@ def test_no_zone_shows_a_reading_that_it_jumped_over_before() -> None:
     ("name", "advice"),
     [
         ("", "write UTC"),
-        ("localtime", "name it"),
+        ("localtime", "use its IANA name"),
         ("../UTC", "such as Europe/Berlin"),
         ("/etc/localtime", "such as Europe/Berlin"),
         ("Europe/../UTC", "such as Europe/Berlin"),

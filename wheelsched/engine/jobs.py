@@ -168,8 +168,9 @@ def _changed_state(context: Context, before: JobState, spec: JobSpec, new_spec: 
 
 def cancel(context: Context, command: Cancel) -> Reply:
     """CANCELLED if it waits; CANCEL_REQUESTED if it runs, decided in the log so that the completion meets it there."""
-    schedules.forget_pending_cancel(context, command.job_id)
     before = context.find(command.job_id, command.tenant)
+    if before is None or before.run is not None:  # a plain job never has a pending cancellation, so skip the read
+        schedules.forget_pending_cancel(context, command.job_id)
     if before is None:
         return not_found(command.job_id)
     if context.seen(before) in (CANCEL_REQUESTED, CANCELLED):
