@@ -166,6 +166,6 @@ async def test_on_a_virtual_clock_ready_means_that_what_was_missed_is_decided() 
         await node.crash()
         node.clock.advance(ms=90_000)
         await node.open(settle=False)
-        assert "decided" in node.node.readiness().reasons[0] and await node.claim() == []
+        assert "occurrences that were missed" in node.node.readiness().reasons[0] and await node.claim() == []
         await node.settle()
         assert node.node.readiness().ready and len(await node.claim()) == 1
