@@ -23,7 +23,7 @@ from tests.harness.node import open_test_node
 from tests.harness.process import size
 from wheelsched.contract.targets import OutgoingCall
 from wheelsched.core.errors import Unavailable, WheelschedError
-from wheelsched.feed.outbox import Delivery
+from wheelsched.feed.outbox import SendResult
 from wheelsched.model import feed, keys
 from wheelsched.node import Node
 
@@ -43,7 +43,7 @@ def _no_logs() -> Iterator[None]:
 class Receiver:
     """`answer(call)`: its error, empty for 2xx, None where it hangs. `events`: of those that were taken; `keys`: of all calls."""
 
-    def __init__(self, answer: Callable[[OutgoingCall], str | Delivery | None]) -> None:
+    def __init__(self, answer: Callable[[OutgoingCall], str | SendResult | None]) -> None:
         self.answer = answer
         self.events: list[Any] = []
         self.keys: list[str] = []
@@ -57,7 +57,7 @@ class Receiver:
             for number, sent in (await face.sinks.outbox.take(self, 0.5)).items():
                 self.keys.append(sent.idempotency_key)
                 if (answer := self.answer(sent)) is not None:
-                    error, http_status, retry_after_s = Delivery(answer) if isinstance(answer, str) else answer
+                    error, http_status, retry_after_s = SendResult(answer) if isinstance(answer, str) else answer
                     self.events += [] if error else json.loads(bytes(sent.payload))
                     face.sinks.outbox.report(number, error, http_status=http_status, retry_after_s=retry_after_s)
 
@@ -294,9 +294,9 @@ async def test_a_hundred_dead_sinks_hold_up_no_other(error: str | None) -> None:
 
 
 async def test_a_batch_that_is_too_large_is_halved_until_it_passes() -> None:
-    def answer(sent: OutgoingCall) -> str | Delivery:
+    def answer(sent: OutgoingCall) -> str | SendResult:
         sizes.append(len(sent.payload))
-        return Delivery("http-status: answered 413", 413) if sizes[-1] > 2_000 else ""
+        return SendResult("http-status: answered 413", 413) if sizes[-1] > 2_000 else ""
 
     sizes: list[int] = []
     receiver = Receiver(answer)
@@ -311,7 +311,7 @@ async def test_a_batch_that_is_too_large_is_halved_until_it_passes() -> None:
 
 
 async def test_a_single_event_that_is_too_large_is_retried_with_backoff() -> None:
-    receiver = Receiver(lambda _: Delivery("http-status: answered 413", 413))
+    receiver = Receiver(lambda _: SendResult("http-status: answered 413", 413))
     async with alone(receiver) as node:
         await call(node, "PUT", "/v1/sinks/s", SINK)
         await create(node, 1)
@@ -322,7 +322,7 @@ async def test_a_single_event_that_is_too_large_is_retried_with_backoff() -> Non
 
 @pytest.mark.parametrize("is_changed", [False, True])
 async def test_retry_after_pauses_all_groups_of_a_sink_until_it_is_over_or_the_sink_is_changed(is_changed: bool) -> None:
-    receiver = Receiver(lambda _: Delivery("http-status: answered 429", 429, 60) if len(receiver.keys) == 1 else "")
+    receiver = Receiver(lambda _: SendResult("http-status: answered 429", 429, 60) if len(receiver.keys) == 1 else "")
     async with alone(receiver) as node:
         await call(node, "PUT", "/v1/sinks/s", SINK)
         await create(node, 1)

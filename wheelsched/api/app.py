@@ -24,7 +24,7 @@ from wheelsched.api.passing import Passing
 from wheelsched.api.request import PROBLEM, Request, Response
 from wheelsched.api.routes import ROUTES, Route, find
 from wheelsched.api.sites import Sites
-from wheelsched.api.turns import Lane
+from wheelsched.api.turns import RequestLane
 from wheelsched.contract import problem
 from wheelsched.contract.bodies import decode, encode, shown
 from wheelsched.contract.problem import invalid
@@ -153,7 +153,7 @@ class Api:
     async def _in_turn(self, route: Route, request: Request) -> Response:
         size = route.item_count(request.body)
         turns, tenant = self.front.lanes[route.lane], request.tenant
-        if route.lane is Lane.WORK and b'"payload_ref"' in request.body:
+        if route.lane is RequestLane.WORK and b'"payload_ref"' in request.body:
             turns = self.front.store_turns
         turn = turns.try_take(tenant, size)
         with turn or await turns.take(tenant, size):
@@ -205,7 +205,7 @@ class Api:
 def is_urgent(method: str, target: str) -> bool:
     """Return whether a request is a probe, a heartbeat or a completion."""
     try:
-        return _route(method, target.partition("?")[0])[1].lane is not Lane.WORK
+        return _route(method, target.partition("?")[0])[1].lane is not RequestLane.WORK
     except WheelschedError:
         return False
 

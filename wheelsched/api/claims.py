@@ -13,7 +13,7 @@ from msgspec import UNSET
 from wheelsched.api import answers, attempts
 from wheelsched.api.attempts import End
 from wheelsched.api.request import Request, Response
-from wheelsched.api.turns import Lane
+from wheelsched.api.turns import RequestLane
 from wheelsched.contract import shapes
 from wheelsched.contract.shapes import given, ms_of
 from wheelsched.core.errors import PayloadTooLarge, Unauthenticated, Unavailable, WheelschedError
@@ -65,7 +65,7 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: sha
     turn = turns.try_take(request.tenant, size)
     if turn is None and ends:
         # Completions never wait behind other work (turns.py).
-        with await request.front.lanes[Lane.COMPLETIONS].take(request.tenant, len(ends)):
+        with await request.front.lanes[RequestLane.COMPLETIONS].take(request.tenant, len(ends)):
             node.access.check_valid(request.caller, request.tenant)
             results, size = await _complete(node, request, ends), jobs_max
     with turn or await turns.take(request.tenant, size):

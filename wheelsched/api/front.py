@@ -8,14 +8,14 @@ from typing import Any
 from wheelsched.api.cache import AnswerCache
 from wheelsched.api.counters import Counters
 from wheelsched.api.refusals import Refusals
-from wheelsched.api.turns import URGENT_ITEMS_MAX, Lane, Turns
+from wheelsched.api.turns import URGENT_ITEMS_MAX, RequestLane, Turns
 from wheelsched.core.clock import Clock
 from wheelsched.core.ids import Orders
 from wheelsched.tenancy.access import Access
 
 
 class Front:
-    """`lanes`: whose call is next, by `Lane`; `turns` is that of `Lane.WORK`.
+    """`lanes`: whose call is next, by `RequestLane`; `turns` is that of `RequestLane.WORK`.
     `orders`: places in the order of creation. `document()`: the bytes of `/openapi.json`.
     `ask(request, method, path, body)`: the response to another request on behalf of one, wherever it is answered (`passing.py`)."""
 
@@ -28,7 +28,9 @@ class Front:
     ) -> None:
         self.orders = Orders(clock)
         self.turns = Turns(access.weight_of, on_waited_s=on_waited_s)
-        self.lanes = [self.turns if lane is Lane.WORK else Turns(access.weight_of, free_items_max=URGENT_ITEMS_MAX) for lane in Lane]
+        self.lanes = [
+            self.turns if lane is RequestLane.WORK else Turns(access.weight_of, free_items_max=URGENT_ITEMS_MAX) for lane in RequestLane
+        ]
         # Of calls that may wait for an object store: one that hangs holds up no others.
         self.store_turns = Turns(access.weight_of)
         self.cache = AnswerCache()

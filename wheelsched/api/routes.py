@@ -35,7 +35,7 @@ from wheelsched.api import (
     tokens,
 )
 from wheelsched.api.request import Request, Response
-from wheelsched.api.turns import Lane
+from wheelsched.api.turns import RequestLane
 from wheelsched.contract import access, insight, shapes
 from wheelsched.contract.events import EventPage, SinkInfo, SinkPage, SinkPut
 from wheelsched.contract.flows import FlowClear
@@ -91,7 +91,7 @@ class Route:
     # It may take long, little of it on the loop at a time. It takes no turn: a full batch would wait for its end, and all behind that.
     is_long: bool = False
     # Probes, heartbeats and completions have lanes of their own, so that they never wait behind other work (turns.py).
-    lane: Lane = Lane.WORK
+    lane: RequestLane = RequestLane.WORK
     plain: bool = False
     # What each of many items has, and a body besides them seldom: they are counted by it.
     item: bytes = b""
@@ -336,22 +336,22 @@ ROUTES: Final = (
           body=shapes.ClaimMany, answers={200: shapes.Claimed}, errors=(413, 415, 429), is_poll=True,
           body_bytes_max=limits.BATCH_BYTES_MAX),
     Route(method="POST", path="/v1/attempts/{lease_token}:heartbeat", scope=_WORK, keeps=keeping.by_lease,
-          handler=attempts.heartbeat, tag="attempts", lane=Lane.HEARTBEATS,
+          handler=attempts.heartbeat, tag="attempts", lane=RequestLane.HEARTBEATS,
           summary="Send a heartbeat to extend a lease.", body=shapes.Heartbeat, body_optional=True, answers={200: shapes.HeartbeatInfo},
           errors=(409, 413, 415)),
     Route(method="POST", path="/v1/attempts/{lease_token}:complete", scope=_WORK, keeps=keeping.by_lease,
-          handler=attempts.complete, tag="attempts", lane=Lane.COMPLETIONS,
+          handler=attempts.complete, tag="attempts", lane=RequestLane.COMPLETIONS,
           summary="Complete an attempt.", body=shapes.Completion, answers={200: shapes.CompletionInfo}, errors=(409, 413, 415)),
     Route(method="POST", path="/v1/attempts/{lease_token}:release", scope=_WORK, keeps=keeping.by_lease,
-          handler=attempts.release, tag="attempts", lane=Lane.COMPLETIONS,
+          handler=attempts.release, tag="attempts", lane=RequestLane.COMPLETIONS,
           summary="Return a job to its queue without counting the attempt.", body=shapes.Nothing, body_optional=True,
           answers={200: shapes.ReleaseInfo}, errors=(409, 415)),
     Route(method="POST", path="/v1/attempts:heartbeat", scope=_WORK, keeps=keeping.by_lease,
-          handler=attempts.heartbeat_batch, tag="attempts", lane=Lane.HEARTBEATS,
+          handler=attempts.heartbeat_batch, tag="attempts", lane=RequestLane.HEARTBEATS,
           summary="Extend up to 1,000 leases.", body=shapes.HeartbeatBatch, answers={200: shapes.HeartbeatResults},
           errors=(413, 415), body_bytes_max=limits.BATCH_BYTES_MAX, item=b'"token"'),
     Route(method="POST", path="/v1/attempts:complete", scope=_WORK, keeps=keeping.by_lease,
-          handler=attempts.complete_batch, tag="attempts", lane=Lane.COMPLETIONS,
+          handler=attempts.complete_batch, tag="attempts", lane=RequestLane.COMPLETIONS,
           summary="Complete up to 1,000 attempts.", body=shapes.CompletionBatch, answers={200: shapes.CompletionResults},
           errors=(413, 415), body_bytes_max=limits.BATCH_BYTES_MAX, item=b'"token"'),
     Route(method="POST", path="/v1/schedules", scope=_OPERATE, keeps=keeping.by_handler,
@@ -488,15 +488,16 @@ ROUTES: Final = (
           summary="Start dispatch on a cluster that was restored with --hold.", body=shapes.Nothing, body_optional=True,
           answers={200: shapes.HoldReleased}, errors=(415,)),
     Route(method="GET", path="/livez", scope=None,
-          handler=admin.livez, tag="node", lane=Lane.PROBES, summary="Check that the event loop is running.",
+          handler=admin.livez, tag="node", lane=RequestLane.PROBES, summary="Check that the event loop is running.",
           answers={200: shapes.Alive}, strict=False),
     Route(method="GET", path="/readyz", scope=None,
-          handler=admin.readyz, tag="node", lane=Lane.PROBES, summary="Check that the node is ready, or get the reasons why it is not.",
+          handler=admin.readyz, tag="node", lane=RequestLane.PROBES,
+          summary="Check that the node is ready, or get the reasons why it is not.",
           answers={200: shapes.Ready, 503: shapes.Ready}, strict=False),
     Route(method="GET", path="/status", scope=_READ, level=Level.NODE,
-          handler=admin.status, tag="node", lane=Lane.PROBES, summary="Get the node's full state as JSON.", answers={200: None}),
+          handler=admin.status, tag="node", lane=RequestLane.PROBES, summary="Get the node's full state as JSON.", answers={200: None}),
     Route(method="GET", path="/metrics", scope=_READ, level=Level.NODE,
-          handler=admin.metrics, tag="node", lane=Lane.PROBES, summary="Get Prometheus metrics.",
+          handler=admin.metrics, tag="node", lane=RequestLane.PROBES, summary="Get Prometheus metrics.",
           answers={200: None}, strict=False, plain=True),
     Route(method="GET", path="/openapi.json", scope=None,
           handler=admin.openapi, tag="node", summary="This document.", answers={200: None}),

@@ -8,10 +8,11 @@ costs an addition.
 **Probes, heartbeats and completions never wait behind other work.** A late probe gets the node killed, and a late heartbeat or completion
 makes a job run twice. Three things keep the rule, and `tests/unit/test_urgent_requests.py` checks them for every route:
 
-1. Each `Lane` has its own `Turns`. Outside `Lane.WORK` a small request takes no turn, and a batch waits only for batches of its own kind.
+1. Each `RequestLane` has its own `Turns`. Outside `RequestLane.WORK` a small request takes no turn,
+   and a batch waits only for batches of its own kind.
 2. Turns ration the event loop, so a request that only waits gives its turn up: at once if it waits for a group to elect a leader, and
    after `HOLD_S_MAX` whatever it waits for.
-3. A node that is at `http.connections_max` still answers requests outside `Lane.WORK` (`connection.py`).
+3. A node that is at `http.connections_max` still answers requests outside `RequestLane.WORK` (`connection.py`).
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ HOLD_S_MAX: Final = 2.0
 _Waiting = tuple[int, asyncio.Future[None]]
 
 
-class Lane(IntEnum):
+class RequestLane(IntEnum):
     """The requests among which a route takes turns."""
 
     WORK = 0

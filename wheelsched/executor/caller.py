@@ -27,7 +27,7 @@ from wheelsched.core.instants import format_instant, to_ms
 from wheelsched.executor.addresses import Network, is_address, may_be_called, plain_host
 from wheelsched.executor.blobs import BlobBody, BlobSource, BlobUnavailable
 from wheelsched.executor.connections import HEADER_BYTES_MAX, BoundedConnector
-from wheelsched.executor.hosts import Host, Hosts, SecretMissing, system_tls
+from wheelsched.executor.hosts import Hosts, HostSecrets, SecretMissing, system_tls
 from wheelsched.executor.names import Names
 from wheelsched.executor.outcomes import BODY_BYTES_MAX, HttpAnswer, NoAnswer, Trouble
 from wheelsched.executor.protocol import ClaimedCallback
@@ -198,7 +198,7 @@ class Caller:
         progress.is_signing_blob = False
         return BlobBody(read, size)
 
-    def _headers(self, job: OutgoingCall, host: Host | None, now_s: float) -> CIMultiDict[str]:
+    def _headers(self, job: OutgoingCall, host: HostSecrets | None, now_s: float) -> CIMultiDict[str]:
         """`host`: whose secrets may be sent; None where the connection is open to everybody."""
         headers = CIMultiDict({"User-Agent": self._agent})
         if job.target.method not in _WITHOUT_BODY:

@@ -35,7 +35,7 @@ class SecretMissing(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Host:
+class HostSecrets:
     """`tls`: None for the system's authorities and no certificate of our own; `fault`: what is wrong with the files it is made of."""
 
     values: Mapping[str, str] = field(default_factory=dict)
@@ -50,20 +50,20 @@ class Host:
         return self.values[name]
 
 
-_NOTHING: Final = Host()
+_NOTHING: Final = HostSecrets()
 
 
 class Hosts:
     def __init__(self, folder: str, *, now_s: Callable[[], float] = time.monotonic) -> None:
         self._folder = Path(folder) if folder else None
         self._now_s = now_s
-        self._known: dict[tuple[str, str], tuple[float, Host]] = {}
+        self._known: dict[tuple[str, str], tuple[float, HostSecrets]] = {}
 
     def forget(self) -> None:
         """Read everything anew when it is needed next."""
         self._known = {key: (0.0, host) for key, (_, host) in self._known.items()}
 
-    def get(self, tenant: str, host: str) -> Host:
+    def get(self, tenant: str, host: str) -> HostSecrets:
         """What is known of a host in lower case. Reads a few small files at most every `FRESH_S`."""
         if self._folder is None or not _HOST.fullmatch(host):
             return _NOTHING
@@ -77,7 +77,7 @@ class Hosts:
         return known
 
 
-def _read(folder: Path, before: Host) -> Host:
+def _read(folder: Path, before: HostSecrets) -> HostSecrets:
     """The folder as it is now, with the TLS context of `before` if its files are the same: connections are kept for each context."""
     try:
         names = [path.name for path in folder.iterdir()]
@@ -92,18 +92,18 @@ def _read(folder: Path, before: Host) -> Host:
     try:
         certificates = (_content(folder / _CLIENT), _content(folder / _AUTHORITY))
         if certificates == before.certificates and not before.fault:
-            return Host(values, before.tls, certificates=certificates)
-        return Host(values, _context(folder, *certificates), "", certificates)
+            return HostSecrets(values, before.tls, certificates=certificates)
+        return HostSecrets(values, _context(folder, *certificates), "", certificates)
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         return _unusable(folder, error)
 
 
-def _unusable(folder: Path, error: OSError | ValueError) -> Host:
+def _unusable(folder: Path, error: OSError | ValueError) -> HostSecrets:
     """Never called without them, for want of open files say: a host with an authority of its own is not to be believed by that of anybody
     else. The log names the file, the job does not."""
     log.error("host_files_unusable", folder=str(folder), error=str(error))
     why = error.strerror if isinstance(error, OSError) else error
-    return Host(fault=f"{_CLIENT} or {_AUTHORITY} of this host cannot be used: {why}")
+    return HostSecrets(fault=f"{_CLIENT} or {_AUTHORITY} of this host cannot be used: {why}")
 
 
 @cache

@@ -14,7 +14,7 @@ _SLACK_S: Final = 10.0
 _TAKEN_MAX: Final = 16
 
 
-class Delivery(NamedTuple):
+class SendResult(NamedTuple):
     """The result of sending one batch. `error` is empty after a 2xx response; the numbers are 0 if there was no such value."""
 
     error: str
@@ -29,10 +29,10 @@ class Outbox:
         self._numbers = count()
         self._waiting: dict[int, OutgoingCall] = {}
         self._takers: dict[int, object] = {}
-        self._ends: dict[int, asyncio.Future[Delivery]] = {}
+        self._ends: dict[int, asyncio.Future[SendResult]] = {}
         self._news = asyncio.Event()
 
-    async def send(self, call: OutgoingCall) -> Delivery:
+    async def send(self, call: OutgoingCall) -> SendResult:
         """Hand a batch to an executor and wait for its report."""
         number = next(self._numbers)
         self._ends[number] = asyncio.get_running_loop().create_future()
@@ -42,7 +42,7 @@ class Outbox:
             async with asyncio.timeout(call.timeout_s + _SLACK_S):
                 return await self._ends[number]
         except TimeoutError:
-            return Delivery("timeout: the executor did not report in time")
+            return SendResult("timeout: the executor did not report in time")
         finally:
             for table in (self._waiting, self._takers, self._ends):
                 table.pop(number, None)
@@ -61,7 +61,7 @@ class Outbox:
     def report(self, number: int, error: str, *, http_status: int = 0, retry_after_s: float = 0.0) -> None:
         end = self._ends.get(number)
         if end is not None and not end.done():
-            end.set_result(Delivery(error, http_status, retry_after_s))
+            end.set_result(SendResult(error, http_status, retry_after_s))
 
     def on_gone(self, taker: object) -> None:
         """An executor has ended, and its calls with it."""
