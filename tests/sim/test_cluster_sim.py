@@ -6,6 +6,7 @@ mutants: drivers with one deliberate bug each, every one of which must be caught
 
 from __future__ import annotations
 
+import dataclasses
 import random
 import subprocess
 import sys
@@ -16,7 +17,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.harness.world import ClusterBroken
-from tests.sim.cluster_sim import SeedFailed, Simulation, run_seed, run_seeds
+from tests.sim.cluster_sim import Profile, SeedFailed, Simulation, run_seed, run_seeds
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.model.keys import RAFT_META
 from wheelsched.raft import Ready
@@ -220,7 +221,6 @@ MUTANTS: list[tuple[type[RaftReplicas], str, Sequence[int]]] = [
     (with_leaderships(LeasesFromTheAnswer), "one_live_lease", [16, 19, 23]),
     (with_leaderships(LeadsBeforeItKnowsAll), "never_lost", [5, 26, 36]),
     (with_leaderships(TellsWhatIsInTheLogToHaveLost), "never_lost", [35, 18, 47]),
-    (with_transfers(InstallsUnmarked), "applied_agrees", [1_069, 2_467, 6_637, 11_744]),
     (with_transfers(NeverReportsASnapshot), "progress_after_healing", [18, 177, 348]),
 ]
 SEEDS_MAX = 60
@@ -235,5 +235,26 @@ def test_a_driver_with_a_bug_is_caught(mutant: type[RaftReplicas], broken: str, 
             run_seed(seed, steps=STEPS, replicas_type=mutant)
         except SeedFailed as failure:
             assert broken in str(failure), f"caught by another check than {broken}: {failure}"
+            return
+    raise AssertionError(f"{SEEDS_MAX} seeds did not show it")
+
+
+def test_an_unmarked_snapshot_installation_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This bug needs a crash during a staged installation: one random profile in thousands has it, and one seed in six of this profile."""
+    draw = Profile.draw
+
+    def crashing(rng: Any) -> Profile:
+        drawn = draw(rng)
+        settings = dataclasses.replace(drawn.settings, voters_min=3, compact_entries=4, keep_entries=8, small_snapshot_rows=0, copy_rows=7)
+        calm = dataclasses.replace(drawn, loss=0.0, partitions=0.0, pauses=0.0, churn=0.0, delay_ms=1, clock_rates=(1.0,) * 3)
+        return dataclasses.replace(calm, nodes=3, voters=3, sync_ms=(40,) * 3, crashes=2.0, torn=True, settings=settings)
+
+    monkeypatch.setattr(Profile, "draw", crashing)
+    for seed in range(SEEDS_MAX):
+        run_seed(seed, steps=15)  # the real driver must survive what breaks the mutant
+        try:
+            run_seed(seed, steps=15, replicas_type=with_transfers(InstallsUnmarked))
+        except SeedFailed as failure:
+            assert "applied_agrees" in str(failure)
             return
     raise AssertionError(f"{SEEDS_MAX} seeds did not show it")
