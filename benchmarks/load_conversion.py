@@ -1,10 +1,11 @@
-"""How long a node takes to convert a format 0 directory: `python -m benchmarks.load_conversion [JOBS]`.
+"""How long a node takes to convert a format 0 directory: `python -m benchmarks.load_conversion`.
 
 All jobs are scheduled, with payloads of 200 bytes, and lie in one group. The group is unavailable for this time.
 """
 
 from __future__ import annotations
 
+import argparse
 import random
 import sys
 import time
@@ -12,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from benchmarks.common import machine_line, temporary_directory
+from benchmarks.common import Figure, report, temporary_directory
 from wheelsched.core.settings import ClusterSettings, NodeSettings, Settings
 from wheelsched.model import keys
 from wheelsched.model.rows import FORMAT, JobSpec, JobState, decode_counts, encode_index, encode_job
@@ -63,12 +64,16 @@ def measure(folder: Path, job_count: int) -> tuple[float, float]:
     return taken
 
 
-def main() -> None:
-    job_count = int(sys.argv[1]) if sys.argv[1:] else 1_000_000
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--jobs", type=int, default=1_000_000, help="how many jobs to convert (1,000,000)")
+    parser.add_argument("--check", action="store_true", help="exit 1 if a bound is broken; this script sets none")
+    arguments = parser.parse_args()
     with temporary_directory() as folder:
-        wall_s, cpu_s = measure(folder / "data", job_count)
-    print(f"{machine_line()}\n{job_count:,} jobs were converted in {wall_s:.0f} s, using {cpu_s:.0f} s of CPU.")
+        wall_s, cpu_s = measure(folder / "data", arguments.jobs)
+    figures = [Figure("elapsed time", wall_s, "s"), Figure("CPU time", cpu_s, "s")]
+    return report(f"converting {arguments.jobs:,} jobs", figures, check=arguments.check)
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

@@ -85,7 +85,7 @@ def test_a_cut_into_what_was_synced_is_refused_with_the_reason(make_node: MakeNo
     db_path = node.data_dir / DB_NAME
     name, _ = wal_lengths(db_path)[-1]
     os.truncate(db_path / name, synced_lengths(tmp_path / "synced")[name] - 1)
-    with pytest.raises(NodeFailed, match=r"(?s)code 1 .*was synced: the end of its WAL is lost"):
+    with pytest.raises(NodeFailed, match=r"(?s)code 1 .*a WAL file is missing or cut short at the end: .* was synced"):
         node.start()
 
 
