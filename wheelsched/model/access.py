@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from wheelsched.core.invariants import invariant
+from wheelsched.model.appended import used_fields
 from wheelsched.model.keys import META_GROUP, group_prefix
 
 _FORMAT: Final = b"\x01"
@@ -121,7 +122,7 @@ _decode_token = msgspec.msgpack.Decoder(TokenRow).decode
 
 
 def encode(row: TenantRow | TokenRow) -> bytes:
-    return _FORMAT + _encode(row)
+    return _FORMAT + _encode(used_fields(row, "created_at_ms") if isinstance(row, TenantRow) else row)
 
 
 def _body(row: bytes) -> memoryview:

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from wheelsched.model import keys
+from wheelsched.model.appended import used_fields
 from wheelsched.model.rows import FORMAT, JobState, decode_spec, encode_body, row_body
 from wheelsched.model.schedules import FLOW_RUNS
 from wheelsched.model.states import Status
@@ -70,7 +71,7 @@ _decode_flow = msgspec.msgpack.Decoder(FlowRow).decode
 
 
 def encode_graph(tasks: Sequence[FlowTask]) -> bytes:
-    return encode_body(tasks)
+    return encode_body([used_fields(task, "payload") for task in tasks])
 
 
 @lru_cache(maxsize=64)

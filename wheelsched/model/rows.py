@@ -14,6 +14,7 @@ import msgspec
 from wheelsched.core.invariants import broken, invariant
 from wheelsched.core.limits import LEASE_MS_DEFAULT, RETENTION_MS_DEFAULT
 from wheelsched.model import keys
+from wheelsched.model.appended import used_fields
 from wheelsched.model.audit import Pause
 from wheelsched.model.schedules import Course, Definition, Run, SkipRow
 from wheelsched.model.states import Outcome, Status
@@ -208,8 +209,13 @@ _decode_skip = msgspec.msgpack.Decoder(SkipRow).decode
 AnyRow = JobState | AttemptRow | DoneRow | QueueCounts | GroupState | QueueSettings | Definition | Course | SkipRow
 
 
+# The rows that may have appended fields, and the last field that each had in format 1.
+_LAST_RELEASED: Final = {QueueSettings: "private", Definition: "pause"}
+
+
 def encode_row(row: AnyRow) -> bytes:
-    return FORMAT + _encode(row)
+    last_released = _LAST_RELEASED.get(type(row))
+    return FORMAT + _encode(row if last_released is None else used_fields(row, last_released))
 
 
 encode_body = _encode  # a row without its format byte, for those that put it there themselves
@@ -283,7 +289,7 @@ class JobHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 def encode_spec(spec: JobSpec) -> bytes:
-    return _encode(spec)
+    return _encode(used_fields(spec, "graph"))
 
 
 def encode_job(state: JobState, spec: bytes, payload: bytes) -> bytes:

@@ -53,6 +53,15 @@ class FormatUpgrade:
         """The cluster's format: that of the meta group, as far as this node has applied its log."""
         return self._replicas.group_state(META_GROUP).format
 
+    def require(self, format_version: int, feature: str) -> None:
+        """Raise `Unavailable` unless the cluster has switched to the format that can store `feature`."""
+        if self.format < format_version:
+            raise Unavailable(
+                f"{feature} needs data format {format_version}, but the cluster still uses format {self.format}; it switches once every "
+                "node runs this release and no cluster.format_max holds it back",
+                retry_after_s=1,
+            )
+
     async def _answer(self) -> int:
         return self._offered
 
