@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import time
 
 import pytest
 import yaml
@@ -45,11 +46,21 @@ def without_later_writes(answer):
     return answer
 
 
+def feed_differences(api, path, then):
+    """A page of the feed leaves out a group that is changing its leader, as groups do after a start, so read until it is complete."""
+    give_up = time.monotonic() + 60
+    while (found := list(differences(then, api.ok("GET", path), path))) and time.monotonic() < give_up:
+        time.sleep(0.2)
+    return found
+
+
 def check_reads(api, story, *, is_restored):
     found = []
     for path, then in story["answers"].items():
-        if is_restored and path.startswith("/v1/events"):
-            continue  # a restored cluster has a new feed, and rejects old cursors
+        if path.startswith("/v1/events"):
+            if not is_restored:  # a restored cluster has a new feed, and rejects old cursors
+                found += feed_differences(api, path, then)
+            continue
         now = without_later_writes(api.ok("GET", path))
         if path == "/v1/tenants":
             then = {"tenants": [{name: value for name, value in tenant.items() if name != "usage"} for tenant in then["tenants"]]}
