@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol, cast
 
 from wheelsched import tracing
+from wheelsched.worker import logs
+from wheelsched.worker.failures import with_origin
 from wheelsched.worker.job import Job
 from wheelsched.worker.outcomes import Fatal, Retry, Stopped, WorkerProcessDied, failed, message_of, succeeded
 
@@ -244,20 +246,23 @@ def _run_apart(handler: Handler, job: Job, traceparent: str | None, exports: boo
     either would pass for the death of the process; so both are put into plain values here, as they are for the server."""
     if exports and not tracing.is_exporting():
         tracing.start_export("wheelsched-worker")
+    logs.bind(job)
+    raised: BaseException | None = None
     try:
         with tracing.continuing(traceparent):
             end = succeeded(job.lease_token, handler(job))
     except Stopped:
         raise Stopped from None
     except BaseException as error:
-        end = failed(job.lease_token, _contained(error))
+        raised = _contained(error)
+        end = failed(job.lease_token, raised)
     match end.outcome:
         case "succeeded":
             return end.result
         case "fatal_failure":
-            raise Fatal(end.error or "") from None
+            raise with_origin(Fatal(end.error or ""), raised) from None
         case _:
-            raise Retry(end.retry_after_s, end.error) from None
+            raise with_origin(Retry(end.retry_after_s, end.error), raised) from None
 
 
 def _prepare() -> None:

@@ -15,13 +15,16 @@ from wheelsched import tracing
 from wheelsched.client import AsyncClient, Backoff, ClaimedJob, Completion
 from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.blobs import holding
-from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded, StaleLease, Unavailable, WheelschedError
+from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX
+from wheelsched.worker import logs
+from wheelsched.worker.failures import FailureLog
 from wheelsched.worker.handlers import Coroutines, Processes, Running, Starter, Threads
 from wheelsched.worker.heartbeats import Heartbeats
 from wheelsched.worker.job import Job, Signs, mono_ms
 from wheelsched.worker.outcomes import GiveBack, StopReason, end_of
 from wheelsched.worker.reporter import Answer, Reporter
+from wheelsched.worker.schedules import keep_schedules
 from wheelsched.worker.task import Kind, Task
 
 log = structlog.get_logger("wheelsched.worker")
@@ -152,6 +155,7 @@ class Runner:
         self._lease_ms = max(1, round(settings.lease_s * 1000))
         self._heartbeats = Heartbeats(settings.base_urls, lease_ms=self._lease_ms, owner=self, access=Access(**settings.access))
         self._reporter = Reporter(self._client.complete_many, self)
+        self._failures = FailureLog()
         self._starters: dict[Kind, Starter] = {Kind.COROUTINE: Coroutines(), Kind.THREAD: Threads(), Kind.PROCESS: Processes()}
         # Low, for a node that is back has jobs waiting: the cap is how late their workers are.
         self._backoff = Backoff(initial_s=0.2, cap_s=1.0)
@@ -209,30 +213,18 @@ class Runner:
                 raise self._refusal
         finally:
             self._heartbeats.stop()
+            self._failures.close()
             for starter in self._starters.values():
                 starter.close()
             log.info("worker_stopped", **{name: count for name, count in sorted(self._counts.items()) if count})
 
     async def _store_schedules(self) -> None:
-        """Put the schedules that stand beside the handlers, however long that takes: jobs are worked on meanwhile. One that is refused for
-        good is a mistake of the program, and ends the worker, which would otherwise wait for runs that never come."""
-        left = [task.schedule for task in self._tasks.values() if task.schedule is not None]
-        failures = 0
-        while left and not self._stopping.done():
-            results = await self._unless_stopped(self._client.schedules.put_many(left, return_errors=True))
-            if results is None:
-                return
-            failed = [(schedule, result) for schedule, result in zip(left, results, strict=True) if isinstance(result, WheelschedError)]
-            for schedule, error in failed:
-                log.warning("schedule_not_stored", schedule=schedule.name, error=str(error), code=error.code)
-                if not isinstance(error, Unavailable | OutcomeUnknown | QuotaExceeded):
-                    self._refusal = error
-                    self._begin_stop()
-                    return
-            left = [schedule for schedule, _ in failed]
-            if left:
-                failures += 1
-                await self._pause(self._backoff.wait_s(failures, self._rng))
+        """Keep the app's schedules stored while jobs are worked on. A schedule that the server rejects ends the worker."""
+        try:
+            await self._unless_stopped(keep_schedules(self._client, self._tasks.values()))
+        except WheelschedError as error:
+            self._refusal = error
+            self._begin_stop()
 
     # Claiming
 
@@ -353,6 +345,7 @@ class Runner:
             await self._work_on(attempt)
 
     async def _work_on(self, attempt: _Attempt) -> None:
+        logs.bind(attempt.job)
         attempt.running = running = self._start(attempt) if attempt.claimed.payload_ref is None else self._fetch_and_start(attempt)
         timer = None
         if attempt.timeout_s is not None:
@@ -397,6 +390,7 @@ class Runner:
     async def _settle(self, attempt: _Attempt, future: asyncio.Future[Any]) -> None:
         claimed = attempt.claimed
         end = end_of(claimed.lease_token, future, _reason_of(attempt), timeout_s=attempt.timeout_s)
+        self._failures.on_ended(claimed, future, end)
         if isinstance(end, Completion):
             tracing.processed(end.outcome, end.error)
             self._reporter.submit(end)
@@ -474,6 +468,7 @@ class Runner:
         for lane in self._lanes:
             lane.freed.set()  # they may have waited for the reports
         assert attempt is not None, "an attempt is kept until its report has had the last word"
+        self._failures.on_reported(attempt.claimed, completion, answer)
         facts = {"job_id": attempt.claimed.job_id, "queue": attempt.claimed.queue, "attempt": attempt.claimed.attempt}
         if answer is None:
             self._count("stale" if attempt.signs.lease_lost else "unreported")
