@@ -60,6 +60,7 @@ from wheelsched.client.types import (
     Token,
     ZonesReloaded,
 )
+from wheelsched.client.values import register_type
 
 __all__ = [
     "AsyncClient",
@@ -110,4 +111,5 @@ __all__ = [
     "Unreachable",
     "Waiting",
     "ZonesReloaded",
+    "register_type",
 ]

@@ -12,6 +12,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from wheelsched.client.values import json_default, to_plain
 from wheelsched.core import instants
 from wheelsched.core.depth import is_deeper
 from wheelsched.core.limits import DEPTH_MAX
@@ -24,26 +25,37 @@ _MS: Final = timedelta(milliseconds=1)
 
 # Of one value; a batch puts three levels around it.
 _DEPTH_MAX: Final = DEPTH_MAX - 3
+_ENCODER: Final = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators=(",", ":"), default=json_default)
 
 
 def encode_json(value: Any) -> bytes:
     """`value` as JSON bytes; `bytes`, and the `payload_raw` of a job, are taken as JSON text and come back unchanged.
 
     Raises ValueError for NaN, Infinity, a circular or too deeply nested value (the server would refuse all that travels with it) and
-    for bytes that are not one JSON value, TypeError for a type JSON does not have. The standard library writes it: msgspec turns NaN
-    into null without a word.
+    for bytes that are not one JSON value, TypeError for a type that has no encoding in `values.py`. The standard library writes it:
+    msgspec turns NaN into null without a word.
     """
     try:
         if isinstance(value, bytes | bytearray | memoryview | msgspec.Raw):
             raw = _checked(bytes(value))
         else:
             # Half a surrogate pair, which a payload may have brought, has no UTF-8; what Python writes in its place is JSON's escape.
-            raw = json.dumps(value, allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode("utf-8", "backslashreplace")
+            raw = _dumps(value).encode("utf-8", "backslashreplace")
     except RecursionError:
         raw = None
     if raw is None or is_deeper(raw, _DEPTH_MAX):
         raise ValueError(f"the value is nested too deeply; the limit is {_DEPTH_MAX} levels")
     return raw
+
+
+def _dumps(value: Any) -> str:
+    try:
+        return _ENCODER.encode(value)
+    except TypeError as error:
+        if not str(error).startswith("keys must be"):
+            raise
+    # The standard library has no hook for dictionary keys, such as UUIDs and dates.
+    return _ENCODER.encode(to_plain(value))
 
 
 def encode_object(members: Mapping[str, Any]) -> bytes:
