@@ -28,6 +28,7 @@ from wheelsched.client.transport import urls_of
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, NAME_LENGTH_MAX, NAME_PATTERN, TIMEOUT_S_MAX, TIMEOUT_S_MIN, WAIT_S_MAX
 from wheelsched.worker.job import Job
 from wheelsched.worker.runner import Runner, WorkerSettings, WorkerStatistics
+from wheelsched.worker.schedules import SchedulePolicy
 from wheelsched.worker.task import Producer, Task, kind_of
 
 log = structlog.get_logger("wheelsched.worker")
@@ -85,6 +86,7 @@ class App:
         self._producer = Producer(self._settings.base_urls, access)
         self._runner: Runner | None = None
         self._signalled = False
+        self._loop: asyncio.AbstractEventLoop | None = None
 
     def task(
         self, queue: str, *, processes: bool = False, reserved_slots: int = 0, **options: Unpack[ScheduleOptions]
@@ -155,6 +157,12 @@ class App:
         """The queues that have a handler, in the order of registration. The worker prefers earlier queues when it claims jobs."""
         return tuple(self._tasks)
 
+    def _configure(self, *, slots: int | None, grace_s: float | None, schedules: SchedulePolicy) -> WorkerSettings:
+        """Apply the worker command's options to later runs, which leave out `schedules.other_queues`. Return the resulting settings."""
+        given: dict[str, Any] = {name: value for name, value in (("slots", slots), ("grace_s", grace_s)) if value is not None}
+        self._settings = replace(self._settings, schedules=schedules, **given)
+        return self._settings
+
     def statistics(self) -> WorkerStatistics:
         """Return the counters of the current or most recent run."""
         return WorkerStatistics() if self._runner is None else self._runner.statistics()
@@ -190,7 +198,9 @@ class App:
         )
         if url is not None or access:
             self._producer.turn_to(settings.base_urls, settings.access)
-        self._runner = Runner(settings, dict(self._tasks))
+        tasks = {name: task for name, task in self._tasks.items() if task.queue not in settings.schedules.other_queues}
+        self._loop = asyncio.get_running_loop()  # the liveness probe watches it
+        self._runner = Runner(settings, tasks)
         await self._runner.run()
 
     def run(

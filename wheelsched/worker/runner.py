@@ -24,7 +24,7 @@ from wheelsched.worker.heartbeats import Heartbeats
 from wheelsched.worker.job import Job, Signs, mono_ms
 from wheelsched.worker.outcomes import GiveBack, StopReason, end_of
 from wheelsched.worker.reporter import Answer, Reporter
-from wheelsched.worker.schedules import keep_schedules
+from wheelsched.worker.schedules import SchedulePolicy, keep_schedules
 from wheelsched.worker.task import Kind, Task
 
 log = structlog.get_logger("wheelsched.worker")
@@ -50,6 +50,7 @@ class WorkerSettings:
     grace_s: float
     timeout_s: float
     access: AccessOptions = field(repr=False)
+    schedules: SchedulePolicy = field(default_factory=SchedulePolicy)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -221,7 +222,7 @@ class Runner:
     async def _store_schedules(self) -> None:
         """Keep the app's schedules stored while jobs are worked on. A schedule that the server rejects ends the worker."""
         try:
-            await self._unless_stopped(keep_schedules(self._client, self._tasks.values()))
+            await self._unless_stopped(keep_schedules(self._client, self._tasks.values(), self._settings.schedules))
         except WheelschedError as error:
             self._refusal = error
             self._begin_stop()

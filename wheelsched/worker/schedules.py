@@ -1,39 +1,176 @@
-"""Stores the schedules that an app declares beside its handlers."""
+"""Keeps the stored schedules in step with those that an app declares beside its handlers.
+
+Two labels mark a schedule that comes from code. `wheelsched.definition` is a digest of its definition, which tells one version of the code
+from another. A manual change with `schedules set` keeps the labels, so a running worker does not undo it. `wheelsched.app` names the app.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+import hashlib
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from random import Random
 from typing import Any, Final
 
 import structlog
+from msgspec.structs import replace
 
-from wheelsched.client import AsyncClient, Backoff
-from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
+from wheelsched.client import AsyncClient, Backoff, NewSchedule, Schedule
+from wheelsched.client.encoding import encode_object
+from wheelsched.core.errors import NotFound, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
+from wheelsched.core.limits import LABELS_MAX
 from wheelsched.worker.task import Task
 
 log = structlog.get_logger("wheelsched.worker")
 
+APP_LABEL: Final = "wheelsched.app"
+DEFINITION_LABEL: Final = "wheelsched.definition"
+# Longer than a rolling deployment usually takes, so that the old version's workers are gone before they would restore anything.
+CHECK_INTERVAL_S: Final = 300.0
+_PAGE_SIZE: Final = 500
+# A starting worker looks no further for orphans, because a tenant may have millions of schedules. The deploy step reads them all.
+_PAGES_AT_START_MAX: Final = 4
 _BACKOFF: Final = Backoff(initial_s=0.2, cap_s=1.0)
 
 
-async def keep_schedules(client: AsyncClient, tasks: Iterable[Task[Any]]) -> None:
-    """Store the tasks' schedules, retrying for as long as the server is unavailable. The caller cancels this at shutdown.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SchedulePolicy:
+    """What a worker does about its app's schedules.
 
-    Raises the server's error if it rejects a schedule permanently. That is a mistake in the program, and the worker should exit rather
-    than wait for runs that never come.
+    Attributes:
+        app_name: The name under which the app owns its schedules, if it has one.
+        store: False if a deploy step stores the schedules instead.
+        other_queues: The app's queues that this worker does not serve. Their schedules are left to other workers.
     """
-    left = [task.schedule for task in tasks if task.schedule is not None]
+
+    app_name: str | None = None
+    store: bool = True
+    other_queues: frozenset[str] = frozenset()
+
+
+@dataclass(frozen=True, slots=True)
+class Synced:
+    """The names of the schedules that the code declares, of those that it no longer declares, and of those that were deleted for that."""
+
+    stored: tuple[str, ...]
+    orphaned: tuple[str, ...]
+    deleted: tuple[str, ...]
+
+
+async def keep_schedules(client: AsyncClient, tasks: Iterable[Task[Any]], policy: SchedulePolicy) -> None:
+    """Store the tasks' schedules, warn about orphans, and restore what another version replaces. The caller cancels this at shutdown.
+
+    Raises the server's error if it rejects a schedule permanently at the start. That is a mistake in the program, and the worker should
+    exit rather than wait for runs that never come.
+    """
+    if not policy.store:
+        return
+    tasks = list(tasks)
+    declared = _declared(tasks, policy.app_name)
+    await _store_patiently(client, declared)
+    try:
+        for orphan in await _orphans(client, tasks, policy, pages_max=_PAGES_AT_START_MAX):
+            log.warning("schedule_orphaned", schedule=orphan, remedy="delete it, or run the worker command with --schedules prune")
+    except WheelschedError as error:  # a worker's token often lacks the scope `read`
+        log.debug("schedules_not_checked", error=str(error), code=error.code)
+    replaced: dict[str, int] = {}
+    while declared:
+        await asyncio.sleep(CHECK_INTERVAL_S)
+        try:
+            replaced = await restore(client, declared, replaced)
+        except WheelschedError as error:
+            log.debug("schedules_not_checked", error=str(error), code=error.code)
+
+
+async def sync_schedules(client: AsyncClient, tasks: Iterable[Task[Any]], policy: SchedulePolicy, *, prune: bool) -> Synced:
+    """Store the tasks' schedules once, as a deploy step. With `prune`, delete those that the app owns but no longer declares."""
+    tasks = list(tasks)
+    declared = _declared(tasks, policy.app_name)
+    for schedule, error in await _store(client, declared):
+        error.add_note(f"schedule {schedule.name}")
+        raise error
+    orphans = await _orphans(client, tasks, policy, pages_max=None)
+    if prune:
+        for name in orphans:
+            try:
+                await client.schedules.delete(name)
+            except NotFound:
+                continue
+    return Synced(tuple(schedule.name for schedule in declared), orphans, orphans if prune else ())
+
+
+async def restore(client: AsyncClient, declared: Sequence[NewSchedule], replaced: Mapping[str, int]) -> dict[str, int]:
+    """Store again each schedule that another version of the code had replaced at the last check and that has not changed since.
+
+    A worker cannot tell whether the other version is older or newer. But it is still running a whole interval later, so its own version is
+    the one that stayed, whether after a deployment or a rollback. `replaced` and the result map names to the versions that were seen.
+    """
+    seen = {}
+    for schedule in declared:
+        try:
+            stored = await client.schedules.get(schedule.name)
+        except NotFound:
+            continue  # deleted on purpose
+        if stored.labels.get(DEFINITION_LABEL) == (schedule.labels or {}).get(DEFINITION_LABEL):
+            continue
+        if replaced.get(schedule.name) != stored.version:
+            seen[schedule.name] = stored.version
+        elif not await _store(client, [schedule]):
+            log.warning("schedule_restored", schedule=schedule.name, replaced=stored.words)
+    return seen
+
+
+def _declared(tasks: Iterable[Task[Any]], app_name: str | None) -> list[NewSchedule]:
+    return [_marked(task.schedule, app_name) for task in tasks if task.schedule is not None]
+
+
+def _marked(schedule: NewSchedule, app_name: str | None) -> NewSchedule:
+    """Return the schedule with our labels, or unchanged if its own labels leave no room for them."""
+    canonical = json.dumps(json.loads(encode_object(schedule.body())), sort_keys=True)
+    labels = {**(schedule.labels or {}), DEFINITION_LABEL: hashlib.sha256(canonical.encode()).hexdigest()[:16]}
+    if app_name is not None:
+        labels[APP_LABEL] = app_name
+    return replace(schedule, labels=labels) if len(labels) <= LABELS_MAX else schedule
+
+
+async def _store(client: AsyncClient, schedules: Sequence[NewSchedule]) -> list[tuple[NewSchedule, WheelschedError]]:
+    """Store the schedules, and return those that failed."""
+    results = await client.schedules.put_many(schedules, return_errors=True)
+    failed = [(schedule, result) for schedule, result in zip(schedules, results, strict=True) if isinstance(result, WheelschedError)]
+    for schedule, error in failed:
+        log.warning("schedule_not_stored", schedule=schedule.name, error=str(error), code=error.code)
+    return failed
+
+
+async def _store_patiently(client: AsyncClient, schedules: Sequence[NewSchedule]) -> None:
     failures, rng = 0, Random()
-    while left:
-        results = await client.schedules.put_many(left, return_errors=True)
-        failed = [(schedule, result) for schedule, result in zip(left, results, strict=True) if isinstance(result, WheelschedError)]
-        for schedule, error in failed:
-            log.warning("schedule_not_stored", schedule=schedule.name, error=str(error), code=error.code)
+    while schedules and (failed := await _store(client, schedules)):
+        for _, error in failed:
             if not isinstance(error, Unavailable | OutcomeUnknown | QuotaExceeded):
                 raise error
-        left = [schedule for schedule, _ in failed]
-        if left:
-            failures += 1
-            await asyncio.sleep(_BACKOFF.wait_s(failures, rng))
+        schedules = [schedule for schedule, _ in failed]
+        failures += 1
+        await asyncio.sleep(_BACKOFF.wait_s(failures, rng))
+
+
+async def _orphans(client: AsyncClient, tasks: Sequence[Task[Any]], policy: SchedulePolicy, *, pages_max: int | None) -> tuple[str, ...]:
+    """Return the names of the stored schedules that came from this app's code and are no longer in it."""
+    wanted = {task.schedule.name for task in tasks if task.schedule is not None}
+    queues = {task.queue for task in tasks}
+
+    def is_orphan(stored: Schedule) -> bool:
+        if stored.name in wanted or stored.queue in policy.other_queues or DEFINITION_LABEL not in stored.labels:
+            return False
+        owner = stored.labels.get(APP_LABEL)
+        return stored.name in queues if owner is None else owner == policy.app_name
+
+    orphans: list[str] = []
+    cursor, pages = None, 0
+    while True:
+        page = await client.schedules.list(limit=_PAGE_SIZE, cursor=cursor)
+        orphans += (stored.name for stored in page.items if is_orphan(stored))
+        cursor, pages = page.next_cursor, pages + 1
+        if cursor is None or pages == pages_max:
+            return tuple(orphans)
