@@ -278,7 +278,7 @@ class TestNode(EarlierTestNode):
     async def _work_on(self, app: App, claimed: ClaimedJob) -> Ended:
         token = claimed.lease_token
         try:
-            end = await run_attempt(app.tasks[claimed.queue], claimed)
+            end = await run_attempt(app.tasks[claimed.queue], claimed, hooks=app.hooks)
         except asyncio.CancelledError:
             await self.client.release(token)
             raise

@@ -14,6 +14,7 @@ from wheelsched.client import ClaimedJob, Completion, DataInterval
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.contract.names import OutcomeName
 from wheelsched.worker.handlers import Coroutines, Starter, Threads
+from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job, Signs, mono_ms
 from wheelsched.worker.outcomes import StopReason, end_of
 from wheelsched.worker.task import Kind, Task, kind_of
@@ -103,7 +104,7 @@ async def perform(
     return await run_attempt(task, claimed, cancel_requested=cancel_requested)
 
 
-async def run_attempt(task: Task[Any], claimed: ClaimedJob, *, cancel_requested: bool = False) -> Ended:
+async def run_attempt(task: Task[Any], claimed: ClaimedJob, *, cancel_requested: bool = False, hooks: Hooks | None = None) -> Ended:
     """Run the handler of a claimed job, and leave it to the caller to report that."""
     timeout_s = min((bound for bound in (claimed.timeout_s, task.timeout_s) if bound is not None), default=None)
     shown: list[bytes] = []
@@ -111,7 +112,7 @@ async def run_attempt(task: Task[Any], claimed: ClaimedJob, *, cancel_requested:
     signs.cancel_requested = cancel_requested
     job = Job(claimed, signs)
     # One that would have a process to itself gets a thread: what a test has patched holds there, too.
-    starter: Starter = Coroutines() if task.kind is Kind.COROUTINE else Threads()
+    starter: Starter = Coroutines(hooks) if task.kind is Kind.COROUTINE else Threads(hooks)
     running = starter.start(task.handler, job)
     try:
         await asyncio.wait({running.future}, timeout=timeout_s)

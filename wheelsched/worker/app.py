@@ -26,16 +26,19 @@ from wheelsched.client.jobs import WorkOptions
 from wheelsched.client.schedules import ScheduleOptions
 from wheelsched.client.transport import urls_of
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, NAME_LENGTH_MAX, NAME_PATTERN, TIMEOUT_S_MAX, TIMEOUT_S_MIN, WAIT_S_MAX
+from wheelsched.worker import system
+from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job
 from wheelsched.worker.runner import Runner, WorkerSettings, WorkerStatistics
 from wheelsched.worker.schedules import SchedulePolicy
-from wheelsched.worker.task import Producer, Task, kind_of
+from wheelsched.worker.task import Kind, Producer, Task, kind_of
 
 log = structlog.get_logger("wheelsched.worker")
 
 _THREADS_SPARE: Final = 8
 
 R = TypeVar("R")
+F = TypeVar("F", bound=Callable[..., Any])
 
 
 class App:
@@ -50,6 +53,7 @@ class App:
         wait_s: How long each poll waits for a job.
         grace_s: How long running handlers may take to finish during a shutdown.
         worker: The worker's name in job histories. The default is the host name and process id.
+        processes: Run plain functions in the process pool, unless their task says `processes=False`.
     """
 
     def __init__(
@@ -61,6 +65,7 @@ class App:
         wait_s: float = 20.0,
         grace_s: float = 30.0,
         worker: str | None = None,
+        processes: bool = False,
         **access: Unpack[AccessOptions],
     ) -> None:
         if slots < 1:
@@ -87,9 +92,13 @@ class App:
         self._runner: Runner | None = None
         self._signalled = False
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._processes = processes
+        self._hooks = Hooks()
+        self._loaded_as: str | None = None
+        self._created_in: str = sys._getframe(1).f_globals.get("__name__", "")
 
     def task(
-        self, queue: str, *, processes: bool = False, reserved_slots: int = 0, **options: Unpack[ScheduleOptions]
+        self, queue: str, *, processes: bool | None = None, reserved_slots: int = 0, **options: Unpack[ScheduleOptions]
     ) -> Callable[[Callable[[Job], R]], Task[R]]:
         """Register the decorated function as the handler for a queue. The function takes a `Job`, and becomes a `Task` that can enqueue
         jobs.
@@ -107,6 +116,7 @@ class App:
         Args:
             queue: The queue to take jobs from.
             processes: Run the handler in a separate process, for CPU-bound work. It must be a plain function at the top level of a module.
+                The default for a plain function is the app's `processes`.
             reserved_slots: How many of the app's slots only this queue may use.
         """
         if not re.fullmatch(NAME_PATTERN, queue):
@@ -128,7 +138,7 @@ class App:
             task = Task(
                 queue,
                 function,
-                kind_of(function, processes=processes),
+                self._kind_of(function, processes),
                 timeout_s=timeout_s,
                 reserved_slots=reserved_slots,
                 options=of_jobs,
@@ -139,6 +149,50 @@ class App:
             return task
 
         return register
+
+    def _kind_of(self, handler: Callable[[Job], Any], processes: bool | None) -> Kind:
+        if processes is None:
+            processes = self._processes and kind_of(handler, processes=False) is Kind.THREAD
+        return kind_of(handler, processes=processes)
+
+    def on_start(self, hook: F) -> F:
+        """Register `hook`, a plain or async function without arguments, to run once in the worker and once in each pool process.
+
+        Hooks run in the order of registration, before the first job. If one raises in the worker, the worker does not start.
+        """
+        self._hooks.add("on_start", hook)
+        return hook
+
+    def on_stop(self, hook: F) -> F:
+        """Register `hook`, a plain or async function without arguments, to run when the worker or a pool process stops.
+
+        Hooks run in the reverse order of registration, after the last job. They do not run in a process that is killed.
+        """
+        self._hooks.add("on_stop", hook)
+        return hook
+
+    def around(self, hook: F) -> F:
+        """Register `hook`, a plain or async generator function that takes the `Job` and yields once, to wrap every attempt.
+
+        The handler runs at the `yield`, which raises whatever the handler raises. The hook registered first is the outermost. A plain hook
+        runs in the handler's own thread, process or task. An async hook runs on the event loop of the handler's process.
+        """
+        self._hooks.add("around", hook)
+        return hook
+
+    @property
+    def hooks(self) -> Hooks:
+        """The registered hooks, as the lists `on_start`, `on_stop` and `around`."""
+        return self._hooks
+
+    def _import_name(self) -> str | None:
+        """Return the `MODULE:APP` under which a pool process can import this app, or None if there is none."""
+        if self._loaded_as is not None:
+            return self._loaded_as
+        module = sys.modules.get(self._created_in)
+        if module is None:
+            return None
+        return next((f"{self._created_in}:{name}" for name, value in vars(module).items() if value is self), None)
 
     def using(self, client: AsyncClient) -> AbstractContextManager[None]:
         """Return a context manager in which tasks enqueue jobs through `client`, which must belong to the running event loop.
@@ -195,12 +249,13 @@ class App:
             slots=self._settings.slots if concurrency is None else concurrency,
             worker=self._settings.worker if name is None else name,
             access=_access_with(access, self._settings.access),
+            application=self._import_name(),
         )
         if url is not None or access:
             self._producer.turn_to(settings.base_urls, settings.access)
         tasks = {name: task for name, task in self._tasks.items() if task.queue not in settings.schedules.other_queues}
         self._loop = asyncio.get_running_loop()  # the liveness probe watches it
-        self._runner = Runner(settings, tasks)
+        self._runner = Runner(settings, tasks, self._hooks)
         await self._runner.run()
 
     def run(
@@ -232,13 +287,9 @@ class App:
             yield
             return
         # Not the loop's own signal handlers: those wait for a loop that a handler may be blocking.
-        before = {number: signal.signal(number, self._on_signal) for number in (signal.SIGTERM, signal.SIGINT)}
         self._runner, self._signalled = None, False
-        try:
+        with system.handling_shutdown_signals(self._on_signal):
             yield
-        finally:
-            for number, handler in before.items():
-                signal.signal(number, handler)
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         if self._signalled or self._runner is None:
@@ -277,4 +328,5 @@ def load_app(spec: str) -> App:
         found = getattr(found, name)
     if not isinstance(found, App):
         raise ValueError(f"{spec!r} is a {type(found).__name__}, not an App")
+    found._loaded_as = spec
     return found

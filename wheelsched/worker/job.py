@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Generator, Mapping
 from datetime import UTC, datetime
+from types import SimpleNamespace
 from typing import Any, Final
 
 from wheelsched.client import ClaimedJob, DataInterval
@@ -46,15 +47,16 @@ class Job:
     """One attempt of a job, as passed to a handler.
 
     A handler with `processes=True` receives a copy. Its `cancel_requested` and `lease_lost` stay False, because the process is killed
-    instead, and its `progress` raises RuntimeError.
+    instead.
     """
 
-    __slots__ = ("_claimed", "_payload", "_signs")
+    __slots__ = ("_claimed", "_payload", "_signs", "_state")
 
     def __init__(self, claimed: ClaimedJob, signs: Signs) -> None:
         self._claimed = claimed
         self._signs = signs
         self._payload: list[Any] = []
+        self._state = SimpleNamespace()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return (_copy, (self._claimed, self._signs.deadline_ms))
@@ -68,6 +70,11 @@ class Job:
         if not self._payload:
             self._payload.append(self._claimed.payload)
         return self._payload[0]
+
+    @property
+    def state(self) -> SimpleNamespace:
+        """A namespace for this attempt alone, in which an `@app.around` hook can leave objects for the handler."""
+        return self._state
 
     @property
     def payload_raw(self) -> bytes:
@@ -219,14 +226,13 @@ class Job:
     def progress(self, value: Any) -> _Told:
         """Report `value`, any JSON of up to 4 KiB, as the attempt's progress. This never blocks, and awaiting it is optional.
 
-        The latest value is sent within half a second. Raises ValueError or TypeError if the value is too large or is not JSON, and
-        RuntimeError in a handler with `processes=True`.
+        The latest value is sent within half a second. Raises ValueError or TypeError if the value is too large or is not JSON.
         """
         raw = encode_json(value)
         if len(raw) > PROGRESS_BYTES_MAX:
             raise ValueError(f"progress has {len(raw)} bytes; the limit is {PROGRESS_BYTES_MAX}")
         if self._signs.on_progress is None:
-            raise RuntimeError("a handler with processes=True cannot report progress; use a thread (processes=False)")
+            raise RuntimeError("a copy of a job cannot report progress; call progress on the job that the handler received")
         self._signs.on_progress(raw)
         return _Told()
 

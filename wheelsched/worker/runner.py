@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache
 from random import Random
 from typing import Any, Final, TypeVar
 
@@ -19,10 +20,13 @@ from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX
 from wheelsched.worker import logs
 from wheelsched.worker.failures import FailureLog
-from wheelsched.worker.handlers import Coroutines, Processes, Running, Starter, Threads
+from wheelsched.worker.handlers import Coroutines, Running, Starter, Threads
 from wheelsched.worker.heartbeats import Heartbeats
+from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job, Signs, mono_ms
 from wheelsched.worker.outcomes import GiveBack, StopReason, end_of
+from wheelsched.worker.pool import Processes
+from wheelsched.worker.pool_process import Setup
 from wheelsched.worker.reporter import Answer, Reporter
 from wheelsched.worker.schedules import SchedulePolicy, keep_schedules
 from wheelsched.worker.task import Kind, Task
@@ -51,6 +55,7 @@ class WorkerSettings:
     timeout_s: float
     access: AccessOptions = field(repr=False)
     schedules: SchedulePolicy = field(default_factory=SchedulePolicy)
+    application: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -147,7 +152,8 @@ def lanes_of(tasks: Iterable[Task[Any]], slots: int) -> list[_Lane]:
 class Runner:
     """Made on the loop it runs on; `run` returns when everything has ended, after `stop` was called."""
 
-    def __init__(self, settings: WorkerSettings, tasks: Mapping[str, Task[Any]]) -> None:
+    def __init__(self, settings: WorkerSettings, tasks: Mapping[str, Task[Any]], hooks: Hooks) -> None:
+        self._hooks = hooks
         self._settings = settings
         self._tasks = tasks
         self._lanes = lanes_of(tasks.values(), settings.slots)
@@ -157,7 +163,8 @@ class Runner:
         self._heartbeats = Heartbeats(settings.base_urls, lease_ms=self._lease_ms, owner=self, access=Access(**settings.access))
         self._reporter = Reporter(self._client.complete_many, self)
         self._failures = FailureLog()
-        self._starters: dict[Kind, Starter] = {Kind.COROUTINE: Coroutines(), Kind.THREAD: Threads(), Kind.PROCESS: Processes()}
+        self._pool = Processes(cache(lambda: Setup(settings.application, hooks.references())))
+        self._starters: dict[Kind, Starter] = {Kind.COROUTINE: Coroutines(hooks), Kind.THREAD: Threads(hooks), Kind.PROCESS: self._pool}
         # Low, for a node that is back has jobs waiting: the cap is how late their workers are.
         self._backoff = Backoff(initial_s=0.2, cap_s=1.0)
         self._rng = Random()
@@ -197,6 +204,14 @@ class Runner:
         self._counts[name] = self._counts.get(name, 0) + by
 
     async def run(self) -> None:
+        """Run the start hooks, work until stopped, and run the stop hooks."""
+        await self._hooks.start()
+        try:
+            await self._work()
+        finally:
+            await self._hooks.stop()
+
+    async def _work(self) -> None:
         """Claim and work until stopped, then drain: the order below is the shutdown."""
         log.info("worker_started", worker=self._settings.worker, queues=list(self._tasks), slots=self._settings.slots)
         self._heartbeats.start()
@@ -210,6 +225,7 @@ class Runner:
                 await self._drain()
                 await self._wait_reported()
                 reporting.cancel()
+            await self._pool.shut_down()
             if self._refusal is not None:
                 raise self._refusal
         finally:

@@ -1,0 +1,226 @@
+"""An application's hooks: code that runs when a process starts and stops, and around each attempt."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextvars
+import inspect
+import pickle
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal
+
+import structlog
+
+from wheelsched.worker.job import Job
+from wheelsched.worker.outcomes import message_of
+
+log = structlog.get_logger("wheelsched.worker")
+
+Hook = Callable[..., Any]
+HookKind = Literal["on_start", "on_stop", "around"]
+# Returns the event loop on which synchronous code runs its coroutines. A pool process starts one only when it is first needed.
+GetLoop = Callable[[], asyncio.AbstractEventLoop]
+
+_KINDS: Final[tuple[HookKind, ...]] = ("on_start", "on_stop", "around")
+
+
+@dataclass(frozen=True, slots=True)
+class HookReference:
+    """Identifies a hook to a pool process. `pickled` is None for a hook that cannot be pickled, such as a closure."""
+
+    kind: HookKind
+    name: str
+    pickled: bytes | None
+
+
+@dataclass(slots=True)
+class Hooks:
+    """The hooks of one application, in the order of registration."""
+
+    on_start: list[Hook] = field(default_factory=list)
+    on_stop: list[Hook] = field(default_factory=list)
+    around: list[Hook] = field(default_factory=list)
+
+    def add(self, kind: HookKind, hook: Hook) -> None:
+        """Register a hook. Raise TypeError if it cannot be called the way that hooks of its kind are."""
+        if not callable(hook):
+            raise TypeError(f"the {kind} hook {hook!r} is not callable")
+        if (kind == "around") != (_is(inspect.isgeneratorfunction, hook) or _is(inspect.isasyncgenfunction, hook)):
+            wanted = "must be a generator function that yields once" if kind == "around" else "must not yield; use on_start and on_stop"
+            raise TypeError(f"the {kind} hook {_name_of(hook)} {wanted}")
+        arguments = (None,) if kind == "around" else ()
+        try:
+            inspect.signature(hook, follow_wrapped=False).bind(*arguments)
+        except ValueError:  # Some built-in functions have no signature.
+            pass
+        except TypeError as error:
+            wanted = "one argument, the job" if arguments else "no arguments"
+            raise TypeError(f"the {kind} hook {_name_of(hook)} must take {wanted}: {error}") from None
+        getattr(self, kind).append(hook)
+
+    async def start(self) -> None:
+        """Run the start hooks in the worker. An exception propagates, and the remaining hooks do not run."""
+        for hook in self.on_start:
+            await resolve(hook())
+
+    async def stop(self) -> None:
+        """Run the stop hooks in the worker, in reverse order. An exception is logged, and the remaining hooks still run."""
+        for hook in reversed(self.on_stop):
+            with _logging_failure(hook):
+                await resolve(hook())
+
+    def start_blocking(self, get_loop: GetLoop) -> None:
+        """Run the start hooks in a pool process."""
+        for hook in self.on_start:
+            resolve_blocking(hook(), get_loop)
+
+    def stop_blocking(self, get_loop: GetLoop) -> None:
+        """Run the stop hooks in a pool process."""
+        for hook in reversed(self.on_stop):
+            with _logging_failure(hook):
+                resolve_blocking(hook(), get_loop)
+
+    async def call(self, handler: Callable[[Job], Any], job: Job) -> Any:
+        """Run an `async def` handler inside the around hooks, all in the current task."""
+        if not self.around:
+            return await resolve(handler(job))
+        async with AsyncExitStack() as stack:
+            for hook in self.around:
+                manager = _manager_of(hook(job))
+                if isinstance(manager, AbstractAsyncContextManager):
+                    await stack.enter_async_context(manager)
+                else:
+                    stack.enter_context(manager)
+            return await resolve(handler(job))
+        return None  # A hook has suppressed the handler's exception.
+
+    def call_blocking(self, handler: Callable[[Job], Any], job: Job, get_loop: GetLoop) -> Any:
+        """Run a plain function inside the around hooks, in the current thread. Async hooks run on the event loop."""
+        with ExitStack() as stack:
+            for hook in self.around:
+                manager = _manager_of(hook(job))
+                stack.enter_context(_bridge(manager, get_loop()) if isinstance(manager, AbstractAsyncContextManager) else manager)
+            return resolve_blocking(handler(job), get_loop)
+        return None  # A hook has suppressed the handler's exception.
+
+    def references(self) -> list[HookReference]:
+        """Return what a pool process needs to find the same hooks."""
+        return [HookReference(kind, _name_of(hook), _pickle(hook)) for kind in _KINDS for hook in getattr(self, kind)]
+
+    def matching(self, references: list[HookReference]) -> Hooks:
+        """In a pool process, return the worker's hooks. Raise LookupError if one of them is not available here.
+
+        A hook that the import of the application has registered is preferred to a pickled copy, which for a bound method would act on a
+        copy of its object.
+        """
+        found = Hooks()
+        unused = [(kind, hook) for kind in _KINDS for hook in getattr(self, kind)]
+        for reference in references:
+            keys = [(kind, _name_of(hook)) for kind, hook in unused]
+            if (reference.kind, reference.name) in keys:
+                _, hook = unused.pop(keys.index((reference.kind, reference.name)))
+            elif reference.pickled is not None:
+                hook = pickle.loads(reference.pickled)
+            else:
+                raise LookupError(
+                    f"a pool process cannot import the {reference.kind} hook {reference.name}; define it at the top level of a module"
+                )
+            getattr(found, reference.kind).append(hook)
+        return found
+
+
+async def resolve(result: Any) -> Any:
+    """Await `result` until it is a plain value. A decorator may return the coroutine of the function that it wraps."""
+    while inspect.isawaitable(result):
+        result = await result
+    return result
+
+
+def resolve_blocking(result: Any, get_loop: GetLoop) -> Any:
+    """Return `result`. If it is awaitable, run it on the event loop first, and block until it has finished."""
+    return _submit(result, get_loop()).result() if inspect.isawaitable(result) else result
+
+
+def contain(error: BaseException) -> BaseException:
+    """Return an exception that a future can carry in place of `error`.
+
+    A future rejects StopIteration, and asyncio ends the loop on SystemExit or KeyboardInterrupt. In a handler, each is just a failure.
+    """
+    if not isinstance(error, StopIteration | SystemExit | KeyboardInterrupt | GeneratorExit):
+        return error
+    contained = RuntimeError(f"the handler raised {type(error).__name__}({message_of(error)})")
+    contained.__cause__ = error
+    return contained
+
+
+async def contained(awaitable: Awaitable[Any]) -> Any:
+    """Await `awaitable`, and turn an exception that would end the event loop into an ordinary one."""
+    try:
+        return await awaitable
+    except (SystemExit, KeyboardInterrupt) as error:
+        raise contain(error) from error
+
+
+def _submit(awaitable: Awaitable[Any], loop: asyncio.AbstractEventLoop) -> concurrent.futures.Future[Any]:
+    return asyncio.run_coroutine_threadsafe(contained(resolve(awaitable)), loop)
+
+
+@contextmanager
+def _bridge(manager: AbstractAsyncContextManager[Any], loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Enter an async context manager from a thread. It runs in one task, and the thread sees the context variables that it sets."""
+    entered: concurrent.futures.Future[Any] = concurrent.futures.Future()
+    ended: concurrent.futures.Future[BaseException | None] = concurrent.futures.Future()
+    ended.set_running_or_notify_cancel()
+
+    async def hold() -> None:
+        async with manager:
+            entered.set_result(contextvars.copy_context())
+            if (error := await asyncio.wrap_future(ended)) is not None:
+                raise error
+
+    held = _submit(hold(), loop)
+    held.add_done_callback(lambda _: entered.done() or entered.set_result(None))
+    if (context := entered.result()) is None:
+        held.result()
+    for variable, value in context.items():
+        variable.set(value)
+    try:
+        yield
+    except BaseException as error:
+        ended.set_result(contain(error))
+    else:
+        ended.set_result(None)
+    held.result()
+
+
+def _manager_of(generator: Any) -> Any:
+    return (asynccontextmanager if inspect.isasyncgen(generator) else contextmanager)(lambda: generator)()
+
+
+@contextmanager
+def _logging_failure(hook: Hook) -> Iterator[None]:
+    try:
+        yield
+    except (Exception, SystemExit):
+        log.exception("stop_hook_failed", hook=_name_of(hook))
+
+
+def _is(test: Callable[[Any], bool], hook: Hook) -> bool:
+    return test(hook) or test(inspect.unwrap(hook)) or test(type(hook).__call__)
+
+
+def _name_of(hook: Hook) -> str:
+    named = getattr(hook, "func", hook)  # functools.partial
+    named = named if hasattr(named, "__qualname__") else type(named)
+    # multiprocessing imports the main module under another name.
+    return f"{named.__module__}.{named.__qualname__}".replace("__mp_main__", "__main__")
+
+
+def _pickle(hook: Hook) -> bytes | None:
+    try:
+        return pickle.dumps(hook)
+    except Exception:
+        return None

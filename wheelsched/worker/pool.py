@@ -1,0 +1,235 @@
+"""The process pool, as the worker sees it. `pool_process.py` is what runs in each process.
+
+Each process runs one handler at a time, so that it can be killed, or can crash, without harming another job. Processes are spawned on
+demand and reused. Each leads a process group of its own, which is killed with it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import multiprocessing
+import pickle
+import signal
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+import structlog
+
+from wheelsched import tracing
+from wheelsched.worker import pool_process, system
+from wheelsched.worker.handlers import Handler, Running
+from wheelsched.worker.job import Job
+from wheelsched.worker.outcomes import WorkerProcessDied
+from wheelsched.worker.pool_process import HEADER, Call, Finished, Progress, Setup, frame
+
+log = structlog.get_logger("wheelsched.worker")
+
+# How long a process may take to import the application and run its start hooks.
+START_S_MAX: Final = 60.0
+# How long a process may take to run its stop hooks and exit.
+EXIT_S_MAX: Final = 5.0
+# The socket shows a process's death at once, unless one of its children has inherited the other end.
+_WATCH_INTERVAL_S: Final = 1.0
+
+
+class Processes:
+    """Runs plain functions in pool processes, and replaces a process that has run `jobs_max` jobs or grown beyond `memory_mb_max`."""
+
+    def __init__(self, setup: Callable[[], Setup], *, jobs_max: int | None = None, memory_mb_max: float | None = None) -> None:
+        self._setup = setup
+        self._jobs_max = jobs_max
+        self._memory_mb_max = memory_mb_max
+        self._all: set[_Process] = set()
+        self._idle: list[_Process] = []
+        self._retiring: set[asyncio.Task[None]] = set()
+
+    def start(self, handler: Handler, job: Job) -> Running:
+        task = asyncio.get_running_loop().create_task(self._run(handler, job), name=f"handler {job.job_id}")
+        # A second cancellation would interrupt the wait for the killed process to disappear.
+        return Running(task, lambda: task.cancelling() or task.cancel())
+
+    async def shut_down(self) -> None:
+        """Let the idle processes run their stop hooks, and wait until they have exited."""
+        while self._idle:
+            self._retire(self._idle.pop())
+        if self._retiring:
+            await asyncio.wait(self._retiring)
+
+    def kill(self) -> None:
+        """Kill every process. This is safe in a signal handler."""
+        for process in list(self._all):
+            process.kill()
+
+    def close(self) -> None:
+        self.kill()
+        while self._all:
+            self._all.pop().close()
+
+    async def _run(self, handler: Handler, job: Job) -> Any:
+        call = frame(Call(pickle.dumps(handler), job, tracing.traceparent(), tracing.is_exporting()))
+        process = self._take()
+        try:
+            await asyncio.wait((process.started,))
+        except asyncio.CancelledError:
+            # Keep it: a job whose timeout is shorter than the application's import would otherwise never run.
+            self._idle.insert(0, process)
+            raise
+        try:
+            if (error := process.started.result()) is not None:
+                raise error
+            finished = await process.call(call, job)
+        except BaseException:
+            await self._discard(process)
+            raise
+        if (self._jobs_max is not None and process.jobs >= self._jobs_max) or (
+            self._memory_mb_max is not None and finished.memory_mb > self._memory_mb_max
+        ):
+            log.info("pool_process_replaced", pid=process.pid, jobs=process.jobs, memory_mb=round(finished.memory_mb))
+            self._retire(process)
+        else:
+            self._idle.append(process)
+        if finished.error is not None:
+            raise finished.error
+        return finished.result
+
+    def _take(self) -> _Process:
+        while self._idle:
+            if (process := self._idle.pop()).is_usable():
+                return process
+            self._retire(process)
+        # An empty context keeps what outlives this attempt from being counted as part of it.
+        process = contextvars.Context().run(_Process, self._setup())
+        self._all.add(process)
+        return process
+
+    def _retire(self, process: _Process) -> None:
+        async def retire() -> None:
+            await process.exit()
+            await self._discard(process)
+
+        task = asyncio.get_running_loop().create_task(retire(), name=f"retire process {process.pid}", context=contextvars.Context())
+        self._retiring.add(task)
+        task.add_done_callback(self._retiring.discard)
+
+    async def _discard(self, process: _Process) -> None:
+        process.kill()
+        try:
+            await process.wait_exit(EXIT_S_MAX)
+        finally:
+            self._all.discard(process)
+            process.close()
+
+
+class _Process:
+    """One pool process and the socket to it. The task `started` returns None once the process is ready, or else the reason why not."""
+
+    def __init__(self, setup: Setup) -> None:
+        self._socket, theirs = socket.socketpair()
+        with theirs:
+            self._process = multiprocessing.get_context("spawn").Process(target=pool_process.main, args=(theirs,), name="wheelsched pool")
+            try:
+                self._process.start()
+            except BaseException:
+                self._socket.close()
+                raise
+        assert self._process.pid is not None
+        self.pid = self._process.pid
+        self.jobs = 0
+        self._socket.setblocking(False)
+        self._received = bytearray()
+        self._tree = {system.identify(self.pid)}
+        self._killed = False
+        self._loop = asyncio.get_running_loop()
+        self._watch = self._loop.call_later(_WATCH_INTERVAL_S, self._check_alive)
+        self.started = self._loop.create_task(self._start(setup), name=f"start process {self.pid}")
+
+    def is_usable(self) -> bool:
+        return self._process.exitcode is None and not (self.started.done() and self.started.result() is not None)
+
+    async def call(self, call: bytes, job: Job) -> Finished:
+        self.jobs += 1
+        try:
+            await self._loop.sock_sendall(self._socket, call)
+            while isinstance(message := await self._receive(), Progress):
+                if job._signs.on_progress is not None:
+                    job._signs.on_progress(message.value)
+        except (EOFError, OSError):
+            raise WorkerProcessDied(f"the handler's process {await self._describe_exit()}") from None
+        assert isinstance(message, Finished)
+        return message
+
+    async def exit(self) -> None:
+        """Ask the process to run its stop hooks and exit, and wait a limited time for that."""
+        if self._process.exitcode is None and self.started.done():
+            # Once it has exited, its descendants can no longer be found through it.
+            self._tree |= system.process_tree([self.pid])
+            self._shut_down(socket.SHUT_WR)
+            if not await self.wait_exit(EXIT_S_MAX):
+                log.warning("pool_process_killed", pid=self.pid, why=f"it did not exit within {EXIT_S_MAX:g} s")
+
+    def kill(self) -> None:
+        """Kill the process, its process group and its other descendants."""
+        if not self._killed:
+            if self._process.exitcode is None:
+                self._tree |= system.process_tree([self.pid])
+            system.send_signal(self._tree, signal.SIGKILL)
+            self._killed = True
+
+    async def wait_exit(self, timeout_s: float) -> bool:
+        deadline_s, pause_s = self._loop.time() + timeout_s, 0.001
+        while self._process.exitcode is None:
+            if self._loop.time() >= deadline_s:
+                return False
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, 0.05)
+        return True
+
+    def close(self) -> None:
+        self._watch.cancel()
+        if self.started.done():
+            self._socket.close()
+        else:
+            self.started.cancel()
+            self.started.add_done_callback(lambda _: self._socket.close())
+
+    async def _start(self, setup: Setup) -> BaseException | None:
+        try:
+            async with asyncio.timeout(START_S_MAX):
+                await self._loop.sock_sendall(self._socket, frame(setup))
+                finished: Finished = await self._receive()
+        except TimeoutError:
+            return WorkerProcessDied(f"the handler's process did not start within {START_S_MAX:g} s")
+        except (EOFError, OSError):
+            how = await self._describe_exit()
+            return WorkerProcessDied(f"the handler's process exited during startup (it {how}); can its module be imported?")
+        return finished.error
+
+    async def _receive(self) -> Any:
+        (size,) = HEADER.unpack(await self._read(HEADER.size))
+        return pickle.loads(await self._read(size))
+
+    async def _read(self, size: int) -> bytearray:
+        while len(self._received) < size:
+            if not (chunk := await self._loop.sock_recv(self._socket, 65_536)):
+                raise EOFError
+            self._received += chunk
+        data = self._received[:size]
+        del self._received[:size]
+        return data
+
+    async def _describe_exit(self) -> str:
+        return system.describe_exit(self._process.exitcode) if await self.wait_exit(EXIT_S_MAX) else "closed its connection to the worker"
+
+    def _check_alive(self) -> None:
+        if self._process.exitcode is None:
+            self._watch = self._loop.call_later(_WATCH_INTERVAL_S, self._check_alive)
+        else:
+            self.kill()
+            self._shut_down(socket.SHUT_RDWR)
+
+    def _shut_down(self, how: int) -> None:
+        with suppress(OSError):
+            self._socket.shutdown(how)

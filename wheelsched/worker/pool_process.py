@@ -1,0 +1,187 @@
+"""What runs in a pool process, and the messages that it exchanges with the worker: pickles, each after its length."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import multiprocessing
+import os
+import pickle
+import signal
+import socket
+import struct
+import sys
+import threading
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, Final
+
+from wheelsched import tracing
+from wheelsched.worker import logs, system
+from wheelsched.worker.failures import with_origin
+from wheelsched.worker.hooks import HookReference, Hooks, contain
+from wheelsched.worker.job import Job
+from wheelsched.worker.outcomes import Fatal, Retry, Stopped, failed, succeeded
+
+HEADER: Final = struct.Struct("!Q")
+_PARENT_INTERVAL_S: Final = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """The first message to a process. `application` is the worker's `MODULE:APP`, if that is known."""
+
+    application: str | None
+    hooks: list[HookReference]
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """One attempt to run. The handler is pickled separately, so that a failure to import it is the attempt's error."""
+
+    handler: bytes
+    job: Job
+    traceparent: str | None
+    exports_traces: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    value: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Finished:
+    """The response to `Setup` or `Call`.
+
+    Many exceptions cannot be unpickled and many results cannot be pickled, so both are first reduced to what the server would get.
+    """
+
+    result: Any = None
+    error: BaseException | None = None
+    memory_mb: float = 0.0
+
+
+def frame(message: object) -> bytes:
+    body = pickle.dumps(message)
+    return HEADER.pack(len(body)) + body
+
+
+class _Connection:
+    def __init__(self, connected: socket.socket) -> None:
+        connected.setblocking(True)
+        connected.set_inheritable(False)
+        self._socket = connected
+        self._reader = connected.makefile("rb")
+        self._sending = threading.Lock()
+        self._running: Job | None = None
+        self._pid = os.getpid()
+
+    def receive(self) -> Any:
+        """Return the next message, or None once the worker has no more."""
+        with suppress(OSError):
+            if len(header := self._reader.read(HEADER.size)) == HEADER.size:
+                message = pickle.loads(self._reader.read(HEADER.unpack(header)[0]))
+                self._running = message.job if isinstance(message, Call) else None
+                return message
+        return None
+
+    def send_progress(self, job: Job, value: bytes) -> None:
+        if os.getpid() == self._pid:
+            with self._sending:
+                if self._running is job:  # A thread that an earlier handler left behind must not report for this one.
+                    self._socket.sendall(frame(Progress(value)))
+
+    def finish(self, finished: Finished) -> None:
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(Exception):  # Flush now, because a later job may get this process killed.
+                stream.flush()
+        with self._sending, suppress(OSError):
+            self._running = None
+            self._socket.sendall(frame(finished))
+
+
+def main(connected: socket.socket) -> None:
+    """Load the application, then run handlers until the worker closes the connection."""
+    os.setsid()
+    threading.Thread(target=_exit_with_parent, name="wheelsched parent watch", daemon=True).start()
+    connection = _Connection(connected)
+    # A service manager may signal every process of the worker, but the worker decides when this one stops.
+    with system.handling_shutdown_signals(lambda _number, _frame: None):
+        if (setup := connection.receive()) is None:
+            return
+        try:
+            hooks = _start(setup)
+        except BaseException as error:
+            connection.finish(Finished(error=with_origin(Retry(None, failed("", contain(error)).error), error)))
+            return
+        connection.finish(Finished())
+        while (call := connection.receive()) is not None:
+            job = call.job
+            job._signs.on_progress = lambda value, job=job: connection.send_progress(job, value)
+            result, raised = contextvars.copy_context().run(_run, call, hooks)
+            connection.finish(Finished(result, raised, system.memory_mb()))
+        hooks.stop_blocking(_event_loop)
+    # Python waits for child processes before it exits.
+    for child in multiprocessing.active_children():
+        child.terminate()
+
+
+def _start(setup: Setup) -> Hooks:
+    from wheelsched.worker.app import load_app
+
+    registered = Hooks()
+    if setup.application is not None:
+        try:
+            registered = load_app(setup.application).hooks
+        except ValueError:
+            # A script may create its app under `if __name__ == "__main__"`, which does not run here.
+            if not setup.application.startswith("__main__:"):
+                raise
+    hooks = registered.matching(setup.hooks)
+    hooks.start_blocking(_event_loop)
+    return hooks
+
+
+def _run(call: Call, hooks: Hooks) -> tuple[Any, BaseException | None]:
+    job = call.job
+    if call.exports_traces and not tracing.is_exporting():
+        tracing.start_export("wheelsched-worker")
+    logs.bind(job)
+    raised: BaseException | None = None
+    try:
+        with system.forks_exit(), tracing.continuing(call.traceparent):
+            end = succeeded(job.lease_token, hooks.call_blocking(pickle.loads(call.handler), job, _event_loop))
+    except Stopped:
+        return None, Stopped()
+    except BaseException as error:
+        raised = contain(error)
+        end = failed(job.lease_token, raised)
+    match end.outcome:
+        case "succeeded":
+            return end.result, None
+        case "fatal_failure":
+            return None, with_origin(Fatal(end.error or ""), raised)
+        case _:
+            return None, with_origin(Retry(end.retry_after_s, end.error), raised)
+
+
+@cache
+def _event_loop() -> asyncio.AbstractEventLoop:
+    """Return this process's loop for async hooks. It has its own thread, so a handler is still free to call `asyncio.run`."""
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name="wheelsched event loop", daemon=True).start()
+    return loop
+
+
+def _exit_with_parent() -> None:
+    """Kill this process and its descendants once the worker is gone, because another worker will soon have the job."""
+    parent = multiprocessing.parent_process()
+    assert parent is not None
+    # The parent's sentinel alone would not do: a child that the worker has forked keeps it open.
+    while os.getppid() == parent.pid and parent.is_alive():
+        time.sleep(_PARENT_INTERVAL_S)
+    system.send_signal((process for process in system.process_tree([os.getpid()]) if process.pid != os.getpid()), signal.SIGKILL)
+    os.killpg(0, signal.SIGKILL)

@@ -1,0 +1,157 @@
+"""What the worker needs from the operating system: process trees, memory use, and signal handlers that children do not inherit."""
+
+from __future__ import annotations
+
+import os
+import resource
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache
+from pathlib import Path
+from types import FrameType
+from typing import Any, Final, NamedTuple
+
+SHUTDOWN_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+
+
+class ProcessId(NamedTuple):
+    """A pid with the start time of its process, if the system reveals that. A later process with the same pid differs in it."""
+
+    pid: int
+    started: bytes | None
+
+
+def identify(pid: int) -> ProcessId:
+    try:
+        return ProcessId(pid, Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
+    except (OSError, IndexError):
+        return ProcessId(pid, None)
+
+
+def process_tree(roots: Iterable[int]) -> set[ProcessId]:
+    """Return the processes `roots` and all their descendants, including those in another process group or session."""
+    if not (pending := list(roots)):
+        return set()
+    children_of = _children_from_proc if _proc_lists_children() else _children_from_ps()
+    found: set[int] = set()
+    while pending:
+        if (pid := pending.pop()) not in found:
+            found.add(pid)
+            pending += children_of(pid)
+    return {identify(pid) for pid in found}
+
+
+def send_signal(processes: Iterable[ProcessId], number: signal.Signals) -> None:
+    """Signal each process that still exists, and the whole group of each that leads one."""
+    for process in processes:
+        if (now := identify(process.pid)) == process or now.started is None:
+            for send in (os.killpg, os.kill):
+                with suppress(ProcessLookupError, PermissionError):
+                    send(process.pid, number)
+                    break
+
+
+def children_of_thread(native_id: int, pid: int | str = "self") -> list[int]:
+    """Return the pids of the processes that a thread has started. The list is empty on systems other than Linux."""
+    try:
+        return [int(child) for child in Path(f"/proc/{pid}/task/{native_id}/children").read_bytes().split()]
+    except OSError:
+        return []
+
+
+@cache
+def _proc_lists_children() -> bool:
+    return os.path.exists("/proc/thread-self/children")
+
+
+def _children_from_proc(pid: int) -> list[int]:
+    try:
+        return [child for thread in os.listdir(f"/proc/{pid}/task") for child in children_of_thread(int(thread), pid)]
+    except OSError:
+        return []
+
+
+def _children_from_ps() -> Callable[[int], list[int]]:
+    children: dict[int, list[int]] = {}
+    with suppress(OSError, ValueError, subprocess.SubprocessError):
+        for line in subprocess.run(["ps", "-A", "-o", "pid=", "-o", "ppid="], capture_output=True, timeout=5).stdout.splitlines():
+            pid, parent = map(int, line.split())
+            children.setdefault(parent, []).append(pid)
+    return lambda pid: children.get(pid, [])
+
+
+def memory_mb() -> float:
+    """Return this process's resident memory in MiB. Without /proc, return its peak so far."""
+    try:
+        with open("/proc/self/statm", "rb") as statm:
+            return int(statm.read().split()[1]) * resource.getpagesize() / 2**20
+    except OSError:
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (2**20 if sys.platform == "darwin" else 2**10)
+
+
+def describe_exit(code: int | None) -> str:
+    """Describe the exit code of a `multiprocessing` process, as the rest of a sentence about that process."""
+    if code is None or code >= 0:
+        return "exited" if code is None else f"exited with status {code}"
+    try:
+        name = signal.Signals(-code).name
+    except ValueError:
+        name = f"signal {-code}"
+    return f"was killed by {name}" + (", perhaps for lack of memory" if code == -signal.SIGKILL else "")
+
+
+@contextmanager
+def forks_exit() -> Iterator[None]:
+    """End a child that the enclosed code has forked when it leaves the block. It would otherwise run on as a copy of the worker."""
+    pid, status = os.getpid(), 1
+    try:
+        yield
+        status = 0
+    except SystemExit as error:
+        status = error.code if isinstance(error.code, int) else int(error.code is not None)
+        raise
+    finally:
+        if os.getpid() != pid:
+            os._exit(status)
+
+
+_replaced_handlers: dict[signal.Signals, Any] = {}
+_forking = threading.local()
+
+
+@contextmanager
+def handling_shutdown_signals(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
+    """Handle SIGTERM and SIGINT in this process only. A forked child gets the previous handlers back, and exec resets them anyway."""
+    _register_fork_hooks()
+    _replaced_handlers.update({number: signal.signal(number, handler) for number in SHUTDOWN_SIGNALS})
+    try:
+        yield
+    finally:
+        _restore_handlers()
+
+
+def _restore_handlers() -> None:
+    while _replaced_handlers:
+        number, handler = _replaced_handlers.popitem()
+        signal.signal(number, signal.SIG_DFL if handler is None else handler)
+
+
+@cache
+def _register_fork_hooks() -> None:
+    # The signals are blocked across the fork, because Python discards one that reaches the child before its handlers are restored.
+    def block() -> None:
+        _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, SHUTDOWN_SIGNALS)
+
+    def unblock() -> None:
+        if (mask := vars(_forking).pop("mask", None)) is not None:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    def restore() -> None:
+        _restore_handlers()
+        unblock()
+
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=restore)
