@@ -83,11 +83,22 @@ class Writer:
         spec = encode_spec(JobSpec())
         burst = [c.Create(number.to_bytes(16, "big"), "b" * 60, "q" * 60, 1, -1, DAY_MS, 0, 0, spec, b"1") for number in range(1_300)]
         self.enter(DATA, *burst)
+        if self._format > 1:
+            self._snooze_often()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         self.enter(META, c.DropTenant("b", self._author()))
         for group in (DATA, DATA, DATA, META):
             self.enter(group, c.WipeTenant("b"))
+
+    def _snooze_often(self) -> None:
+        """Snooze one job until its oldest history rows are dropped."""
+        job_id = keyed_job_id("a", "snoozer")
+        self.enter(DATA, c.Create(job_id, "a", "q", 1, -1, 0, 0, 0, encode_spec(JobSpec()), b"1"))
+        for _ in range(110):
+            self._now_ms += 1_000
+            self.enter(DATA, c.Fire(self._now_ms), c.Claim([(job_id, 0)], 45_000, "w"))
+            self.enter(DATA, c.Release(job_id, 1, self.replica.states[DATA].fencing, delay_ms=1_000))
 
     def _author(self) -> Author:
         return Author("ada", "tok_1", "change", "detail", self._now_ms, self._rng.getrandbits(16))

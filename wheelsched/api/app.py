@@ -6,6 +6,7 @@ import re
 import time
 from asyncio import CancelledError
 from collections.abc import AsyncIterator, Mapping
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Final, Protocol
@@ -120,8 +121,12 @@ class Api:
                 self.node.check_admission(new_jobs=route.creates)
             if name and route.method != "GET" and (_IF_MATCH in headers or _IF_NONE_MATCH in headers):
                 await _check_preconditions(route, request, headers)
-            # A claim takes its turn by itself, and does not hold it while it waits for work.
-            response = await (self._passing.answer if route.is_poll or route.is_long else self._in_turn)(route, request)
+            if query and route.waits is not None:
+                body.on_route(replace(route, is_poll=True))
+                response = await route.waits(self.node, request, partial(self._in_turn, route))
+            else:
+                # A claim takes its turn by itself, and does not hold it while it waits for work.
+                response = await (self._passing.answer if route.is_poll or route.is_long else self._in_turn)(route, request)
             if response.payload_ref:
                 response = await blobs.with_blob(self.node, tenant, response.payload_ref, response.headers)
         except MethodNotAllowed as error:

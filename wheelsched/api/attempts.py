@@ -263,15 +263,21 @@ def _cut_text(text: str, bytes_max: int) -> str:
 
 async def release(node: Node, request: Request) -> Response:
     job_id, attempt, fencing = _token(request.name)
-    reply = await node.propose(Release(job_id, attempt, fencing, tenant=request.tenant))
-    return released(reply)
+    delay_ms = ms_of(bodies.decode(shapes.ReleaseRequest, request.body).delay_s, 0)
+    if delay_ms:
+        node.upgrade.require(2, "a release with delay_s")
+    reply = await node.propose(Release(job_id, attempt, fencing, tenant=request.tenant, delay_ms=delay_ms))
+    return released(reply, is_snooze=delay_ms > 0)
 
 
-def released(reply: Reply) -> Response:
+def released(reply: Reply, *, is_snooze: bool = False) -> Response:
     if reply.refusal:
         raise refusal(reply)
     state = reply.state
     assert state is not None
+    if is_snooze and state.status == _RETRYING:
+        due_at = format_instant(state.next_attempt_at_ms)
+        return ok(shapes.ReleaseInfo(job_id=ids.format_job_id(state.job_id), status="RETRYING", next_attempt_at=due_at))
     # A released job was due when it was claimed, so it is due.
     status: Literal["CANCELLED", "QUEUED"] = "CANCELLED" if state.status == Status.CANCELLED else "QUEUED"
     return ok(shapes.ReleaseInfo(job_id=ids.format_job_id(state.job_id), status=status))

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import hashlib
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from typing import Final
+from typing import Annotated, Final
+
+import msgspec
 
 from wheelsched.contract.bodies import shown
 from wheelsched.contract.problem import invalid
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.core.limits import PAGE_DEFAULT, PAGE_MAX
+from wheelsched.core.limits import PAGE_DEFAULT, PAGE_MAX, WAIT_S_MAX
 from wheelsched.work.views import JobFilter
 
 Query = dict[str, list[str]]
 
 _CHECK_BYTES: Final = 8
+_WaitS = Annotated[float, msgspec.Meta(ge=0, le=WAIT_S_MAX)]
 
 
 class Seal:
@@ -75,3 +78,12 @@ def count_of(query: Query, name: str, most: int, *, advice: str) -> int | None:
     if not (text.isascii() and text.isdigit() and len(text) <= 9 and 1 <= int(text) <= most):
         raise invalid(f"?{name}", f"{name} {shown(text)} must be an integer from 1 to {most}; {advice}")
     return int(text)
+
+
+def wait_s_of(query: Query) -> float:
+    """Return the `wait_s` parameter of a long poll, or 0 if it is missing."""
+    text = query.get("wait_s", ["0"])[0]
+    try:
+        return msgspec.json.decode(text, type=_WaitS)
+    except msgspec.DecodeError:
+        raise invalid("?wait_s", f"wait_s {shown(text)} must be a number from 0 to {WAIT_S_MAX}") from None

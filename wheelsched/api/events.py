@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Annotated, Final, get_args
 
 import msgspec
@@ -27,12 +26,11 @@ _LOOK_S_FIRST, _LOOK_S_MAX = 0.05, 0.4
 _SLICES_MAX: Final = 100
 _Position = tuple[Annotated[int, msgspec.Meta(ge=0)], Annotated[int, msgspec.Meta(ge=UNBEGUN)]]
 _decode_cursor: Final = msgspec.msgpack.Decoder(tuple[bytes, list[_Position]]).decode
-_decode_wait: Final[Callable[[str], float]] = msgspec.json.Decoder(Annotated[float, msgspec.Meta(ge=0, le=limits.WAIT_S_MAX)]).decode
 
 
 async def read(node: Node, request: Request) -> Response:
     query, loop = request.query, asyncio.get_running_loop()
-    wanted, limit, until_s = _filter(query), cursors.limit_of(query), loop.time() + _wait_s(query)
+    wanted, limit, until_s = _filter(query), cursors.limit_of(query), loop.time() + cursors.wait_s_of(query)
     # Not by the cluster's name: another one's cursor is expired, and no mistake.
     seal = cursors.Seal("", "events", request.tenant)
     positions = dict(enumerate(await _start(node, query, seal)))
@@ -96,11 +94,3 @@ def _filter(query: cursors.Query) -> EventFilter:
     for queue in queues:
         check_name(queue, "?queue", "queue")
     return EventFilter(types, queues)
-
-
-def _wait_s(query: cursors.Query) -> float:
-    text = query.get("wait_s", ["0"])[0]
-    try:
-        return _decode_wait(text)
-    except msgspec.DecodeError:
-        raise invalid("?wait_s", f"wait_s {shown(text)} must be a number from 0 to {limits.WAIT_S_MAX}") from None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -19,7 +20,20 @@ class Front:
     `orders`: places in the order of creation. `document()`: the bytes of `/openapi.json`.
     `ask(request, method, path, body)`: the response to another request on behalf of one, wherever it is answered (`passing.py`)."""
 
-    __slots__ = ("_access", "ask", "cache", "counters", "document", "draining", "lanes", "orders", "refusals", "store_turns", "turns")
+    __slots__ = (
+        "_access",
+        "ask",
+        "cache",
+        "counters",
+        "document",
+        "draining",
+        "lanes",
+        "orders",
+        "refusals",
+        "result_waits",
+        "store_turns",
+        "turns",
+    )
 
     ask: Callable[..., Awaitable[Any]]
 
@@ -38,6 +52,7 @@ class Front:
         self.refusals = Refusals()
         self.document = document
         self.draining = False
+        self.result_waits = Counter[str]()  # by tenant, the requests that wait for a job to finish
         self._access = access
 
     def end_polls(self) -> None:

@@ -137,6 +137,8 @@ class _Story:
                 started_ms, worker, attempt = row.started_at_ms, row.worker, row.attempt
                 break
         self._attempt = attempt
+        if index < len(self._versions):
+            self._version = max(self._version, self._versions[index] - 2)  # the rows before this one may have been dropped
         self._move(started_ms, self._seen, Status.RUNNING, actor=worker, detail="claim")
 
     def _end(self) -> None:

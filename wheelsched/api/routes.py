@@ -29,6 +29,7 @@ from wheelsched.api import (
     keeping,
     overview,
     queues,
+    results,
     schedules,
     sinks,
     tenants,
@@ -88,6 +89,8 @@ class Route:
     strict: bool = True
     # End of file while it is answered means that the client hung up, and cancels it.
     is_poll: bool = False
+    # Turns a request that has a query into a long poll. It gets a function that answers the request at once, and calls that as needed.
+    waits: Callable[[Node, Request, Callable[[Request], Awaitable[Response]]], Awaitable[Response]] | None = None
     # It may take long, little of it on the loop at a time. It takes no turn: a full batch would wait for its end, and all behind that.
     is_long: bool = False
     # Probes, heartbeats and completions have lanes of their own, so that they never wait behind other work (turns.py).
@@ -210,6 +213,11 @@ _EVENTS: Final = (
     Param("type", {"type": "array", "items": {"enum": list(get_args(EventTypeName))}}, "Only events of these types.", repeats=True),
     Param("queue", {"type": "array", "items": _NAME}, "Only events from these queues.", repeats=True),
 )
+_WAIT_FOR_END: Final = Param(
+    "wait_s",
+    {"type": "number", "minimum": 0, "maximum": limits.WAIT_S_MAX, "default": 0},
+    "How long to wait for the job to finish, in seconds. After that the job is returned as it is.",
+)
 _HOST: Final = Param("host", _STRING, "A host name without scheme or port. Write a non-ASCII name in its xn-- form.")
 _FORCE: Final = Param(
     "force",
@@ -245,8 +253,8 @@ ROUTES: Final = (
           summary="Create up to 1,000 jobs; each has its own result.", body=shapes.JobBatch, answers={200: shapes.JobResults},
           errors=(413, 415, 429), body_bytes_max=limits.BATCH_BYTES_MAX, creates=True, item=b'"queue"'),
     Route(method="GET", path="/v1/jobs/{job_id}", scope=_READ, keeps=keeping.job,
-          handler=jobs.get, tag="jobs", summary="Get a job.",
-          answers={200: shapes.Job}, errors=(404,), group=_of_job),
+          handler=jobs.get, tag="jobs", summary="Get a job, or wait for it to finish.",
+          answers={200: shapes.Job}, errors=(404,), query=(_WAIT_FOR_END,), waits=results.wait, group=_of_job),
     Route(method="PATCH", path="/v1/jobs/{job_id}", scope=_PRODUCE, keeps=keeping.job,
           handler=jobs.patch, tag="jobs", summary="Update a SCHEDULED job.",
           body=shapes.JobPatch, answers={200: shapes.Job}, errors=(404, 409, 412, 413, 415, 429), headers=(_IF_MATCH,), group=_of_job),
@@ -344,8 +352,8 @@ ROUTES: Final = (
           summary="Complete an attempt.", body=shapes.Completion, answers={200: shapes.CompletionInfo}, errors=(409, 413, 415)),
     Route(method="POST", path="/v1/attempts/{lease_token}:release", scope=_WORK, keeps=keeping.by_lease,
           handler=attempts.release, tag="attempts", lane=RequestLane.COMPLETIONS,
-          summary="Return a job to its queue without counting the attempt.", body=shapes.Nothing, body_optional=True,
-          answers={200: shapes.ReleaseInfo}, errors=(409, 415)),
+          summary="Return a job to its queue, now or after a delay, without counting the attempt.", body=shapes.ReleaseRequest,
+          body_optional=True, answers={200: shapes.ReleaseInfo}, errors=(409, 413, 415)),
     Route(method="POST", path="/v1/attempts:heartbeat", scope=_WORK, keeps=keeping.by_lease,
           handler=attempts.heartbeat_batch, tag="attempts", lane=RequestLane.HEARTBEATS,
           summary="Extend up to 1,000 leases.", body=shapes.HeartbeatBatch, answers={200: shapes.HeartbeatResults},

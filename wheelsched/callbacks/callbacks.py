@@ -173,5 +173,5 @@ class CallbackService:
 
 
 def _probe_error(end: CallEnd) -> bytes:
-    """Return a failed probe's error without the response body. One job may be probed 5,760 times in a day, and each adds a row."""
+    """Return a failed probe's error without the response body. A job's history keeps the errors of its newest 100 probes."""
     return msgspec.json.encode({"type": end.kind, "message": end.message[:_PROBE_MESSAGE_LENGTH_MAX]})

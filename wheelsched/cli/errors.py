@@ -9,6 +9,7 @@
 | 4 | conflict: the state of the thing rules the call out |
 | 5 | unreachable or unavailable: nothing was done, or (`timeout`) it is not known; repeat |
 | 70 | `dev`, `serve`: a write or an fsync failed; what the disk holds is unknown until the next start reads it |
+| 124 | `jobs wait`: the job was still unfinished after `--timeout` |
 | 130 | interrupted |
 """
 
@@ -28,6 +29,7 @@ USAGE: Final = 2
 NOT_FOUND: Final = 3
 CONFLICT: Final = 4
 UNREACHABLE: Final = 5
+TIMED_OUT: Final = 124
 INTERRUPTED: Final = 130
 
 _BY_STATUS: Final = {400: USAGE, 404: NOT_FOUND, 409: CONFLICT, 412: CONFLICT, 422: CONFLICT, 503: UNREACHABLE, 504: UNREACHABLE}

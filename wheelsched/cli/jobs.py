@@ -11,10 +11,11 @@ import click
 from wheelsched.cli import flows
 from wheelsched.cli.bulk import change_many, choice_options, filter_options
 from wheelsched.cli.earlier import GroupWithAliases
-from wheelsched.cli.errors import FAILURE, OK
+from wheelsched.cli.errors import FAILURE, OK, TIMED_OUT, CommandFailed
 from wheelsched.cli.many import each, lines_of, once, send, tell_lines
 from wheelsched.cli.options import DURATION, KEY, Session, callback_option, remote_options, said, work_options
 from wheelsched.cli.output import short
+from wheelsched.client import JobFailed
 from wheelsched.contract.names import BulkVerb
 
 COLUMNS: Final = ("JOB", "QUEUE", "STATUS", "FIRE AT", ">ATTEMPT", "PRIORITY", "~LAST ERROR")
@@ -117,6 +118,27 @@ def get(session: Session, job_id: str) -> None:
     session.output.document(job)
     if tasks:
         session.output.table(flows.COLUMNS, flows.task_rows(tasks))
+
+
+@jobs.command()
+@click.argument("job_id")
+@click.option("--timeout", "timeout_s", type=DURATION, help="Give up after this long, with exit code 124. The default is no limit.")
+@remote_options
+def wait(session: Session, job_id: str, timeout_s: float | None) -> None:
+    """Wait for a job to finish, and show it.
+
+    The exit code is 0 if the job succeeded, and 1 if it finished in another way.
+
+    \b
+    Example:
+      wheelsched jobs wait job_01j9x2m4r8t6v0c3e5g7k9n1p4 --timeout 5m
+    """
+    try:
+        session.output.document(session.remote.asked(session.client.jobs.wait, job_id, timeout_s=timeout_s))
+    except JobFailed as error:
+        raise CommandFailed(error.detail, code=error.code) from None
+    except TimeoutError as error:
+        raise CommandFailed(f"{error}; the job was not cancelled", exit_code=TIMED_OUT, code="still-unfinished") from None
 
 
 @jobs.command()

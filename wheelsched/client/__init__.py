@@ -25,7 +25,7 @@ from wheelsched.client.aio import AsyncClient, Completion, Heartbeat
 from wheelsched.client.calls import BatchFailed
 from wheelsched.client.events import FeedEvent, Sink
 from wheelsched.client.insight import BulkResult, DeadLetterGroup, DeadLetterSummary, Overview, Trouble, Waiting
-from wheelsched.client.jobs import JobOptions, NewJob, RetryPolicy
+from wheelsched.client.jobs import JobFailed, JobOptions, NewJob, RetryPolicy
 from wheelsched.client.schedules import NewSchedule
 from wheelsched.client.sync import Client
 from wheelsched.client.transport import Backoff, Unreachable
@@ -82,6 +82,7 @@ __all__ = [
     "Forecast",
     "Heartbeat",
     "Job",
+    "JobFailed",
     "JobOptions",
     "LastRun",
     "Lateness",

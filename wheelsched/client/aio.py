@@ -367,9 +367,15 @@ class AsyncClient(EarlierAsyncClient):
                 results += [error] * len(chunk)
         return tuple(results)
 
-    async def release(self, token: str) -> None:
-        """Return the job with this lease `token` to its queue without using up an attempt. Raises `StaleLease` if the lease is lost."""
-        await self._transport.call("POST", _attempt_path(token) + ":release", echo=StaleLease)
+    async def release(self, token: str, *, delay_s: float | None = None) -> None:
+        """Return a job to its queue without using up an attempt. Raises `StaleLease` if the lease is lost.
+
+        Args:
+            token: The `lease_token` of the claimed job.
+            delay_s: Snoozes the job: it is RETRYING for this many seconds, up to 366 days. By default it is due at once.
+        """
+        body = encode_object({"delay_s": delay_s}) if delay_s else None
+        await self._transport.call("POST", _attempt_path(token) + ":release", body=body, echo=StaleLease)
 
     # The node
 

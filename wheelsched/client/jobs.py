@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
@@ -17,7 +18,7 @@ from wheelsched.client.insight import BulkResult, Waiting
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Attempt, Event, Job, Page
 from wheelsched.contract.names import BulkVerb, PriorityName
-from wheelsched.core.errors import NotFound, WheelschedError
+from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX, PAGE_MAX
 
 
@@ -33,6 +34,24 @@ class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
     max_attempts: int | None = None
     initial_backoff_s: float | None = None
     max_backoff_s: float | None = None
+
+
+class JobFailed(WheelschedError):
+    """A job that was waited for finished without succeeding: it is DEAD, CANCELLED or SKIPPED.
+
+    Attributes:
+        job: The finished job. Its `status` and `last_error` say what happened.
+    """
+
+    code, status, title = "job-failed", 409, "Job failed"
+
+    def __init__(self, job: Job) -> None:
+        reason = "" if job.last_error is None else f": {bytes(job.last_error_raw).decode(errors='replace')[:_ERROR_SHOWN_MAX]}"
+        super().__init__(f"{job.job_id} is {job.status}{reason}")
+        self.job = job
+
+    def __reduce__(self) -> tuple[type[JobFailed], tuple[Job]]:
+        return type(self), (self.job,)
 
 
 class WorkOptions(TypedDict, total=False):
@@ -184,6 +203,9 @@ class NewJob(_TimedWork, frozen=True):
 WORK: Final = Work.__struct_fields__
 # At a rate, so many seconds' worth are sent at a time: whoever stops leaves the rest as it is.
 _RATE_STEP_S: Final = 10
+_ERROR_SHOWN_MAX: Final = 500
+# One long poll for a result. It is shorter than the idle timeout of most proxies.
+_WAIT_STEP_S: Final = 20.0
 _DEFAULTS: Final = {"window_s": 0, "priority": "default", "labels": {}}
 
 
@@ -305,6 +327,38 @@ class Jobs:
         """
         job = await self._calls.ask("GET", _path(job_id), Job)
         return holding(job, await self.payload(job_id)) if job.payload_ref and fetch_blob else job
+
+    async def wait(self, job: Job | str, *, timeout_s: float | None = None) -> Job:
+        """Wait until a job has succeeded and return it, with its `result`. A payload that is a blob is not downloaded.
+
+        Raises `JobFailed` if the job finishes in any other way, and TimeoutError if it is still unfinished after `timeout_s`. A timeout
+        does not cancel the job. Once the server has responded, the wait outlasts restarts and failovers.
+
+        Args:
+            job: The job, or its id.
+            timeout_s: How long to wait. The default is no limit.
+        """
+        if timeout_s is not None and not timeout_s >= 0:
+            raise ValueError(f"timeout_s must be at least 0, not {timeout_s}")
+        job_id, transport = job if isinstance(job, str) else job.job_id, self._calls.transport
+        until_s = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+        # The first request does not wait, so that a wrong address fails at once instead of passing for a restart.
+        current = await self._calls.ask("GET", _path(job_id), Job)
+        while not current.is_final:
+            wait_s = min(until_s - time.monotonic(), _WAIT_STEP_S)
+            if wait_s <= 0:
+                raise TimeoutError(f"{job_id} is still {current.status} after {timeout_s:g} s")
+            query = [("wait_s", f"{wait_s:.3f}")]
+            try:
+                current = await self._calls.ask("GET", _path(job_id), Job, query=query, timeout_s=wait_s + transport.timeout_s)
+            except (Unavailable, OutcomeUnknown):
+                await transport.pause(min(wait_s, 1.0))
+            except InvalidRequest:  # a node of release 0.1.0 does not know wait_s
+                await transport.pause(min(wait_s, 1.0))
+                current = await self._calls.ask("GET", _path(job_id), Job)
+        if current.status != "SUCCEEDED":
+            raise JobFailed(current)
+        return current
 
     async def set(self, job_id: str, *, if_version: int | None = None, **changes: Unpack[JobChanges]) -> Job:
         """Change a SCHEDULED job. Fields that you omit are kept. Raises `JobNotScheduled` if the job has any other status.

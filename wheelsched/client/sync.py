@@ -24,6 +24,7 @@ class BlockingJobs(Blocking[Jobs]):
     create = blocking(Jobs.create)
     create_many = blocking(Jobs.create_many)
     get = blocking(Jobs.get)
+    wait = blocking(Jobs.wait)
     set = blocking(Jobs.set)
     cancel = blocking(Jobs.cancel)
     run = blocking(Jobs.run)

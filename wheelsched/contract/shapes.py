@@ -290,6 +290,10 @@ class Completion(Model, kw_only=True):
     retry_after_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX)] | UnsetType = UNSET
 
 
+class ReleaseRequest(Model, kw_only=True):
+    delay_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX, description="Snooze the job for this many seconds.")] | UnsetType = UNSET
+
+
 class BatchCompletion(Completion, kw_only=True):
     token: str
 
@@ -710,6 +714,7 @@ class CompletionInfo(Answer, kw_only=True):
 class ReleaseInfo(Answer, kw_only=True):
     job_id: str
     status: StatusName
+    next_attempt_at: Instant | UnsetType = UNSET
 
 
 class HeartbeatResult(Result, kw_only=True):

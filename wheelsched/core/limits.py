@@ -13,6 +13,8 @@ WINDOW_S_MAX = 86_400
 TIMEOUT_S_MIN, TIMEOUT_S_MAX = 0.1, 43_200
 LEASE_S_MIN, LEASE_S_MAX = 1, 43_200
 WAIT_S_MAX = 60
+# Requests that wait for a job's result on one node. Each may be a call to a peer, which accepts 10,000 at once.
+RESULT_WAITS_MAX = 5_000
 CLAIM_JOBS_MAX = 100
 ATTEMPTS_MAX = 100
 BACKOFF_S_MAX = 31_622_400

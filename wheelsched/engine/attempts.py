@@ -14,8 +14,9 @@ from msgspec.structs import replace
 from wheelsched.core.ids import format_job_id
 from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, RETRYING, RUNNING, SCHEDULED, SKIPPED, SUCCEEDED, Context
 from wheelsched.engine.streaks import claim_streak
+from wheelsched.model import keys
 from wheelsched.model.commands import Claim, Complete, Expire, Extend, Release, Reply
-from wheelsched.model.rows import JobState
+from wheelsched.model.rows import JobState, decode_attempt
 from wheelsched.model.states import Outcome, Status
 
 _O_RUNNING: Final = int(Outcome.RUNNING)
@@ -30,6 +31,10 @@ _REPORTED: Final = (_O_SUCCEEDED, _O_RETRYABLE, _O_FATAL, _O_CANCELLED, _O_TIMED
 
 # How many times its longest backoff a callback waits at most because its receiver asks for it.
 _BACKOFFS_ASKED_MAX: Final = 10
+
+# A claim and a release each add one version, so a job's history keeps its newest 100 releases.
+_RELEASE_VERSIONS_KEPT: Final = 200
+_RELEASE_VERSIONS_CHECKED: Final = 4
 
 _JITTER_BITS: Final = 32
 # 2^40 times the least backoff (1 ms) is 35 years, above any cap: a larger shift changes nothing but the size of the integer.
@@ -154,6 +159,10 @@ def release(context: Context, command: Release) -> Reply:
         return _stale(command)
     if before.status == CANCEL_REQUESTED:
         return Reply(state=_end_attempt(context, before, _O_RELEASED, 0, error=command.error))
+    if context.group_state.format >= 2:
+        _drop_old_releases(context, before)
+    if command.delay_ms > 0:
+        return Reply(state=_snooze(context, before, command.delay_ms))
     attempt, now_ms = before.attempt - 1, context.time_ms
     # It was due when it was claimed, so `fire_at` lies under the watermark and it is seen QUEUED at once.
     again = attempt == before.attempt_base
@@ -175,6 +184,43 @@ def release(context: Context, command: Release) -> Reply:
     context.record_attempt("release", before, after, outcome=_O_RELEASED, seen=context.seen(after), error=command.error)
     context.change("release", before, after)
     return Reply(state=after)
+
+
+def _snooze(context: Context, before: JobState, delay_ms: int) -> JobState:
+    """Make a running job RETRYING for `delay_ms` without counting its attempt."""
+    due_at_ms, held = context.settle_due(context.stamp_ms + delay_ms)
+    after = replace(
+        before,
+        status=RETRYING,
+        version=before.version + 1,
+        attempt=before.attempt - 1,
+        outcome=_O_RELEASED,
+        next_attempt_at_ms=due_at_ms,
+        held=held,
+        lease_ms=0,
+        lease_expires_at_ms=0,
+        worker="",
+        updated_at_ms=context.time_ms,
+        start_deadline_ms=-1,
+    )
+    context.mark_held(before, after)
+    context.record_attempt("release", before, after, outcome=_O_RELEASED, seen=Status.RETRYING, detail="snoozed")
+    context.change("release", before, after)
+    return after
+
+
+def _drop_old_releases(context: Context, job: JobState) -> None:
+    """Delete the history rows of releases that are more than `_RELEASE_VERSIONS_KEPT` versions old.
+
+    Releases are not counted, so nothing else bounds their number. Each release checks only the few versions that have just become too
+    old. A row escapes that only if counted attempts or manual changes came in between, and at most one escapes for each of those.
+    """
+    newest = job.version + 1 - _RELEASE_VERSIONS_KEPT
+    for version in range(max(newest - _RELEASE_VERSIONS_CHECKED, 1) + 1, newest + 1):
+        key = keys.attempt_key(context.group, job.job_id, version)
+        row = context.txn.get(keys.ATTEMPTS, key)
+        if row is not None and decode_attempt(row).cause == "release":
+            context.txn.delete(keys.ATTEMPTS, key)
 
 
 def backoff_ms(*, attempt: int, initial_ms: int, max_ms: int, jitter: int) -> int:

@@ -110,7 +110,7 @@ def _job_data(event: FeedEvent, *, with_error: bool) -> JobEventData:
         fire_at=format_instant(state.fire_at_ms),
         worker=worker or msgspec.UNSET,
     )
-    if state.next_attempt_at_ms and event.type in ("retrying", "changed"):
+    if state.next_attempt_at_ms and (after == Status.RETRYING or event.type == "changed"):
         data.next_attempt_at = format_instant(state.next_attempt_at_ms)
     if record is not None and record.error and with_error:
         data.error = msgspec.Raw(record.error)

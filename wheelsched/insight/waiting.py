@@ -21,7 +21,7 @@ from wheelsched.leaders.calls import Call
 from wheelsched.leaders.leaders import NO_LEADER, Leaders
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import Phase
-from wheelsched.model.states import FINAL, LEASED, Lane, Status, due_at_ms
+from wheelsched.model.states import FINAL, LEASED, Lane, Outcome, Status, due_at_ms
 from wheelsched.work.jobs import Jobs
 from wheelsched.work.queues import QueueAdmin
 from wheelsched.work.trouble import cap_words, pause_words, rate_words
@@ -113,6 +113,8 @@ class Waits:
             yield "overlap", f"an earlier run of schedule {state.run.schedule} has not finished (overlap)"
         elif due_at_ms(state) <= now_ms and self._dispatcher.on_hold:
             return
+        elif status is Status.RETRYING and state.outcome == Outcome.RELEASED:
+            yield "backoff", f"its worker snoozed it until {due}"
         elif status is Status.RETRYING:
             yield "backoff", f"attempt {state.attempt} failed, and the next is due at {due}"
         elif state.lane == Lane.FLEXIBLE and state.run_at_ms <= now_ms and not state.attempt:

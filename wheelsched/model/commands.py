@@ -145,6 +145,7 @@ class Release(Command, frozen=True, tag="r"):
     undelivered: bool = False  # the claim reached no worker, and a node gives it back: the job was not started
     error: bytes = b""  # JSON: why, where it was tried and is not to count
     tenant: str = ""
+    delay_ms: int = 0  # a snooze: the job is RETRYING for this long (format 2)
 
 
 class Redrive(Command, frozen=True, tag="v"):

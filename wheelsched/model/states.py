@@ -77,6 +77,7 @@ MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
     (Status.RUNNING, "exhausted", Status.DEAD),
     (Status.RUNNING, "fatal", Status.DEAD),
     (Status.RUNNING, "release", Status.QUEUED),
+    (Status.RUNNING, "release", Status.RETRYING),
     (Status.RUNNING, "cancel", Status.CANCEL_REQUESTED),
     (Status.RUNNING, "cancelled", Status.CANCELLED),
     (Status.RETRYING, "timer", Status.QUEUED),

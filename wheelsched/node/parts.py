@@ -52,6 +52,7 @@ from wheelsched.work.attempts import Attempts
 from wheelsched.work.forecast import Forecasts
 from wheelsched.work.jobs import Jobs
 from wheelsched.work.queues import QueueAdmin
+from wheelsched.work.results import Results
 from wheelsched.work.schedules import Schedules
 from wheelsched.work.zones import Zones
 
@@ -126,6 +127,7 @@ class Parts:
         jobs = self.jobs = Jobs(store, self.heads, replicas, dispatcher, leaders, clock)
         queues = self.queues = QueueAdmin(store, dispatcher, jobs, leaders, clock)
         self.schedules = Schedules(store, replicas, dispatcher, leaders, clock, rng, record_queue=queues.note, complete=jobs.record_of)
+        self.results = Results(jobs, leaders)
         self.forecasts = Forecasts(store, dispatcher.timetable, leaders)
         self.zones = Zones(store, dispatcher, leaders, read_zones, interval_s=settings.scheduler.zone_check_interval_s)
         attempts = Attempts(replicas, dispatcher, queues, leaders, rng, metrics)
@@ -213,6 +215,7 @@ class Parts:
         if self._started:
             self.dispatcher.on_effects(group, effects)
             self.sinks.on_effects(group, effects)
+            self.results.on_effects(effects)
             if group == keys.META_GROUP:
                 self.access.on_effects(effects)
                 self.quotas.on_effects(effects)
@@ -233,6 +236,7 @@ class Parts:
             self.dispatcher.unlead(group)
             self.zones.on_follow(group)
             self.sinks.on_follow(group)
+            self.results.on_follow(group)
         self._on_leadership_changed()
 
     def _on_leadership_changed(self) -> None:

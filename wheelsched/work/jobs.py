@@ -167,9 +167,14 @@ class Jobs:
         if state.attempt == 0 or (state.attempt == 1 and state.status in LEASED):
             return b""
         prefix = keys.state_key(group, state.job_id)
-        for _, row in self._store.scan_back(keys.ATTEMPTS, prefix, keys.prefix_end(prefix), 8):
-            if error := decode_attempt(row).error:
-                return error
+        # The failure is usually among the newest rows, but up to 100 snoozes may have followed it.
+        for count in (8, 128):
+            rows = self._store.scan_back(keys.ATTEMPTS, prefix, keys.prefix_end(prefix), count)
+            for _, row in rows:
+                if error := decode_attempt(row).error:
+                    return error
+            if len(rows) < count:
+                break
         return b""
 
     # Of all groups.
