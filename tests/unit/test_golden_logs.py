@@ -20,12 +20,19 @@ ADVICE = (
 )
 
 
+def only_appends(recorded, encoded):
+    """Return whether an entry is encoded as recorded, apart from fields appended to its commands, which an older release ignores."""
+    old, new = msgpack.unpackb(recorded, strict_map_key=False), msgpack.unpackb(encoded, strict_map_key=False)
+    new[2] = [command[: len(earlier)] for command, earlier in zip(new[2], old[2], strict=True)]
+    return new == old
+
+
 def first_difference(format_version):
     replica = Replica()
     for number, line in enumerate(read_golden(format_version)):
         group, payload, *_ = line
         entry = decode_entry(payload)
-        if encode_entry(entry) != payload or replica.apply(group, payload)[0] != line:
+        if not only_appends(payload, encode_entry(entry)) or replica.apply(group, payload)[0] != line:
             return f"entry {number}, with {sorted({type(command).__name__ for command in entry.commands})}"
     return None
 
