@@ -80,6 +80,10 @@ class Writer:
             self._now_ms += self._rng.choice((0, 5, 1_000, 20_000))
             draw = self._rng.choice((self._creates, self._claim, self._claim, self._ends, self._ends, self._change, self._schedule))
             self.enter(DATA, *draw(), c.Fire(self._now_ms, [(job.job_id, job.version) for job in self._held_and_due()]))
+        for _ in range(300 if self._format > 1 else 0):
+            self._now_ms += self._rng.choice((0, 5, 1_000, 20_000))
+            draw = self._rng.choice((self._creates_with_keys, self._claim_with_keys, self._ends, self._change))
+            self.enter(DATA, *draw(), c.Fire(self._now_ms, [(job.job_id, job.version) for job in self._held_and_due()]))
         spec = encode_spec(JobSpec())
         burst = [c.Create(number.to_bytes(16, "big"), "b" * 60, "q" * 60, 1, -1, DAY_MS, 0, 0, spec, b"1") for number in range(1_300)]
         self.enter(DATA, *burst)
@@ -138,6 +142,15 @@ class Writer:
                 yield c.Create(*start, 0, 0, self._spec(payload_ref=f"blob_{self._now_ms:012x}{rng.randbytes(10).hex()}"), b"", fingerprint)
             else:
                 yield c.Create(*start, 0, 0, self._spec(target=b'{"url":"http://h/"}' if kind == 3 else b""), b'"p"', fingerprint)
+
+    def _creates_with_keys(self) -> Iterator[Any]:
+        for create in self._creates():
+            key, on_conflict = self._rng.choice("kl"), self._rng.choice((0, 0, 0, 1, 2, 3))
+            keyed = c.CreateWithKey(*msgspec.structs.astuple(create), job_key=key, on_conflict=on_conflict, actor="ada")
+            yield msgspec.structs.replace(keyed, job_id=keyed_job_id(create.tenant, key + create.job_id.hex()))
+
+    def _claim_with_keys(self) -> Iterator[Any]:
+        yield c.Claim([(job.job_id, job.version) for job in self._jobs(Status.QUEUED) if job.job_key][:3], 45_000, "w")
 
     def _claim(self) -> Iterator[Any]:
         yield c.Claim([(job.job_id, job.version) for job in self._some(4, Status.QUEUED)], 45_000, "w")

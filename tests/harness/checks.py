@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 
+from tests.harness.key_checks import KEY_LETTERS, check_key_index
 from tests.harness.node import DirectNode
 from wheelsched.core.ids import group_of, occurrence_id
 from wheelsched.model import keys
@@ -68,6 +69,7 @@ def check_rows(store: Store, group_count: int) -> dict[bytes, JobState]:
             cells[state.status * 3 + state.priority] += 1
     assert {key: decode_counts(row).cells for key, row in rows[keys.COUNTS].items()} == counted
     check_stored_bytes(rows)
+    check_key_index(states.values(), rows[keys.SCHEDULES], group_count)
     return states
 
 
@@ -116,6 +118,7 @@ def check_schedules(store: Store, group_count: int) -> None:
     """Raise AssertionError unless the rows of schedules keep their promises: one waiting occurrence each (`one_next_occurrence`), ids
     that follow from schedule and instant (`one_job_per_occurrence`), runs that count exactly while they go on, and no row of nothing."""
     rows = all_rows(store)
+    rows[keys.SCHEDULES] = {key: row for key, row in rows[keys.SCHEDULES].items() if key[2:3] not in KEY_LETTERS}
     runs = [state for row in rows[keys.STATE].values() if (state := decode_state(row)).run is not None]
     runs = [state for state in runs if state.status != Status.DISCARDED]
     wanted = {flow_key(group_of(s.job_id, group_count), s.job_id) for s in runs if is_flow(s) and s.first_started_at_ms}

@@ -149,11 +149,13 @@ def _retry(max_attempts: int, initial_ms: int, max_ms: int) -> shapes.RetryInfo:
 
 
 def _ties(state: JobState) -> dict[str, Any]:
-    """What ties a job to its schedule and its flow."""
+    """What ties a job to its schedule, its flow and its key."""
     run = state.run
     if run is None:
         return {}
     members: dict[str, Any] = {"schedule": run.schedule, "trigger": _TRIGGER_NAMES[run.cause]} if run.schedule else {}
+    if state.job_key:
+        members["job_key"] = state.job_key
     if run.flow_run:
         members |= {"flow_run": format_job_id(run.flow_run), "flow_task": run.flow_task}
     if run.scheduled_for_ms >= 0:

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api import cursors
+from wheelsched.api import cursors, job_keys
 from wheelsched.api.request import Request, Response, ok
 from wheelsched.contract import bodies, shapes
 from wheelsched.contract.insight import BulkFilter, BulkRedrive, BulkRequest, BulkResult
@@ -21,12 +21,14 @@ from wheelsched.core.limits import BATCH_ITEMS_MAX
 from wheelsched.engine.schedules import OUTDATED
 from wheelsched.insight.bulk import Mark
 from wheelsched.leaders.pages import in_slices
+from wheelsched.model.access import Scope
 from wheelsched.model.audit import Author
 from wheelsched.model.commands import Cancel, Discard, Redrive, Reply, RunNow
 from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import is_final
 from wheelsched.model.states import Status
 from wheelsched.node import Node
+from wheelsched.tenancy.access import check_scope
 from wheelsched.work.views import JobFilter
 
 T = TypeVar("T")
@@ -53,7 +55,24 @@ _DISCARD: Final = _Verb("discard", frozenset({Status.DEAD}))
 
 
 async def cancel_many(node: Node, request: Request) -> Response:
-    return await _do(node, request, _CANCEL, bodies.decode(BulkRequest, request.body))
+    try:
+        model = bodies.decode(BulkRequest, request.body)
+    except InvalidRequest:
+        check_scope(request.caller, Scope.OPERATE)
+        raise
+    if not _selects_one_key(model):
+        check_scope(request.caller, Scope.OPERATE)
+    return await _do(node, request, _CANCEL, model)
+
+
+def _selects_one_key(model: BulkRequest) -> bool:
+    """Return whether the request has a filter of exactly `queue` and `job_key`, for which the scope `produce` is enough."""
+    chosen = given(model.filter, BulkFilter())
+    return (
+        model.job_ids is UNSET
+        and UNSET not in (chosen.queue, chosen.job_key)
+        and replace(chosen, queue=UNSET, job_key=UNSET) == BulkFilter()
+    )
 
 
 async def run_many(node: Node, request: Request) -> Response:
@@ -142,7 +161,7 @@ async def _named(node: Node, request: Request, verb: _Verb, model: BulkRequest) 
 
 
 async def _filtered(node: Node, request: Request, verb: _Verb, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
-    wanted = _filter(request, verb, given(model.filter, BulkFilter()))
+    wanted = _filter(node, request, verb, given(model.filter, BulkFilter()))
     seal = cursors.Seal(node.settings.cluster.name, verb.name, wanted)
     marks, after = _position(seal, model, tuple[list[Mark], bytes]) or (await node.selections.marks(), None)
     if len(marks) != node.settings.cluster.group_count:
@@ -166,9 +185,9 @@ def _foreign() -> InvalidRequest:
     return invalid("/cursor", "the cursor is invalid or belongs to a different action or selection of jobs; start again without a cursor")
 
 
-def _filter(request: Request, verb: _Verb, model: BulkFilter) -> JobFilter:
+def _filter(node: Node, request: Request, verb: _Verb, model: BulkFilter) -> JobFilter:
     if replace(model, labels=model.labels or UNSET) == BulkFilter():
-        raise invalid("/filter", "filter is empty and would match every job; set queue, status, labels, schedule, from, to or error_group")
+        raise invalid("/filter", "filter is empty and would match every job; set at least one field, such as queue, status or labels")
     for member, name in (("queue", model.queue), ("schedule", model.schedule)):
         if isinstance(name, str):
             shapes.check_name(name, f"/filter/{member}", member)
@@ -176,6 +195,8 @@ def _filter(request: Request, verb: _Verb, model: BulkFilter) -> JobFilter:
         request.check_queue(model.queue)
     elif request.caller.queues is not None:
         raise Forbidden(f"the token is restricted to some queues ({', '.join(request.caller.queues)}); select one with filter.queue")
+    if model.job_key is not UNSET and verb not in (_CANCEL, _RUN):
+        raise invalid("/filter/job_key", f"job_key selects unfinished jobs, so it does not apply to {verb.name}; use job_ids")
     return JobFilter(
         request.tenant,
         given(model.queue, ""),
@@ -186,6 +207,7 @@ def _filter(request: Request, verb: _Verb, model: BulkFilter) -> JobFilter:
         given(model.schedule, ""),
         given(model.error_group, ""),
         is_basic=True,
+        job_key=job_keys.checked_filter(node, model.job_key, given(model.queue, ""), "/filter/job_key"),
     )
 
 

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import UnsetType
 from msgspec.structs import astuple, replace
 
-from wheelsched.api import answers, blobs, earlier, flows
+from wheelsched.api import answers, blobs, earlier, flows, job_keys
 from wheelsched.api.batches import BATCHES
 from wheelsched.api.content import DELAY_MS_MAX, PLAIN, Spec, check_queues, content_of, shown, time_of
 from wheelsched.api.idempotency import checked_key, digest, fingerprint, header_key, job_exists, unquoted_key
@@ -22,17 +22,27 @@ from wheelsched.contract.bodies import encode
 from wheelsched.contract.problem import Fault, refusal, refuse
 from wheelsched.contract.shapes import JobCreate, ms_of
 from wheelsched.core import ids, limits
-from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, NotFound, PayloadTooLarge, QuotaExceeded, WheelschedError
+from wheelsched.core.errors import (
+    IdempotencyKeyReused,
+    InvalidRequest,
+    NotFound,
+    PayloadTooLarge,
+    QuotaExceeded,
+    Unavailable,
+    WheelschedError,
+)
 from wheelsched.core.surrogates import decode_with_halves
 from wheelsched.model.blobs import named_by
-from wheelsched.model.commands import Create, CreateFlow, Reply
+from wheelsched.model.commands import Create, CreateFlow, CreateWithKey, Reply
 from wheelsched.model.flows import TaskState, decode_graph, task_queues
+from wheelsched.model.job_keys import OnConflict
 from wheelsched.model.states import status_of
 from wheelsched.node import Node
 
 # So many items are decoded before other connections get their turn: about a millisecond.
 _ITEMS_AT_ONCE: Final = 100
 _ONLY_JOB: Final = slice(len('{"results":[{"status":201,"job":'), -len("}]}"))  # of the answer to a batch of one
+_ARE_PLAIN: Final = frozenset({Create})
 _BATCH_OPAQUE: Final = frozenset({"jobs"})
 _decode_members: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
@@ -84,8 +94,8 @@ async def create_batch(node: Node, request: Request) -> Response:
     bodies.check_utf8(request.body)
     drafts = await _scanned(node, request) or await _decoded(node, request)
     good = [draft.command for draft in drafts if type(draft) is Draft]
-    if CreateFlow in map(type, good):
-        return await _batch_with_flows(node, request, drafts, good)
+    if not _ARE_PLAIN.issuperset(map(type, good)):
+        return await _batch_in_turns(node, request, drafts, good)
     replied = await _propose(node, request, good) if good else []
     if BATCHES is not None and len(replied) == len(drafts) and (body := BATCHES.created_json(drafts, replied, None)) is not None:
         return Response(200, body)
@@ -106,14 +116,14 @@ async def create_batch(node: Node, request: Request) -> Response:
 
 
 async def _propose(node: Node, request: Request, creates: list[Create], *, in_turns: bool = False) -> list[Reply]:
-    task_count = sum([len(task_queues(create.spec)) for create in creates]) if CreateFlow in map(type, creates) else 0
+    task_count = sum([len(task_queues(create.spec)) for create in creates]) if not _ARE_PLAIN.issuperset(map(type, creates)) else 0
     await admit(node, request, [create.job_id if create.fingerprint else None for create in creates], task_count)
     creates = node.quotas.with_minute_max(request.tenant, creates)
     replies = await (flows.propose_in_turns(node, creates) if in_turns else node.propose_many(creates))
     return await earlier.replay_creates(request.body, creates, replies, node.propose_many) if earlier.has_reused_key(replies) else replies
 
 
-async def _batch_with_flows(node: Node, request: Request, drafts: list[Draft | WheelschedError], creates: list[Create]) -> Response:
+async def _batch_in_turns(node: Node, request: Request, drafts: list[Draft | WheelschedError], creates: list[Create]) -> Response:
     replies = iter(await _propose(node, request, creates, in_turns=True))
     results = []
     for draft in drafts:
@@ -252,7 +262,9 @@ def _draft(node: Node, request: Request, model: JobCreate, body: bytes, key: str
     run_at_ms, delay_ms = time_of(node, model.run_at, model.delay_s, faults)
     if faults:
         raise refuse(faults)
-    return _new_draft(node, request, (model.queue, priority, run_at_ms, delay_ms, payload, spec), body, key, spread_ms, order)
+    draft = _new_draft(node, request, (model.queue, priority, run_at_ms, delay_ms, payload, spec), body, key, spread_ms, order)
+    draft.command = job_keys.with_key(node, request, model, draft.command, key)
+    return draft
 
 
 def _new_draft(
@@ -288,7 +300,8 @@ async def _created(node: Node, request: Request, draft: Draft, reply: Reply) -> 
     if reply.refusal:
         raise refusal(reply)
     state = reply.state
-    assert state is not None
+    if state is None:
+        return await _kept(request, reply)
     if reply.replayed:
         return await made_before(request, state.job_id)
     # Due at its acceptance: the Fire that follows in the same entry makes it QUEUED before this answer leaves.
@@ -296,7 +309,25 @@ async def _created(node: Node, request: Request, draft: Draft, reply: Reply) -> 
     job = answers.job_of(state, answers.STATUS_NAMES[status_of(state, now_ms)], spec, draft.command.payload)
     if spec.graph:
         job.tasks = answers.tasks(spec, [TaskState(status_of(task, now_ms), task.job_id) if task else TaskState() for task in reply.states])
+    if type(draft.command) is CreateWithKey and draft.command.on_conflict >= OnConflict.REPLACE:
+        job.replaced = [ids.format_job_id(job_id) for job_id in reply.others]
     return Response(201, encode(job), headers=(_location(job.job_id), answers.etag(job.version)))
+
+
+async def _kept(request: Request, reply: Reply) -> Response:
+    """Return the job that already had the key, as it is now."""
+    (job_id,) = reply.others
+    if reply.replayed:
+        response = await made_before(request, job_id)
+    else:
+        name = ids.format_job_id(job_id)
+        try:
+            response = await request.front.ask(request, "GET", f"/v1/jobs/{name}")
+        except NotFound:
+            raise Unavailable(f"{name} had this job_key, but was deleted before it could be read; retry", retry_after_s=1) from None
+        response.headers = (_location(name), *response.headers)
+    response.body = response.body[:-1] + b',"conflict":"kept"}'
+    return response
 
 
 async def made_before(request: Request, job_id: bytes) -> Response:

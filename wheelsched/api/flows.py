@@ -14,9 +14,11 @@ from wheelsched.contract.problem import Fault, inside, invalid, refuse
 from wheelsched.contract.shapes import given
 from wheelsched.core import limits
 from wheelsched.core.errors import WheelschedError
+from wheelsched.leaders.leaders import FORWARD_BYTES_MAX
 from wheelsched.model.commands import Create, CreateFlow, Reply
 from wheelsched.model.flows import FlowTask, encode_graph
 from wheelsched.node import Node
+from wheelsched.replica.proposals import command_bytes
 
 # (priority, payload, spec) of a task, read as those of any job.
 ReadContent = Callable[[shapes.JobContent, list[Fault]], tuple[int, bytes, bytes]]
@@ -69,7 +71,7 @@ def _task(name: str, model: contract.FlowTask, places: Mapping[str, int], read_c
 
 
 async def propose_in_turns(node: Node, commands: Sequence[Create]) -> list[Reply]:
-    """A batch with flows in it. Proposed at once, 100 wide ones would keep all other jobs waiting for half a second."""
+    """A batch with flows or job keys in it. Proposed at once, 100 wide flows would keep all other jobs waiting for half a second."""
     node.queues.note_all(commands)
     replies: list[Reply] = []
     for turn in _turns(commands):
@@ -84,9 +86,11 @@ async def propose_in_turns(node: Node, commands: Sequence[Create]) -> list[Reply
 
 
 def _turns(commands: Sequence[Create]) -> Iterator[Sequence[Create]]:
-    start = width = 0
+    """A turn fits into one message to a leader, so that jobs with the same key are applied in the order given."""
+    start = width = size = 0
     for end, command in enumerate(commands, 1):
         width += command.width if isinstance(command, CreateFlow) else 0
-        if width >= limits.FLOW_TASKS_MAX or end == len(commands):
+        size += command_bytes(command)
+        if end == len(commands) or width >= limits.FLOW_TASKS_MAX or size + command_bytes(commands[end]) > FORWARD_BYTES_MAX:
             yield commands[start:end]
-            start, width = end, 0
+            start, width, size = end, 0, 0

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Final, get_args
 
 import msgspec
-from msgspec import UnsetType
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api import answers, blobs, cursors, flows, history, preconditions, privacy
+from wheelsched.api import answers, blobs, cursors, flows, history, job_keys, preconditions, privacy
 from wheelsched.api.content import PRIORITIES, check_queues, payload_of, spec_members, time_of
 from wheelsched.api.request import Request, Response, ok
 from wheelsched.contract import bodies, shapes
@@ -86,7 +86,7 @@ async def _history(node: Node, request: Request) -> tuple[JobRecord, list[tuple[
 
 async def list_jobs(node: Node, request: Request) -> Response:
     query = request.query
-    wanted = _filter(request)
+    wanted = _filter(node, request)
     limit = cursors.limit_of(query)
     seal = cursors.Seal(node.settings.cluster.name, "jobs", wanted)
     position = cursors.position_of(query, seal)
@@ -99,7 +99,7 @@ async def page_of(node: Node, request: Request, page: JobPage, seal: cursors.Sea
     return ok(shapes.JobPage(jobs=shown, next_cursor=seal.cursor(page.cursor)))
 
 
-def _filter(request: Request) -> JobFilter:
+def _filter(node: Node, request: Request) -> JobFilter:
     query = request.query
     statuses = []
     for text in query.get("status", ()):
@@ -124,6 +124,7 @@ def _filter(request: Request) -> JobFilter:
         name_in(request, "schedule"),
         descending=choice_in(request, "order", "asc", "desc") == "desc",
         is_basic=choice_in(request, "view", "full", "basic") == "basic",
+        job_key=job_keys.checked_filter(node, query["job_key"][0] if "job_key" in query else UNSET, name_in(request, "queue"), "?job_key"),
     )
 
 

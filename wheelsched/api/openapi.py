@@ -186,6 +186,7 @@ def _operation(route: Route) -> dict[str, Any]:
     if route.scope is not None:
         errors.update(_TOKEN_ERRORS)
         operation["security"] = [{"token": [scope_name(scope) for scope in route.scope]}]
+        operation["security"] += [{"token": [scope_name(scope)]} for scope in route.lesser_scope]
     for status in sorted(errors - set(route.answers)):
         operation["responses"][str(status)] = {"$ref": f"#/components/responses/Problem{status}"}
     if route.body is bytes:

@@ -79,6 +79,7 @@ class Route:
     answers: dict[int, type | None]
     # Who may call: a token of this scope, None: anybody, with or without one. `level`: what the call concerns.
     scope: Scope | None
+    lesser_scope: Scope = Scope.ANY  # a token with this scope reaches the handler too, which allows it some requests
     level: Level = Level.TENANT
     # Keeps a token that has queues to them, before the handler; None: such a token is no good here.
     keeps: Callable[[Node, Request], Awaitable[None]] | None = None
@@ -153,6 +154,7 @@ def _of_settings(_node: Node, _request: Request) -> int:
 
 _STRING: Final = {"type": "string"}
 _NAME: Final = {"type": "string", "pattern": shapes.NAME_PATTERN}
+_JOB_KEY: Final = {"type": "string", "minLength": 1, "maxLength": limits.JOB_KEY_LENGTH_MAX}
 _INSTANT: Final = {"type": "string", "format": "date-time"}
 _PAGING: Final = (
     Param(
@@ -172,6 +174,7 @@ _JOB_FILTER: Final = (
         True,
     ),
     Param("schedule", _NAME, "Only runs of this schedule."),
+    Param("job_key", _JOB_KEY, "Only unfinished jobs with this key. Needs `queue`."),
     Param("from", _INSTANT, "Only jobs with `fire_at` at or after this time."),
     Param("to", _INSTANT, "Only jobs with `fire_at` before this time."),
     Param("order", {"enum": ["asc", "desc"], "default": "asc"}, "`desc` lists the newest `fire_at` first."),
@@ -288,7 +291,7 @@ ROUTES: Final = (
     Route(method="POST", path="/v1/jobs/{job_id}:discard", scope=_OPERATE, keeps=keeping.job_elsewhere,
           handler=jobs.discard, tag="jobs", summary="Delete a DEAD job.",
           body=shapes.Nothing, body_optional=True, answers={200: shapes.Discarded}, errors=(404, 409, 415)),
-    Route(method="POST", path="/v1/jobs:cancel", scope=_OPERATE, keeps=keeping.by_handler,
+    Route(method="POST", path="/v1/jobs:cancel", scope=_OPERATE, lesser_scope=_PRODUCE, keeps=keeping.by_handler,
           handler=bulk.cancel_many, tag="jobs", summary="Cancel up to 1,000 jobs, or count the matches.",
           body=insight.BulkRequest, answers={200: insight.BulkResult}, errors=(413, 415), is_long=True),
     Route(method="POST", path="/v1/jobs:run", scope=_OPERATE, keeps=keeping.by_handler,

@@ -10,6 +10,7 @@ from wheelsched import format0
 from wheelsched.backup.files import BackupUnusable, GroupEntry, GroupFile, Manifest, read_manifest
 from wheelsched.model import access, audit, feed, keys, members
 from wheelsched.model.flows import decode_flow
+from wheelsched.model.job_keys import decode_key_row, decode_links
 from wheelsched.model.rows import (
     decode_attempt,
     decode_counts,
@@ -35,7 +36,14 @@ _READ: Final[Mapping[str, Callable[[bytes], Any]]] = {
 }
 # By the letter behind the group; runs have no value.
 _READ_BY_LETTER: Final[Mapping[str, Mapping[bytes, Callable[[bytes], Any]]]] = {
-    keys.SCHEDULES: {b"d": decode_definition, b"c": decode_course, b"k": decode_skip, b"f": decode_flow},
+    keys.SCHEDULES: {
+        b"d": decode_definition,
+        b"c": decode_course,
+        b"k": decode_skip,
+        b"f": decode_flow,
+        b"j": decode_key_row,
+        b"l": decode_links,
+    },
     keys.META: {
         b"q": decode_queue,
         b"n": access.decode_tenant,

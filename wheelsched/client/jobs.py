@@ -17,7 +17,7 @@ from wheelsched.client.encoding import encode_json, encode_object, format_instan
 from wheelsched.client.insight import BulkResult, Waiting
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Attempt, Event, Job, Page
-from wheelsched.contract.names import BulkVerb, PriorityName
+from wheelsched.contract.names import BulkVerb, OnConflictName, PriorityName
 from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX, PAGE_MAX
 
@@ -88,11 +88,16 @@ class JobOptions(WorkOptions, total=False):
         delay_s: Seconds until the job is due. Pass this or `run_at`, not both.
         idempotency_key: Makes the job unique: a repeated create with this key returns the first job. This is not the `job.idempotency_key`
             that a handler sees.
+        job_key: Your name for what the job is about, such as `invoice-7`. It is scoped to the queue.
+        on_conflict: What to do if an unfinished job has this `job_key`. `allow` (the default) adds another job, `keep` returns the existing
+            one, `replace` cancels the waiting ones, and `replace_payload` also keeps their earliest `fire_at`.
     """
 
     run_at: datetime | str | None
     delay_s: float | None
     idempotency_key: str | None
+    job_key: str | None
+    on_conflict: OnConflictName | None
 
 
 class JobChanges(TypedDict, total=False):
@@ -129,6 +134,7 @@ class _Filter(TypedDict, total=False):
         status: Only jobs with this status, or one of these statuses.
         labels: Only jobs that have all these labels.
         schedule: Only runs of this schedule.
+        job_key: Only unfinished jobs with this key. Needs `queue`.
         from_at: Only jobs whose `fire_at` is at or after this time.
         to_at: Only jobs whose `fire_at` is before this time.
     """
@@ -137,6 +143,7 @@ class _Filter(TypedDict, total=False):
     status: str | Sequence[str] | None
     labels: Mapping[str, str] | None
     schedule: str | None
+    job_key: str | None
     from_at: datetime | str | None
     to_at: datetime | str | None
 
@@ -181,6 +188,8 @@ class _TimedWork(Work, frozen=True, kw_only=True):
     run_at: datetime | str | None = None
     delay_s: float | None = None
     idempotency_key: str | None = None
+    job_key: str | None = None
+    on_conflict: OnConflictName | None = None
 
 
 class NewJob(_TimedWork, frozen=True):
@@ -196,7 +205,7 @@ class NewJob(_TimedWork, frozen=True):
 
     def body(self) -> dict[str, Any]:
         """Return the fields of the request, without the idempotency key. Raises ValueError or TypeError for an invalid field."""
-        timed = time_of(self.run_at, self.delay_s)
+        timed = time_of(self.run_at, self.delay_s) | given(job_key=self.job_key, on_conflict=self.on_conflict)
         return {"queue": self.queue, **timed, **work_of({name: getattr(self, name) for name in WORK}), **payload_of(self.payload)}
 
 
@@ -378,6 +387,15 @@ class Jobs:
         """Cancel the job `job_id`. It becomes CANCELLED, or CANCEL_REQUESTED if it is running. Raises `JobFinished` if it has finished."""
         return await self._calls.ask("DELETE", _path(job_id), Job)
 
+    async def cancel_by_key(self, queue: str, job_key: str) -> int:
+        """Cancel the unfinished jobs that have a key, and return how many there were. This needs only the `produce` scope.
+
+        Args:
+            queue: The queue that the jobs are in.
+            job_key: The key that they were created with.
+        """
+        return (await self.change_many("cancel", queue=queue, job_key=job_key)).changed
+
     async def run(self, job_id: str) -> Job:
         """Make the waiting job `job_id` due now. Raises `JobFinished` if it has finished."""
         return await self._calls.ask("POST", _path(job_id) + ":run", Job)
@@ -521,6 +539,6 @@ def _query(**listed: Unpack[Listed]) -> list[tuple[str, str]]:
     status, labels = listed.get("status") or (), listed.get("labels") or {}
     query = [("status", name) for name in ([status] if isinstance(status, str) else status)]
     query += [("label", f"{key}:{value}") for key, value in labels.items()]
-    query += [(name, value) for name in ("queue", "schedule", "order", "view") if (value := listed.get(name)) is not None]  # type: ignore[misc]
+    query += [(name, value) for name in ("queue", "schedule", "job_key", "order", "view") if (value := listed.get(name)) is not None]  # type: ignore[misc]
     bounds = (("from", listed.get("from_at")), ("to", listed.get("to_at")))
     return query + [(name, format_instant(at)) for name, at in bounds if at is not None]

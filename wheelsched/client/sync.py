@@ -27,6 +27,7 @@ class BlockingJobs(Blocking[Jobs]):
     wait = blocking(Jobs.wait)
     set = blocking(Jobs.set)
     cancel = blocking(Jobs.cancel)
+    cancel_by_key = blocking(Jobs.cancel_by_key)
     run = blocking(Jobs.run)
     redrive = blocking(Jobs.redrive)
     clear = blocking(Jobs.clear)

@@ -68,6 +68,8 @@ class Job(_Record, frozen=True, kw_only=True):
         trigger: Why a schedule created this run: `on_time`, `catch_up`, `manual` or `backfill`.
         flow_run: For a flow's task, the id of the flow's job.
         tasks: For a flow, the state of each task. It is empty in listings and batch results.
+        conflict: `kept` if `create` returned this job because it already had the `job_key`.
+        replaced: The ids of the jobs that `create` cancelled in favour of this one.
     """
 
     job_id: str
@@ -103,6 +105,9 @@ class Job(_Record, frozen=True, kw_only=True):
     flow_run: str | None = None
     flow_task: str | None = None
     tasks: Mapping[str, FlowTask] = {}  # of a flow; not in lists and batches
+    job_key: str | None = None
+    conflict: str | None = None
+    replaced: tuple[str, ...] = ()
 
     @property
     def payload(self) -> Any:
@@ -262,6 +267,7 @@ class ClaimedJob(_Record, frozen=True, kw_only=True):
     scheduled_local: str | None = None
     flow_run: str | None = None
     flow_task: str | None = None
+    job_key: str | None = None
     traceparent: str | None = None
 
     @property

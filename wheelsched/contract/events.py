@@ -30,6 +30,7 @@ class JobEventData(Answer, kw_only=True):
     scheduled_for: Instant | UnsetType = UNSET
     flow_run: str | UnsetType = UNSET
     flow_task: Name | UnsetType = UNSET
+    job_key: str | UnsetType = UNSET
 
 
 class TroubleEventData(Answer, kw_only=True):

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from wheelsched.contract.names import StatusName, TroubleCode, WaitCode
-from wheelsched.contract.shapes import Answer, Instant, Labels, LatenessInfo, Model, Name
+from wheelsched.contract.shapes import Answer, Instant, JobKey, Labels, LatenessInfo, Model, Name
 from wheelsched.core.limits import BATCH_ITEMS_MAX, WINDOW_S_MAX
 
 
@@ -104,6 +104,7 @@ class BulkFilter(Model, kw_only=True):
     error_group: (
         Annotated[str, Meta(min_length=1, max_length=64, description="An `error_group` from `GET /v1/dead-letters`.")] | UnsetType
     ) = UNSET
+    job_key: JobKey | UnsetType = UNSET
 
 
 class BulkRequest(Model, kw_only=True):

@@ -21,6 +21,8 @@ MethodName = Literal["POST", "PUT", "PATCH", "DELETE", "GET"]
 
 TargetStateName = Literal["closed", "probing", "open", "failing"]
 
+OnConflictName = Literal["allow", "keep", "replace", "replace_payload"]
+
 MissedPolicy = Literal["run_latest", "run_all", "skip"]
 OverlapPolicy = Literal["allow", "forbid", "replace", "buffer_one"]
 TriggerName = Literal["on_time", "catch_up", "manual", "backfill"]

@@ -17,6 +17,7 @@ from wheelsched.contract.bodies import shown
 from wheelsched.contract.names import (
     MethodName,
     MissedPolicy,
+    OnConflictName,
     OutcomeName,
     OutcomeShown,
     OverlapPolicy,
@@ -197,9 +198,23 @@ class JobTemplate(JobContent, kw_only=True):
     tasks: TasksJson | UnsetType = UNSET
 
 
+JobKey = Annotated[
+    str,
+    Meta(
+        description="Your name for what the job is about, scoped to its queue: 1 to 255 characters, and no control characters.",
+        extra_json_schema={"minLength": 1, "maxLength": limits.JOB_KEY_LENGTH_MAX, "pattern": r"^[^\x00-\x1f\x7f-\x9f]*$"},
+    ),
+]
+
+
 class JobCreate(JobTemplate, kw_only=True):
     run_at: Instant | UnsetType = UNSET
     delay_s: DelayS | UnsetType = UNSET
+    job_key: JobKey | UnsetType = UNSET
+    on_conflict: (
+        Annotated[OnConflictName, Meta(description="What to do if an unfinished job has this `job_key`. The default is `allow`.")]
+        | UnsetType
+    ) = UNSET
 
 
 class BatchJob(JobCreate, kw_only=True):
@@ -626,6 +641,9 @@ class Job(Answer, kw_only=True):
     flow_run: str | UnsetType = UNSET
     flow_task: str | UnsetType = UNSET
     tasks: Annotated[dict[str, FlowTaskInfo], Meta(description="A flow's tasks. Omitted in lists and batches.")] | UnsetType = UNSET
+    job_key: str | UnsetType = UNSET
+    conflict: Annotated[Literal["kept"], Meta(description="With `on_conflict: keep`: this job already had the key.")] | UnsetType = UNSET
+    replaced: Annotated[list[str], Meta(description="The ids of the jobs that this create replaced, oldest first.")] | UnsetType = UNSET
 
 
 class JobResult(Result, kw_only=True):
@@ -692,6 +710,7 @@ class ClaimedJobInfo(Answer, kw_only=True):
     scheduled_local: _NominalReading | UnsetType = UNSET
     flow_run: str | UnsetType = UNSET
     flow_task: str | UnsetType = UNSET
+    job_key: str | UnsetType = UNSET
     traceparent: str | UnsetType = UNSET
 
 

@@ -120,6 +120,12 @@ class TaskRunning(WheelschedError):
     code, status, title = "task-running", 409, "Task running"
 
 
+class TooManyToReplace(WheelschedError):
+    """The job key has more unfinished jobs than one request can replace."""
+
+    code, status, title = "too-many-to-replace", 409, "Too many jobs to replace"
+
+
 class CursorExpired(WheelschedError):
     """The events after this cursor are no longer kept."""
 
@@ -206,6 +212,7 @@ BY_CODE: dict[str, type[WheelschedError]] = {
         StaleLease,
         ConcurrencyLimit,
         TaskRunning,
+        TooManyToReplace,
         VersionMismatch,
         PayloadTooLarge,
         UnsupportedMediaType,

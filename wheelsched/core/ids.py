@@ -66,6 +66,19 @@ def keyed_call_id(tenant: str, path: str, key: str) -> bytes:
     return hashlib.blake2b(text, digest_size=ID_BYTES, person=b"ws-call-key").digest()
 
 
+def key_digest(tenant: str, queue: str, job_key: str) -> bytes:
+    """Return the 16 bytes that stand for a job key. Their partition is that of all jobs with this key."""
+    return hashlib.blake2b(f"{tenant}\0{queue}\0{job_key}".encode(), digest_size=ID_BYTES, person=b"ws-job-key").digest()
+
+
+def job_id_for_key(digest: bytes, idempotency_key: str, random_id: bytes) -> bytes:
+    """Return an id in a job key's partition: derived from both keys if there is an idempotency key, or else from `random_id`."""
+    job_id = random_id
+    if idempotency_key:
+        job_id = hashlib.blake2b(digest + idempotency_key.encode(), digest_size=ID_BYTES, person=b"ws-both-keys").digest()
+    return _in_partition(int.from_bytes(job_id, "big"), partition_of(digest))
+
+
 def schedule_partition(tenant: str, name: str) -> int:
     """Where a schedule lives: its name alone leads to its group."""
     digest = hashlib.blake2b(tenant.encode() + b"\0" + name.encode(), digest_size=2, person=b"ws-schedule").digest()

@@ -5,6 +5,9 @@ from __future__ import annotations
 NAME_LENGTH_MAX = 128
 NAME_PATTERN = rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{NAME_LENGTH_MAX - 1}}}"
 IDEMPOTENCY_KEY_LENGTH_MAX = 255
+JOB_KEY_LENGTH_MAX = 255
+# One command cancels all the jobs that it replaces, and every replica applies it in one piece.
+REPLACED_JOBS_MAX = 1_000
 LABELS_MAX = 16
 LABEL_KEY_LENGTH_MAX = 63
 LABEL_VALUE_LENGTH_MAX = 255

@@ -12,12 +12,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from wheelsched.core.limits import ENTRY_COMMANDS_MAX, FLOW_TASKS_MAX
+from wheelsched.core.ids import key_digest
+from wheelsched.core.limits import ENTRY_COMMANDS_MAX, FLOW_TASKS_MAX, REPLACED_JOBS_MAX
 from wheelsched.dispatch.flows import RunningFlows
 from wheelsched.engine import Book
 from wheelsched.model import commands as c
 from wheelsched.model import keys
 from wheelsched.model.flows import task_queues
+from wheelsched.model.job_keys import FRESH, OnConflict, decode_key_row, key_row_key
 from wheelsched.model.rows import decode_course, decode_definition, decode_state
 from wheelsched.model.schedules import Definition, Overlap
 from wheelsched.replica.proposals import Proposal, ProposalRun
@@ -47,7 +49,7 @@ _BY_COMMAND: Final[dict[type[c.Command], Callable[[Any], float]]] = {
 _ENDS: Final = (c.Complete, c.Expire, c.Release)
 _OF_ONE_JOB: Final = (*_ENDS, c.Cancel, c.Clear, c.Redrive, c.RunNow, c.Update)
 _OF_A_SCHEDULE: Final = (c.StartRun, c.Backfill, c.Occur)
-WEIGHED: Final = frozenset({*_BY_COMMAND, *_OF_ONE_JOB, *_OF_A_SCHEDULE, c.PutSchedule})
+WEIGHED: Final = frozenset({*_BY_COMMAND, *_OF_ONE_JOB, *_OF_A_SCHEDULE, c.PutSchedule, c.CreateWithKey})
 # These touch a few rows whatever the state is, so `ENTRY_COMMANDS_MAX` bounds them.
 CONSTANT_WORK: Final = frozenset(
     {
@@ -93,6 +95,8 @@ class FanOut:
         """However many tasks of a flow end, each of the others starts once: `counted` has those flows."""
         if (weigh := _BY_COMMAND.get(type(command))) is not None:
             return weigh(command)
+        if isinstance(command, c.CreateWithKey):
+            return command.width + self._replaced_count(group, command, counted)
         if isinstance(command, c.PutSchedule):
             wanted = decode_definition(command.definition)
             existing = None if wanted.overlap == Overlap.ALLOW else self._definition(group, wanted.tenant, wanted.name)
@@ -114,6 +118,19 @@ class FanOut:
         elif isinstance(command, c.RunNow) and run.schedule_id:
             return max(run.flow_size, self._work_of_runs(group, command.tenant, run.schedule, 1))
         return run.flow_size
+
+    def _replaced_count(self, group: int, command: c.CreateWithKey, counted: set[bytes]) -> int:
+        """Return how many jobs a create may look at and replace."""
+        if command.on_conflict < OnConflict.REPLACE:
+            return 0
+        digest = key_digest(command.tenant, command.queue, command.job_key)
+        row = decode_key_row(self._store.get(keys.SCHEDULES, key_row_key(group, digest)))
+        if row.job_count > REPLACED_JOBS_MAX:
+            return 0  # it is rejected
+        # The first one cancels the waiting jobs. Each later one still passes over the others, and replaces its predecessor.
+        count = row.job_count if digest not in counted else 1 + row.job_count - sum(row.counts[FRESH:])
+        counted.add(digest)
+        return count
 
     def _work_of_runs(self, group: int, tenant: str, name: str, run_count: int) -> int:
         """Return the work of starting runs of a schedule, including cancelling the runs that they replace."""

@@ -11,6 +11,7 @@ from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id, order_at, serial_of, spread_hash
 from wheelsched.core.invariants import invariant
 from wheelsched.engine.blobs import free_blobs, keep_blobs
+from wheelsched.engine.key_index import KeyIndex
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import audit, keys
 from wheelsched.model.audit import AuditRow, Author
@@ -59,7 +60,19 @@ _FORGOTTEN_AT_ONCE: Final = 4
 class Context:
     """One entry under way. `stamp_ms` decides what is due; `time_ms` dates rows and events."""
 
-    __slots__ = ("_on_run_end", "effects", "encoded", "group", "group_state", "records", "stamp_ms", "time_ms", "txn", "wants_fire")
+    __slots__ = (
+        "_on_run_end",
+        "effects",
+        "encoded",
+        "group",
+        "group_state",
+        "records",
+        "stamp_ms",
+        "time_ms",
+        "touched_keys",
+        "txn",
+        "wants_fire",
+    )
 
     def __init__(
         self, group: int, group_state: GroupState, txn: Transaction, stamp_ms: int, on_run_end: Callable[[Context, JobState], None]
@@ -76,6 +89,13 @@ class Context:
         self.records: dict[tuple[bytes, int, str], AttemptRow] = {}
         self.encoded: dict[str, list[bytes]] = {}  # by tenant, the states that streaks left: the feed need not encode them again
         self.wants_fire = False  # a job was made due that nobody could foresee when the entry was cut
+        self.touched_keys: KeyIndex | None = None
+
+    def key_index(self) -> KeyIndex:
+        """Return the index of job keys, which an entry without keyed jobs never opens."""
+        if self.touched_keys is None:
+            self.touched_keys = KeyIndex(self.txn)
+        return self.touched_keys
 
     def new_serial(self, job_id: bytes, order: int = 0) -> int:
         """Of a job that is made now. `order`: where the node that took the request saw it among all; 0: it comes with the entry."""
@@ -147,6 +167,8 @@ class Context:
     def change(self, cause: str, before: JobState | None, after: JobState) -> None:
         """Store the state row, keep the counts and tell the leader."""
         self.txn.put_state(after.job_id, after)
+        if after.run is not None and after.job_key:
+            self.key_index().on_change(before, after)
         counts = self.txn.counts(after.tenant, after.queue)
         if before is not None:
             counts.cells[before.status * _PRIORITIES + before.priority] -= 1
@@ -161,6 +183,8 @@ class Context:
             record = AttemptRow(self.time_ms, cause, int(self.seen(before)), DISCARDED, before.attempt, actor=actor)
             self.records[before.job_id, before.version, cause] = record
         self.txn.put_state(before.job_id, None)
+        if before.run is not None and before.job_key:
+            self.key_index().on_change(before, None)
         free_blobs(self.txn, before.job_id, split_job(job_row)[0])
         self.drop_run(before)
         if is_flow(before):
@@ -227,7 +251,7 @@ class Context:
             self._on_run_end(self, after)
         return after
 
-    def cancel(self, before: JobState, *, actor: str, detail: str = "") -> JobState:
+    def cancel(self, before: JobState, *, actor: str, detail: str = "", error: bytes = b"") -> JobState:
         """CANCELLED if it waits; CANCEL_REQUESTED if it is leased, decided in the log so that the completion meets it there."""
         changes = {"version": before.version + 1, "updated_at_ms": self.time_ms}
         if before.status == RUNNING:
@@ -236,8 +260,8 @@ class Context:
             self.change("cancel", before, after)
             return after
         after = replace(before, status=CANCELLED, held=False, next_attempt_at_ms=0, finished_at_ms=self.time_ms, **changes)
-        self.record_event("cancel", before, after, actor=actor, detail=detail)
-        return self.finish("cancel", before, after)
+        self.record_event("cancel", before, after, actor=actor, error=error, detail=detail)
+        return self.finish("cancel", before, after, error=error)
 
     def done_row(self, state: JobState) -> DoneRow:
         """Of a finished job."""

@@ -40,35 +40,53 @@ _WAITING: Final = (SCHEDULED, RETRYING)
 
 def create(context: Context, command: Create) -> Reply:
     """Insert a job. A key seen before: the job it made, or a refusal where the body is another."""
-    job_id, fingerprint = command.job_id, command.fingerprint
-    existing = context.txn.state(job_id) if fingerprint else None
-    if existing is not None and (existing.status != DISCARDED or existing.keep_until_ms > context.stamp_ms):
-        return created_again(existing, fingerprint)
+    existing = context.txn.state(command.job_id) if command.fingerprint else None
+    if existing is not None and holds_idempotency_key(context, existing):
+        return created_again(existing, command.fingerprint)
     if refusal := refuse_old_blobs(context.stamp_ms, command.spec):
         return refusal
-    spec = decode_spec(command.spec)
+    state = first_state(context, command)
+    return count_in_minute(context, command, state) or Reply(state=insert(context, command, state, existing))
+
+
+def holds_idempotency_key(context: Context, existing: JobState) -> bool:
+    """Return whether this row is a job, or a tombstone that has not expired."""
+    return existing.status != DISCARDED or existing.keep_until_ms > context.stamp_ms
+
+
+def first_state(context: Context, command: Create) -> JobState:
+    """Return the state of a new job, without storing it."""
     base_ms = command.run_at_ms if command.run_at_ms != -1 else context.stamp_ms + command.delay_ms
     if command.spread_ms > 0:
-        base_ms += spread_hash(job_id) % command.spread_ms
-    state = context.new_job(command, base_ms)
-    if command.minute_max and (refusal := count_due(context, command.tenant, state.fire_at_ms, command.minute_max)):
-        return refusal
-    if existing is not None:
-        # The tombstone's day is over, and the purge has not come by yet.
-        context.txn.delete(keys.DONE, done_key_of(context.group, existing))
-    if spec.graph:
+        base_ms += spread_hash(command.job_id) % command.spread_ms
+    return context.new_job(command, base_ms)
+
+
+def count_in_minute(context: Context, command: Create, state: JobState) -> Reply | None:
+    """Count a new job towards `max_due_per_minute`, or return the rejection if its minute is full."""
+    return count_due(context, command.tenant, state.fire_at_ms, command.minute_max) if command.minute_max else None
+
+
+def insert(context: Context, command: Create, state: JobState, tombstone: JobState | None) -> JobState:
+    """Store a new job, in the place of an expired tombstone that has not been purged yet if there is one."""
+    if tombstone is not None:
+        context.txn.delete(keys.DONE, done_key_of(context.group, tombstone))
+    if (spec := decode_spec(command.spec)).graph:
         state = flows.held(state, spec)
     context.put_job(state, command.spec, command.payload)
     context.change("create", None, state)
-    return Reply(state=state)
+    return state
 
 
 def create_flow(context: Context, command: CreateFlow) -> Reply:
     """The same of a flow, which begins if it is due."""
     reply = create(context, command)
-    if reply.state is None or reply.replayed:
-        return reply
-    state = flows.begin_if_due(context, reply.state)
+    return reply if reply.state is None or reply.replayed else begin_new_flow(context, reply.state)
+
+
+def begin_new_flow(context: Context, state: JobState) -> Reply:
+    """Start a new flow if it is due, and return the reply with the states of its tasks."""
+    state = flows.begin_if_due(context, state)
     return Reply(
         state=state, states=tuple(context.txn.state(task.job_id) if task.job_id else None for task in flows.Flow(context, state).tasks)
     )
@@ -212,6 +230,8 @@ def _fire_held(context: Context, before: JobState) -> None:
     after = replace(before, held=False)
     context.mark_held(before, after)
     context.txn.put_state(after.job_id, after)
+    if after.job_key:
+        context.key_index().on_change(before, after)
     context.effects.append(JobsChanged("fire", [before], [after]))
 
 
@@ -254,7 +274,7 @@ def redrive(context: Context, command: Redrive) -> Reply:
     if is_flow(before):
         return clearing.clear(context, Clear(before.job_id, before.tenant, author=command.author, number=command.number))
     after = replace(context.waiting_again(before, context.stamp_ms + command.delay_ms), change=command.number)
-    if before.run is not None:
+    if before.run is not None and not before.job_key:
         if not before.run.flow_run:
             after = schedules.redriven(context, after)
         elif (refusal := clearing.task_redriven(context, before, command.author.name)) is not None:

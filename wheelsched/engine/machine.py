@@ -13,6 +13,7 @@ from wheelsched.engine import (
     feed,
     flows,
     formats,
+    job_keys,
     jobs,
     meta,
     meta_access,
@@ -36,6 +37,7 @@ from wheelsched.model.rows import GroupState, JobState
 _HANDLERS: Final[dict[type[c.Command], Callable[[Context, Any], Reply]]] = {
     c.Create: jobs.create,
     c.CreateFlow: jobs.create_flow,
+    c.CreateWithKey: job_keys.create_with_key,
     c.Clear: clearing.clear,
     c.Update: jobs.update,
     c.Cancel: jobs.cancel,
@@ -114,6 +116,8 @@ class GroupMachine:
                 replies.append(_HANDLERS[type(command)](context, command))
         if context.wants_fire and entry.may_fire:
             jobs.fire(context, c.Fire(entry.stamp_ms))
+        if context.touched_keys is not None:
+            context.touched_keys.finish()
         feed.write_events(context)
         return replies, context.effects
 
@@ -131,7 +135,7 @@ def _unread(commands: Sequence[Any], pages: Container[bytes]) -> list[bytes]:
     ids: list[bytes] = []
     for command in commands:
         kind = type(command)
-        if kind is c.Create:
+        if kind is c.Create or kind is c.CreateWithKey:
             if command.fingerprint and command.job_id not in pages:
                 ids.append(command.job_id)
         elif kind in _OF_ONE_JOB:

@@ -116,6 +116,7 @@ def _job_data(event: FeedEvent, *, with_error: bool) -> JobEventData:
         data.error = msgspec.Raw(record.error)
     if state.run is not None:
         _add_ties(data, state.run)
+        data.job_key = state.job_key or msgspec.UNSET
     return data
 
 

@@ -22,7 +22,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import BY_CODE, NotFound, NotLeader, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.leaders.calls import Call, encode
 from wheelsched.leaders.reach import SILENT_AFTER_S, Leads, Reach
-from wheelsched.model.commands import AnyCommand, Backfill, Create, CreateFlow, Discard, PutSchedule, Reply, StartRun
+from wheelsched.model.commands import AnyCommand, Backfill, Create, CreateFlow, CreateWithKey, Discard, PutSchedule, Reply, StartRun
 from wheelsched.model.keys import META_GROUP
 from wheelsched.replica import RaftReplicas, propose_each
 from wheelsched.replica.proposals import command_bytes
@@ -447,7 +447,7 @@ _MAYBE: Final = Answer(None, NOT_LEADER, "not answered")
 NO_LEADER: Final = "the job's group has no leader right now; retry in a second"
 _NO_LEADER: Final = Answer(None, NOT_LEADER, NO_LEADER)
 _command_of: Final = itemgetter(1)
-_NEW_WORK: Final = frozenset({Create, CreateFlow, PutSchedule})
+_NEW_WORK: Final = frozenset({Create, CreateFlow, CreateWithKey, PutSchedule})
 
 
 async def _wait_for_leader() -> None:

@@ -44,6 +44,14 @@ class CreateFlow(Create, frozen=True, tag="flow"):
     width: int = 1  # how many tasks start with it
 
 
+class CreateWithKey(CreateFlow, frozen=True, tag="key"):
+    """Create a job or a flow that has a key (from format 2 on). The id is in the key's partition."""
+
+    job_key: str = ""
+    on_conflict: int = 0  # job_keys.OnConflict
+    actor: str = ""
+
+
 class Clear(Command, frozen=True, tag="clear"):
     """Run tasks of a flow again. `tasks` None: all that ended otherwise than SUCCEEDED."""
 
@@ -477,6 +485,7 @@ AnyCommand = (
     | KeepAnswer
     | PutSigningKey
     | CreateFlow
+    | CreateWithKey
     | Clear
     | TrimFeed
     | NameFeed
@@ -508,6 +517,7 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
     cursor: bytes = b""  # Purge: where to go on; empty: the end was reached
     counts: tuple[int, ...] = ()  # Backfill: runs made, occurrences left out, occurrences that had a job
     pointer: str = ""  # of a refusal: the field at fault
+    others: tuple[bytes, ...] = ()  # CreateWithKey: the ids of the jobs that it replaced or, without `state`, of the one it kept
 
 
 class EntryPayload(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -89,10 +89,16 @@ class JobState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     start_deadline_ms: int = -1  # after fire_at; -1: none
     run_at_ms: int = 0  # as asked for; fire_at is where it was placed
     serial: int = 0  # its place in the order of creation, and its partition: core/ids.py
-    run: Run | None = None  # of a schedule, a flow or a flow's task
+    run: Run | None = None  # of a schedule's run, a flow, a flow's task or a job with a key
     change: int = 0  # number of the last change that somebody asked for by `Update`, `RunNow` or `Redrive`
     callback: bool = False  # its spec has a target that the cluster calls
     stored_bytes: int = 0  # of spec and payload, and once it has finished of result and error
+
+    @property
+    def job_key(self) -> str:
+        """The job's key, or an empty string. Runs of schedules and tasks of flows never have one."""
+        run = self.run
+        return "" if run is None or run.flow_run else run.flow_task
 
 
 class JobSpec(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -74,7 +74,7 @@ FLOW_IDLE, FLOW_RUNS, FLOW_CANCELLING = 1, 2, 3
 
 
 class Run(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What ties a job to its schedule or its flow; part of its state row."""
+    """What ties a job to its schedule, its flow or its key; part of its state row."""
 
     schedule_id: bytes  # empty: it is no run itself, but a flow without a schedule or a task, which only tells of its flow's
     schedule: str  # empty: none
@@ -87,7 +87,7 @@ class Run(msgspec.Struct, array_like=True, frozen=True, gc=False):
     flow: int = 0  # 0: the job is no flow
     flow_width: int = 0  # of a flow: how many tasks start with it
     flow_run: bytes = b""  # of a task: its flow's job, and its name there
-    flow_task: str = ""
+    flow_task: str = ""  # without `flow_run` it holds `JobState.job_key`, so that jobs without a key store no field for it
     flow_size: int = 0  # of a flow and of its tasks: how many tasks it has
     payload_queue: str = ""  # of a task that has its flow's payload: the flow's queue, which may be private
 

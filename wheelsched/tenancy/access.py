@@ -75,6 +75,8 @@ class Demand(Protocol):
     @property
     def scope(self) -> Scope | None: ...
     @property
+    def lesser_scope(self) -> Scope: ...
+    @property
     def level(self) -> Level: ...
     @property
     def heeds_queues(self) -> bool: ...
@@ -356,11 +358,16 @@ def _check(route: Demand, caller: Principal) -> None:
     """Raise `Forbidden` for what the token is not good for, whatever the tenant."""
     if caller.tenant and route.level in _OF_CLUSTER:
         raise Forbidden(f"this request needs a cluster token, but the token belongs to tenant {caller.tenant}")
-    if route.scope and not caller.scopes & route.scope:
-        has = ", ".join(_names(caller.scopes))
-        raise Forbidden(f"this request needs the scope {scope_name(route.scope)}, but the token has {has}")
+    if route.scope and not caller.scopes & route.lesser_scope:
+        check_scope(caller, route.scope)
     if caller.queues is not None and not route.heeds_queues:
         raise Forbidden("this request covers the whole tenant; use a token that is not restricted to queues")
+
+
+def check_scope(caller: Principal, scope: Scope) -> None:
+    """Raise `Forbidden` unless the caller's token has the scope."""
+    if not caller.scopes & scope:
+        raise Forbidden(f"this request needs the scope {scope_name(scope)}, but the token has {', '.join(_names(caller.scopes))}")
 
 
 def no_tenant(tenant: str) -> NotFound:

@@ -9,7 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from wheelsched.core.clock import Clock
-from wheelsched.core.ids import format_job_id, group_of
+from wheelsched.core.ids import format_job_id, group_of, key_digest
 from wheelsched.core.invariants import invariant
 from wheelsched.dispatch import Dispatcher
 from wheelsched.leaders.calls import Call
@@ -59,7 +59,7 @@ class Jobs:
         self._leaders = leaders
         self._clock = clock
         self._group_count = leaders.group_count
-        self.listing = Listing(store, heads, dispatcher, replicas.watermark_ms)
+        self.listing = Listing(store, heads, dispatcher, replicas.watermark_ms, leaders.group_count)
         leaders.serve(LIST_JOBS, self.page_here)
 
     # At the leader.
@@ -180,6 +180,9 @@ class Jobs:
     # Of all groups.
 
     async def page(self, wanted: JobFilter, *, cursor: bytes | None, limit: int) -> JobPage:
+        if wanted.job_key:
+            group = group_of(key_digest(wanted.tenant, wanted.queue, wanted.job_key), self._group_count)
+            return await self._leaders.ask(group, LIST_JOBS, wanted, [group], cursor, limit)
         pages = await self._leaders.ask_all(LIST_JOBS, lambda groups: (wanted, groups, cursor, limit))
         parts = [(page.jobs, page.cursor) for page in pages]
         return JobPage(*merged(parts, lambda record: place_of(record.state), limit, descending=wanted.descending))
@@ -235,6 +238,8 @@ class Jobs:
         self._leaders.require(group_of(job_id, self._group_count))
         state = self.state_here(wanted.tenant, job_id)
         if state is None or place_of(state) != place or (wanted.statuses and self.status_here(state) not in wanted.statuses):
+            return None
+        if wanted.job_key and state.status in FINAL:
             return None
         return self.record_of(state) if _is_of_schedule(wanted, state) else None
 

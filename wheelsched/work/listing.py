@@ -14,10 +14,11 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from wheelsched.core.ids import group_of, key_digest
 from wheelsched.dispatch import Dispatcher
 from wheelsched.dispatch.queues import QueueMemory
 from wheelsched.leaders.pages import in_slices
-from wheelsched.model import keys
+from wheelsched.model import job_keys, keys
 from wheelsched.model.rows import decode_counts, is_job_of, label_bytes
 from wheelsched.model.states import FINAL, Lane, Status
 from wheelsched.store import Rows, Store
@@ -57,7 +58,10 @@ class Span:
 class Listing:
     """What it finds are candidates: whoever reads their rows sees whether they match. Yields to the loop while it reads."""
 
-    def __init__(self, store: Store, heads: RangeHeads, dispatcher: Dispatcher, watermark_ms: Callable[[int], int]) -> None:
+    def __init__(
+        self, store: Store, heads: RangeHeads, dispatcher: Dispatcher, watermark_ms: Callable[[int], int], group_count: int
+    ) -> None:
+        self._group_count = group_count
         self._store = store
         self._heads = heads
         self._dispatcher = dispatcher
@@ -84,6 +88,11 @@ class Listing:
 
     async def walk(self, wanted: JobFilter, groups: Sequence[int], span: Span, *, one_in: int = 32) -> AsyncIterator[list[Row]]:
         """All within `span`, which the caller may narrow on the way."""
+        if wanted.job_key:
+            for rows in self._of_key(wanted, groups, span):
+                yield [(key[-keys.PLACE_BYTES :], None) for key, _ in rows]
+                await asyncio.sleep(0)
+            return
         statuses = wanted.statuses or frozenset(Status)
         unfinished = statuses & _UNFINISHED
         reads_fired = bool(unfinished)
@@ -105,6 +114,15 @@ class Listing:
                         cost = 0
                         await asyncio.sleep(0)
 
+    def _of_key(self, wanted: JobFilter, groups: Sequence[int], span: Span) -> Iterator[Rows]:
+        """Yield the index entries of a key's unfinished jobs."""
+        digest = key_digest(wanted.tenant, wanted.queue, wanted.job_key)
+        group = group_of(digest, self._group_count)
+        row = job_keys.decode_key_row(self._store.get(keys.SCHEDULES, job_keys.key_row_key(group, digest)))
+        if group in groups and row.job_count:
+            prefix = job_keys.section_prefix(group, digest, job_keys.UNFINISHED)
+            yield from self._stretches((keys.SCHEDULES, prefix, row.firsts[job_keys.UNFINISHED], span.end), span, wanted.descending)
+
     def _candidates(self, wanted: JobFilter, family: str, rows: Rows, one_in: int) -> list[Row]:
         if wanted.labels and family != keys.INDEX:
             # Rows without the label's bytes are passed over, but for one in so many, by a byte of its id: whoever bounds the candidates
@@ -125,7 +143,7 @@ class Listing:
         family, prefix, start, end = where
         size = _STRETCH_MIN
         while (low := prefix + max(start, span.start)) < (high := prefix + min(end, span.end)):
-            if family != keys.DONE:
+            if family in (keys.JOBS, keys.INDEX):
                 low = max(low, self._heads.lower_bound(family, prefix))
             rows = self._store.scan(family, low, high, size) if low < high else []
             if len(rows) < size:
@@ -138,7 +156,7 @@ class Listing:
             else:
                 start = rows[-1][0][len(prefix) :] + b"\0"
             yield rows
-            size = max(_STRETCH_MIN, min(size * 4, _STRETCH_MAX, _STRETCH_BYTES // max(len(row) for _, row in rows)))
+            size = max(_STRETCH_MIN, min(size * 4, _STRETCH_MAX, _STRETCH_BYTES // max(1, *(len(row) for _, row in rows))))
 
     async def _unfinished(
         self, wanted: JobFilter, groups: Sequence[int], span: Span, *, fired: bool, unfired: bool

@@ -102,7 +102,7 @@ class QueueAdmin:
         for command in commands:
             if type(command) is Create and command.queue not in recorded[command.tenant]:
                 self.note(command.tenant, command.queue)
-            elif type(command) is CreateFlow:
+            elif type(command) is not Create and isinstance(command, CreateFlow):
                 for name in (command.queue, *task_queues(command.spec)):
                     self.note(command.tenant, name)
 

@@ -41,6 +41,7 @@ class JobFilter:
     error_group: str = ""
     descending: bool = False
     is_basic: bool = False  # records come without payload, result and progress
+    job_key: str = ""  # only unfinished jobs with this key; needs `queue`
 
 
 @dataclass(frozen=True, slots=True)

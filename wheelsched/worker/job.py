@@ -178,6 +178,11 @@ class Job:
         return self._claimed.flow_task
 
     @property
+    def job_key(self) -> str | None:
+        """The key that the job was created with, or None."""
+        return self._claimed.job_key
+
+    @property
     def traceparent(self) -> str | None:
         """The W3C trace context of the request that created the job, or None."""
         return self._claimed.traceparent

@@ -1,0 +1,42 @@
+"""Rebuilds the index of job keys from the state rows, and compares it with the stored one."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+
+from wheelsched.core.ids import group_of, key_digest, partition_of
+from wheelsched.model import job_keys
+from wheelsched.model.job_keys import SECTION_COUNT, entries_of
+from wheelsched.model.rows import JobState
+from wheelsched.model.states import LEASED, Status
+
+KEY_LETTERS = (b"i", b"j", b"l")
+
+
+def check_key_index(states: Iterable[JobState], rows: Mapping[bytes, bytes], group_count: int) -> None:
+    """Raise AssertionError unless the index in `rows`, the family `schedules`, has exactly the unfinished jobs that have a key."""
+    by_digest: dict[bytes, dict[bytes, JobState]] = defaultdict(dict)
+    for state in states:
+        if state.job_key and state.status <= Status.CANCEL_REQUESTED:
+            by_digest[key_digest(state.tenant, state.queue, state.job_key)][state.job_id] = state
+    wanted = set()
+    for digest, jobs in by_digest.items():
+        assert {partition_of(job_id) for job_id in jobs} == {partition_of(digest)}
+        group = group_of(digest, group_count)
+        row = job_keys.decode_key_row(rows.get(job_keys.key_row_key(group, digest)))
+        wanted.add(job_keys.key_row_key(group, digest))
+        assert row.leased == sum(state.status in LEASED for state in jobs.values())
+        for section in range(SECTION_COUNT):
+            positions = [entries[section] for entries in map(entries_of, jobs.values()) if section in entries]
+            assert (row.counts[section], row.firsts[section]) == (len(positions), min(positions, default=b"")), (section, row)
+            wanted.update(job_keys.section_prefix(group, digest, section) + position for position in positions)
+        chain, job_id = [b""], row.newest
+        while job_id and len(chain) <= len(jobs):
+            links = job_keys.decode_links(rows.get(job_keys.links_key(group, job_id)))
+            assert links.newer == chain[-1]
+            chain.append(job_id)
+            job_id = links.older
+        assert not job_id and set(chain[1:]) == jobs.keys()
+        wanted.update(job_keys.links_key(group, job_id) for job_id in jobs if len(jobs) > 1)
+    assert {key for key in rows if key[2:3] in KEY_LETTERS} == wanted

@@ -1,0 +1,250 @@
+"""Job keys over HTTP, on a real node in memory: conflicts, lookup and cancel by key."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+from urllib.parse import quote
+
+import pytest
+from scheduling import Scheduling, scheduling
+
+from tests.harness.callers import open_callers
+from tests.harness.checks import all_rows, check_audit, check_depth, check_listing, check_rows, check_schedules
+from tests.harness.key_checks import KEY_LETTERS
+from wheelsched.client import AsyncClient, NewJob
+from wheelsched.core import limits
+from wheelsched.model import keys
+
+JOB = {"queue": "q", "job_key": "k"}
+
+
+@pytest.fixture
+async def api() -> AsyncIterator[Scheduling]:
+    """Rows and memory have to agree at the end."""
+    async with scheduling("2026-01-05T10:00:00Z") as api:
+        await api.good("PUT", "/v1/queues/q", {})
+        yield api
+        check_rows(api.node.store, api.node.node.group_count)
+        check_schedules(api.node.store, api.node.node.group_count)
+        await check_depth(api.node, "q")
+        await check_listing(api.node)
+        await check_audit(api.node)
+
+
+async def create(api: Scheduling, status: int = 201, headers: dict[str, str] | None = None, **fields: Any) -> Any:
+    answer = await api.call("POST", "/v1/jobs", JOB | fields, **(headers or {}))
+    assert answer.status == status, answer.body
+    return answer.json
+
+
+async def get(api: Scheduling, job: Any) -> Any:
+    return await api.good("GET", f"/v1/jobs/{job['job_id']}")
+
+
+async def listed(api: Scheduling, job_key: str = "k", query: str = "") -> list[str]:
+    return [job["job_id"] for job in (await api.good("GET", f"/v1/jobs?queue=q&job_key={quote(job_key)}{query}"))["jobs"]]
+
+
+async def end(api: Scheduling, claimed: Any, outcome: str = "succeeded", **fields: Any) -> None:
+    await api.good("POST", f"/v1/attempts/{claimed['lease_token']}:complete", {"outcome": outcome, **fields})
+
+
+def ids(*jobs: Any) -> list[str]:
+    return [job["job_id"] for job in jobs]
+
+
+async def test_the_key_comes_back_with_the_job_its_claim_and_its_events(api):
+    key = "Rechnung №7 / a&b " + "é" * 237
+    job = await create(api, job_key=key)
+    assert (len(key), job["job_key"], "conflict" in job, "replaced" in job) == (255, key, False, False)
+    assert await listed(api, key) == ids(job)
+    (claimed,) = await api.work("q")
+    assert claimed["job_key"] == (await get(api, job))["job_key"] == key
+    assert [event["data"]["job_key"] for event in (await api.good("GET", "/v1/events"))["events"]] == [key] * 3
+    assert await listed(api, key) == []
+
+
+@pytest.mark.parametrize("job_key", ["", "x" * 256, "a\nb", "a\0", "\x7f", "\x85", "\ud800", 7, None])
+async def test_an_invalid_key_is_rejected(api, job_key):
+    assert (await api.refused("POST", "/v1/jobs", JOB | {"job_key": job_key}))[0] == 400
+
+
+async def test_keys_are_rejected_where_they_do_not_apply(api):
+    path = f"/v1/jobs/{(await create(api, delay_s=60))['job_id']}"
+    for method, url, body, pointer in [
+        ("POST", "/v1/jobs", {"queue": "q", "on_conflict": "allow"}, "/on_conflict"),
+        ("POST", "/v1/jobs", JOB | {"on_conflict": "merge"}, "/on_conflict"),
+        ("POST", "/v1/jobs", {"queue": "q", "tasks": {"a": {"job_key": "k"}}}, "/tasks/a/job_key"),
+        ("PUT", "/v1/schedules/s", {"job_template": JOB}, "/job_template/job_key"),
+        ("PATCH", path, {"job_key": "other"}, "/job_key"),
+        ("GET", "/v1/jobs?job_key=k", None, "?job_key"),
+        ("GET", "/v1/jobs?queue=q&job_key=", None, "?job_key"),
+        ("POST", "/v1/jobs:cancel", {"filter": {"job_key": "k"}}, "/filter/job_key"),
+        ("POST", "/v1/jobs:redrive", {"filter": JOB}, "/filter/job_key"),
+    ]:
+        assert await api.refused(method, url, body) == (400, "invalid-request", [pointer])
+
+
+async def test_keep_returns_the_newest_unfinished_job_until_the_key_is_free(api):
+    first, second = await create(api, payload=1, delay_s=60, on_conflict="keep"), await create(api, payload=2)
+    assert await create(api, 200, payload=3, on_conflict="keep") == await get(api, second) | {"conflict": "kept"}
+    await create(api, on_conflict="keep", queue="other")
+    (claimed,) = await api.http.claim("q")
+    assert (await create(api, 200, on_conflict="keep"))["status"] == "RUNNING"
+    await end(api, claimed)
+    assert ids(await create(api, 200, on_conflict="keep")) == ids(first)
+    await api.good("DELETE", f"/v1/jobs/{first['job_id']}")
+    assert "conflict" not in await create(api, on_conflict="keep")
+
+
+async def test_replace_cancels_the_waiting_jobs_and_leaves_running_ones_alone(api):
+    running, retrying, queued, scheduled = [await create(api, delay_s=delay_s) for delay_s in (0, 0, 0, 60)]
+    _, failed = await api.http.claim("q", max=2)
+    await end(api, failed, "retryable_failure", retry_after_s=30)
+    new = await create(api, on_conflict="replace", delay_s=5)
+    assert (new["replaced"], new["fire_at"]) == (ids(retrying, queued, scheduled), "2026-01-05T10:00:05Z")
+    for old in (retrying, queued, scheduled):
+        job = await get(api, old)
+        assert (job["status"], job["last_error"]["type"]) == ("CANCELLED", "replaced")
+    assert await listed(api) == ids(running, new)
+    assert (await create(api, on_conflict="replace", job_key="free"))["replaced"] == []
+
+
+async def test_replace_payload_keeps_the_earliest_time_even_if_it_has_passed(api):
+    await create(api, delay_s=90)
+    await create(api, delay_s=60)
+    assert (await create(api, on_conflict="replace_payload", delay_s=300))["fire_at"] == "2026-01-05T10:01:00Z"
+    await api.to("2026-01-05T10:00:59Z")
+    assert await api.http.claim("q") == []
+    await api.to("2026-01-05T10:02:00Z")
+    late = await create(api, on_conflict="replace_payload", delay_s=300, payload="latest")
+    assert (late["fire_at"], late["status"]) == ("2026-01-05T10:01:00Z", "QUEUED")
+    assert [job["payload"] for job in await api.work("q")] == ["latest"]
+    assert (await create(api, on_conflict="replace_payload", delay_s=300))["fire_at"] == "2026-01-05T10:07:00Z"
+
+
+async def test_replace_changes_nothing_if_the_key_has_too_many_jobs(api, monkeypatch):
+    monkeypatch.setattr(limits, "REPLACED_JOBS_MAX", 3)
+    jobs = [await create(api) for _ in range(4)]
+    assert (await api.refused("POST", "/v1/jobs", JOB | {"on_conflict": "replace"}))[:2] == (409, "too-many-to-replace")
+    assert await listed(api) == ids(*jobs)
+    await api.good("DELETE", f"/v1/jobs/{jobs[1]['job_id']}")
+    assert (await create(api, on_conflict="replace"))["replaced"] == ids(jobs[0], *jobs[2:])
+
+
+async def test_items_of_a_batch_take_effect_in_order(api):
+    modes = ["keep", "keep", "replace", "allow", "keep", "replace"]
+    items = [JOB | {"on_conflict": mode, "payload": place} for place, mode in enumerate(modes)]
+    items += [{"queue": "q"}, {"queue": "q", "on_conflict": "keep"}]
+    results = (await api.good("POST", "/v1/jobs:batch", {"jobs": items}))["results"]
+    assert [result["status"] for result in results] == [201, 200, 201, 201, 200, 201, 201, 400]
+    jobs = [result.get("job") for result in results]
+    assert (ids(jobs[1], jobs[4]), jobs[1]["conflict"]) == (ids(jobs[0], jobs[3]), "kept")
+    assert (jobs[2]["replaced"], jobs[5]["replaced"]) == (ids(jobs[0]), ids(jobs[2], jobs[3]))
+    assert [job["payload"] for job in await api.work("q")] == [5, None]
+
+
+async def test_an_idempotency_key_is_scoped_to_the_job_key(api):
+    once = {"Idempotency-Key": "once"}
+    first = await create(api, 201, once, on_conflict="replace")
+    await create(api, 201, once, job_key="other")
+    assert (await api.call("POST", "/v1/jobs", {"queue": "q"}, **once)).status == 201
+    newer = await create(api, on_conflict="replace")
+    again = await create(api, 200, once, on_conflict="replace")
+    assert (again["job_id"], again["status"], await listed(api)) == (first["job_id"], "CANCELLED", ids(newer))
+    await create(api, 422, once, on_conflict="replace", payload=1)
+
+
+async def test_repeating_a_kept_create_makes_no_job_after_the_key_is_free(api):
+    once = {"Idempotency-Key": "once"}
+    job = await create(api)
+    await create(api, 200, once, on_conflict="keep")
+    await api.work("q")
+    again = await create(api, 200, once, on_conflict="keep")
+    assert (again["job_id"], again["status"], again["conflict"]) == (job["job_id"], "SUCCEEDED", "kept")
+    await create(api, 422, once, on_conflict="keep", payload=1)
+    await api.to("2026-01-06T10:00:01Z")
+    await create(api, 201, once, on_conflict="keep")
+
+
+async def test_a_flow_holds_its_key_and_is_replaced_only_before_it_starts(api):
+    flow = {"tasks": {"a": {"queue": "q"}}, "on_conflict": "replace"}
+    waiting = await create(api, delay_s=60, **flow)
+    started = await create(api, **flow)
+    assert (started["replaced"], started["status"], started["job_key"]) == (ids(waiting), "RUNNING", "k")
+    assert (await create(api, 200, on_conflict="keep"))["tasks"]["a"]["status"] == "QUEUED"
+    later = await create(api, delay_s=60, **flow)
+    assert (later["replaced"], await listed(api)) == ([], ids(started, later))
+    (task,) = await api.http.claim("q")
+    assert (task["flow_task"], "job_key" in task) == ("a", False)
+    await end(api, task, "fatal_failure")
+    assert await listed(api) == ids(later)
+    await api.good("POST", f"/v1/jobs/{started['job_id']}:redrive")
+    assert await listed(api) == ids(started, later)
+
+
+async def test_a_redriven_job_takes_its_key_again(api):
+    dead = [await create(api), await create(api)]
+    for claimed in await api.http.claim("q", max=2):
+        await end(api, claimed, "fatal_failure")
+    newer = await create(api, on_conflict="keep", delay_s=600)
+    await api.good("POST", "/v1/jobs:redrive", {"job_ids": ids(*dead), "spread_s": 10})
+    assert await listed(api) == ids(*dead, newer)
+    assert ids(await create(api, 200, on_conflict="keep")) == ids(newer)
+    await api.to("2026-01-05T10:00:10Z")
+    assert ids(*await api.work("q")) == ids(*dead)
+
+
+async def test_listing_by_key_pages_filters_and_follows_a_moved_job(api):
+    jobs = [await create(api, delay_s=delay_s) for delay_s in range(20)]
+    await create(api, job_key="k2")
+    await api.good("PATCH", f"/v1/jobs/{jobs[1]['job_id']}", {"delay_s": 100, "priority": "bulk"})
+    jobs.append(jobs.pop(1))
+    page = await api.good("GET", "/v1/jobs?queue=q&job_key=k&limit=15")
+    assert ids(*page["jobs"]) + await listed(api, query=f"&cursor={page['next_cursor']}") == ids(*jobs)
+    assert await listed(api, query="&order=desc") == ids(*jobs)[::-1]
+    assert await listed(api, query="&status=QUEUED") == ids(jobs[0])
+    assert (await api.refused("GET", f"/v1/jobs?queue=q&job_key=k2&cursor={page['next_cursor']}"))[0] == 400
+
+
+async def test_cancel_by_key_needs_produce_and_any_other_bulk_cancel_needs_operate(tmp_path):
+    async with open_callers(tmp_path) as callers:
+        produce, operate, read = [await callers.token(scope) for scope in ("produce", "operate", "read")]
+        elsewhere, other_tenant = await callers.token("produce", queues=["x"]), await callers.token("produce", tenant="bolt")
+        jobs = [await callers.ok("POST", "/v1/jobs", JOB | fields, token=produce) for fields in ({}, {"delay_s": 9}, {"job_key": "k2"})]
+        for token, body in [
+            (read, {"filter": JOB}),
+            (elsewhere, {"filter": JOB}),
+            (produce, {"filter": {"queue": "q"}}),
+            (produce, {"filter": JOB | {"status": ["QUEUED"]}}),
+            (produce, {"job_ids": ids(*jobs)}),
+            (produce, {"job_ids": ids(*jobs), "filter": JOB}),
+        ]:
+            assert (await callers.call("POST", "/v1/jobs:cancel", body, token=token)).status == 403, body
+        for token, job_key, count in ((other_tenant, "k", 0), (produce, "k", 2), (produce, "k", 0), (operate, "k2", 1)):
+            assert (await callers.ok("POST", "/v1/jobs:cancel", {"filter": JOB | {"job_key": job_key}}, token=token))["changed"] == count
+
+
+async def test_deleting_a_tenant_deletes_its_keys(tmp_path):
+    async with open_callers(tmp_path) as callers:
+        await callers.ok("POST", "/v1/jobs:batch", {"jobs": [JOB] * 300}, tenant="acme")
+        await callers.ok("DELETE", "/v1/tenants/acme")
+        await callers.node.node.tenants.wipe()
+        assert [key for key in all_rows(callers.node.store)[keys.SCHEDULES] if key[2:3] in KEY_LETTERS] == []
+
+
+async def test_keys_are_unavailable_until_the_cluster_uses_format_2():
+    async with scheduling(settings={"cluster": {"format_max": 1}}) as api:
+        assert (await api.refused("POST", "/v1/jobs", JOB))[0] == 503
+        assert (await api.refused("POST", "/v1/jobs:cancel", {"filter": JOB}))[0] == 503
+
+
+async def test_the_client_creates_lists_and_cancels_by_key(api):
+    async with AsyncClient(f"http://127.0.0.1:{api.http.port}") as client:
+        first = await client.jobs.create("q", 1, job_key="a b")
+        kept, new = await client.jobs.create_many([NewJob("q", job_key="a b", on_conflict=mode) for mode in ("keep", "replace")])
+        assert (first.job_key, kept.job_id, kept.conflict, new.replaced) == ("a b", first.job_id, "kept", (first.job_id,))
+        assert [job.job_id for job in await client.jobs.list(queue="q", job_key="a b")] == [new.job_id]
+        assert [job.job_key for job in await client.claim("q")] == ["a b"]
+        assert await client.jobs.cancel_by_key("q", "a b") == 1

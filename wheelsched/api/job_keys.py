@@ -1,0 +1,51 @@
+"""Job keys in requests: validating them, and turning a create into one that has a key."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from msgspec import UNSET, UnsetType
+from msgspec.structs import astuple, replace
+
+from wheelsched.api.request import Request
+from wheelsched.contract import shapes
+from wheelsched.contract.problem import invalid
+from wheelsched.core import ids, limits
+from wheelsched.model.commands import Create, CreateWithKey
+from wheelsched.model.job_keys import OnConflict
+from wheelsched.node import Node
+
+# Control characters, and halves of surrogate pairs, which have no UTF-8 form.
+_FORBIDDEN: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
+
+
+def checked(node: Node, job_key: str, pointer: str) -> str:
+    """Return `job_key`. Raise `InvalidRequest` if it is not valid, or `Unavailable` if the cluster cannot store keys yet."""
+    bad = _FORBIDDEN.search(job_key)
+    if bad or not 1 <= len(job_key) <= limits.JOB_KEY_LENGTH_MAX:
+        fault = f"contains U+{ord(bad[0]):04X}" if bad else f"has {len(job_key)} characters"
+        raise invalid(pointer, f"job_key {fault}; use 1 to {limits.JOB_KEY_LENGTH_MAX} characters, and no control characters")
+    node.upgrade.require(2, "job_key")
+    return job_key
+
+
+def checked_filter(node: Node, job_key: str | UnsetType, queue: str, pointer: str) -> str:
+    """Return the key that a filter selects, or an empty string if it has none."""
+    if isinstance(job_key, UnsetType):
+        return ""
+    if not queue:
+        raise invalid(pointer, "job_key needs queue as well, because a key is scoped to its queue")
+    return checked(node, job_key, pointer)
+
+
+def with_key(node: Node, request: Request, model: shapes.JobCreate, command: Create, idempotency_key: str) -> Create:
+    """Return the command with the request's `job_key` and `on_conflict`, and with a job id in the key's partition."""
+    if isinstance(model.job_key, UnsetType):
+        if model.on_conflict is not UNSET:
+            raise invalid("/on_conflict", "on_conflict needs job_key, which says which jobs conflict")
+        return command
+    job_key = checked(node, model.job_key, "/job_key")
+    job_id = ids.job_id_for_key(ids.key_digest(command.tenant, command.queue, job_key), idempotency_key, command.job_id)
+    on_conflict = int(OnConflict[shapes.given(model.on_conflict, "allow").upper()])
+    return replace(CreateWithKey(*astuple(command)), job_id=job_id, job_key=job_key, on_conflict=on_conflict, actor=request.actor)

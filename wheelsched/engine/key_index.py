@@ -1,0 +1,129 @@
+"""Keeps the index of job keys (`model/job_keys.py`) in step with the jobs, while one log entry is applied."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from wheelsched.core.ids import key_digest
+from wheelsched.engine.transaction import Transaction
+from wheelsched.model import job_keys, keys
+from wheelsched.model.job_keys import UNFINISHED, KeyRow, Links, entries_of
+from wheelsched.model.rows import JobState
+from wheelsched.model.states import LEASED
+
+# A redriven job returns to its place in the order of creation, but passes at most this many newer jobs to get there.
+_PASSED_MAX: Final = 8
+
+
+class KeyIndex:
+    """The keys that one entry touches. Their rows stay decoded until `finish`."""
+
+    def __init__(self, txn: Transaction) -> None:
+        self._txn = txn
+        self._rows: dict[bytes, KeyRow] = {}
+        self._changed: dict[bytes, None] = {}
+        self._lost_first: dict[tuple[bytes, int], None] = {}  # (digest, section) whose `firsts` is only a lower bound now
+
+    def row(self, digest: bytes) -> KeyRow:
+        row = self._rows.get(digest)
+        if row is None:
+            stored = self._txn.get(keys.SCHEDULES, job_keys.key_row_key(self._txn.group, digest))
+            row = self._rows[digest] = job_keys.decode_key_row(stored)
+        return row
+
+    def newest_first(self, digest: bytes) -> Iterator[JobState]:
+        """Yield the unfinished jobs of a key. Do not change any of them while iterating."""
+        job_id = self.row(digest).newest
+        while job_id:
+            state = self._txn.state(job_id)
+            assert state is not None
+            yield state
+            job_id = self._links(job_id).older
+
+    def on_change(self, before: JobState | None, after: JobState | None) -> None:
+        """Record the change of a job that has a key. `before` is None for a new job, and `after` for a deleted one."""
+        old, new = entries_of(before), entries_of(after)
+        if not old and not new:
+            return
+        state = after or before
+        assert state is not None
+        digest = key_digest(state.tenant, state.queue, state.job_key)
+        row = self.row(digest)
+        self._changed[digest] = None
+        row.leased += (after is not None and after.status in LEASED) - (before is not None and before.status in LEASED)
+        if not old:
+            self._link(digest, state)
+        elif not new:
+            self._unlink(row, state.job_id)
+        for section, position in old.items():
+            if new.get(section) != position:
+                self._remove(digest, section, position)
+        for section, position in new.items():
+            if old.get(section) != position:
+                self._add(digest, section, position)
+
+    def finish(self) -> None:
+        """Write the rows of the keys that changed. Call this once, at the end of the entry."""
+        txn = self._txn
+        for digest, section in self._lost_first:
+            row, prefix = self._rows[digest], job_keys.section_prefix(txn.group, digest, section)
+            if row.counts[section]:
+                ((key, _),) = txn.scan(keys.SCHEDULES, prefix + row.firsts[section], keys.prefix_end(prefix), 1)
+                row.firsts[section] = key[len(prefix) :]
+        for digest in self._changed:
+            row = self._rows[digest]
+            txn.put(keys.SCHEDULES, job_keys.key_row_key(txn.group, digest), job_keys.encode(row) if row.job_count else None)
+
+    def _add(self, digest: bytes, section: int, position: bytes) -> None:
+        row = self._rows[digest]
+        self._txn.put(keys.SCHEDULES, job_keys.section_prefix(self._txn.group, digest, section) + position, b"")
+        if not row.counts[section] or position <= row.firsts[section]:
+            row.firsts[section] = position
+            self._lost_first.pop((digest, section), None)
+        row.counts[section] += 1
+
+    def _remove(self, digest: bytes, section: int, position: bytes) -> None:
+        row = self._rows[digest]
+        self._txn.delete(keys.SCHEDULES, job_keys.section_prefix(self._txn.group, digest, section) + position)
+        row.counts[section] -= 1
+        if not row.counts[section]:
+            row.firsts[section] = b""
+        elif position == row.firsts[section]:
+            self._lost_first[digest, section] = None
+
+    def _link(self, digest: bytes, state: JobState) -> None:
+        row = self._rows[digest]
+        own = Links(older=row.newest)
+        if state.version > 1:
+            for _, other in zip(range(_PASSED_MAX), self.newest_first(digest), strict=False):
+                if other.serial < state.serial:
+                    break
+                own = Links(self._links(other.job_id).older, other.job_id)
+        if row.counts[UNFINISHED]:
+            self._put_links(state.job_id, own)
+        self._join(row, own, after_older=state.job_id, before_newer=state.job_id)
+
+    def _unlink(self, row: KeyRow, job_id: bytes) -> None:
+        if row.job_count > 1:
+            own = self._links(job_id)
+            self._put_links(job_id, Links())
+            self._join(row, own, after_older=own.newer, before_newer=own.older)
+        else:
+            row.newest = b""
+
+    def _join(self, row: KeyRow, neighbours: Links, *, after_older: bytes, before_newer: bytes) -> None:
+        """Point both neighbours of a job at the jobs that are next to them from now on."""
+        if neighbours.older:
+            self._put_links(neighbours.older, Links(self._links(neighbours.older).older, after_older))
+        if neighbours.newer:
+            self._put_links(neighbours.newer, Links(before_newer, self._links(neighbours.newer).newer))
+        else:
+            row.newest = before_newer
+
+    def _links(self, job_id: bytes) -> Links:
+        return job_keys.decode_links(self._txn.get(keys.SCHEDULES, job_keys.links_key(self._txn.group, job_id)))
+
+    def _put_links(self, job_id: bytes, links: Links) -> None:
+        row = job_keys.encode(links) if links.older or links.newer else None
+        self._txn.put(keys.SCHEDULES, job_keys.links_key(self._txn.group, job_id), row)

@@ -1,0 +1,101 @@
+"""The index of job keys: which unfinished jobs have a key, and in what order they may run.
+
+All jobs of a key are in one partition, so one command can decide a conflict. The key's text is in the job's state row (`JobState.job_key`);
+the index refers to it by `ids.key_digest`. Its rows are in the family `schedules`, behind the group:
+
+j digest                    KeyRow, as long as the key has an unfinished job
+i digest section position   empty: a job's entry in one of the key's sections
+l job id                    Links to the key's next older and newer job, unless the job is alone
+
+A busy key leaves many deleted entries behind, which a range scan has to skip one by one. So conflicts are decided by point reads along the
+links, and `KeyRow` records where each section starts and how long it is.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Final
+
+import msgspec
+
+from wheelsched.model import keys
+from wheelsched.model.rows import FORMAT, JobState, place_of, row_body
+from wheelsched.model.states import Status
+
+
+class OnConflict(IntEnum):
+    """What a create does if an unfinished job already has its key."""
+
+    ALLOW = 0
+    KEEP = 1
+    REPLACE = 2
+    REPLACE_PAYLOAD = 3
+
+
+# The sections of a key. UNFINISHED has every job, by `fire_at` and creation. A job that waits for a claim is also in FRESH + priority, in
+# the same order, or in RETRIES + priority, by the time of its next attempt. Either way the due jobs of a section come first.
+UNFINISHED, FRESH, RETRIES = 0, 1, 4
+SECTION_COUNT: Final = 7
+
+
+class KeyRow(msgspec.Struct, array_like=True, gc=False):
+    """The summary of one key's unfinished jobs."""
+
+    newest: bytes = b""  # job id
+    leased: int = 0
+    counts: list[int] = msgspec.field(default_factory=lambda: [0] * SECTION_COUNT)
+    firsts: list[bytes] = msgspec.field(default_factory=lambda: [b""] * SECTION_COUNT)  # the position of each section's first entry
+
+    @property
+    def job_count(self) -> int:
+        return self.counts[UNFINISHED]
+
+
+class Links(msgspec.Struct, array_like=True, gc=False):
+    """The ids of a job's neighbours among the unfinished jobs of its key, in order of creation. Empty if there is none."""
+
+    older: bytes = b""
+    newer: bytes = b""
+
+
+def entries_of(state: JobState | None) -> dict[int, bytes]:
+    """Return a job's position in each section that it belongs to."""
+    if state is None or state.status > Status.CANCEL_REQUESTED:
+        return {}
+    place = place_of(state)
+    if state.held or state.status not in (Status.SCHEDULED, Status.RETRYING):
+        return {UNFINISHED: place}
+    if state.status == Status.SCHEDULED:
+        return {UNFINISHED: place, FRESH + state.priority: place}
+    return {UNFINISHED: place, RETRIES + state.priority: keys.time_prefix(state.next_attempt_at_ms) + place}
+
+
+def key_row_key(group: int, digest: bytes) -> bytes:
+    return keys.group_prefix(group) + b"j" + digest
+
+
+def section_prefix(group: int, digest: bytes, section: int) -> bytes:
+    return b"%bi%b%c" % (keys.group_prefix(group), digest, section)
+
+
+def links_key(group: int, job_id: bytes) -> bytes:
+    return keys.group_prefix(group) + b"l" + job_id
+
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode_key_row: Final = msgspec.msgpack.Decoder(KeyRow).decode
+_decode_links: Final = msgspec.msgpack.Decoder(Links).decode
+
+
+def encode(row: KeyRow | Links) -> bytes:
+    return FORMAT + _encode(row)
+
+
+def decode_key_row(row: bytes | None) -> KeyRow:
+    """Decode a key's row. A key without a row has no jobs."""
+    return KeyRow() if row is None else _decode_key_row(row_body(row))
+
+
+def decode_links(row: bytes | None) -> Links:
+    """Decode a job's links. A job without a row has no neighbours."""
+    return Links() if row is None else _decode_links(row_body(row))
