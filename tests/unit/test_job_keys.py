@@ -241,7 +241,7 @@ async def test_keys_are_unavailable_until_the_cluster_uses_format_2():
 
 
 async def test_the_client_creates_lists_and_cancels_by_key(api):
-    async with AsyncClient(f"http://127.0.0.1:{api.http.port}") as client:
+    async with AsyncClient(f"http://127.0.0.1:{api.http.server.port}") as client:
         first = await client.jobs.create("q", 1, job_key="a b")
         kept, new = await client.jobs.create_many([NewJob("q", job_key="a b", on_conflict=mode) for mode in ("keep", "replace")])
         assert (first.job_key, kept.job_id, kept.conflict, new.replaced) == ("a b", first.job_id, "kept", (first.job_id,))
