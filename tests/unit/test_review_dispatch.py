@@ -13,6 +13,7 @@ from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.dispatch import leases, purging
 from wheelsched.dispatch.activity import LATENESS_WINDOW_MS
+from wheelsched.dispatch.queues import QueueMemory
 from wheelsched.dispatch.timers import Due, Special, Timers
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand
@@ -217,3 +218,16 @@ def test_the_head_of_a_busy_range_outlives_those_of_many_idle_ones() -> None:
         heads.note_deleted(keys.JOBS, b"\0\0\0")
         heads.note_deleted(keys.INDEX, b"%04d" % number)
     assert list(heads._due) == [(keys.JOBS, b"\0\0\0")] and len(heads._heads) == 100
+
+
+async def test_losing_a_group_visits_only_the_queues_with_jobs_in_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_test_node() as node:
+        jobs = [await node.create(queue=f"q{number}") for number in range(40)]
+        dispatcher, visited = node.node.dispatcher, []
+        monkeypatch.setattr(QueueMemory, "forget_group", lambda queue, *_: visited.append(queue.name))
+        group_count = node.settings.cluster.group_count
+        group = group_of(jobs[0].job_id, group_count)
+        dispatcher.unlead(group)
+        assert sorted(visited) == sorted(job.queue for job in jobs if group_of(job.job_id, group_count) == group)
+        assert len(visited) < len(jobs)
+        dispatcher.lead(group)

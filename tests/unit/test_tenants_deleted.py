@@ -49,6 +49,8 @@ async def test_nothing_of_a_deleted_tenant_is_left(tmp_path: Path) -> None:
         queues = (await callers.ok("GET", "/v1/queues", token=token))["queues"]
         unfinished = [counts for queue in queues for status, counts in queue["depth"].items() if status in UNFINISHED]
         assert (usage["running"], usage["pending"]) == (12, sum(sum(counts.values()) for counts in unfinished))
+        registry = callers.node.node.dispatcher.queues
+        numbers = [queue.number for queue in registry.of_tenant("acme")]
         assert (await callers.ok("DELETE", "/v1/tenants/acme"))["deleting"]
         assert (await callers.call("GET", "/v1/jobs", token=token)).status == 401
         assert (await callers.call("GET", "/v1/jobs", tenant="acme")).status == 404
@@ -66,6 +68,8 @@ async def test_nothing_of_a_deleted_tenant_is_left(tmp_path: Path) -> None:
         left = [row for row in rows if b"acme" in row[1] or b"acme" in row[2]]
         assert not [row for row in left if row[0] != keys.META or row[1][2:3] != b"a"], "but who changed what"
         assert [row for row in rows if b"bolt" in row[1]]
+        assert {registry.by_number(number) for number in numbers} == {None}
+        await callers.node.advance(s=600)  # timers of its jobs are still in the wheel
         await check_audit(callers.node)
 
         assert (await callers.ok("GET", "/v1/queues/mail", token=other))["depth"] == kept["depth"]

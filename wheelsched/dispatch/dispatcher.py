@@ -230,13 +230,15 @@ class Dispatcher:
         self._suspended.suspend(group, self._led_terms.pop(group), ended)
         self.caps.end_group(lambda tenant, name: self.group_of_schedule(tenant, name) == group)
         width = PARTITION_COUNT // self._group_count
-        for queue in self.queues:
-            queue.forget_group(group, (group * width, (group + 1) * width - 1))
-        self.callbacks.targets.forget_parked((group * width, (group + 1) * width - 1))
-        self._count_rows(group, -1)
+        partitions = (group * width, (group + 1) * width - 1)
+        # Only the queues with jobs in this group are visited, because a node may lose many groups at once and have 100,000 queues.
+        for queue in self._count_rows(group, -1):
+            queue.forget_group(group, partitions)
+        self.callbacks.targets.forget_parked(partitions)
 
-    def _count_rows(self, group: int, sign: int) -> None:
-        """Add the group's jobs to the counts of their queues, or take them away."""
+    def _count_rows(self, group: int, sign: int) -> list[QueueMemory]:
+        """Add the group's jobs to the counts of their queues, or subtract them. Return those queues."""
+        queues = []
         for key, row in scan_rows(self._store, keys.COUNTS, keys.group_prefix(group), size=1_000):
             queue, counts = self.queues.ensure(*keys.parse_counts_key(key)), decode_counts(row)
             queue.stored_bytes += sign * counts.stored_bytes
@@ -244,6 +246,8 @@ class Dispatcher:
                 queue.cells[place] += sign * count
             if queue.tenant_cap is not None:
                 queue.tenant_cap.recount(queue)
+            queues.append(queue)
+        return queues
 
     def read_settings(self) -> None:
         """Settings of all queues, and whether the cluster is on hold, from the meta group's rows."""
@@ -514,6 +518,8 @@ class Dispatcher:
         """QUEUED jobs of a group, packed: into their ready queues, and to whoever waits for them."""
         for key, batch in split_by_queue(records):
             queue = self.queues.by_number(key >> 2 & QUEUE_NUMBER_MAX)
+            if queue is None:
+                continue
             waiting = head_start.still_waiting(batch, self._replicas.book) if is_fired else batch
             queue.make_ready(group, lane, shelf_of_word(key << 3), waiting, len(batch) // TIMER_BYTES)
             if waiting:

@@ -587,7 +587,7 @@ class Queues:
         self._ready_max = ready_max
         self._by_name: dict[tuple[str, str], QueueMemory] = {}
         self._by_tenant: dict[str, dict[str, QueueMemory]] = {}
-        self._by_number: list[QueueMemory] = []
+        self._by_number: list[QueueMemory | None] = []
         self.hours: defaultdict[str, LastHour] = defaultdict(LastHour)  # by tenant
         self._tenant_caps: dict[str, TenantCap] = {}
         # Those with jobs on disk alone, and maybe some that had: whoever refills looks at these, for all of them may be 100,000.
@@ -646,7 +646,9 @@ class Queues:
 
     def forget(self, tenant: str, name: str) -> None:
         """Its tenant is gone. Timers may still hold its number, which is never given again."""
-        if self._by_name.pop((tenant, name), None) is not None:
+        if (queue := self._by_name.pop((tenant, name), None)) is not None:
+            self._by_number[queue.number] = None
+            self._spilling.pop(queue, None)
             del self._by_tenant[tenant][name]
             if not self._by_tenant[tenant]:
                 del self._by_tenant[tenant]
@@ -655,7 +657,8 @@ class Queues:
     def of_tenant(self, tenant: str) -> Collection[QueueMemory]:
         return self._by_tenant.get(tenant, {}).values()
 
-    def by_number(self, number: int) -> QueueMemory:
+    def by_number(self, number: int) -> QueueMemory | None:
+        """Return None if the queue was deleted with its tenant."""
         return self._by_number[number]
 
     def spilled(self) -> list[QueueMemory]:
