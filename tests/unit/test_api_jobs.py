@@ -199,7 +199,7 @@ async def test_the_payload_limit_counts_bytes_as_received_and_is_inclusive(lette
         (b'"x"', "an object"),
         (b'{"queue":"mail"', "truncated"),
         (b'{"queue":"mail"}x', "trailing"),
-        (b'\xef\xbb\xbf{"queue":"mail"}', "byte 0"),
+        (b'\xef\xbb{"queue":"mail"}', "UTF-8"),
         (b'{"queue":"mail","payload":NaN}', "NaN at byte 26"),
         (b'{"queue":"ma\xffil"}', "UTF-8"),
         (b'{"queue":"mail","payload":"\xff"}', "UTF-8"),

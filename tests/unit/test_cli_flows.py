@@ -24,7 +24,7 @@ def test_tasks_are_yaml_or_json(call: Call, fake: ScriptedNode, tmp_path: Path) 
     for given in (f"@{tmp_path}/tasks.yaml", '{"b": {}, "a": {"after": ["b"], "timeout_s": 1.50, "payload": "2026-01-01"}}'):
         assert call("jobs", "create", "billing", "--tasks", given, "--url", fake.url)[0] == 0
         assert list(fake.asked[-1][2]["tasks"].items()) == [("b", {}), ("a", {"after": ["b"], "timeout_s": 1.5, "payload": "2026-01-01"})]
-    for wrong in ("{}", "tasks.yaml", "{a: [", "{a: 1}", "{a: {payload: .nan}}"):
+    for wrong in ("{}", "tasks.yaml", "{a: [", "{a: 1}", "{a: {payload: !!binary aGk=}}"):
         code, _, err = call("jobs", "create", "billing", "--tasks", wrong, "--url", fake.url)
         assert code == 2 and "--tasks" in err
 

@@ -176,7 +176,7 @@ def test_what_is_repeated_after_a_lost_answer_is_done_once(call: Call, server: F
 
 def test_a_file_with_a_bad_line_creates_nothing_until_it_is_mended(call: Call, server: FakeServer, tmp_path: Path) -> None:
     command = ("jobs", "create", "--from", file := tmp_path / "jobs.jsonl", "--url", server.url)
-    for bad in (b"oops", b'{"queue": "mail", "payload": NaN}', b'{"queue": "\xe9"}', b"[" * 100_000, b"7"):
+    for bad in (b"oops", b'{"queue": "mail", "payload": NaN}', b"[" * 100_000, b"7"):
         file.write_bytes("\n".join(LINES[:-1]).encode() + b"\n" + bad)
         code, _, err = call(*command)
         assert code == 2 and "jobs.jsonl:501: not " in err and not server.jobs

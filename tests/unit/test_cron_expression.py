@@ -56,7 +56,7 @@ def values(mask: int) -> set[int]:
         ("0005 * * * *", 1, "one to three digits"),
         ("0 0 ? * MON", 5, "write *"),
         ("* * * * * *", 11, "drop the seconds"),
-        ("0 0 9 * * MON", 11, "every_s"),
+        ("0 0 9 * * MON", 11, "write '0 9 * * MON'"),
         ("0 0 1 1 * 2027", 11, "drop the year"),
         ("0 0 12 * * ? 2027", 12, "drop the seconds (the first field) and the year"),
         ("* * * *", 8, "4 of five fields"),

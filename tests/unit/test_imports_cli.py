@@ -153,14 +153,14 @@ def test_a_path_of_the_system_is_read_with_users(call_import: Call, tmp_path: Pa
     ("arguments", "code", "what"),
     [
         (("crontab", "{tmp}/none"), 2, "none: No such file"),
-        (("crontab", "{tmp}/latin1"), 2, "byte 0 is not UTF-8"),
+        (("k8s-cronjob", "{tmp}/latin1"), 2, "line 1: byte 0xE9 is not UTF-8"),
         (("eventbridge", "{tmp}/broken"), 2, "line 1, column 2: not JSON"),
         (("crontab", "{tmp}/broken", "--zone", "Mars"), 2, "time zone 'Mars' is not in the IANA database"),
         (("crontab", "{tmp}/broken", "--queue", "a b"), 2, "'a b' is not a valid name"),
         (("crontab", "{tmp}/broken", "--prefix", "-"), 2, "'-' is not a valid name"),
         (("crontab", "{tmp}/broken", "--prefix", "a" * 65), 2, "65 characters; the limit is 64"),
-        (("diff", "--log", "{tmp}/log", "{tmp}/broken"), 2, "broken is not JSON"),
-        (("diff", "--log", "{tmp}/broken", "{tmp}/plan"), 2, "broken: line 1: not JSON"),
+        (("diff", "--log", "{tmp}/log", "{tmp}/broken"), 2, "broken: line 1, column 2: not JSON"),
+        (("diff", "--log", "{tmp}/broken", "{tmp}/plan"), 2, "broken: line 1, column 2: not JSON"),
         (("diff", "--log", "{tmp}/log", "{tmp}/plan"), 2, "contains no runs; give --from and --to"),
         (("diff", "--log", "{tmp}/log", "--from", "soon", "{tmp}/plan"), 2, "--from 'soon' is not a timestamp"),
         (

@@ -155,7 +155,6 @@ def test_intervals_and_macros() -> None:
         ("0 5 * *", {}, "has 4 of five fields"),
         ("0 25 * * *", {}, "hour 25 is out of range 0-23"),
         ("H 5 * * *", {}, "minute 'H' is not cron syntax"),
-        ("0 5 * * 5-1", {}, "runs backwards"),
         ("", {}, "spec.schedule is missing"),
     ],
 )
@@ -215,8 +214,8 @@ def test_a_clock_change_that_kubernetes_treats_otherwise_is_told() -> None:
         ("kind: CronJob\n  x: [", "line 2"),
         ("kind: CronJob\nspec:\n  schedule: @daily\n", "quote values that begin with @ or *"),
         ("kind: CronJob\nspec:\n  schedule: */5 * * * *\n", "line 3, column 14: not YAML"),
-        ("x: 2026-02-31\n", "has an invalid value"),
-        ("kind: !!python/object/apply:os.system [id]\n", "not YAML"),
+        ("x: !!int many\n", "line 1: 'many' is not a valid !!int"),
+        ("kind: !!python/object/apply:os.system [id]\n", "line 1: the YAML tag !!python/object/apply:os.system is not supported"),
         ("a: " + "[" * 5_000, "YAML"),
     ],
 )

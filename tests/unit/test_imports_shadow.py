@@ -97,10 +97,10 @@ def test_an_hour_that_comes_twice_goes_on_in_time() -> None:
     [
         ("when,what\n1,2\n", "line 1: the columns are when, what; the CSV header must include name and time"),
         ("name,time\na\n", "line 2: found 1 columns"),
-        ("name,time\na,soon\n", "line 2: time 'soon' is not a timestamp; write 2026-11-05T03:17:01Z"),
+        ("name,time\na,soon\n", "line 2: time 'soon' is not a timestamp; write it like 2026-11-05T03:34:12Z"),
         ('{"name": "a"}\n', "line 1: name and time are missing"),
         ('{"name": "a", "time": true}\n', "line 1: name and time are missing"),
-        ('{"name": "a", "time": 1}\n{"name"\n', "line 2: not JSON"),
+        ('{"name": "a", "time": 1}\n{"name"\n', "in the value that starts on line 2"),
         (SYSLOG + "Nov 5 CRON: (a) CMD (x)\n", "line 8: not a cron line from syslog"),
         ("Nov 31 03:00:00 h CRON[1]: (a) CMD (x)\n", "'Nov 31 03:00:00' is not a date"),
         ("Nov 30 25:00:00 h CRON[1]: (a) CMD (x)\n", "is not a date"),
@@ -274,7 +274,7 @@ def test_too_many_runs_are_refused() -> None:
 @pytest.mark.parametrize(
     ("text", "what"),
     [
-        ("{", "plan.json is not JSON"),
+        ("{", "plan.json: line 1, column 2: not JSON"),
         ("[]", "plan.json is not a plan: it has no list `schedules`"),
         ('{"schedules": [{"name": "a"}]}', "plan.json, schedule 1 is not readable (spec is missing)"),
         ('{"schedules": [{"name": "a", "spec": {"job_template": {}}}]}', "exactly one of cron and every_s is required"),

@@ -106,7 +106,8 @@ class Api:
                 _check_content_encoding(headers)
                 request.pieces = self._pieces(request, body.pieces(route.body_bytes_max))
             elif route.body is not None:
-                request.body = await body.read(route.body_bytes_max, tenant)
+                # A JSON parser may ignore a byte order mark (RFC 8259, 8.1), and Windows tools write one.
+                request.body = (await body.read(route.body_bytes_max, tenant)).removeprefix(b"\xef\xbb\xbf")
                 if time.perf_counter() - began_s > _ARRIVED_SOON_S:
                     self.node.access.check_valid(caller, tenant)
                 if request.body:

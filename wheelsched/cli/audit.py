@@ -6,12 +6,12 @@ from typing import Any
 
 import click
 
-from wheelsched.cli.options import Session, remote_options
+from wheelsched.cli.options import TIME, Session, remote_options
 
 
 @click.command()
-@click.option("--from", "from_", metavar="TIME", help="Show changes at or after this time.")
-@click.option("--to", metavar="TIME", help="Show changes before this time.")
+@click.option("--from", "from_", type=TIME, help="Show changes at or after this time.")
+@click.option("--to", type=TIME, help="Show changes before this time.")
 @click.option("--actor", metavar="TOKEN", help="Only changes made with this token, given by name or id.")
 @click.option("--action", help="Only this action, such as `queues_pause`.")
 @click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The maximum number to show.")

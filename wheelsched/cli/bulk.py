@@ -8,7 +8,7 @@ import click
 import msgspec
 
 from wheelsched.cli.errors import FAILURE, OK
-from wheelsched.cli.options import Session, be_sure, labels_of
+from wheelsched.cli.options import TIME, Session, be_sure, labels_of
 from wheelsched.client.insight import BulkResult
 from wheelsched.contract.names import BulkVerb, StatusName
 
@@ -17,8 +17,8 @@ def filter_options(command: Any) -> Any:
     """Named as the SDK takes them."""
     statuses = click.Choice(get_args(StatusName), case_sensitive=False)
     for option in (
-        click.option("--to", "to_at", metavar="TIME", help="Only jobs due before this time."),
-        click.option("--from", "from_at", metavar="TIME", help="Only jobs due at or after this time."),
+        click.option("--to", "to_at", type=TIME, help="Only jobs due before this time."),
+        click.option("--from", "from_at", type=TIME, help="Only jobs due at or after this time."),
         click.option("--schedule", help="Only runs of this schedule."),
         click.option(
             "--label", "labels", multiple=True, metavar="KEY=VALUE", callback=labels_of, help="Only with this label; may be repeated."

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Iterator
 from pathlib import Path
 
 import click
@@ -9,7 +11,9 @@ import msgspec
 
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
-from wheelsched.runtime.config import KEYS, check_settings, reference_yaml
+from wheelsched.core.errors import InvalidSchedule
+from wheelsched.core.settings import Settings
+from wheelsched.runtime.config import KEYS, check_settings, data_dir, reference_yaml
 
 
 @click.group()
@@ -34,13 +38,38 @@ def check(output: Output, file: Path) -> None:
     Example:
       wheelsched config check conf/production.yaml
     """
-    settings = check_settings(file)
+    settings = check_settings(file, more=_unusable_files)
     if output.as_json:
         output.document(msgspec.to_builtins(settings))
     if nodes := settings.cluster.nodes:
         output.say(f"{file}: valid for " + ", ".join(f"{node.id} at {node.http}" for node in nodes))
     else:
         output.say(f"{file}: valid; node {settings.node.id} would listen on {settings.http.host}:{settings.http.port}")
+
+
+def _unusable_files(settings: Settings) -> Iterator[tuple[str, str]]:
+    """Yield (key, message) for each path that passes as a setting, but would stop the node while it starts."""
+    from wheelsched.cron import ZoneData
+    from wheelsched.peers.setup import read_secret, read_tls  # slow to import
+
+    cluster = settings.cluster
+    if cluster.nodes and cluster.secret_file:
+        try:
+            read_secret(cluster.secret_file)
+        except ValueError as error:
+            yield "cluster.secret_file", str(error)
+    if cluster.nodes and cluster.tls.cert_file and cluster.tls.key_file and cluster.tls.ca_file:
+        try:
+            read_tls(cluster.tls)
+        except ValueError as error:
+            yield str(error).partition(" ")[0], str(error)
+    if folder := settings.scheduler.time_zone_dir:
+        try:
+            ZoneData.of_folder(Path(folder)).zone("UTC")
+        except (OSError, ValueError, InvalidSchedule) as error:
+            yield "scheduler.time_zone_dir", f"scheduler.time_zone_dir {folder} cannot be used: {error}"
+    if settings.store.kind != "memory" and os.path.isfile(data_dir(settings)):  # Path.is_file may raise
+        yield "node.data_dir", f"node.data_dir {data_dir(settings)} is a file, not a directory"
 
 
 @config.command()

@@ -6,7 +6,7 @@ from typing import Any, Final, get_args
 
 import click
 
-from wheelsched.cli.options import Session, remote_options
+from wheelsched.cli.options import Session, Timestamp, remote_options
 from wheelsched.cli.output import printable, short
 from wheelsched.client.events import FOLLOW_WAIT_S
 from wheelsched.contract.names import EventTypeName
@@ -21,7 +21,7 @@ _queues: Final = click.option("--queue", "queues", multiple=True, help="Only eve
 
 @click.command()
 @click.option("--follow", "-f", is_flag=True, help="Keep printing new events until Ctrl-C.")
-@click.option("--from", "from_", metavar="now|TIME", help="Where to start.  [default: the oldest retained event]")
+@click.option("--from", "from_", type=Timestamp("now"), metavar="now|TIME", help="Where to start.  [default: the oldest retained event]")
 @_types
 @_queues
 @remote_options

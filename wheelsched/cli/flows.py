@@ -3,37 +3,50 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from graphlib import TopologicalSorter
 from typing import Any, Final
 
 import click
 
-from wheelsched.cli import exact
 from wheelsched.cli.options import JsonValue, Session, be_sure, remote_options
 from wheelsched.contract.names import FINAL
+from wheelsched.core import exact
+from wheelsched.core.documents import load_one_json, reject_repeated_keys
+from wheelsched.core.userfiles import InputError
 
 Tasks = Mapping[str, Mapping[str, Any]]  # as a flow's answer has them
 
 COLUMNS: Final = ("TASK", "STATUS", "QUEUE", "JOB", "~AFTER")
 _INDENT_MAX: Final = 36  # a chain may be 200 long
+_YAML_NUMBER: Final = re.compile(r"\+?(?:[1-9][0-9_]{0,20}(?:\.[0-9]*)?|0?\.[0-9]+)")
 
 
 class _YamlValue(JsonValue):
-    def read(self, text: str | bytes) -> Any:
-        import yaml
+    def read(self, text: str) -> Any:
+        from wheelsched.core.yaml_documents import load_yaml
 
-        class Loader(yaml.SafeLoader):
-            """JSON has no dates: they stay text."""
-
-        Loader.add_constructor("tag:yaml.org,2002:timestamp", lambda _, node: node.value)
         try:
-            return super().read(text)
-        except ValueError:
-            try:
-                return super().read(exact.encode(yaml.load(text, Loader)))
-            except (yaml.YAMLError, TypeError, ValueError, RecursionError) as error:
-                raise click.BadParameter(f"not valid JSON or JSON-compatible YAML: {error}") from None
+            value = load_one_json(text, allow_repeats=True)
+        except InputError:
+            documents = [document for document in load_yaml(text) if document[1] is not None]
+            if len(documents) > 1:
+                raise InputError("a second YAML document starts here", "remove the --- before it", line=documents[1][0]) from None
+            return documents[0][1] if documents else None
+        reject_repeated_keys(value, None)
+        return value
+
+
+def _with_numbers(options: dict[str, Any]) -> dict[str, Any]:
+    """Convert `1_800`, `.5` and `+3` in the options that must be numbers. YAML allows these spellings, and JSON does not."""
+    found = dict(options)
+    for name, value in options.items():
+        if name in ("retry", "timing") and isinstance(value, dict):
+            found[name] = _with_numbers(value)
+        elif name.endswith(("_s", "_attempts")) and isinstance(value, str) and _YAML_NUMBER.fullmatch(value):
+            found[name] = (float if "." in value else int)(value.replace("_", ""))
+    return found
 
 
 def _tasks_of(_ctx: click.Context, _param: click.Parameter, text: bytes | None) -> Tasks | None:
@@ -43,9 +56,9 @@ def _tasks_of(_ctx: click.Context, _param: click.Parameter, text: bytes | None) 
     if not tasks or not isinstance(tasks, dict) or not all(isinstance(task, dict | None) for task in tasks.values()):
         raise click.BadParameter("expected tasks by name, such as '{charge: {}, ship: {after: [charge]}}', or @FILE")
     # In YAML a task of which nothing is said is null. A payload keeps its digits; durations are any number.
-    plain = json.loads(text)
+    plain = json.loads(text, parse_int=exact.HOOKS["parse_int"])
     return {
-        name: (plain[name] or {}) | ({"payload": exact.encode(task["payload"])} if "payload" in (task or ()) else {})
+        name: _with_numbers(plain[name] or {}) | ({"payload": exact.encode(task["payload"])} if "payload" in (task or ()) else {})
         for name, task in tasks.items()
     }
 

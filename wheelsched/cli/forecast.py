@@ -6,14 +6,14 @@ from typing import Any, Final
 
 import click
 
-from wheelsched.cli.options import Session, remote_options
+from wheelsched.cli.options import TIME, Session, remote_options
 
 _BAR_WIDTH: Final = 40
 
 
 @click.command()
-@click.option("--from", "from_", metavar="TIME", help="The first minute to include.  [default: now]")
-@click.option("--to", metavar="TIME", help="The end of the range, at most seven days later.  [default: a day later]")
+@click.option("--from", "from_", type=TIME, help="The first minute to include.  [default: now]")
+@click.option("--to", type=TIME, help="The end of the range, at most seven days later.  [default: a day later]")
 @click.option("--top", type=click.IntRange(min=1), default=20, show_default=True, help="How many of the busiest minutes to show.")
 @remote_options
 def forecast(session: Session, from_: str | None, to: str | None, top: int) -> None:

@@ -13,7 +13,7 @@ from wheelsched.cli.bulk import change_many, choice_options, filter_options
 from wheelsched.cli.earlier import GroupWithAliases
 from wheelsched.cli.errors import FAILURE, OK, TIMED_OUT, CommandFailed
 from wheelsched.cli.many import each, lines_of, once, send, tell_lines
-from wheelsched.cli.options import DURATION, KEY, Session, callback_option, remote_options, said, work_options
+from wheelsched.cli.options import DURATION, KEY, TIME, Session, callback_option, remote_options, said, work_options
 from wheelsched.cli.output import short
 from wheelsched.client import JobFailed
 from wheelsched.contract.names import BulkVerb
@@ -43,7 +43,7 @@ def _job_options(command: Any) -> Any:
     """What `create` and `set` have in common."""
     command = work_options(command)
     command = click.option("--delay", "delay_s", type=DURATION, help="Run after this delay, such as 90, 10m or 2h30m.")(command)
-    return click.option("--at", "run_at", metavar="TIME", help="Run at this time, such as 2026-11-01T07:00:00Z.")(command)
+    return click.option("--at", "run_at", type=TIME, help="Run at this time, such as 2026-11-01T07:00:00Z.")(command)
 
 
 @jobs.command()

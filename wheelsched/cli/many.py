@@ -6,24 +6,32 @@ done, and how to go on.
 
 from __future__ import annotations
 
+import re
 import shutil
 import tempfile
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import count
 from typing import IO, Any, Final, Generic, TypeVar, cast
 
-from wheelsched.cli import exact
 from wheelsched.cli.errors import INTERRUPTED, OK, USAGE, CommandFailed, exit_code_of, failure_of
 from wheelsched.cli.options import Session
 from wheelsched.cli.remote import PASSING, Remote, Result
+from wheelsched.core import exact
+from wheelsched.core.documents import load_json, load_one_json
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, PayloadTooLarge, WheelschedError
+from wheelsched.core.userfiles import FILE_BYTES_MAX, MIB, InputError, encoding_of, normalise, read_text
 
 P = TypeVar("P")  # what an item is known by: its line, its name
 
 _BATCH_ITEMS: Final = 500
 _BATCH_BYTES: Final = 8 * 1024 * 1024
 _REFUSED_SHOWN: Final = 20
+_START_BYTES: Final = 65_536
+_COMMENT: Final = re.compile(r"^[ \t]*#.*", re.MULTILINE)
+# After comments: an array, an object that is not closed on its first line, or a line that ends with a lone CR.
+_NOT_JSON_LINES: Final = re.compile(rb"(?:\xef\xbb\xbf|\s|#[^\r\n]*+)*+(?:\[|\{\s*?\n|[^\r\n]*+\r[^\r\n])")
 
 
 def once(session: Session, call: Callable[..., object], *args: Any, key: str | None, **options: Any) -> Any:
@@ -187,24 +195,45 @@ def lines_of(source: IO[bytes], least: str) -> Iterator[tuple[int, bytes, dict[s
 
 def _twice(source: IO[bytes], name: str, least: str) -> Iterator[tuple[int, bytes, dict[str, Any]]]:
     begin = source.tell()
-    for _ in _lines(source, name, least):
-        pass
+    try:
+        for _ in _items(source, least):
+            pass
+    except InputError as error:
+        place = f"{name}:{error.line}" if error.line else name
+        raise CommandFailed(f"{place}: {error.message}; nothing was sent", exit_code=USAGE, code="usage") from error
     source.seek(begin)
-    return _lines(source, name, least)
+    return _items(source, least)
 
 
-def _lines(source: IO[bytes], name: str, least: str) -> Iterator[tuple[int, bytes, dict[str, Any]]]:
-    for line, text in enumerate(source, start=1):
-        stripped = text.strip().removeprefix(b"\xef\xbb\xbf")
-        if not stripped:
-            continue
-        try:
-            item = exact.read(stripped)
-        except ValueError as error:
-            raise CommandFailed(f"{name}:{line}: not JSON ({error}); nothing was sent", exit_code=USAGE, code="usage") from error
+def _items(source: IO[bytes], least: str) -> Iterator[tuple[int, bytes, dict[str, Any]]]:
+    for number, text, item in _values(source):
         if not isinstance(item, dict):
-            raise CommandFailed(f"{name}:{line}: not an object with at least {least}; nothing was sent", exit_code=USAGE, code="usage")
-        yield line, stripped, item
+            raise InputError(f"not an object with at least {least}", line=number)
+        yield number, text, item
+
+
+def _values(source: IO[bytes]) -> Iterator[tuple[int, bytes, Any]]:
+    """Stream JSON Lines in UTF-8, however long. Read any other layout, such as an array or indented objects, in one piece."""
+    begin = source.tell()
+    start = source.read(_START_BYTES)
+    source.seek(begin)
+    if encoding_of(start) == "utf-8" and not _NOT_JSON_LINES.match(start):
+        for number in count(1):
+            data = source.readline(FILE_BYTES_MAX + 1)
+            if not data:
+                return
+            if len(data) > FILE_BYTES_MAX:
+                raise InputError(f"the line is longer than {FILE_BYTES_MAX // MIB} MiB", line=number)
+            text = normalise(data.decode("utf-8", "surrogateescape")).strip()
+            if text and not text.startswith("#"):
+                # The node rejects a repeated key, in that line alone.
+                item = load_one_json(text, first_line=number, allow_repeats=True)
+                yield number, text.encode(), item
+    text, last = _COMMENT.sub("", read_text(source)), 0
+    for line, item in load_json(text, unpack=True):
+        # The number identifies the item, also in its idempotency key, so items that share a line count on from it.
+        last = max(line, last + 1)
+        yield last, exact.encode(item), item
 
 
 def tell_lines(session: Session, sent: Sent[int], done: str, **more: str) -> None:

@@ -7,23 +7,23 @@ import re
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import click
 
-from wheelsched.cli import exact
 from wheelsched.cli.output import Output
 from wheelsched.cli.remote import Remote
 from wheelsched.client import Client, RetryPolicy
 from wheelsched.client.access import AccessOptions
+from wheelsched.core import exact
 from wheelsched.core.addresses import DEFAULT_URL
+from wheelsched.core.documents import load_one_json
+from wheelsched.core.durations import parse_duration
+from wheelsched.core.instants import to_rfc_3339
 from wheelsched.core.limits import IDEMPOTENCY_KEY_LENGTH_MAX
+from wheelsched.core.userfiles import InputError, read_text
 
 F = TypeVar("F", bound=Callable[..., Any])
-
-_UNITS_S: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
-_DURATION: Final = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)?")
 
 
 class Duration(click.ParamType[float]):
@@ -34,10 +34,25 @@ class Duration(click.ParamType[float]):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         if isinstance(value, int | float):
             return float(value)
-        parts = _DURATION.findall(value)
-        if not parts or "".join(number + unit for number, unit in parts) != value:
-            self.fail(f"{value!r} is not a duration; use a value such as 90, 1.5s, 10m, 2h30m or 1d", param, ctx)
-        return float(sum(float(number) * _UNITS_S[unit or "s"] for number, unit in parts))
+        try:
+            return parse_duration(value)
+        except ValueError as error:
+            self.fail(f"{value!r} {error}", param, ctx)
+
+
+class Timestamp(click.ParamType[str]):
+    """A time with an offset, converted to RFC 3339. `words` are passed on unchanged."""
+
+    name = "time"
+
+    def __init__(self, *words: str) -> None:
+        self._words = words
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        try:
+            return value if value in self._words else to_rfc_3339(value)
+        except ValueError as error:
+            self.fail(f"{value!r} {error}", param, ctx)
 
 
 class JsonValue(click.ParamType[bytes]):
@@ -48,19 +63,18 @@ class JsonValue(click.ParamType[bytes]):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> bytes:
         if isinstance(value, bytes):
             return value
-        text: str | bytes = value
-        if value.startswith("@"):
-            try:
-                text = sys.stdin.buffer.read() if value == "@-" else Path(value[1:]).read_bytes()
-            except OSError as error:
-                self.fail(f"cannot read {value[1:]}: {error.strerror}", param, ctx)
+        is_file = value.startswith("@")
         try:
-            return exact.encode(self.read(text))
-        except ValueError as error:
-            self.fail(f'not JSON ({error}); quote it for the shell: \'{{"to": "ada"}}\'', param, ctx)
+            return exact.encode(self.read(read_text(sys.stdin.buffer if value == "@-" else value[1:]) if is_file else value))
+        except OSError as error:
+            self.fail(f"cannot read {value[1:]}: {error.strerror}", param, ctx)
+        except InputError as error:
+            if is_file:
+                self.fail(f"{'stdin' if value == '@-' else value[1:]}: {error}", param, ctx)
+            self.fail(str(error) if error.remedy else f'{error}; quote it for the shell: \'{{"to": "ada"}}\'', param, ctx)
 
-    def read(self, text: str | bytes) -> Any:
-        return exact.read(text)
+    def read(self, text: str) -> Any:
+        return load_one_json(text)
 
 
 class IdempotencyKey(click.ParamType[str]):
@@ -84,6 +98,7 @@ def be_sure(yes: bool, what: str) -> None:
 
 
 DURATION: Final = Duration()
+TIME: Final = Timestamp()
 JSON: Final = JsonValue()
 KEY: Final = IdempotencyKey()
 

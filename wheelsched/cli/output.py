@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 import click
 from rich.cells import cell_len, set_cell_size
 
-from wheelsched.cli import exact
+from wheelsched.core import exact
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -10,13 +10,13 @@ from typing import Any, Final, ParamSpec, TypeVar
 
 import msgspec
 
-from wheelsched.cli import exact
 from wheelsched.cli.errors import UNREACHABLE, USAGE, CommandFailed
 from wheelsched.client import Backoff, Client, Unreachable
 from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.blocking import BlockingTransport, finished
 from wheelsched.client.calls import Calls, item_error
 from wheelsched.client.transport import Headers, Request
+from wheelsched.core import exact
 from wheelsched.core.addresses import Address, split_addresses
 from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
 from wheelsched.core.limits import PAGE_MAX

@@ -15,7 +15,7 @@ from wheelsched.cli.flows import tasks_option
 from wheelsched.cli.jobs import COLUMNS as JOB_COLUMNS
 from wheelsched.cli.jobs import job_cells
 from wheelsched.cli.many import each, lines_of, once, send, tell_lines
-from wheelsched.cli.options import DURATION, JSON, KEY, Session, callback_option, remote_options, said, work_options
+from wheelsched.cli.options import DURATION, JSON, KEY, TIME, Session, callback_option, remote_options, said, work_options
 from wheelsched.core.limits import DELAY_S_MAX, EVERY_S_MIN, NEXT_RUNS, PREVIEW_MAX, RECENT_RUNS_MAX, RUN_MS_MAX
 
 POLICIES: Final = ("run_latest", "run_all", "skip")
@@ -77,9 +77,9 @@ def _timing_options(command: Any) -> Any:
             click.option("--cron", metavar="EXPR", help='A cron expression, such as "0 9 * * *", "H 6 * * *" or @daily.'),
             click.option("--zone", "time_zone", metavar="ZONE", help="The time zone for --cron, such as Europe/Berlin.  [default: UTC]"),
             click.option("--every", "every_s", type=DURATION, help="Run at a fixed interval instead of --cron, such as 90, 15m or 1h."),
-            click.option("--anchor", "anchor_at", metavar="TIME", help="The time that --every counts from.  [default: now]"),
-            click.option("--start", "start_at", metavar="TIME", help="Do not run before this time."),
-            click.option("--end", "end_at", metavar="TIME", help="Do not run at or after this time."),
+            click.option("--anchor", "anchor_at", type=TIME, help="The time that --every counts from.  [default: now]"),
+            click.option("--start", "start_at", type=TIME, help="Do not run before this time."),
+            click.option("--end", "end_at", type=TIME, help="Do not run at or after this time."),
         )
     ):
         command = option(command)
@@ -262,7 +262,7 @@ def get(session: Session, name: str) -> None:
 @click.argument("expression", required=False, metavar="[EXPR]")
 @_timing_options
 @click.option("--name", help="The schedule's name, which determines the value of H.")
-@click.option("--after", metavar="TIME", help="Show runs after this time.  [default: now]")
+@click.option("--after", type=TIME, help="Show runs after this time.  [default: now]")
 @click.option("--count", type=click.IntRange(1, PREVIEW_MAX), default=NEXT_RUNS, show_default=True, help="How many runs to show.")
 @click.option("--local", is_flag=True, help="Compute the runs locally, without a node.")
 @remote_options
@@ -422,7 +422,7 @@ def _state(schedule: dict[str, Any] | None) -> str:
 
 @schedules.command()
 @click.argument("name")
-@click.option("--at", "run_at", metavar="TIME", help="Run at this time, in RFC 3339 with an offset.  [default: now]")
+@click.option("--at", "run_at", type=TIME, help="Run at this time, in RFC 3339 with an offset.  [default: now]")
 @click.option("--delay", "delay_s", type=DURATION, help="Run after this delay, such as 90, 10m or 2h30m.")
 @click.option("--payload", type=JSON, metavar="JSON", help="Override the schedule's payload (JSON, @FILE, or @- for stdin).")
 @click.option("--payload-ref", metavar="BLOB", help="Override the schedule's payload with a blob.")
@@ -446,8 +446,8 @@ def run(session: Session, name: str, key: str | None, **options: Any) -> None:
 
 @schedules.command()
 @click.argument("name")
-@click.option("--from", "from_", metavar="TIME", required=True, help="The start of the range, inclusive.")
-@click.option("--to", metavar="TIME", default=None, help="The end of the range, exclusive.  [default: now]")
+@click.option("--from", "from_", type=TIME, required=True, help="The start of the range, inclusive.")
+@click.option("--to", type=TIME, default=None, help="The end of the range, exclusive.  [default: now]")
 @click.option("--dry-run", is_flag=True, help="Count the runs without creating them.")
 @remote_options
 def backfill(session: Session, name: str, from_: str, to: str | None, dry_run: bool) -> None:

@@ -6,7 +6,7 @@ from typing import Any, Final, get_args
 
 import click
 
-from wheelsched.cli.options import DURATION, Session, json_option, remote_options
+from wheelsched.cli.options import DURATION, TIME, Session, json_option, remote_options
 from wheelsched.cli.output import Output
 from wheelsched.contract.names import ScopeName
 from wheelsched.core.tokens import new_token
@@ -48,7 +48,7 @@ def new(output: Output) -> None:
     "--scope", "scopes", type=click.Choice(get_args(ScopeName)), multiple=True, required=True, help="A scope to grant; may be repeated."
 )
 @click.option("--queue", "queues", multiple=True, help="Restrict the token to this queue, which may end in *. May be repeated.")
-@click.option("--expires-at", metavar="TIME", help="When the token expires.  [default: never]")
+@click.option("--expires-at", type=TIME, help="When the token expires.  [default: never]")
 @click.option("--cluster", is_flag=True, help="Create a cluster token, which is valid for all tenants and the cluster itself.")
 @remote_options
 def create(
@@ -71,7 +71,7 @@ def create(
 @tokens.command()
 @click.argument("token_id")
 @click.option("--overlap", "overlap_s", type=DURATION, help="How long the old token stays valid.  [default: 1d]")
-@click.option("--expires-at", metavar="TIME", help="When the new token expires. By default it gets the old token's lifetime.")
+@click.option("--expires-at", type=TIME, help="When the new token expires. By default it gets the old token's lifetime.")
 @remote_options
 def rotate(session: Session, token_id: str, overlap_s: float | None, expires_at: str | None) -> None:
     """Replace a token, keeping the old one valid for a while.

@@ -4,10 +4,18 @@ from __future__ import annotations
 
 import math
 import re
-from datetime import datetime, timedelta
+from collections.abc import Callable
+from datetime import date, datetime, timedelta
 from functools import lru_cache
 
 _INSTANT = re.compile(r"(\d{4})-(\d\d)-(\d\d)[Tt ](\d\d):(\d\d):(\d\d)(?:\.(\d{1,18}))?(?:([Zz])|([+-])(\d\d):(\d\d))?", re.ASCII)
+_TIMESTAMP = re.compile(
+    r"(?P<date>\d{4}-\d\d-\d\d|\d{8}|\d{4}-?W\d\d-?\d)"
+    r"(?:(?:[T_]| +)(?P<hour>\d\d|\d(?=:))(?::?(?P<minute>\d\d)(?::?(?P<second>\d\d)(?:[.,](?P<fraction>\d{1,18}))?)?)?"
+    r" *(?P<offset>Z|UTC|GMT|(?P<sign>[+-])(?P<hours>\d\d)(?::?(?P<minutes>\d\d)(?::?(?P<seconds>[0-5]\d))?)?(?: UTC)?)?)?",
+    re.ASCII | re.IGNORECASE,
+)
+_NO_OFFSET = "has no UTC offset; add Z or an offset like +01:00"
 _EPOCH = datetime(1970, 1, 1)
 _DAY_S = 86_400
 # The end of year 9999, past which an instant cannot be written.
@@ -23,10 +31,10 @@ def parse_instant(text: str) -> int:
     """
     match = _INSTANT.fullmatch(text)
     if match is None:
-        raise ValueError("is not an RFC 3339 timestamp; write it like 2026-11-05T03:34:12Z")
+        raise ValueError(_why_not_rfc_3339(text))
     year, month, day, hour, minute, second, fraction, zulu, sign, offset_hour, offset_minute = match.groups()
     if zulu is None and sign is None:
-        raise ValueError("has no UTC offset; add Z or an offset like +01:00")
+        raise ValueError(_NO_OFFSET)
     leap = second == "60"
     try:
         wall = datetime(int(year), int(month), int(day), int(hour), int(minute), 59 if leap else int(second))
@@ -46,6 +54,63 @@ def parse_instant(text: str) -> int:
     if not 0 <= ms <= INSTANT_MS_MAX:
         raise ValueError("is outside the years 1970 to 9999")
     return ms
+
+
+def parse_timestamp(text: str, local: Callable[[int], int] | None = None) -> int:
+    """Return the Unix milliseconds of a timestamp that a person typed or another program wrote. It may be before 1970.
+
+    This accepts RFC 3339 and the other common forms of ISO 8601: no seconds, `+0530`, `+01`, or `UTC` for `Z`. A timestamp without an
+    offset needs `local`, which converts seconds on the wall clock to Unix seconds. Rounding and errors are those of `parse_instant`.
+    """
+    match = _TIMESTAMP.fullmatch(text.strip())
+    if match is None:
+        raise ValueError("is not a timestamp; write it like 2026-11-05T03:34:12Z")
+    hour, minute, second, hours, minutes, seconds = (
+        int(match[name] or 0) for name in ("hour", "minute", "second", "hours", "minutes", "seconds")
+    )
+    leap = second == 60
+    try:
+        day = date.fromisoformat(match["date"].upper())
+        wall = datetime(day.year, day.month, day.day, hour, minute, second - leap)
+    except ValueError as error:
+        raise ValueError(f"does not exist: {error}") from None
+    total_s = (wall - _EPOCH) // timedelta(seconds=1) + leap
+    if match["offset"]:
+        if hours > 23 or minutes > 59:
+            raise ValueError(f"has an offset out of range: {match['offset']}")
+        total_s += (hours * 3600 + minutes * 60 + seconds) * (1 if match["sign"] == "-" else -1)
+    elif local is not None:
+        total_s = local(total_s)
+    else:
+        raise ValueError(_NO_OFFSET if match["hour"] else f"has no time and no UTC offset; write it like {day}T00:00:00Z")
+    ms = total_s * 1000 - -int((match["fraction"] or "").ljust(18, "0")) // 10**15
+    if ms > INSTANT_MS_MAX:
+        raise ValueError("is outside the years 1970 to 9999")
+    return ms
+
+
+def to_rfc_3339(text: str) -> str:
+    """Return a timestamp that `parse_timestamp` accepts in the form that the API accepts."""
+    at_ms = parse_timestamp(text)
+    if at_ms < 0:
+        raise ValueError("is outside the years 1970 to 9999")
+    return text if _INSTANT.fullmatch(text) else format_instant(at_ms)
+
+
+def _why_not_rfc_3339(text: str) -> str:
+    match = _TIMESTAMP.fullmatch(text)
+    if match is None or not match["hour"]:
+        return "is not an RFC 3339 timestamp; write it like 2026-11-05T03:34:12Z"
+    missing = [] if match["second"] else ["the seconds"]
+    if not match["offset"]:
+        missing.append("a UTC offset")
+    elif match["sign"] and ":" not in match["offset"]:
+        missing.append("the colon in its offset" if match["minutes"] else "the minutes of its offset")
+    try:
+        instead = to_rfc_3339(text)
+    except ValueError:
+        instead = "it like 2026-11-05T03:34:12Z"
+    return f"is not an RFC 3339 timestamp{': it lacks ' if missing else ''}{' and '.join(missing)}; write {instead}"
 
 
 def format_instant(ms: int) -> str:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import codecs
 import re
 import secrets
+from contextlib import suppress
 from typing import Final
 
+from wheelsched.core.userfiles import InputError, decode
+
 _SECRET_BYTES: Final = 32
-_TOKEN: Final = re.compile(rb"[!-~]{32,256}\Z")
+_TOKEN: Final = re.compile(r"[!-~]{32,256}\Z")
 
 
 def new_token() -> str:
@@ -15,17 +19,29 @@ def new_token() -> str:
     return "wst_" + secrets.token_urlsafe(_SECRET_BYTES)
 
 
+def secret_of(content: bytes) -> bytes:
+    """Return the secret in a file without the space around it. Text loses its byte order mark; random bytes stay as they are."""
+    with suppress(InputError):
+        text = decode(content).strip()
+        if content.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and re.fullmatch(r"[ -~]+", text):
+            return text.encode()
+    return content.strip()
+
+
 def tokens_of(content: bytes) -> tuple[str, ...]:
-    """The tokens of a file, in their order: LF or CRLF, empty lines are skipped. Raises ValueError, which shows none of them, where there
-    is no token or a line that is none."""
+    """Return the tokens of a file in order, ignoring blank lines, comments and the space around a token.
+
+    Raise `ValueError` if there is no token, or a line that is not one. The message never shows a token.
+    """
     tokens = []
-    for number, line in enumerate(content.split(b"\n"), 1):
-        text = line.removesuffix(b"\r")
-        if not text:
-            continue
-        if _TOKEN.match(text) is None:
-            raise ValueError(f"line {number} is not a token; each line must be 32 to 256 visible ASCII characters")
-        tokens.append(text.decode())
+    for number, line in enumerate(decode(content).split("\n"), 1):
+        text = line.strip()
+        if _TOKEN.match(text):
+            tokens.append(text)
+        elif text and not text.startswith("#"):
+            odd = re.search(r"[^!-~]", text)
+            cause = f"character {odd.start() + 1} is a space or not visible ASCII" if odd else f"it has {len(text)} characters"
+            raise ValueError(f"line {number} is not a token; each line must be 32 to 256 visible ASCII characters, but {cause}")
     if not tokens:
         raise ValueError("it contains no token")
     return tuple(tokens)

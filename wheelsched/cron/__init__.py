@@ -18,7 +18,8 @@ changes and to what, over one turn of the Gregorian calendar (400 years, a whole
 back by whole turns, so there is no last year.
 
 Read `instants.py` first (the two kinds, ten lines each), then `counting.py`, `calendar.py` (which readings match), `expression.py`
-and `fields.py` (the grammar), `zones.py` and `tzif.py` (the zone data); `timing.py` and `every.py` are what their names say.
+and `fields.py` (the grammar), `translation.py` (other dialects),
+`zones.py` and `tzif.py` (the zone data); `timing.py` and `every.py` are what their names say.
 """
 
 from wheelsched.cron.advice import warnings
@@ -27,6 +28,7 @@ from wheelsched.cron.every import count_every, last_every, next_every
 from wheelsched.cron.expression import CronExpression, RunKind, parse
 from wheelsched.cron.instants import LIST_MAX, between, last_before, last_few, next_after, nominal_reading, upcoming
 from wheelsched.cron.timing import Timing, jitter_of
+from wheelsched.cron.translation import Translation, translate
 from wheelsched.cron.zones import Transition, Zone, ZoneData, changed_zones
 
 __all__ = [
@@ -35,6 +37,7 @@ __all__ = [
     "RunKind",
     "Timing",
     "Transition",
+    "Translation",
     "Zone",
     "ZoneData",
     "between",
@@ -49,6 +52,7 @@ __all__ = [
     "next_every",
     "nominal_reading",
     "parse",
+    "translate",
     "upcoming",
     "warnings",
 ]

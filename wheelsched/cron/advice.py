@@ -2,28 +2,52 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Final
 
 from wheelsched.cron.calendar import next_reading, text_of
 from wheelsched.cron.expression import CronExpression, RunKind
+from wheelsched.cron.fields import FIELDS
 from wheelsched.cron.instants import next_after
 from wheelsched.cron.zones import Transition, Zone
 
 AHEAD_MS: Final = 366 * 86_400_000
 _HOURS_ALL: Final = (1 << 24) - 1
+# These look like the everyday names of zones with DST, but are fixed offsets.
+_FIXED_ZONES: Final = {"EST": "America/New_York", "MST": "America/Denver"}
+_CYCLES: Final = ("hour", "day", "month", "year", "week")
 
 
 def warnings(expression: CronExpression, zone: Zone, now_ms: int) -> tuple[str, ...]:
-    """A top-of-the-hour minute without need, no run at all, and each clock change of the coming year that skips or repeats a time."""
+    """Return warnings: no run at all, minute 0, a misleading step or zone, and clock changes in the coming year that affect a run."""
     found: list[str] = []
     if next_after(expression, zone, now_ms) is None:
         found.append(f"it never runs: DST in {zone.name} skips every matching time (it would run without * in the minute and hour)")
     if expression.minutes == 1 and not expression.hashed_minute:
         found.append("most schedules run at minute 0; if any minute will do, use H to spread the load")
+    found.extend(_on_steps(expression))
+    found.extend(_on_zone(zone.name))
     for transition in zone.transitions(now_ms + 1, now_ms + AHEAD_MS + 1):
         found.extend(_on_change(expression, zone, transition))
     return tuple(found)
+
+
+def _on_steps(expression: CronExpression) -> Iterator[str]:
+    for field, cycle, text in zip(FIELDS, _CYCLES, expression.resolved.split(), strict=True):
+        found = re.fullmatch(r"[^,]*/([0-9]+)", text)
+        if found and int(found[1]) > field.star_high - field.low + 1:
+            yield (
+                f"{field.name} {text} matches once every {cycle}, because a step starts over each {cycle}; "
+                "use every_s for a longer interval"
+            )
+
+
+def _on_zone(name: str) -> Iterator[str]:
+    if name in _FIXED_ZONES:
+        yield f"{name} is a fixed offset without DST; for local time with DST, use a name such as {_FIXED_ZONES[name]}"
+    elif found := re.fullmatch(r"Etc/GMT([+-])([1-9][0-9]?)", name):
+        yield f"{name} is UTC{'-' if found[1] == '+' else '+'}{int(found[2]):02}:00, because the sign in these names is reversed"
 
 
 def _on_change(expression: CronExpression, zone: Zone, change: Transition) -> Iterator[str]:

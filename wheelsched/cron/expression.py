@@ -8,8 +8,10 @@ from enum import Enum
 from functools import lru_cache
 from typing import Final, NoReturn
 
+from wheelsched.core.errors import InvalidSchedule
 from wheelsched.cron.calendar import LENGTHS, mask_index
 from wheelsched.cron.fields import DAY, FIELDS, MONTH, FieldSet, day_masks, fault, parse_field, shown
+from wheelsched.cron.translation import extended_readings, looks_like_field, translate
 
 EXPRESSION_LENGTH_MAX: Final = 1_000
 MACROS: Final = {
@@ -62,6 +64,29 @@ def parse(text: str, *, name: str | None = None) -> CronExpression:
     if len(text) > EXPRESSION_LENGTH_MAX:
         fault(f"the expression has {len(text)} characters, the maximum is {EXPRESSION_LENGTH_MAX}", EXPRESSION_LENGTH_MAX + 1)
     _check_characters(text)
+    try:
+        return _parse(text, name)
+    except InvalidSchedule as error:
+        replacement = _replacement(text, name)
+        if replacement is None:
+            raise
+        problem, _, column = error.detail.rpartition(", column ")
+    fault(f"{problem}; the exact equivalent is {replacement}", int(column))
+
+
+def _replacement(text: str, name: str | None) -> str | None:
+    """Return what to write instead of another dialect's expression, if there is an exact equivalent."""
+    try:
+        found = translate(text)
+        if found.cron is None:
+            return f"every_s {found.every_s:.0f}"
+        _parse(found.cron, name)
+    except InvalidSchedule:
+        return None
+    return f"'{found.cron}'" + (f" with time_zone {shown(found.time_zone)}" if found.time_zone else "")
+
+
+def _parse(text: str, name: str | None) -> CronExpression:
     tokens = [(found.group(), found.start() + 1) for found in _TOKEN.finditer(text)]
     if not tokens:
         fault("the expression is empty; write five fields: minute hour day-of-month month day-of-week", 1)
@@ -142,13 +167,22 @@ def _check_count(tokens: list[tuple[str, int]]) -> None:
             f"the expression has {len(tokens)} of five fields (minute hour day-of-month month day-of-week)",
             tokens[-1][1] + len(tokens[-1][0]),
         )
-    if len(tokens) == 6 and re.fullmatch(r"(?:19|20)[0-9]{2}.*", tokens[5][0]):
-        fault(f"the expression has six fields; drop the year {shown(tokens[5][0])} and use start_at and end_at", tokens[5][1])
-    if len(tokens) == 6:
-        fault("the expression has six fields; drop the seconds (the first field), or use every_s for less than a minute", tokens[5][1])
-    if len(tokens) == 7:
-        fault("the expression has seven fields; drop the seconds (the first field) and the year (the last)", tokens[5][1])
-    fault(f"the expression has {len(tokens)} fields; expected five: minute hour day-of-month month day-of-week", tokens[5][1])
+    words = [token for token, _ in tokens]
+    fault(_too_many(words), tokens[5][1])
+
+
+def _too_many(words: list[str]) -> str:
+    """Explain more than five words: spaces in a list, a command, or a dialect with seconds or years."""
+    joined = re.sub(r" ?, ?", ",", " ".join(words))
+    if len(joined.split()) == 5:
+        return f"a list must not contain spaces; write '{joined}'"
+    count = next((number for number, word in enumerate(words) if not looks_like_field(word)), len(words))
+    if 5 <= count < len(words):
+        remedy = f"write '{' '.join(words[:5])}' and put" if count == 5 else "put"
+        return f"{shown(' '.join(words[count:]))} looks like a command, not a field; {remedy} the command in the payload"
+    if readings := extended_readings(words):
+        return f"the expression has {'six' if len(words) == 6 else 'seven'} fields; {'; '.join(map(str, readings))}"
+    return f"the expression has {len(words)} fields; expected five: minute hour day-of-month month day-of-week"
 
 
 def _impossible(days: FieldSet, months: FieldSet, weekdays: FieldSet) -> NoReturn:

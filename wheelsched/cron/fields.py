@@ -168,7 +168,7 @@ def _item_values(field: Field, item: str, column: int) -> range:
     if hyphen:
         last = _value(field, last_text, column + len(first_text) + 1, item)
         if first > last:
-            _backwards(field, base, first, last, column)
+            _backwards(field, base, first, last, column, step)
     elif slash:
         last = field.star_high
         if first > last:  # 7/S
@@ -197,8 +197,12 @@ def _value(field: Field, text: str, column: int, item: str) -> int:
     return value
 
 
-def _backwards(field: Field, base: str, first: int, last: int, column: int) -> NoReturn:
-    if field is WEEKDAY and last == 0:
+def _backwards(field: Field, base: str, first: int, last: int, column: int, step: int = 1) -> NoReturn:
+    if step > 1:
+        instead = "its values as a list"
+    elif field is WEEKDAY and first == 7:
+        instead = f"0-{last}"
+    elif field is WEEKDAY and last == 0:
         instead = f"{first}-7"
     else:
         head = f"{first}-{field.star_high}" if first != field.star_high else f"{first}"

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import hashlib
 import importlib.resources
+import re
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta, timezone
-from difflib import get_close_matches
 from functools import lru_cache
 from importlib.resources.abc import Traversable
 from itertools import accumulate
@@ -206,13 +206,32 @@ def _unknown_zone(name: str, names: frozenset[str], version: str) -> InvalidSche
 def _zone_advice(name: str, names: frozenset[str]) -> str:
     if not name:
         return "write UTC or a name such as Europe/Berlin"
-    if len(name) <= _NAME_LENGTH_MAX:
-        folded = {known.lower(): known for known in sorted(names)}
-        meant = folded.get(name.strip().lower()) or next(iter(get_close_matches(name, sorted(names), n=1, cutoff=0.85)), None)
-        if meant is not None:
-            return f"did you mean {meant}?"
+    if len(name) <= _NAME_LENGTH_MAX and (meant := _meant_zone(name, names)):
+        return f"did you mean {meant}?"
+    if re.fullmatch("[A-Z]{2,5}", name):
+        return "an abbreviation is not a zone, and many are ambiguous: write the name of a place, such as Europe/Berlin"
     if name == "localtime":
         return "the local zone may differ between nodes: use its IANA name"
     if any(character.isdigit() for character in name):
         return "offsets and rules are not zones: write a name such as Europe/Berlin, or Etc/GMT+5 for five hours behind UTC"
-    return "write a name such as Europe/Berlin"
+    return "write a name such as Europe/Berlin; a zone is named after one city, which may not be yours"
+
+
+def _meant_zone(name: str, names: frozenset[str]) -> str | None:
+    """Return the zone that a name misspells. Abbreviations and offsets get no guess: one character off, they mean another time."""
+    typed = name.strip().lower().replace(" ", "_")
+    folded = {known.lower(): known for known in names}
+    if typed in folded:
+        return folded[typed]
+    if re.search("[0-9]", typed):
+        return None
+    places = {known: zone for known, zone in folded.items() if "/" in known and not known.startswith("etc/")}
+    close = [zone for known, zone in places.items() if _is_one_slip(typed, known) or known.endswith(f"/{typed}")]
+    return close[0] if len(close) == 1 else None
+
+
+def _is_one_slip(typed: str, known: str) -> bool:
+    """Return whether one character was added, left out, replaced, or swapped with its neighbour."""
+    same = next((at for at, (one, other) in enumerate(zip(typed, known, strict=False)) if one != other), min(len(typed), len(known)))
+    typed, known = typed[same:], known[same:]
+    return typed[1:] in (known, known[1:]) or typed == known[1:] or typed[1::-1] + typed[2:] == known

@@ -14,6 +14,7 @@ import json
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from decimal import Decimal
 from typing import Any, Final
 
 from wheelsched.core.errors import InvalidRequest
@@ -135,10 +136,12 @@ def _timing(value: Any) -> CrontabCall | IntervalCall:
             pass
         case int() | float():
             return IntervalCall(value)
+        case Decimal():
+            return IntervalCall(float(value))
         case {"crontab": dict(fields), **rest} if not rest:
             return CrontabCall(fields)
-        case {"every_s": int() | float() as every_s, **rest} if not rest and not isinstance(every_s, bool):
-            return IntervalCall(every_s)
+        case {"every_s": int() | float() | Decimal() as every_s, **rest} if not rest and not isinstance(every_s, bool):
+            return _timing(every_s)
         case {"timedelta": dict(parts), **rest} if not rest and parts and parts.keys() <= _PERIODS_S.keys():
             given = Members(parts, "schedule.timedelta")
             return IntervalCall(sum((given.number(unit) or 0) * _PERIODS_S[unit] for unit in parts))
@@ -184,7 +187,7 @@ def _read_rows(collector: Collector, rows: Iterable[tuple[str, Members]]) -> Non
 
 
 def _key(value: Any) -> str:
-    return json.dumps(value, sort_keys=True)
+    return json.dumps(value, sort_keys=True, default=str)
 
 
 def _add_row(collector: Collector, place: str, task: Members, tables: Mapping[str, Mapping[Any, Members]]) -> None:
@@ -324,8 +327,8 @@ def _template(collector: Collector, entry: _Entry, warnings: list[str]) -> dict[
     expires = options.get("expires")
     if isinstance(expires, IntervalCall):
         template["start_deadline_s"] = whole(expires.every_s)
-    elif isinstance(expires, int | float) and not isinstance(expires, bool):
-        template["start_deadline_s"] = whole(expires)
+    elif isinstance(expires, int | float | Decimal) and not isinstance(expires, bool):
+        template["start_deadline_s"] = whole(options.number("expires") or 0)
     elif expires is not None:
         warnings.append(f"options.expires {shown(expires)} is not imported; set start_deadline_s")
     dropped = [name for name in _ROUTING if options.get(name) is not None]

@@ -9,30 +9,35 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
+from itertools import takewhile
 from pathlib import PurePath
 from typing import Any, Final
 
+from wheelsched import cron
 from wheelsched.core.limits import TIMEOUT_S_MAX
-from wheelsched.imports.fields import FIELDS, REWRITE, WEEKDAY, FieldKind, Item, items_of, spread, written
+from wheelsched.core.userfiles import check_encoding, normalise
+from wheelsched.cron.expression import MACROS
+from wheelsched.cron.translation import extended_readings, looks_like_field, split_zone
+from wheelsched.imports.documents import shown
+from wheelsched.imports.fields import FIELDS, REWRITE, check_plain, items_of, translated
 from wheelsched.imports.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, name_with_digest
 
 DEFAULT_QUEUE: Final = "cron"
-_VARIABLE: Final = re.compile(r"""\s*(?:"([^"]*)"|'([^']*)'|([^\s=\d*@#-][^\s=]*))\s*=\s*(.*?)\s*""")
-_ENTRY: Final = re.compile(r"(?P<time>@\S+|\S+(?:[ \t]+\S+){4})(?:[ \t]+(?P<rest>.*))?")
+_VARIABLE: Final = re.compile(r"""(?:"([^"]*)"|'([^']*)'|([^\s=\d*@#-][^\s=]*))\s*=\s*(.*)""")
+_BLANKS: Final = re.compile(r"[ \t]+")
+_FORMAT: Final = "an entry is: minute hour day month weekday command"
 _USER: Final = re.compile(r"(?P<user>[A-Za-z_][A-Za-z0-9_.:/-]*\$?)(?:[ \t]+(?P<command>.*))?")
 _ESCAPED: Final = re.compile(r"\\.", re.DOTALL)
 _COMMAND: Final = re.compile(r"(?:[^%\\]|\\.|\\\Z)*", re.DOTALL)
 _PERCENT: Final = re.compile(r"\\?%")
 _FLAGS: Final = re.compile(r"(?:-[nqs]+[ \t]+)+(?=\S)")
-_NAMED_DAY: Final = re.compile(r"[A-Za-z]{3}")
-_MACROS: Final = {"@yearly", "@annually", "@monthly", "@weekly", "@daily", "@midnight", "@hourly"}
 # Where cron sends what a command prints: no business of the command's.
 _MAIL: Final = {"MAILTO", "MAILFROM", "CONTENT_TYPE", "CONTENT_TRANSFER_ENCODING"}
 _USER_COLUMN: Final = re.compile(r"#.*\bdow\s+user(?:-name)?\s+command\b|#.*\buser-name\b")
 _REDIRECTION: Final = re.compile(r"[0-9&]?[<>]{1,2}(?:&\S*|\s*\S+)")
 # Accounts that own entries of the system's crontabs and are no commands, unlike `git`, `mail` or `backup`.
 _ACCOUNTS: Final = {"root", "www-data", "nobody", "apache", "postgres"}
-_ACCOUNT: Final = re.compile(r"[a-z_][a-z0-9_-]{0,31}\$?")
+_ACCOUNT: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_-]{0,31}\$?")
 # Cron does not catch up an outage. But a restart or a change of leader in the very minute of a nightly backup is none, so what is less
 # than a minute late runs: `skip` would leave it out.
 _MISSED_RUNS: Final = {"policy": "run_latest", "starting_deadline_s": 60}
@@ -41,6 +46,12 @@ _SLUG_WORDS_MAX: Final = 4
 _SLUG_LENGTH_MAX: Final = 48
 # What stands before the command proper in many a line: `cd /srv/shop && ./manage.py cleanup`.
 _PREPARATIONS: Final = {"cd", "test", "[", "[[", "sleep", "export", "source", ".", "true", "umask", "set"}
+# Commands that are not the names of accounts.
+_COMMANDS: Final = _PREPARATIONS.union(
+    ("bash", "sh", "zsh", "env", "nice", "ionice", "nohup", "flock", "timeout", "chronic", "sudo", "su", "exec", "run-parts"),
+    ("echo", "date", "find", "rm", "cp", "mv", "tar", "cat", "touch", "mkdir", "curl", "wget", "rsync", "make", "docker"),
+    ("python", "python2", "python3", "php", "perl", "ruby", "Rscript", "java", "npm", "npx", "yarn", "bundle", "rake", "poetry", "uv"),
+)
 
 
 @dataclass
@@ -59,53 +70,83 @@ def read_crontab(text: str, settings: ImportSettings, *, system: bool | None = N
     """The plan of a crontab. `system`: entries have a user column; None: judged from the absolute `path`, where there is one, and the
     text, with a note where it could be meant otherwise."""
     collector = Collector("crontab", settings)
-    if system is None:
-        system = _judge(collector, text, path)
-    reading = _Reading(system)
-    for number, line in enumerate(text.split("\n"), 1):
+    lines = [line.strip() for line in normalise(text).split("\n")]
+    reading = _Reading(_judge(collector, lines, path) if system is None else system)
+    for number, line in enumerate(lines, 1):
         place = f"line {number}"
-        stripped = line.strip(" \t\r")
-        if not stripped or stripped.startswith("#"):
+        if "\r" in line and (line.startswith("#") or any(_is_entry(part) for part in line.split("\r")[1:])):
+            what = "it contains a carriage return, which an editor shows as a line end and cron does not"
+            collector.problem(place, what, "save the file with one kind of line end")
+        elif not line or line.startswith("#"):
             continue
-        with collector.at(place):
-            variable = _VARIABLE.fullmatch(line)
-            if variable is not None:
+        elif variable := _variable(line):
+            with collector.at(place):
                 _set_variable(collector, reading, place, variable)
-            else:
-                _add_entry(collector, reading, place, stripped)
+        else:
+            with collector.entry(place):
+                _add_entry(collector, reading, place, line)
     return collector.plan()
 
 
-def _judge(collector: Collector, text: str, path: str | None) -> bool:
-    """Whether it is a system crontab: by its place, by a header that names the column, or by an account as the sixth word of an entry
-    and what could be one in all of them."""
-    users = _users(text)
+def _is_entry(line: str) -> bool:
+    words = line.split()
+    return bool(words) and (words[0].startswith("@") or (len(words) > 5 and looks_like_field(words[0])))
+
+
+def _variable(line: str) -> re.Match[str] | None:
+    """Match an assignment. `CRON_TZ=Asia/Tokyo 0 9 * * * command` is not one, but an entry with a zone prefix."""
+    zone, rest = split_zone(line)
+    return None if zone is not None and _is_entry(rest) else _VARIABLE.fullmatch(line)
+
+
+def _judge(collector: Collector, lines: list[str], path: str | None) -> bool:
+    """Return whether this is a system crontab.
+
+    Only cron's own paths decide that. A similar path, or a header that names the user column, counts if the entries bear it out.
+    """
+    users = _users(lines)
     are_users, accounts = bool(users) and "" not in users, _ACCOUNTS.intersection(users)
-    by_place = path is not None and (PurePath(path).parent.name == "cron.d" or PurePath(path).parts[-2:] == ("etc", "crontab"))
-    if by_place or any(_USER_COLUMN.match(line) for line in text.split("\n")) or (are_users and accounts):
+    could_be_users = are_users and _COMMANDS.isdisjoint(users)
+    file = PurePath(path or "")
+    is_system = file == PurePath("/etc/crontab") or file.parent == PurePath("/etc/cron.d")
+    is_hinted = file.parent.name == "cron.d" or file.parts[-2:] == ("etc", "crontab") or any(map(_USER_COLUMN.match, lines))
+    if is_system or (is_hinted and (accounts or could_be_users)) or (are_users and accounts):
         collector.note("the file", "read as a system crontab, with a user before each command", "give --user-format if it has none")
         return True
     # `backup /usr/local/bin/dump` is a command with an argument, or a user with a command: only the reader can know.
-    if accounts or (are_users and _PREPARATIONS.isdisjoint(users)):
-        told = ", ".join(sorted(accounts or set(users)))
+    doubtful = accounts or (set(users) - _COMMANDS - {""} if could_be_users or is_hinted else set())
+    if doubtful:
+        told = ", ".join(sorted(doubtful))
         collector.note("the file", f"read as a user's crontab: {told} would be commands", "give --system if they are users")
     return False
 
 
-def _users(text: str) -> list[str]:
-    """The first word of each command that has more, empty where it cannot be a user."""
+def _users(lines: list[str]) -> list[str]:
+    """Return the first word of each command, or an empty string if that word cannot be a user."""
     users = []
-    for line in text.split("\n"):
-        stripped = line.strip(" \t\r")
-        if not stripped or stripped.startswith("#") or _VARIABLE.fullmatch(line):
+    for line in lines:
+        if not line or line.startswith("#") or _variable(line):
             continue
-        entry = _ENTRY.fullmatch(stripped)
-        if entry is None:
-            continue
-        match = _USER.fullmatch(entry["rest"] or "")
-        could_be = match is not None and match["command"] and _ACCOUNT.fullmatch(match["user"])
-        users.append(match["user"] if match is not None and could_be else "")
+        time, rest = _split(split_zone(line)[1].removeprefix("-"), system=True)
+        if len(time) >= 5 or (time and time[0].startswith("@")):
+            match = _USER.fullmatch(rest)
+            users.append(match["user"] if match is not None and match["command"] and _ACCOUNT.fullmatch(match["user"]) else "")
     return users
+
+
+def _split(line: str, *, system: bool) -> tuple[list[str], str]:
+    """Return the words of an entry's time, and the rest of the line. The time may have too few words, or seconds and years."""
+    words = _BLANKS.split(line)
+    if line.startswith("@"):
+        count = 2 if words[0].lower() == "@every" else 1
+    else:
+        # A mistyped field is still a field, but a path is the command.
+        count = len(list(takewhile(lambda word: not re.match(r"[/.$]|~/", word), words[:5])))
+        if count == 5:
+            is_user = system and len(words) > 6 and words[5].isalpha() and words[5].islower() and words[6] not in _ACCOUNTS
+            count += 0 if is_user else len(list(takewhile(looks_like_field, words[5:7])))
+    parts = _BLANKS.split(line, maxsplit=count) if count else [line]
+    return words[:count], parts[count] if len(parts) > count else ""
 
 
 def _set_variable(collector: Collector, reading: _Reading, place: str, match: re.Match[str]) -> None:
@@ -122,7 +163,7 @@ def _set_variable(collector: Collector, reading: _Reading, place: str, match: re
             reading.zone, reading.zone_is_tz = value.removeprefix(":") or None, True
         collector.note(place, f"TZ={value} is used as the time zone of the entries below it, and kept in payload.env")
     elif name == "RANDOM_DELAY":
-        if not value.isdecimal():
+        if not re.fullmatch("[0-9]{1,9}", value):
             raise Rejected(f"RANDOM_DELAY={value} is not a number of minutes", "correct it; the entries below are imported without a delay")
         reading.delay_s = int(value) * 60 or None
         collector.note(place, f"RANDOM_DELAY={value} becomes jitter_s {int(value) * 60}: the same delay at every run of a schedule")
@@ -131,17 +172,21 @@ def _set_variable(collector: Collector, reading: _Reading, place: str, match: re
     else:
         reading.env[name] = value
         collector.note(place, f"{name}={value} is kept in payload.env of the entries below it")
+        check_encoding(match[0])
+        if _is_entry(value.partition(" ")[2]):
+            raise Rejected(f"cron reads this whole line as the value of {name}", "move the entry to a line of its own")
 
 
 def _add_entry(collector: Collector, reading: _Reading, place: str, line: str) -> None:
+    check_encoding(line)
     warnings: list[str] = []
+    own_zone, line = split_zone(line)
     if re.match(r"-[0-9*]", line):
         line = line[1:]  # cronie: run it without a line in syslog
         warnings.append("dropped the leading '-', which only kept the run out of syslog")
-    entry = _ENTRY.fullmatch(line)
-    if entry is None or (entry["time"].startswith("@") and entry["time"].lower() not in _MACROS):
-        raise _unreadable(entry["time"] if entry is not None else line)
-    user, command = _user_and_command(reading, entry["rest"] or "", line)
+    time, rest = _split(line, system=reading.system)
+    _check_shape(time, line)
+    user, command = _user_and_command(reading, rest, line)
     flags = _FLAGS.match(command)
     if flags is not None:
         command = command[flags.end() :]
@@ -149,24 +194,37 @@ def _add_entry(collector: Collector, reading: _Reading, place: str, line: str) -
     command, stdin = split_percent(command)
     if not command:
         raise Rejected(f"{line!r} has no command before the first %", "write the command, or \\% for a percent sign")
-    zone = collector.zone_or_default(reading.zone, "the file", "no time zone is set, so UTC is assumed, although cron uses the machine's")
-    if reading.zone_is_tz:
+    name = name_with_digest(command_slug(command), "\0".join((user or "", command, stdin or "")), prefix=collector.settings.prefix)
+    if time[0].startswith("@") and time[0].lower() not in (*MACROS, "@every"):
+        # `@reboot` often repeats a scheduled command, and must not take a number. A mistyped macro could be any of the repeats.
+        collector.identify(*([name] if time[0].lower() == "@reboot" else []))
+        raise _unknown_macro(time[0])
+    # The time is not part of the name, so an entry whose time changes keeps its schedule.
+    seen = reading.seen[name] = reading.seen.get(name, 0) + 1
+    if seen > 1:
+        name = f"{name}-{seen}"
+        warnings.append(f"the same command appears {seen} times so far; the names are numbered in file order")
+    # If a field is missing, the first word of the command was taken for it, and the name is wrong.
+    is_certain = time[0].startswith("@") or all(map(looks_like_field, time))
+    collector.identify(*([name] if is_certain else []))
+    timing = translate(time, warnings)
+    assumed = "no time zone is set, so UTC is assumed, although cron uses the machine's"
+    zone = collector.zone_or_default(own_zone or reading.zone, "the file", assumed)
+    if reading.zone_is_tz and reading.zone and not own_zone:
         warnings.append(f"TZ={reading.zone} affects the schedule in some crons, and only the command in others; compare the runs")
+    warnings += _command_warnings(user, command, stdin)
     payload: dict[str, Any] = {"command": command}
     payload |= {name: value for name, value in (("stdin", stdin), ("user", user)) if value is not None}
     if reading.env:
         payload["env"] = dict(reading.env)
-    name, seen = _name(collector, reading, user, command, stdin)
-    if seen > 1:
-        warnings.append(f"the same command appears {seen} times so far; the names are numbered in file order")
-    cron, noted = translate(entry["time"])
     collector.add(
         PlannedSchedule(
             name=name,
             place=place,
-            source=" ".join(entry["time"].split()),
+            source=" ".join(time),
             source_name=command,
-            cron=cron,
+            cron=timing.cron,
+            every_s=timing.every_s,
             time_zone=zone,
             job_template={
                 "queue": collector.queue_or(DEFAULT_QUEUE),
@@ -176,30 +234,52 @@ def _add_entry(collector: Collector, reading: _Reading, place: str, line: str) -
             },
             missed_runs=dict(_MISSED_RUNS),
             jitter_s=reading.delay_s,
-            warnings=(*warnings, *noted),
+            warnings=tuple(warnings),
         )
     )
 
 
-def _unreadable(time: str) -> Rejected:
-    macro = time.split()[0] if time.split() else time
+def _check_shape(time: list[str], line: str) -> None:
+    if odd := re.search(r"[^ -~]", " ".join(time)):
+        raise Rejected(f"the time contains the character U+{ord(odd[0]):04X}", "retype it in ASCII, with spaces or tabs between fields")
+    if re.match(r"export\s+\w+=", line):
+        raise Rejected("a crontab is not a shell script, and has no export", "write NAME=value")
+    if placeholder := re.search(r"\$\{?\w+\}?|\{\{|\{%|<%", " ".join(time) or line.split()[0]):
+        raise Rejected(f"the time has the placeholder {placeholder[0]}", "render the template, or import the output of crontab -l")
+    if not line.startswith("@") and (len(time) < 5 or not any(map(looks_like_field, time))):
+        count = len(list(takewhile(looks_like_field, time)))
+        raise Rejected(
+            f"{shown(line)} has {count} of five time fields" + (" and no command" if count == len(line.split()) else ""), _FORMAT
+        )
+
+
+def _command_warnings(user: str | None, command: str, stdin: str | None) -> list[str]:
+    warnings = []
+    if stdin is not None:
+        warnings.append("an unescaped % ends the command, as in cron, and the rest is payload.stdin; write \\% for a percent sign")
+    if user in _COMMANDS:
+        warnings.append(f"the user is {user}, which looks like a command; add the user, or give --user-format")
+    if command.endswith(" \\"):
+        warnings.append("the command ends with a backslash, but cron does not continue a command on the next line")
+    if "\r" in command:
+        warnings.append("the command contains a carriage return")
+    return warnings
+
+
+def _unknown_macro(macro: str) -> Rejected:
     if macro.lower() == "@reboot":
         return Rejected("@reboot is not a time and cannot be scheduled", "start the command from the machine's init system")
     if macro.lower() in ("@every_minute", "@every_second") or re.fullmatch(r"@\d+", macro):
         return Rejected(
             f"{macro} counts from the end of the last run, which is not supported", "create one with every_s and overlap forbid"
         )
-    if macro.startswith("@"):
-        return Rejected(f"{macro} is not a cron macro", f"use one of {', '.join(sorted(_MACROS))}, or every_s for an interval")
-    return Rejected(
-        f"{time!r} has {len(time.split())} of five time fields and no command", "an entry is: minute hour day month weekday command"
-    )
+    return Rejected(f"{macro} is not a cron macro", f"use one of {', '.join(sorted(MACROS))}, or @every 1h30m")
 
 
 def _user_and_command(reading: _Reading, rest: str, line: str) -> tuple[str | None, str]:
     if not reading.system:
         if not rest:
-            raise Rejected(f"{line!r} has no command", "an entry is: minute hour day month weekday command")
+            raise Rejected(f"{line!r} has no command", _FORMAT)
         return None, rest
     match = _USER.fullmatch(rest)
     if match is None or not match["command"]:
@@ -224,15 +304,6 @@ def split_percent(text: str) -> tuple[str, str | None]:
     return command, stdin if not stdin or stdin.endswith("\n") else stdin + "\n"
 
 
-def _name(collector: Collector, reading: _Reading, user: str | None, command: str, stdin: str | None) -> tuple[str, int]:
-    """A name from the command, and the how-many-eth entry of that command this is. The time is no part of it: an entry whose time
-    was changed keeps its name, and importing it again moves the schedule."""
-    identity = "\0".join((user or "", command, stdin or ""))
-    name = name_with_digest(command_slug(command), identity, prefix=collector.settings.prefix)
-    seen = reading.seen[name] = reading.seen.get(name, 0) + 1
-    return (name if seen == 1 else f"{name}-{seen}"), seen
-
-
 def first_of(name: str) -> str | None:
     """The name of the first entry of a command, for that of a further one; None for any other name.
 
@@ -253,50 +324,31 @@ def command_slug(command: str) -> str:
     return ""
 
 
-def translate(time: str) -> tuple[str, tuple[str, ...]]:
-    """(our expression, warnings) of five fields or a macro, as Vixie cron reads them. Raises Refused for what cron has not."""
-    if time.startswith("@"):
-        return time.lower(), ()
-    warnings: list[str] = []
+def translate(time: list[str], warnings: list[str]) -> cron.Translation:
+    """Translate the words of an entry's time, as Vixie cron reads them. Raise `Rejected` if there is no exact equivalent."""
+    if time[0].lower() == "@every":
+        warnings.append("@every counts from the start of the old scheduler, but every_s counts from the import")
+        return cron.translate(" ".join(time))
+    if time[0].startswith("@"):
+        return cron.Translation(time[0].lower())
     fields = []
-    for kind, text in zip(FIELDS, time.split(), strict=True):
-        items = items_of(kind, text, "cron")
-        for item in items:
+    for kind, written in zip(FIELDS, time if len(time) == 5 else _five_fields(time, warnings), strict=True):
+        text = translated(kind, written, warnings)
+        for item in items_of(kind, text, "cron"):
             check_plain(kind, item)
             if item.step is not None and item.last is None and item.first != "*":
                 warnings.append(f"crons differ on {kind.name} {item.text}; here it runs from {item.first} to the end of the field")
-        fields.append(_weekdays(items, text, warnings) if kind is WEEKDAY else text)
-    return " ".join(fields), tuple(warnings)
+        fields.append(text)
+    return cron.Translation(" ".join(fields))
 
 
-def check_plain(kind: FieldKind, item: Item) -> None:
-    """Refuse what our grammar has and plain cron has not (H, L, W, #), and what only other crons have."""
-    values = [item.first] if item.last is None else [item.first, item.last]
-    for value in values:
-        if value.isdecimal() or (value == "*" and item.last is None):
-            continue
-        if "~" in item.text:
-            low, _, high = item.text.partition("~")
-            remedy = f"write H({low or kind.low}-{high or kind.high}) for a fixed, hashed time, and create the schedule manually"
-            raise Rejected(f"{kind.name} {item.text!r} is a random time", remedy)
-        if not _NAMED_DAY.fullmatch(value) or value.upper() not in kind.names:
-            raise Rejected(f"{kind.name} {item.text!r} is not cron syntax: {value!r} is not a valid value", REWRITE)
-
-
-def _weekdays(items: list[Item], text: str, warnings: list[str]) -> str:
-    """The day of week; ranges that end at or pass Sunday, `SAT-SUN` or `FRI-MON`, as days."""
-    if not any(item.last is not None and _weekday(item.first) > _weekday(item.last) for item in items):
-        return text
-    parts = []
-    for item in items:
-        if item.last is None or _weekday(item.first) <= _weekday(item.last):
-            parts.append(item.text)
-            continue
-        step = int(item.step) if item.step is not None and item.step.isdecimal() and int(item.step) else 1
-        parts.append(written(WEEKDAY, spread(WEEKDAY, _weekday(item.first) % 7, _weekday(item.last), step)))
-        warnings.append(f"day of week {item.text} wraps around the end of the week, which many crons reject; it becomes {parts[-1]}")
-    return ",".join(parts)
-
-
-def _weekday(text: str) -> int:
-    return int(text) if text.isdecimal() else WEEKDAY.names[text.upper()]
+def _five_fields(time: list[str], warnings: list[str]) -> list[str]:
+    """Translate six or seven fields, as supercronic and others allow, if they have just one meaning."""
+    source, readings = " ".join(time), extended_readings(time)
+    what = f"{source!r} has {len(time)} time fields, and cron would run {' '.join(time[5:])!r} as a command"
+    if time[-1].isalpha() and time[-1].islower():
+        raise Rejected(what, "write five fields, or the command's full path if it is one")
+    if len(readings) != 1 or readings[0].lost:
+        raise Rejected(what, "; ".join(map(str, readings)) or REWRITE)
+    warnings.append(f"{source} has {len(time)} fields; dropped {readings[0].dropped}")
+    return readings[0].cron.split()

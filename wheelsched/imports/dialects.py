@@ -91,7 +91,7 @@ def divergence(dialect: Dialect, source: str, ours: Timing, zones: ZoneData, now
     readings = own = (_our_days(" ".join(fields[2:]), zones, now_ms), _bits(expression.hours), _bits(expression.minutes))
     if dialect.by_croniter:
         try:
-            readings = _by_croniter(fields if source.startswith("@") else source.split(), now_ms)
+            readings = _by_croniter(source.split() if len(source.split()) == len(fields) else fields, now_ms)
         except CroniterError:
             return None
     rules = dialect.hourly_rules if dialect.hourly_rules and len(readings[1]) == 24 else dialect.rules

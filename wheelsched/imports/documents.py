@@ -1,17 +1,22 @@
-"""Members of JSON and YAML documents, read with their types: what is wrong is Refused with the member's path and value."""
+"""Members of JSON and YAML documents, read with their types: what is wrong is rejected with the member's path and value."""
 
 from __future__ import annotations
 
-import json
+import re
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import Any, Final
 
+from wheelsched.core.documents import load_json
 from wheelsched.core.errors import InvalidRequest
+from wheelsched.core.userfiles import InputError, normalise
 from wheelsched.imports.plan import Rejected
 
 _SHOWN_MAX: Final = 60
-_DEPTH_REMEDY: Final = "it does not look like a scheduler's export"
+_NUMBER: Final = re.compile(r"[+-]?(?:[0-9]{1,18}(?:\.[0-9]*)?|\.[0-9]+)")
+_NUMBER_MAX: Final = 10**18
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,15 +55,16 @@ class Members:
     def number(self, name: str) -> float | None:
         """A finite number; also one written as text, as some exports do."""
         value = self.get(name)
-        if isinstance(value, str):
-            try:
-                value = float(value) if "." in value else int(value)
-            except ValueError:
-                raise Rejected(f"{self.where(name)} is {shown(value)}, not a number", "correct it at the source") from None
         if value is None:
             return None
-        if isinstance(value, bool) or not isinstance(value, int | float) or not abs(value) < float("inf"):
+        if isinstance(value, str) and _NUMBER.fullmatch(value.strip()):
+            value = float(value) if "." in value else int(value)
+        elif isinstance(value, Decimal):
+            value = float(value)
+        if isinstance(value, bool) or not isinstance(value, int | float):
             raise Rejected(f"{self.where(name)} is {shown(value)}, not a number", "correct it at the source")
+        if not abs(value) < _NUMBER_MAX:
+            raise Rejected(f"{self.where(name)} is {shown(self.get(name))}, not a number in range", "correct it at the source")
         return value
 
     def count(self, name: str) -> int | None:
@@ -85,6 +91,10 @@ class Members:
                 raise Rejected(f"{self.where(name)}[{number}] is {shown(value)}, not a string", "quote it at the source")
         return found
 
+    def others(self, *known: str) -> list[str]:
+        """Return the names of the members that are not `known`, so that a reader can report them instead of dropping them."""
+        return [name for name, value in self.value.items() if name not in known and value is not None]
+
     def _typed(self, name: str, kind: type[Any], told: str) -> Any:
         value = self.get(name)
         if value is not None and not isinstance(value, kind):
@@ -94,34 +104,20 @@ class Members:
 
 def shown(value: Any) -> str:
     """A value in a message, cut."""
-    text = repr(value)
+    text = str(value) if isinstance(value, Decimal) else repr(value)
     return text if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}..."
 
 
 def json_documents(text: str) -> Iterator[tuple[int, Any]]:
-    """(line, document) of each JSON document in a text: one, one a line, or several one after the other.
-
-    InvalidRequest naming the line where the text is none.
-    """
-    decoder = json.JSONDecoder(parse_constant=_no_constant)
-    at = _skip_space(text, 0)
-    while at < len(text):
-        line = text.count("\n", 0, at) + 1
-        try:
-            document, at = decoder.raw_decode(text, at)
-        except json.JSONDecodeError as error:
-            raise InvalidRequest(f"line {error.lineno}, column {error.colno}: not JSON ({error.msg}); export it again") from error
-        except (ValueError, RecursionError) as error:
-            raise InvalidRequest(f"cannot parse the JSON document at line {line} ({error}); {_DEPTH_REMEDY}") from error
-        yield line, document
-        at = _skip_space(text, at)
+    """Yield (line, document) for each JSON document in a text. A number that a float would change is a `Decimal`."""
+    with whole_file("export it again"):
+        yield from load_json(normalise(text))
 
 
-def _skip_space(text: str, at: int) -> int:
-    while at < len(text) and text[at] in " \t\r\n\ufeff":
-        at += 1
-    return at
-
-
-def _no_constant(name: str) -> Any:
-    raise ValueError(f"{name} is not a JSON value")
+@contextmanager
+def whole_file(remedy: str = "") -> Iterator[None]:
+    """Raise `InvalidRequest`, with the line, for an error that makes the whole input unreadable. `remedy` is the default advice."""
+    try:
+        yield
+    except InputError as error:
+        raise InvalidRequest(f"{error}; {remedy}" if remedy and not error.remedy else str(error)) from error

@@ -139,8 +139,8 @@ def _zone(collector: Collector, item: Members) -> Zone:
 def _instant(item: Members, name: str) -> int | None:
     """An instant as the AWS CLI writes it: ISO 8601, or seconds since 1970 (version 1)."""
     value = item.get(name)
-    if isinstance(value, int | float) and not isinstance(value, bool):
-        return int(value * 1000)
+    if value is not None and not isinstance(value, str):
+        return int((item.number(name) or 0) * 1000)
     text = item.text(name)
     if text is None:
         return None

@@ -7,6 +7,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from wheelsched.cron import fields as grammar
+from wheelsched.cron.translation import translate_field
 from wheelsched.imports.plan import Rejected
 
 _MONTHS: Final = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC")
@@ -64,6 +66,28 @@ def items_of(kind: FieldKind, text: str, dialect: str) -> list[Item]:
             raise Rejected(f"{kind.name} {part!r} is incomplete: {dialect} allows *, a and a-b, each with an optional /step", REWRITE)
         found.append(Item(part, first, last if hyphen else None, match["step"]))
     return found
+
+
+def translated(kind: FieldKind, text: str, warnings: list[str]) -> str:
+    """Return a field with `?`, wrapping ranges and `L5` in our syntax. Weekday numbers must already count from Sunday = 0."""
+    text, changes = translate_field(grammar.FIELDS[FIELDS.index(kind)], text)
+    warnings += changes
+    return text
+
+
+def check_plain(kind: FieldKind, item: Item) -> None:
+    """Reject what our grammar has and plain cron does not (H, L, W, #), and what only other crons have."""
+    values = [item.first] if item.last is None else [item.first, item.last]
+    for value in values:
+        if value.isdecimal() or (value == "*" and item.last is None):
+            continue
+        if "~" in item.text:
+            low, _, high = item.text.partition("~")
+            remedy = f"write H({low or kind.low}-{high or kind.high}) for a fixed, hashed time, and create the schedule manually"
+            raise Rejected(f"{kind.name} {item.text!r} is a random time", remedy)
+        if value.upper() not in kind.names:
+            remedy = f"write {value[:3]}" if value.isalpha() and value[:3].upper() in kind.names else REWRITE
+            raise Rejected(f"{kind.name} {item.text!r} is not cron syntax: {value!r} is not a valid value", remedy)
 
 
 def spread(kind: FieldKind, first: int, last: int, step: int = 1) -> list[int]:

@@ -8,28 +8,28 @@ an outage only the latest missed run is started (our default), and without `acti
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from typing import Any, Final
 
-import yaml
-
-from wheelsched.core.errors import InvalidRequest
+from wheelsched import cron
+from wheelsched.core import exact
+from wheelsched.core.documents import ParsedObject
 from wheelsched.core.limits import TIMEOUT_S_MAX
-from wheelsched.imports.crontab import check_plain
+from wheelsched.cron.expression import MACROS
+from wheelsched.cron.translation import extended_readings, split_zone
 from wheelsched.imports.documents import Members, shown
-from wheelsched.imports.fields import DAY, FIELDS, WEEKDAY, FieldKind, Item, items_of
+from wheelsched.imports.fields import DAY, FIELDS, WEEKDAY, FieldKind, Item, check_plain, items_of, translated
+from wheelsched.imports.manifests import ManifestObject, check_keys, manifests, placeholder_in
 from wheelsched.imports.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, capped_attempts, capped_timeout
 
 DEFAULT_QUEUE: Final = "kubernetes"
 # `Forbid` holds a run back, it does not drop it: the controller starts the latest one as soon as the run before has ended, if
 # `startingDeadlineSeconds` allows it (`syncCronJob` in `cronjob_controllerv2.go`).
 _OVERLAPS: Final = {"Allow": "allow", "Forbid": "buffer_one", "Replace": "replace"}
-_MACROS: Final = {"@yearly", "@annually", "@monthly", "@weekly", "@daily", "@midnight", "@hourly"}
-_ZONE_PREFIX: Final = re.compile(r"(?P<variable>CRON_TZ|TZ)=(?P<zone>\S*)\s+(?P<rest>.*)", re.DOTALL)
-_DURATION_PART: Final = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h)")
-_UNITS_S: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3_600.0}
 _BACKOFF_LIMIT_DEFAULT: Final = 6
-_LISTS: Final = {"List", "CronJobList"}
+_SPEC: Final = ("schedule", "timeZone", "startingDeadlineSeconds", "concurrencyPolicy", "suspend", "jobTemplate")
+_JOB_SPEC: Final = ("template", "backoffLimit", "activeDeadlineSeconds", "completions", "parallelism")
+# These only say how long Kubernetes keeps finished Jobs.
+_HOUSEKEEPING: Final = ("successfulJobsHistoryLimit", "failedJobsHistoryLimit", "ttlSecondsAfterFinished")
 # What a pod may need beside its command: named in a warning, so that nobody finds out at the first run.
 _POD_EXTRAS: Final = (
     "initContainers",
@@ -42,98 +42,92 @@ _POD_EXTRAS: Final = (
     "imagePullSecrets",
 )
 _CONTAINER_EXTRAS: Final = ("envFrom", "volumeMounts", "resources", "securityContext", "workingDir", "lifecycle")
-_UNQUOTED: Final = re.compile(r":\s+[@*]")
-_LOADER: Final = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
 def read_kubernetes(text: str, settings: ImportSettings) -> Plan:
-    """The plan of all CronJobs in a YAML text. InvalidRequest if it is no YAML, with the line."""
+    """Return the plan of all CronJobs in a YAML or JSON text. Raise `InvalidRequest`, with the line, if it is neither."""
     collector = Collector("k8s-cronjob", settings)
-    for place, document in _documents(text):
-        with collector.at(place):
-            top = Members.of(document, "")
-            if top.get("kind") == "CronJob":
-                _add(collector, place, top)
-            else:
-                kind = shown(top.get("kind"))
-                collector.note(place, f"skipped kind {kind}", "only CronJobs have a schedule")
+    for manifest in manifests(text):
+        with collector.entry(manifest.place):
+            _add(collector, manifest)
     return collector.plan()
 
 
-def _documents(text: str) -> Iterator[tuple[str, Any]]:
-    """(place, object) of each object, those in lists one by one. The same construction as `yaml.safe_load`, with lines."""
-    loader = _LOADER(text)
-    try:
-        number = 0
-        while loader.check_node():
-            number += 1
-            node = loader.get_node()
-            assert node is not None
-            line = node.start_mark.line + 1
-            document = loader.construct_document(node)
-            if document is None:
-                continue
-            if isinstance(document, dict) and document.get("kind") in _LISTS and isinstance(document.get("items"), list):
-                lines = _item_lines(node)
-                for index, item in enumerate(document["items"]):
-                    yield f"document {number}, item {index + 1}, line {lines[index] if index < len(lines) else line}", item
-            else:
-                yield f"document {number}, line {line}", document
-    except yaml.YAMLError as error:
-        mark = getattr(error, "problem_mark", None)
-        what = getattr(error, "problem", None) or str(error)
-        if mark is None:
-            raise InvalidRequest(f"not YAML ({what}); export the CronJobs again") from error
-        line = text.split("\n")[mark.line] if mark.line < text.count("\n") + 1 else ""
-        remedy = "quote values that begin with @ or *" if _UNQUOTED.search(line) else "correct the file"
-        raise InvalidRequest(f"line {mark.line + 1}, column {mark.column + 1}: not YAML ({what}); {remedy}") from error
-    except RecursionError as error:
-        raise InvalidRequest("the YAML is nested too deeply to be CronJobs") from error
-    except ValueError as error:
-        raise InvalidRequest(f"the YAML has an invalid value ({error}); quote it if it is a string") from error
-    finally:
-        loader.dispose()
-
-
-def _item_lines(node: Any) -> list[int]:
-    for key, value in node.value:
-        if key.value == "items" and isinstance(value, yaml.SequenceNode):
-            return [item.start_mark.line + 1 for item in value.value]
-    return []
-
-
-def _add(collector: Collector, place: str, top: Members) -> None:
+def _add(collector: Collector, manifest: ManifestObject) -> None:
+    top = Members.of(manifest.value, "")
+    check_keys(top.value, deep=False)
+    if manifest.kind != "CronJob":
+        _skip(collector, manifest, top)
+        return
     metadata = top.members("metadata")
-    name = metadata.needed_text("name")
-    namespace = metadata.text("namespace")
-    full = f"{namespace}/{name}" if namespace else name
-    place = f"{place} ({full})"
-    with collector.at(place):
-        collector.add(_planned(collector, place, top.members("spec"), metadata, name, namespace))
+    check_keys(metadata.value, deep=False)
+    name, namespace = metadata.needed_text("name"), metadata.text("namespace")
+    _check_rendered(manifest, metadata.where("name"), name)
+    _check_rendered(manifest, metadata.where("namespace"), namespace)
+    place = f"{manifest.place} ({namespace}/{name})" if namespace else f"{manifest.place} ({name})"
+    collector.identify(collector.full_name(f"{namespace}.{name}" if namespace else name), place=place)
+    check_keys(top.value, deep=True)
+    spec = top.members("spec")
+    for member in ("schedule", "timeZone", "concurrencyPolicy"):
+        _check_rendered(manifest, spec.where(member), spec.get(member))
+    if found := manifest.unrendered(spec.value):
+        raise Rejected(f"spec has the placeholder {found}", manifest.render_remedy(found))
+    collector.add(_planned(collector, place, spec, metadata, name, namespace))
+
+
+def _check_rendered(manifest: ManifestObject, path: str, value: Any) -> None:
+    if found := placeholder_in(value):
+        raise Rejected(f"{path} has the placeholder {found}", manifest.render_remedy(found))
+
+
+def _skip(collector: Collector, manifest: ManifestObject, top: Members) -> None:
+    """Skip an object of another kind, unless it seems to hold a schedule."""
+    if manifest.kind is None:
+        raise Rejected(
+            "it has no kind, so it is not a manifest", "import the output of kubectl get cronjobs -A -o yaml, or of helm template"
+        )
+    spec = top.get("spec")
+    if isinstance(spec, dict) and spec.keys() & {"schedule", "schedules", "jobTemplate"}:
+        raise Rejected(f"kind {shown(manifest.kind)} has a schedule, but only kind CronJob is imported", "create the schedule manually")
+    collector.skip(manifest.place, f"skipped kind {shown(manifest.kind)}", "only CronJobs have a schedule")
+
+
+def _check_members(members: Members, known: tuple[str, ...], warnings: list[str]) -> None:
+    """Reject a misspelt member, whose author expects it to apply, and warn about any other that is not imported."""
+    others = members.others(*known, *_HOUSEKEEPING)
+    spellings = {name.lower(): name for name in known}
+    for name in others:
+        if meant := spellings.get(re.sub("[-_]", "", name).lower()):
+            raise Rejected(f"{members.where(name)} is not a field that Kubernetes knows", f"write {meant}, or remove it")
+    if others:
+        warnings.append(f"not imported: {', '.join(map(members.where, others))}")
 
 
 def _planned(collector: Collector, place: str, spec: Members, metadata: Members, name: str, namespace: str | None) -> PlannedSchedule:
     warnings: list[str] = []
     source = spec.needed_text("schedule")
     zone, rest = _zone_of(collector, spec, source, warnings)
-    cron, every_s = _time(rest)
+    timing = _time(rest, warnings)
     job = spec.members("jobTemplate").members("spec")
+    _check_members(spec, _SPEC, warnings)
+    _check_members(spec.members("jobTemplate"), ("metadata", "spec"), warnings)
+    _check_members(job, _JOB_SPEC, warnings)
     template: dict[str, Any] = {"queue": collector.queue_or(DEFAULT_QUEUE)}
     template["payload"] = _payload(job, name, namespace, warnings)
     template |= _limits(job, warnings)
     own = {"cronjob": name} | ({"namespace": namespace} if namespace else {})
-    labels = {str(key): str(value) for key, value in metadata.members("labels").value.items() if key not in own}
+    labels = {key: value for key, value in _labels(metadata.members("labels")).items() if key not in own}
     template["labels"] = own | labels
     deadline_s = spec.count("startingDeadlineSeconds")
-    if every_s is not None:
+    if timing.every_s is not None:
         warnings.append("@every counts from the CronJob's creation, but every_s counts from the import")
     return PlannedSchedule(
         name=collector.full_name(f"{namespace}.{name}" if namespace else name),
         place=place,
         source=source,
         source_name=f"{namespace}/{name}" if namespace else name,
-        cron=cron,
-        every_s=every_s,
+        cron=timing.cron,
+        every_s=timing.every_s,
         time_zone=zone,
         job_template=template,
         missed_runs=None if deadline_s is None else {"policy": "run_latest", "starting_deadline_s": deadline_s},
@@ -143,41 +137,40 @@ def _planned(collector: Collector, place: str, spec: Members, metadata: Members,
     )
 
 
+def _labels(labels: Members) -> dict[str, str]:
+    """Return labels as they were typed: an unquoted `1.10` or `true` is not converted and written back."""
+    written = labels.value.written if isinstance(labels.value, ParsedObject) else {}
+    found = {}
+    for key, value in labels.value.items():
+        if isinstance(value, dict | list):
+            raise Rejected(f"{labels.where(key)} is {shown(value)}, not a string", "quote it at the source")
+        found[key] = value if isinstance(value, str) else "" if value is None else written.get(key) or exact.write(value)
+    return found
+
+
 def _zone_of(collector: Collector, spec: Members, source: str, warnings: list[str]) -> tuple[str, str]:
     """(zone, the schedule without its prefix)."""
     named = spec.text("timeZone")
-    match = _ZONE_PREFIX.fullmatch(source.strip())
-    if match is not None:
-        prefix = f"{match['variable']}={match['zone']}"
-        if named is not None and named != match["zone"]:
+    zone, rest = split_zone(source)
+    if zone is not None:
+        prefix = source.split()[0]
+        if named is not None and named != zone:
             raise Rejected(f"spec.schedule begins with {prefix} and spec.timeZone is {named}", "remove one of them")
         warnings.append(f"the schedule contains the time zone ({prefix}), which Kubernetes does not officially support")
-        return match["zone"], match["rest"]
+        return zone, rest
     assumed = "CronJobs without timeZone follow the clock of kube-controller-manager; UTC is assumed"
-    return collector.zone_or_default(named, "all documents", assumed), source
+    return collector.zone_or_default(named, "all documents", assumed), rest
 
 
-def _time(text: str) -> tuple[str | None, float | None]:
-    """(cron, every_s), one of them."""
-    stripped = text.strip()
-    if not stripped.startswith("@"):
-        return translate(stripped), None
-    if stripped in _MACROS:
-        return stripped, None
-    if stripped.startswith("@every "):
-        return None, _duration_s(stripped.removeprefix("@every ").strip())
-    raise Rejected(f"spec.schedule {stripped!r} is not a known macro", f"use one of {', '.join(sorted(_MACROS))} or @every 1h30m")
+def _time(text: str, warnings: list[str]) -> cron.Translation:
+    if not text.startswith("@"):
+        return cron.Translation(translate(text, warnings))
+    if text in MACROS or text.startswith("@every "):
+        return cron.translate(text)
+    raise Rejected(f"spec.schedule {text!r} is not a known macro", f"use one of {', '.join(sorted(MACROS))} or @every 1h30m")
 
 
-def _duration_s(text: str) -> float:
-    parts = _DURATION_PART.findall(text)
-    if not parts or "".join(number + unit for number, unit in parts) != text:
-        raise Rejected(f"@every {text!r} is not a duration", "write one like 90s, 15m or 1h30m")
-    # The library rounds to whole seconds and allows none below one.
-    return float(max(1, int(sum(float(number) * _UNITS_S[unit] for number, unit in parts))))
-
-
-def translate(text: str) -> str:
+def translate(text: str, warnings: list[str]) -> str:
     """Our expression for five fields of robfig/cron.
 
     Its star rule is another: an item `*` or `?` anywhere in a day field, but not `*/2`, makes both fields count. Vixie cron's, and
@@ -185,8 +178,14 @@ def translate(text: str) -> str:
     """
     parts = text.split()
     if len(parts) != 5:
-        raise Rejected(f"spec.schedule {text!r} has {len(parts)} of five fields", "write minute, hour, day, month and weekday")
-    return " ".join(_field(kind, part) for kind, part in zip(FIELDS, parts, strict=True))
+        # Kubernetes rejects these, so there is no behaviour to keep. Only a text with a single exact meaning is translated.
+        readings = extended_readings(parts)
+        if len(readings) != 1 or readings[0].lost:
+            remedy = "; ".join(map(str, readings)) or "write minute, hour, day, month and weekday"
+            raise Rejected(f"spec.schedule {text!r} has {len(parts)} {'fields, not five' if len(parts) > 5 else 'of five fields'}", remedy)
+        warnings.append(f"Kubernetes rejects {len(parts)} fields; dropped {readings[0].dropped} of {text}")
+        parts = readings[0].cron.split()
+    return " ".join(_field(kind, translated(kind, part, warnings)) for kind, part in zip(FIELDS, parts, strict=True))
 
 
 def _field(kind: FieldKind, text: str) -> str:
@@ -269,6 +268,11 @@ def _container(container: Members, warnings: list[str]) -> dict[str, Any]:
             elsewhere.append(variable.needed_text("name"))
         else:
             env[variable.needed_text("name")] = variable.text("value") or ""
+    if found := placeholder_in(described.get("image")):
+        warnings.append(f"the image has the placeholder {found}, which is passed on unchanged")
+    words = " ".join([*described.get("command", ()), *described.get("args", ()), *env.values()])
+    if used := [name for name in (*env, *elsewhere) if f"$({name})" in words]:
+        warnings.append(f"Kubernetes substitutes $({used[0]}), but the payload has it unchanged; substitute it in the handler")
     if env:
         described["env"] = env
     if elsewhere:

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import csv
-import json
+import io
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from decimal import Decimal
 from typing import Final, Literal
 
+from wheelsched.core.documents import load_json
 from wheelsched.core.errors import InvalidRequest
+from wheelsched.core.instants import INSTANT_MS_MAX
+from wheelsched.core.userfiles import check_encoding, normalise
 from wheelsched.cron import Zone
+from wheelsched.imports.documents import whole_file
 from wheelsched.imports.times import instants_of_reading, parse_instant
 
 LogFormat = Literal["csv", "jsonl", "syslog"]
@@ -21,6 +26,9 @@ _SYSLOG: Final = re.compile(
     r"(?:<\d+>)?(?P<time>[A-Z][a-z]{2} [ \d]\d \d\d:\d\d:\d\d|\d{4}-\d\d-\d\dT\S+) \S+ [^\s:\[]+(?:\[\d+\])?: "
     r"\((?P<user>[^()]*)\) CMD \((?P<command>.*)\)\s*"
 )
+_SYSLOG_LINE: Final = re.compile(r"^(?:<\d+>)?(?:[A-Z][a-z]{2} [ \d]\d \d\d:\d\d:\d\d|\d{4}-\d\d-\d\dT\S+) \S+ \S+: ", re.MULTILINE)
+_DELIMITERS: Final = ",;\t|"
+_HEADER_LINES_MAX: Final = 20
 _CMD: Final = re.compile(r"\) CMD \(")
 _MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 _DAY_MS: Final = 86_400_000
@@ -42,70 +50,96 @@ def read_log(text: str, *, zone: Zone, until_ms: int, form: LogFormat | None = N
     `zone` reads times without an offset. `until_ms` is when the log was taken: syslog's dates have no year, and get the latest that
     is not after it. InvalidRequest names the line that cannot be read.
     """
-    text = text.removeprefix("\ufeff")
-    form = form or _form_of(text)
-    match form:
-        case "jsonl":
-            entries = list(_jsonl(text, zone))
-        case "syslog":
-            entries = list(_syslog(text, zone, until_ms))
-        case "csv":
-            entries = list(_csv(text, zone))
+    text = normalise(text)
+    with whole_file():
+        match form or _form_of(text):
+            case "jsonl":
+                entries = list(_jsonl(text, zone))
+            case "syslog":
+                entries = list(_syslog(text, zone, until_ms))
+            case "csv":
+                entries = list(_csv(text, zone))
     return sorted(entries, key=lambda entry: entry.at_ms)
 
 
 def _form_of(text: str) -> LogFormat:
-    if text.lstrip()[:1] == "{":
+    if re.match(r"(?:\s*+#.*+)*+\s*+(?:\{|\[\s*[{\]])", text):
         return "jsonl"
-    return "syslog" if any(_SYSLOG.fullmatch(line) for line in text.split("\n")) else "csv"
+    is_syslog = any(_SYSLOG.fullmatch(line) for line in text.split("\n")) or (_SYSLOG_LINE.search(text) and _header(text) is None)
+    return "syslog" if is_syslog else "csv"
 
 
 def _instant(text: str, zone: Zone, place: str) -> int:
     """RFC 3339, or seconds since 1970."""
     stripped = text.strip()
     try:
-        if re.fullmatch(r"\d+(?:\.\d+)?", stripped):
-            return round(float(stripped) * 1000)
-        return parse_instant(stripped, zone)
-    except (ValueError, OverflowError):
-        raise InvalidRequest(f"{place}: time {stripped!r} is not a timestamp; write 2026-11-05T03:17:01Z or Unix seconds") from None
+        if not re.fullmatch(r"\d{1,20}(?:\.\d+)?", stripped):
+            return parse_instant(stripped, zone)
+        at_ms = round(float(stripped) * 1000)
+        if at_ms > INSTANT_MS_MAX:
+            raise ValueError("is too large for Unix seconds; if it is in milliseconds, divide it by 1000")
+        if re.fullmatch(r"20\d\d[01]\d[0-3]\d(?:\d{4})?|\d{5}(?:\.\d+)?", stripped):
+            raise ValueError("looks like a date without separators or a spreadsheet's day number; write it like 2026-11-05T03:17:01Z")
+        return at_ms
+    except ValueError as error:
+        raise InvalidRequest(f"{place}: time {stripped[:60]!r} {error}, or as Unix seconds") from None
+
+
+def _header(text: str) -> tuple[int, str] | None:
+    """Return the index and the delimiter of the CSV header. A title or comments may stand above it."""
+    lines = [(index, line) for index, line in enumerate(text.split("\n")) if line.strip()]
+    for index, line in lines[:_HEADER_LINES_MAX]:
+        for delimiter in _DELIMITERS:
+            if {"name", "time"} <= {cell.strip().strip('"').strip().lower() for cell in line.split(delimiter)}:
+                return index, delimiter
+    return None
 
 
 def _csv(text: str, zone: Zone) -> Iterator[LoggedRun]:
-    rows = csv.reader(text.split("\n"))
-    columns = None
+    lines, header = text.split("\n"), _header(text)
+    if header is None:
+        for number, line in enumerate(lines, 1):
+            if line.strip():
+                found = ", ".join(re.split(f"[{_DELIMITERS}]", line.strip().lower()))[:200]
+                raise InvalidRequest(f"line {number}: the columns are {found}; the CSV header must include name and time")
+        return
+    skipped, delimiter = header
+    rows = csv.reader(io.StringIO("\n".join(line.rstrip(" ") for line in lines[skipped:])), delimiter=delimiter, skipinitialspace=True)
     try:
+        names = [cell.strip().lower() for cell in next(rows)]
+        if names.count("name") != 1 or names.count("time") != 1:
+            raise InvalidRequest(f"line {skipped + 1}: the CSV header must include name and time once each")
+        name, time = names.index("name"), names.index("time")
         for row in rows:
-            place = f"line {rows.line_num}"
-            if not row:
+            number, cells = skipped + rows.line_num, [cell.strip() for cell in row]
+            if not any(cells) or [cell.lower() for cell in cells] == names or (cells[0].startswith("#") and not _has_time(cells, time)):
                 continue
-            if columns is None:
-                lowered = [cell.strip().lower() for cell in row]
-                if "name" not in lowered or "time" not in lowered:
-                    raise InvalidRequest(f"{place}: the columns are {', '.join(lowered)}; the CSV header must include name and time")
-                columns = lowered.index("name"), lowered.index("time")
-                continue
-            if len(row) <= max(columns):
+            # An unquoted delimiter would cut a name in the last column short. Before the time, it makes the time invalid.
+            if len(cells) <= max(name, time) or (name == len(names) - 1 and any(cells[len(names) :])):
                 raise InvalidRequest(
-                    f"{place}: found {len(row)} columns, but name and time are columns {columns[0] + 1} and {columns[1] + 1}"
+                    f"line {number}: found {len(cells)} columns, but name and time are columns {name + 1} and {time + 1} of {len(names)}; "
+                    f"quote names that contain {delimiter!r}"
                 )
-            yield LoggedRun(row[columns[0]].strip(), _instant(row[columns[1]], zone, place))
+            check_encoding(cells[name], line=number)
+            yield LoggedRun(cells[name], _instant(cells[time], zone, f"line {number}"))
     except csv.Error as error:
-        raise InvalidRequest(f"line {rows.line_num}: not CSV ({error}); quote names that have commas or quotes") from error
+        raise InvalidRequest(f"line {skipped + rows.line_num}: not CSV ({error}); quote names that have commas or quotes") from error
+
+
+def _has_time(cells: list[str], column: int) -> bool:
+    return len(cells) > column and cells[column][:1].isdigit()
 
 
 def _jsonl(text: str, zone: Zone) -> Iterator[LoggedRun]:
-    for number, line in enumerate(text.split("\n"), 1):
-        if not line.strip():
-            continue
-        try:
-            value = json.loads(line)
-        except (ValueError, RecursionError) as error:
-            raise InvalidRequest(f'line {number}: not JSON ({error}); write one {{"name": …, "time": …}} per line') from error
-        name, time = (value.get("name"), value.get("time")) if isinstance(value, dict) else (None, None)
-        if not isinstance(name, str) or isinstance(time, bool) or not isinstance(time, str | int | float):
-            raise InvalidRequest(f'line {number}: name and time are missing; write one {{"name": …, "time": …}} per line')
-        yield LoggedRun(name, _instant(str(time), zone, f"line {number}"))
+    """Read one object per line, or any other sequence or array of objects."""
+    remedy = 'write one {"name": …, "time": …} per line'
+    uncommented = re.sub(r"(?m)^[ \t]*#.*", "", text)
+    with whole_file(remedy):
+        for number, value in load_json(uncommented, unpack=True):
+            name, time = (value.get("name"), value.get("time")) if isinstance(value, dict) else (None, None)
+            if not isinstance(name, str) or isinstance(time, bool) or not isinstance(time, str | int | float | Decimal):
+                raise InvalidRequest(f"line {number}: name and time are missing; {remedy}")
+            yield LoggedRun(name, _instant(str(time if isinstance(time, str | int) else float(time)), zone, f"line {number}"))
 
 
 def _syslog(text: str, zone: Zone, until_ms: int) -> Iterator[LoggedRun]:
@@ -114,9 +148,10 @@ def _syslog(text: str, zone: Zone, until_ms: int) -> Iterator[LoggedRun]:
     for number, line in enumerate(text.split("\n"), 1):
         match = _SYSLOG.fullmatch(line)
         if match is not None:
+            check_encoding(match["command"], line=number)
             last_ms = _syslog_time(match["time"], zone, until_ms, last_ms, f"line {number}")
             yield LoggedRun(" ".join(match["command"].split()), last_ms, match["user"])
-        elif _CMD.search(line) and re.search(r"\bcron", line, re.IGNORECASE):
+        elif _CMD.search(line) and not line.startswith("#") and re.search(r"\bcron", line, re.IGNORECASE):
             raise InvalidRequest(
                 f"line {number}: not a cron line from syslog; expected `Nov  5 03:17:01 host CRON[812]: (root) CMD (command)`"
             )

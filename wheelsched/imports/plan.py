@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from wheelsched.core import exact
+from wheelsched.core.documents import load_one_json
 from wheelsched.core.errors import InvalidRequest, InvalidSchedule
 from wheelsched.core.instants import format_instant
 from wheelsched.core.limits import (
@@ -26,6 +27,7 @@ from wheelsched.core.limits import (
     TIMEOUT_S_MIN,
     WINDOW_S_MAX,
 )
+from wheelsched.core.userfiles import STRAY_BYTE, InputError
 from wheelsched.cron import Timing, ZoneData, parse, warnings
 from wheelsched.imports.dialects import DIALECTS, Divergence, divergence
 from wheelsched.imports.times import parse_instant
@@ -39,11 +41,15 @@ _END_OF_TIME_MS: Final = 253_402_300_800_000  # 10000-01-01T00:00:00Z
 
 @dataclass(frozen=True, slots=True)
 class ImportProblem:
-    """Something that could not be taken over, or, as a note, that the reader of the plan should know."""
+    """Something that could not be taken over, or, as a note, that the reader of the plan should know.
+
+    `names` are the schedules that a problem's entry would have become. If they are unknown, it could be any schedule of the source.
+    """
 
     place: str
     what: str
     remedy: str = ""
+    names: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         return f"{self.place}: {self.what}" + (f"; {self.remedy}" if self.remedy else "")
@@ -138,13 +144,19 @@ class PlannedSchedule:
 @dataclass(frozen=True, slots=True)
 class Plan:
     """All that a source held. `notes` are no failures: what was left out on purpose, what was assumed. `mark` is the label `MARK` of
-    all its schedules, None where it is not known where they come from."""
+    all its schedules, None where it is not known where they come from. `skipped` counts the entries left out with a note."""
 
     source: str
     schedules: tuple[PlannedSchedule, ...] = ()
     problems: tuple[ImportProblem, ...] = ()
     notes: tuple[ImportProblem, ...] = ()
     mark: str | None = None
+    skipped: int = 0
+
+    @property
+    def unidentified(self) -> tuple[ImportProblem, ...]:
+        """The problems that are not tied to a name. While there are any, nobody can tell which schedules the source has dropped."""
+        return tuple(problem for problem in self.problems if not problem.names)
 
     def document(self, *, shadow: bool = False) -> dict[str, Any]:
         def told(problem: ImportProblem) -> dict[str, str]:
@@ -160,31 +172,69 @@ class Plan:
 
 @dataclass
 class Collector:
-    """Gathers what a reader finds and checks each schedule as the server would."""
+    """Gather what a reader finds, and check each schedule as the server would.
+
+    A reader handles each entry of its input inside `with collector.entry(place)`, and calls `identify` as soon as it knows the name. The
+    entry must end in `add`, `skip` or a problem. If it ends in none, that is a problem too, so no entry is lost silently.
+    """
 
     source: str
     settings: ImportSettings
     _schedules: dict[str, PlannedSchedule] = field(default_factory=dict)
     _problems: list[ImportProblem] = field(default_factory=list)
-    _notes: list[ImportProblem] = field(default_factory=list)
+    _notes: dict[ImportProblem, None] = field(default_factory=dict)
+    _skipped: int = 0
+    _place: str = ""
+    _names: tuple[str, ...] = ()
+
+    @contextmanager
+    def entry(self, place: str) -> Iterator[None]:
+        """Account for one entry of the source. Entries may be nested, as the targets of one rule are."""
+        before = self._outcomes
+        with self.at(place):
+            yield
+            if self._outcomes == before:
+                raise Rejected("this entry was not understood", "create its schedule manually")
 
     @contextmanager
     def at(self, place: str) -> Iterator[None]:
-        """What is refused inside becomes a Problem at that place, and the reader goes on."""
+        """Turn a rejection into a problem at `place`, and go on. Use it for what is not an entry, such as a setting."""
+        outer = self._place, self._names
+        self._place = place
         try:
             yield
-        except Rejected as refused:
-            self.problem(refused.place or place, refused.what, refused.remedy)
+        except Rejected as rejected:
+            self.problem(rejected.place or self._place, rejected.what, rejected.remedy)
+        except InputError as error:
+            self.problem(self._place, error.what, error.remedy)
+        except InvalidSchedule as error:
+            self.problem(self._place, *_what_and_remedy(error))
         except RecursionError:
-            self.problem(place, "a value is nested too deeply", "store such arguments elsewhere and pass a reference")
+            self.problem(self._place, "a value is nested too deeply", "store such arguments elsewhere and pass a reference")
+        finally:
+            self._place, self._names = outer
+
+    def identify(self, *names: str, place: str | None = None) -> None:
+        """Name the schedules of the current entry (see `full_name`), so that `--prune` keeps them if the entry has a problem.
+
+        Call it only if the names are certain. `place` replaces the entry's place in messages.
+        """
+        self._place, self._names = place or self._place, names
+
+    def skip(self, place: str, why: str, remedy: str = "") -> None:
+        """Leave out an entry that is not a recurring schedule, with a note."""
+        self._skipped += 1
+        self.note(place, why, remedy)
 
     def problem(self, place: str, what: str, remedy: str) -> None:
-        self._problems.append(ImportProblem(place, what, remedy))
+        self._problems.append(ImportProblem(place, what, remedy, self._names))
+
+    @property
+    def _outcomes(self) -> int:
+        return len(self._schedules) + len(self._problems) + self._skipped
 
     def note(self, place: str, what: str, remedy: str = "") -> None:
-        found = ImportProblem(place, what, remedy)
-        if found not in self._notes:
-            self._notes.append(found)
+        self._notes[ImportProblem(place, what, remedy)] = None
 
     def zone_or_default(self, named: str | None, place: str, assumed: str) -> str:
         """The source's zone; without one the user's, or UTC with a note that says what was `assumed`."""
@@ -206,7 +256,14 @@ class Collector:
         return name in self._schedules
 
     def add(self, schedule: PlannedSchedule) -> None:
-        """Check a schedule, compute its next runs and warnings, and take it into the plan. Raises Refused."""
+        """Check a schedule, compute its next runs and warnings, and take it into the plan. Raises Rejected."""
+        try:
+            self._add(schedule)
+        except Rejected:
+            self._names = (*self._names, schedule.name)
+            raise
+
+    def _add(self, schedule: PlannedSchedule) -> None:
         if not NAME.fullmatch(schedule.name):
             raise Rejected(
                 f"{schedule.name!r} is not a valid name", f"names have 1 to {NAME_LENGTH_MAX} of A-Z a-z 0-9 . _ -; give another --prefix"
@@ -220,7 +277,7 @@ class Collector:
         self._schedules[schedule.name] = self._with_runs(schedule)
 
     def plan(self) -> Plan:
-        return Plan(self.source, tuple(self._schedules.values()), tuple(self._problems), tuple(self._notes), self._mark)
+        return Plan(self.source, tuple(self._schedules.values()), tuple(self._problems), tuple(self._notes), self._mark, self._skipped)
 
     @property
     def _mark(self) -> str | None:
@@ -282,11 +339,15 @@ def interval_ms(every_s: float) -> int:
 
 
 def _refused(schedule: PlannedSchedule, error: InvalidSchedule) -> Rejected:
-    # The parser says what is wrong, what to write, and a column, which is that of our expression.
-    text = re.sub(r", column \d+$", "", error.detail)
-    what, _, remedy = text.partition("; ")
+    what, remedy = _what_and_remedy(error)
     shown = schedule.source if schedule.source == schedule.cron or schedule.cron is None else f"{schedule.source} ({schedule.cron})"
-    return Rejected(f"{shown}: {what}", remedy or "correct it at the source, or create the schedule manually")
+    return Rejected(f"{shown}: {what}", remedy)
+
+
+def _what_and_remedy(error: InvalidSchedule) -> tuple[str, str]:
+    # The column is dropped, because it counts in our expression and not in the source.
+    what, _, remedy = re.sub(r", column \d+$", "", error.detail).partition("; ")
+    return what, remedy or "correct it at the source, or create the schedule manually"
 
 
 def valid_name(text: str, *, prefix: str = "") -> str:
@@ -327,9 +388,14 @@ def _check_template(template: Mapping[str, Any]) -> None:
     if not NAME.fullmatch(queue):
         raise Rejected(f"{queue!r} is not a valid queue name", "give one with --queue")
     try:
-        size = len(json.dumps(template.get("payload"), ensure_ascii=False, allow_nan=False).encode("utf-8", "surrogatepass"))
+        text = exact.write(template.get("payload"), allow_nan=False)
     except ValueError:
         raise Rejected("the payload has a number that JSON cannot represent: NaN or one beyond 1e308", "correct it at the source") from None
+    except TypeError as error:
+        raise Rejected(f"the payload has a value that JSON cannot represent ({error})", "pass a string or a number instead") from None
+    if STRAY_BYTE.search(text):
+        raise Rejected("the payload has a byte that is not UTF-8", "save the file as UTF-8")
+    size = len(text.encode("utf-8", "surrogatepass"))
     if size > PAYLOAD_BYTES_DEFAULT:
         raise Rejected(
             f"the payload has {size} bytes, the limit is {PAYLOAD_BYTES_DEFAULT}", "store large arguments elsewhere and pass a reference"
@@ -368,9 +434,9 @@ def kept_labels(labels: Mapping[str, str]) -> tuple[dict[str, str], tuple[str, .
 def read_plan(text: str, place: str) -> list[PlannedSchedule]:
     """The schedules of a plan's JSON (`Plan.document`). InvalidRequest if it is none."""
     try:
-        document = json.loads(text)
-    except (ValueError, RecursionError) as error:
-        raise InvalidRequest(f"{place} is not JSON ({error}); write it with `wheelsched import ... --json`") from error
+        document = load_one_json(text)
+    except InputError as error:
+        raise InvalidRequest(f"{place}: {error.place}: {error.what}; write it with `wheelsched import ... --json`") from error
     entries = document.get("schedules") if isinstance(document, dict) else None
     if not isinstance(entries, list):
         raise InvalidRequest(f"{place} is not a plan: it has no list `schedules`; write it with `wheelsched import ... --json`")

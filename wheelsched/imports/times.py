@@ -2,26 +2,19 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import Final
 
+from wheelsched.core.instants import parse_timestamp
 from wheelsched.cron import Zone
 
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _NAIVE_EPOCH: Final = datetime(1970, 1, 1)
-_MS: Final = timedelta(milliseconds=1)
 _DAY_S: Final = 86_400
 
 
 def parse_instant(text: str, zone: Zone | None = None) -> int:
     """UTC milliseconds of an ISO 8601 text. One without an offset is a reading of `zone`; ValueError if there is none."""
-    moment = datetime.fromisoformat(text)
-    if moment.tzinfo is not None:
-        return (moment - _EPOCH) // _MS
-    if zone is None:
-        raise ValueError(f"{text!r} has no offset")
-    reading_ms = (moment - _NAIVE_EPOCH) // _MS
-    return instants_of_reading(zone, reading_ms // 1000)[0] * 1000 + reading_ms % 1000
+    return parse_timestamp(text, None if zone is None else lambda reading_s: instants_of_reading(zone, reading_s)[0])
 
 
 def instants_of_reading(zone: Zone, reading_s: int) -> tuple[int, ...]:

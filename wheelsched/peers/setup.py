@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import ssl
-from pathlib import Path
 from typing import Final
 
 from wheelsched import __version__
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.settings import Settings, TlsSettings, peer_listener, raft_ids, shared_settings, split_address
+from wheelsched.core.tokens import secret_of
+from wheelsched.core.userfiles import SMALL_FILE_BYTES_MAX, InputError, read_bytes
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.peers.handshake import Identity
 from wheelsched.peers.peer import PeerAddress
@@ -83,9 +84,11 @@ def follow_tls(transport: Transport, files: Files, settings: TlsSettings) -> Non
 def read_secret(file: str) -> bytes:
     """The content of the file without the white space around it."""
     try:
-        secret = Path(file).read_bytes().strip()
+        secret = secret_of(read_bytes(file, bytes_max=SMALL_FILE_BYTES_MAX))
     except OSError as error:
         raise ValueError(f"cluster.secret_file {file} cannot be read: {error.strerror}") from error
+    except InputError as error:
+        raise ValueError(f"cluster.secret_file {file} cannot be read: {error}") from error
     if len(secret) < SECRET_BYTES_MIN:
         raise ValueError(f"cluster.secret_file {file} has only {len(secret)} bytes; use at least {SECRET_BYTES_MIN} random bytes")
     return secret

@@ -12,6 +12,7 @@ import ipaddress
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -21,9 +22,12 @@ import yaml
 from msgspec import inspect
 
 from wheelsched.core.addresses import check_store_url
-from wheelsched.core.instants import parse_instant
+from wheelsched.core.durations import parse_duration
+from wheelsched.core.instants import parse_instant, to_rfc_3339
 from wheelsched.core.settings import AuthSettings, Fault, Settings, SettingsError, own_address, peer_listener, raft_ids, split_address
 from wheelsched.core.tokens import tokens_of
+from wheelsched.core.userfiles import SMALL_FILE_BYTES_MAX, InputError, check_encoding, read_bytes, read_text
+from wheelsched.core.yaml_documents import compose, is_null, line_of
 from wheelsched.runtime.tls import client_port_context
 
 ENVIRONMENT_PREFIX: Final = "WHEELSCHED_"
@@ -44,6 +48,7 @@ class Row:
 
 Rows = tuple[Row, ...]
 Value = str | int | float | Rows
+Check = Callable[[Settings], Iterator[tuple[str, str]]]  # yields (key, message)
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,13 +163,16 @@ def load_settings(
     return settings
 
 
-def check_settings(path: Path, *, environment: Mapping[str, str] | None = None) -> Settings:
-    """As `load_settings`, and the faults of every node that the file names; where it does not say which one it is for, the first's."""
+def check_settings(path: Path, *, environment: Mapping[str, str] | None = None, more: Check | None = None) -> Settings:
+    """As `load_settings`, and the faults of every node that the file names; where it does not say which one it is for, the first's.
+
+    `more` adds the checks of higher layers.
+    """
     given = _Given(path, os.environ if environment is None else environment, {})
     settings = [given.settings(node.id) for node in given.settings().cluster.nodes]
     if given.names_node or not settings:
         settings.insert(0, given.settings())
-    faults = [fault for each in settings for fault in given.contradictions(each)]
+    faults = [fault for each in settings for fault in given.contradictions(each, more)]
     given.demand_none(given.faults + list(dict.fromkeys(faults)))
     return settings[0]
 
@@ -196,8 +204,9 @@ class _Given:
     def names_node(self) -> bool:
         return "node.id" in self._values
 
-    def contradictions(self, settings: Settings) -> list[Fault]:
-        return [Fault(self._origins.get(name, self._default_origin), message) for name, message in _contradictions(settings)]
+    def contradictions(self, settings: Settings, more: Check | None = None) -> list[Fault]:
+        found = [*_contradictions(settings), *(more(settings) if more else ())]
+        return [Fault(self._origins.get(name, self._default_origin), message) for name, message in found]
 
     def demand_none(self, faults: list[Fault]) -> None:
         if faults:
@@ -254,8 +263,8 @@ def _from_file(path: Path | None, faults: list[Fault]) -> Iterator[_Item]:
     if path is None:
         return
     try:
-        text = path.read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as error:
+        text = read_text(path, bytes_max=SMALL_FILE_BYTES_MAX)
+    except (OSError, InputError) as error:
         faults.append(Fault(str(path), f"cannot be read: {getattr(error, 'strerror', None) or error}"))
         return
     yield from _items_of(text, str(path), faults)
@@ -266,17 +275,14 @@ def _items_of(text: str, file: str, faults: list[Fault]) -> Iterator[_Item]:
         faults.append(Fault(f"{file}:{node.start_mark.line + 1}", message))
 
     try:
-        faults += [Fault(f"{file}:{line}", message) for line, message in _extras_of(text)]
-        root = yaml.compose(text, Loader=yaml.SafeLoader)
-    except yaml.MarkedYAMLError as error:
-        mark = error.problem_mark or error.context_mark
-        faults.append(Fault(f"{file}:{mark.line + 1}" if mark else file, f"is not valid YAML: {error.problem or error.context}"))
+        roots = _compose(text, lambda line, message: faults.append(Fault(f"{file}:{line}", message)))
+    except InputError as error:
+        faults.append(Fault(f"{file}:{error.line}", re.sub(r"^not YAML \((.*)\)", r"is not valid YAML: \1", error.message)))
         return
-    except yaml.YAMLError as error:
-        faults.append(Fault(file, f"is not valid YAML: {error}"))
-        return
-    if root is not None:
-        yield from _items_below(root, "", file, fault)
+    for root in roots[1:]:
+        fault(root, "a second YAML document starts here, but settings are one document; remove the --- above this line")
+    if roots:
+        yield from _items_below(roots[0], "", file, fault)
 
 
 _Fault = Callable[[yaml.Node, str], None]
@@ -287,16 +293,19 @@ def _items_below(node: yaml.Node, prefix: str, file: str, fault: _Fault) -> Iter
         where = f"{file}:{pair.value.start_mark.line + 1}"
         key = KEYS.get(name)
         if name in SECTIONS:
-            if not _is_empty(pair.value):
+            if not is_null(pair.value):
                 yield from _items_below(pair.value, name + ".", file, fault)
         elif key is None:
             fault(pair.key, f"{name} is not a setting; {_nearest(name, tuple(KEYS) if prefix else tuple(SECTIONS))}")
         elif key.is_list:
-            if not _is_empty(pair.value):
+            if not is_null(pair.value):
                 yield where, name, _rows(pair.value, key, file, fault)
         elif not isinstance(pair.value, yaml.ScalarNode):
             fault(pair.value, f"{name} takes one value, not a {_shape(pair.value)}")
-        else:
+        elif name == "node.data_dir" and is_null(pair.value) and pair.value.value and Path(pair.value.value).is_dir():
+            fault(pair.value, f"{name} {pair.value.value} means no value, but ./{pair.value.value} exists; write that, or remove the line")
+        elif not is_null(pair.value) or (not pair.value.value and key.default):
+            # `null` is no value. A value that is simply missing is reported, unless the default is empty too.
             yield where, name, pair.value.value
 
 
@@ -349,17 +358,17 @@ def _texts(element: yaml.Node, name: str, fields: Mapping[str, str], complaints:
 
 def _rows_of_text(key: SettingKey, text: str, where: str, faults: list[Fault]) -> Rows:
     """A list that is given as one text, from the environment: YAML in one line."""
+    extras: list[str] = []
     try:
-        extras = [message for _, message in _extras_of(text)]
-        node = yaml.compose(text, Loader=yaml.SafeLoader)
-    except yaml.YAMLError:
+        (node,) = _compose(text, lambda _, message: extras.append(message)) or (None,)
+    except ValueError:
         example = "{id: n1, …}" if key.fields else "…"
         faults.append(Fault(where, f"{key.name} is not valid YAML; write it on one line, like [{example}, …]"))
         return ()
     if extras:
         faults += [Fault(where, message) for message in extras]
         return ()
-    if node is None or _is_empty(node):
+    if node is None:
         return ()
     rows = _rows(node, key, where, lambda _, message: faults.append(Fault(where, message)))
     return tuple(Row(where, row.value) for row in rows)
@@ -389,19 +398,16 @@ def _pairs(node: yaml.Node, prefix: str, fault: _Fault) -> Iterator[tuple[str, _
         yield name, _Pair(key, value)
 
 
-def _is_empty(node: yaml.Node) -> bool:
-    return isinstance(node, yaml.ScalarNode) and node.style is None and node.value in ("", "~", "null")
+def _compose(text: str, complain: Callable[[int, str], None]) -> list[yaml.Node]:
+    """Return the documents that are not empty, and `complain` with the line about what YAML allows and settings do not."""
 
-
-def _extras_of(text: str) -> Iterator[tuple[int, str]]:
-    """(line, message) of what YAML can do and settings must not."""
-    for event in yaml.parse(text, Loader=yaml.SafeLoader):
-        assert event.start_mark is not None
-        line, tag = event.start_mark.line + 1, getattr(event, "tag", None)
+    def check(event: yaml.Event) -> None:
         if isinstance(event, yaml.AliasEvent) or getattr(event, "anchor", None):
-            yield line, "anchors and aliases (& and *) are not allowed here; write the value out"
-        elif tag:
-            yield line, f"the tag {tag} is not allowed here; write the plain value"
+            complain(line_of(event), "anchors and aliases (& and *) are not allowed here; write the value out")
+        elif tag := getattr(event, "tag", None):
+            complain(line_of(event), f"the tag {tag} is not allowed here; write the plain value")
+
+    return [root for root in compose(text, on_event=check) if not is_null(root)]
 
 
 def _from_environment(environment: Mapping[str, str], faults: list[Fault]) -> Iterator[_Item]:
@@ -415,8 +421,10 @@ def _from_environment(environment: Mapping[str, str], faults: list[Fault]) -> It
         if name := known.get(variable) or known.get(variable.removesuffix("_FILE")):
             where = f"environment {variable}"
             try:
-                text = given if variable in known else Path(given).read_text(encoding="utf-8")
-            except (OSError, UnicodeDecodeError) as error:
+                text = given if variable in known else read_text(given, bytes_max=SMALL_FILE_BYTES_MAX)
+                if variable not in known:
+                    check_encoding(text)
+            except (OSError, InputError) as error:
                 faults.append(Fault(where, f"{given} cannot be read: {getattr(error, 'strerror', None) or error}"))
                 continue
             if f"{variable}_FILE" in environment:
@@ -462,6 +470,14 @@ def _read_value(key: SettingKey, given: Value) -> Value | _Refusal:
             return known.get(text.lower(), _Refusal(f"{key.name} {text!r} must be true or false"))
         case inspect.LiteralType(values=values) if text not in values:
             return _Refusal(f"{key.name} {text!r} must be {key.bounds}")
+    if key.name == "clock.start":
+        with suppress(ValueError):
+            text = to_rfc_3339(text)
+    if key.name.endswith(("_dir", "_file")):
+        path = _read_path(key, text)
+        if isinstance(path, _Refusal):
+            return path
+        text = path
     if not text and key.default:
         return _Refusal(f"{key.name} is empty; set a value or remove the line (default {key.default})")
     try:
@@ -471,9 +487,36 @@ def _read_value(key: SettingKey, given: Value) -> Value | _Refusal:
     return text
 
 
-def _read_number(key: SettingKey, text: str, kind: Callable[[str], int | float], what: str) -> Value | _Refusal:
+def _read_path(key: SettingKey, text: str) -> str | _Refusal:
+    """Expand `~`, and reject what looks like a variable, since it would become the name of a directory."""
+    if not text.isprintable() and re.search("[\0\ud800-\udc7f\udd00-\udfff]", text):
+        return _Refusal(f"{key.name} {text!a} contains a character that no path can have")
+    # Earlier versions took these names literally, so such a directory may exist and hold data.
+    is_there = os.path.exists(re.sub(r"(~[^/]*|\$[^/]*).*", r"\1", text))  # Path.exists raises for a long name
+    if not is_there and (found := re.search(r"\$\{[^}]*\}|^\$\w+", text)):
+        return _Refusal(f"{key.name} contains {found[0]}, but variables are not expanded; write the path out, or set {key.environment}")
+    path = os.path.expanduser(text)  # unlike Path.expanduser, it leaves the rest as it is
+    if path.startswith("~"):
+        return _Refusal(f"{key.name} {text!r} starts with a home directory that is unknown; write the path out")
+    if path != text and is_there:
+        return _Refusal(f"{key.name} {text!r} means {path}, but ./{text.partition('/')[0]} exists too; write {path} or ./{text}")
+    return path
+
+
+def _read_duration(key: SettingKey, text: str, kind: Callable[[float], int | float]) -> int | float:
+    """Read `10m` for a setting in seconds or milliseconds. Raise `ValueError` for any other setting."""
+    scale = {"s": 1, "ms": 1_000}.get(key.name.rpartition("_")[2])
+    if scale is None or "_per_" in key.name:
+        raise ValueError(text)
+    value = round(parse_duration(text) * scale, 6)
+    if kind(value) != value:
+        raise ValueError(text)
+    return kind(value)
+
+
+def _read_number(key: SettingKey, text: str, kind: Callable[[Any], int | float], what: str) -> Value | _Refusal:
     try:
-        value = kind(text)
+        value = _read_duration(key, text, kind) if text[:1].isdigit() and text[-1].isalpha() else kind(text)
     except ValueError:
         return _Refusal(f"{key.name} {text!r} is not {what} ({key.bounds}; default {key.default})")
     assert isinstance(key.type, inspect.IntType | inspect.FloatType)
@@ -591,7 +634,7 @@ def read_admin_tokens(auth: AuthSettings) -> tuple[str, ...]:
     """Raises ValueError, naming the setting, where the file cannot be used."""
     file = auth.admin_token_file
     try:
-        return tokens_of(Path(file).read_bytes())
+        return tokens_of(read_bytes(file, bytes_max=SMALL_FILE_BYTES_MAX))
     except OSError as error:
         raise ValueError(f"auth.admin_token_file {file} cannot be read: {error.strerror}") from error
     except ValueError as error:

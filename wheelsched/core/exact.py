@@ -1,4 +1,4 @@
-"""JSON in and out of commands with every number as it was written.
+"""Read and write JSON with every number as it was written.
 
 A payload may hold `1.10`, `1e400` or 5,000 digits. As a float or an `int` of Python these would come out changed, as `Infinity`, which is
 no JSON, or not at all, and one such payload would hide a whole listing. They become `Decimal`s, which keep all digits.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 import uuid
-from decimal import Decimal
+from decimal import Decimal, InvalidOperation
 from typing import Any, Final, NoReturn
 
 # Python refuses to read longer ones as `int` (`sys.get_int_max_str_digits`).
@@ -22,13 +22,13 @@ _MARKED: Final = re.compile(f'"{_MARK}(.*?)"')
 def read(text: str | bytes) -> Any:
     """The value of a JSON text. Raises ValueError for what is none, `NaN` included."""
     try:
-        return json.loads(text, parse_float=_float, parse_int=_int, parse_constant=_refuse)
+        return json.loads(text, **HOOKS)
     except RecursionError:
         raise ValueError("nested too deeply") from None
 
 
-def write(value: Any, *, indent: int | None = None, ascii_only: bool = False) -> str:
-    return _MARKED.sub(r"\1", json.dumps(value, ensure_ascii=ascii_only, indent=indent, default=_marked))
+def write(value: Any, *, indent: int | None = None, ascii_only: bool = False, allow_nan: bool = True) -> str:
+    return _MARKED.sub(r"\1", json.dumps(value, ensure_ascii=ascii_only, indent=indent, allow_nan=allow_nan, default=_marked))
 
 
 def encode(value: Any) -> bytes:
@@ -38,7 +38,10 @@ def encode(value: Any) -> bytes:
 
 def _float(text: str) -> float | Decimal:
     number = float(text)
-    return number if repr(number) == text else Decimal(text)
+    try:
+        return number if repr(number) == text else Decimal(text)
+    except InvalidOperation:
+        raise ValueError(f"the exponent of {text[:40]} is too large") from None
 
 
 def _int(text: str) -> int | Decimal:
@@ -46,7 +49,10 @@ def _int(text: str) -> int | Decimal:
 
 
 def _refuse(text: str) -> NoReturn:
-    raise ValueError(f"{text} is not valid JSON")
+    raise ValueError(f"{text} is not a JSON value")
+
+
+HOOKS: Final[dict[str, Any]] = {"parse_float": _float, "parse_int": _int, "parse_constant": _refuse}
 
 
 def _marked(number: object) -> str:

@@ -1,0 +1,161 @@
+"""`wheelsched import … --apply`: store a plan's schedules, and delete those that the source no longer has."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from wheelsched.cli.errors import CommandFailed, failure_of
+from wheelsched.cli.import_common import counted
+from wheelsched.cli.many import send
+from wheelsched.cli.options import Session
+from wheelsched.cli.remote import Result
+from wheelsched.core import exact
+from wheelsched.core.errors import NotFound, WheelschedError
+
+if TYPE_CHECKING:
+    from wheelsched.imports import Plan
+
+
+@dataclass
+class ImportOutcome:
+    """`taken` came from elsewhere before, made by hand for example; `live` were left alone by a shadow import; `gone` are not in the
+    source any more, and `deleted` were not. `kept` are missing from the plan only because of a problem, or may be."""
+
+    applied: list[dict[str, Any]] = field(default_factory=list)
+    refused: list[tuple[str, Mapping[str, Any]]] = field(default_factory=list)
+    taken: list[str] = field(default_factory=list)
+    live: list[str] = field(default_factory=list)
+    gone: list[str] = field(default_factory=list)
+    deleted: list[str] = field(default_factory=list)
+    kept: list[str] = field(default_factory=list)
+    stopped: CommandFailed | None = None
+
+    def document(self) -> dict[str, Any]:
+        refused = [{"name": name, "problem": problem} for name, problem in self.refused]
+        lists = {"taken": self.taken, "live": self.live, "gone": self.gone, "deleted": self.deleted, "kept": self.kept}
+        return {"applied": self.applied, "refused": refused, **lists}
+
+
+def apply_plan(session: Session, plan: Plan, *, shadow: bool, prune: bool) -> ImportOutcome:
+    there, outcome = _there(session, plan), ImportOutcome()
+    wanted = []
+    for schedule in plan.schedules:
+        before = there.get(schedule.name)
+        if shadow and before is not None and not before["shadow"]:
+            # It runs, and whoever only wants to watch would not expect it to stop.
+            outcome.live.append(schedule.name)
+            continue
+        if before is not None and _mark(before) != plan.mark:
+            outcome.taken.append(schedule.name)
+        wanted.append(schedule)
+
+    def on_done(name: str, result: Result) -> None:
+        outcome.applied.append({"name": name, "version": result.schedule["version"]})
+
+    sent = send(
+        session,
+        "/v1/schedules:batch",
+        "schedules",
+        ((schedule.name, exact.encode({"name": schedule.name, **schedule.spec(shadow=shadow)})) for schedule in wanted),
+        doing="creating schedules",
+        done="schedules stored",
+        on_done=on_done,
+        way_on="repeat the command; schedules that were already stored will not change",
+    )
+    outcome.refused, outcome.stopped = sent.refused, sent.stopped
+    if sent.stopped is None:
+        _take_away(session, plan, there, outcome, shadow=shadow, prune=prune)
+    return outcome
+
+
+def _there(session: Session, plan: Plan) -> dict[str, dict[str, Any]]:
+    """What the node has of the plan's schedules, of further entries of their commands, and of the same source."""
+    planned = {schedule.name for schedule in plan.schedules}
+    found: dict[str, dict[str, Any]] = {}
+    with session.output.progress() as bar:
+        task = bar.add_task("reading existing schedules", total=None) if bar else None
+        for schedule in session.remote.listed(session.client.schedules.list, key="schedules", limit=None):
+            if not planned.isdisjoint((schedule["name"], _first(plan, schedule["name"]))) or _is_of(plan, schedule):
+                found[schedule["name"]] = schedule
+            if bar is not None and task is not None:
+                bar.advance(task)
+    return found
+
+
+def _first(plan: Plan, name: str) -> str | None:
+    from wheelsched.imports import first_of
+
+    return first_of(name) if plan.source == "crontab" else None
+
+
+def _mark(schedule: Mapping[str, Any]) -> str | None:
+    from wheelsched.imports import MARK
+
+    mark: str | None = schedule["job_template"].get("labels", {}).get(MARK)
+    return mark
+
+
+def _is_of(plan: Plan, schedule: Mapping[str, Any]) -> bool:
+    return plan.mark is not None and _mark(schedule) == plan.mark
+
+
+def _take_away(session: Session, plan: Plan, there: Mapping[str, Any], outcome: ImportOutcome, *, shadow: bool, prune: bool) -> None:
+    """Delete what would run an entry of the source twice, and with `prune` all that the source no longer has."""
+    planned = {schedule.name for schedule in plan.schedules}
+    put = {schedule["name"] for schedule in outcome.applied}
+    with_problem = {name for problem in plan.problems for name in problem.names}
+    is_complete = not plan.unidentified
+    for name, schedule in there.items():
+        if name in planned or (shadow and not schedule["shadow"]):
+            continue
+        first = _first(plan, name)
+        # Unless it is another crontab's, which has the same command.
+        is_double = first is not None and first in put and _mark(schedule) in (plan.mark, _mark(there.get(first, schedule)))
+        # Repeated commands are numbered, so an unreadable line shifts the names. Then only a schedule with the same times is a double.
+        if name in with_problem or not (is_complete or (is_double and _is_replaced(plan, name, schedule))):
+            outcome.kept += [name] if _is_of(plan, schedule) else []
+            continue
+        # An empty source is more often a command that failed than the end of all schedules.
+        if not is_double and not (prune and planned and _is_of(plan, schedule)):
+            outcome.gone += [name] if _is_of(plan, schedule) else []
+            continue
+        try:
+            with suppress(NotFound):
+                session.client.schedules.delete(name)
+        except (CommandFailed, WheelschedError) as error:
+            outcome.stopped = failure_of(error)
+            return
+        outcome.deleted.append(name)
+
+
+def _is_replaced(plan: Plan, name: str, schedule: Mapping[str, Any]) -> bool:
+    """Return whether the plan runs the schedule's command at the same times under another name."""
+    times = (schedule.get("cron"), schedule.get("every_s"), schedule.get("time_zone") or "UTC")
+    first = _first(plan, name)
+    return any(first in (one.name, _first(plan, one.name)) and (one.cron, one.every_s, one.time_zone) == times for one in plan.schedules)
+
+
+def tell_outcome(session: Session, plan: Plan, outcome: ImportOutcome, *, shadow: bool) -> None:
+    output = session.output
+    for name, problem in outcome.refused:
+        output.say(f"rejected: {name}: {problem.get('detail')}")
+    mode = " in shadow mode: they record what would have run, and run nothing" if shadow else ""
+    output.say(f"{counted(len(outcome.applied), 'schedule')} stored at {session.remote.url}{mode}")
+    empty = "the source is now empty, so delete them manually if that is intended"
+    kept = "kept unchanged, because the entry in the source has a problem"
+    if plan.unidentified:
+        kept = f"kept, because the problem at {plan.unidentified[0].place} could concern any schedule; nothing is pruned until it is fixed"
+    for names, told in (
+        (outcome.kept, kept),
+        (outcome.taken, "already existed from another source; if you need both, import with --prefix"),
+        (outcome.live, "already live, so left unchanged; `wheelsched schedules set NAME --shadow` stops one"),
+        (outcome.deleted, "no longer in the source, so deleted"),
+        (outcome.gone, f"no longer in the source, but kept; {'--prune deletes them' if plan.schedules else empty}"),
+    ):
+        if names:
+            output.say(f"{', '.join(names)}: {told}")
+    if outcome.applied and not shadow:
+        output.say("the schedules are live; stop the old scheduler, or jobs will run twice")
