@@ -57,6 +57,7 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: sha
     wait_ms, jobs_max, worker = ms_of(model.wait_s, 0), given(model.max, 1), given(model.worker, "")
     if model.worker is not UNSET:
         shapes.check_name(worker, "/worker", "worker")
+        node.workers.note_claim(request.tenant, worker, queues)
     claim = partial(node.claim, request.tenant, queues, jobs_max=jobs_max, lease_ms=ms_of(model.lease_s, None), worker=worker)
     jobs: list[ClaimedJob] = []
     results = b""

@@ -34,6 +34,7 @@ from wheelsched.api import (
     sinks,
     tenants,
     tokens,
+    workers,
 )
 from wheelsched.api.request import Request, Response
 from wheelsched.api.turns import RequestLane
@@ -311,6 +312,9 @@ ROUTES: Final = (
 "Get current problems, job totals and the last hour's history; cached for up to 2 s."
 ),
           answers={200: insight.Overview}, is_long=True),
+    Route(method="GET", path="/v1/workers", scope=_READ, keeps=keeping.by_handler,
+          handler=workers.list_workers, tag="queues", summary="List the named workers that were seen in the last 10 minutes.",
+          answers={200: insight.WorkerPage}, query=_PAGING, is_long=True),
     Route(method="GET", path="/v1/queues", scope=_READ, keeps=keeping.by_handler,
           handler=queues.list_queues, tag="queues", summary="List queues by name, or worst first.",
           answers={200: shapes.QueuePage}, query=(_PREFIX, _QUEUE_ORDER, *_PAGING), is_long=True),

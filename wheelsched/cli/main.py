@@ -31,6 +31,7 @@ COMMANDS: Final = {
     "schedules": ("schedules", "schedules", "Manage recurring jobs."),
     "forecast": ("forecast", "forecast", "Show the upcoming minutes with the most jobs due."),
     "queues": ("queues", "queues", "Inspect, configure, pause and resume queues."),
+    "workers": ("workers", "workers", "List the workers that were seen recently."),
     "dead-letters": ("dead_letters", "dead_letters", "List, retry and discard jobs that failed permanently."),
     "targets": ("callbacks", "targets", "Inspect and reset callback circuit breakers."),
     "signing-secrets": ("callbacks", "signing_secrets", "Manage the secrets that sign callbacks."),

@@ -61,6 +61,7 @@ from wheelsched.client.types import (
     ZonesReloaded,
 )
 from wheelsched.client.values import register_type
+from wheelsched.client.workers import WorkerStatus
 
 __all__ = [
     "AsyncClient",
@@ -111,6 +112,7 @@ __all__ = [
     "Trouble",
     "Unreachable",
     "Waiting",
+    "WorkerStatus",
     "ZonesReloaded",
     "register_type",
 ]

@@ -24,6 +24,7 @@ from wheelsched.client.schedules import Schedules
 from wheelsched.client.tenancy import Audit, Tenants, Tokens
 from wheelsched.client.transport import Backoff, Repeat, Transport, urls_of
 from wheelsched.client.types import ClaimedJob, Completed, Forecast, Lease, ZonesReloaded
+from wheelsched.client.workers import Workers
 from wheelsched.contract.names import EventTypeName, OutcomeName
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX
@@ -114,7 +115,7 @@ class AsyncClient(EarlierAsyncClient):
     """An asyncio client for a wheelsched node or cluster. Use it in `async with`, or call `close` when you are done.
 
     Most methods are grouped by resource: `jobs`, `queues`, `schedules`, `dead_letters`, `events`, `sinks`, `targets`, `signing_secrets`,
-    `tokens`, `tenants` and `audit`. The shortcuts `create`, `clear` and `task_result` call the methods of the same name on `jobs`.
+    `workers`, `tokens`, `tenants` and `audit`. The shortcuts `create`, `clear` and `task_result` call the same methods on `jobs`.
 
     Methods raise a subclass of `WheelschedError` if a request fails, and ValueError or TypeError for invalid arguments. A client belongs to
     the event loop of its first request, and raises RuntimeError in any other.
@@ -171,6 +172,7 @@ class AsyncClient(EarlierAsyncClient):
         self.tokens = Tokens(self._calls)
         self.tenants = Tenants(self._calls)
         self.audit = Audit(self._calls)
+        self.workers = Workers(self._calls)
 
     async def __aenter__(self) -> Self:
         return self

@@ -18,6 +18,7 @@ from wheelsched.client.queues import DeadLetters, Queues
 from wheelsched.client.schedules import Schedules
 from wheelsched.client.tenancy import Audit, Tenants, Tokens
 from wheelsched.client.transport import Backoff, Transport, urls_of
+from wheelsched.client.workers import Workers
 
 
 class BlockingJobs(Blocking[Jobs]):
@@ -117,6 +118,10 @@ class BlockingAudit(Blocking[Audit]):
     list = blocking(Audit.list)
 
 
+class BlockingWorkers(Blocking[Workers]):
+    list = blocking(Workers.list)
+
+
 class _Options(AccessOptions, EarlierClientOptions, total=False):
     pass
 
@@ -167,6 +172,7 @@ class Client(EarlierClient[AsyncClient]):
         self.tokens = BlockingTokens(client.tokens)
         self.tenants = BlockingTenants(client.tenants)
         self.audit = BlockingAudit(client.audit)
+        self.workers = BlockingWorkers(client.workers)
 
     @property
     def cursor(self) -> str | None:

@@ -23,6 +23,18 @@ class TroubleInfo(Answer, kw_only=True):
     detail: str
 
 
+class WorkerInfo(Answer, kw_only=True):
+    worker: str
+    queues: Annotated[list[str], Meta(description="The queues that it has claimed from.")]
+    running: Annotated[int, Meta(description="The number of jobs that are leased to it.")]
+    last_seen_at: Instant
+
+
+class WorkerPage(Answer, kw_only=True):
+    workers: list[WorkerInfo]
+    next_cursor: str | None
+
+
 class JobSums(Answer):
     scheduled: int
     ready: int

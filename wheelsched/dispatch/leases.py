@@ -93,6 +93,10 @@ class Leases:
         """Of all running attempts, each as it was claimed: what has changed since is in its row."""
         return (lease.state for lease in self._leases.values())
 
+    def all(self) -> list[Lease]:
+        """Return the current leases, as a list that later changes do not affect."""
+        return [*self._leases.values()]
+
     def count_runs(self, tenant: str, schedule: str) -> int:
         """Leases of runs of a schedule."""
         return self._runs.get((tenant, schedule), 0)

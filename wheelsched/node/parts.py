@@ -54,6 +54,7 @@ from wheelsched.work.jobs import Jobs
 from wheelsched.work.queues import QueueAdmin
 from wheelsched.work.results import Results
 from wheelsched.work.schedules import Schedules
+from wheelsched.work.workers import Workers
 from wheelsched.work.zones import Zones
 
 
@@ -128,6 +129,7 @@ class Parts:
         queues = self.queues = QueueAdmin(store, dispatcher, jobs, leaders, clock)
         self.schedules = Schedules(store, replicas, dispatcher, leaders, clock, rng, record_queue=queues.note, complete=jobs.record_of)
         self.results = Results(jobs, leaders)
+        self.workers = Workers(store, dispatcher.leases, leaders, clock)
         self.forecasts = Forecasts(store, dispatcher.timetable, leaders)
         self.zones = Zones(store, dispatcher, leaders, read_zones, interval_s=settings.scheduler.zone_check_interval_s)
         attempts = Attempts(replicas, dispatcher, queues, leaders, rng, metrics)
@@ -221,6 +223,7 @@ class Parts:
                 self.quotas.on_effects(effects)
                 self.queues.on_effects(effects)
                 self.upgrade.on_effects(effects)
+                self.workers.on_effects(effects)
 
     def on_lead(self, group: int) -> None:
         self.metrics.elections += 1

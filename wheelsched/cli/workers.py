@@ -1,0 +1,26 @@
+"""`wheelsched workers`."""
+
+from __future__ import annotations
+
+import click
+
+from wheelsched.cli.options import Session, remote_options
+
+
+@click.command()
+@click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="The maximum number to show.")
+@remote_options
+def workers(session: Session, limit: int) -> None:
+    """List the named workers seen in the last 10 minutes.
+
+    \b
+    Example:
+      wheelsched workers
+    """
+    found = list(session.remote.listed(session.client.workers.list, key="workers", limit=limit))
+    if session.output.as_json:
+        session.output.document({"workers": found})
+    rows = [(each["worker"], each["running"], each["last_seen_at"], ", ".join(each["queues"])) for each in found]
+    session.output.table(("WORKER", ">RUNNING", "LAST SEEN", "~QUEUES"), rows)
+    if len(found) == limit:
+        session.output.say(f"showing the first {limit}; raise --limit for more")

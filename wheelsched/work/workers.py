@@ -1,0 +1,106 @@
+"""The named workers that were seen lately. Each node remembers the claims that it received and knows the leases of the groups it leads."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import msgspec
+
+from wheelsched.core.clock import Clock
+from wheelsched.dispatch.leases import Leases
+from wheelsched.leaders.calls import Call
+from wheelsched.leaders.leaders import Leaders
+from wheelsched.leaders.pages import in_slices
+from wheelsched.model import keys
+from wheelsched.model.access import covers, tenant_key
+from wheelsched.model.effects import Effect, TenantChanged
+from wheelsched.store import Store
+
+SEEN_WITHIN_MS: Final = 600_000
+# Pairs of worker and queue that one node remembers for one tenant. Beyond that it forgets those that were seen longest ago.
+PAIRS_MAX = 20_000
+_ITEMS_AT_ONCE: Final = 1_000
+
+
+class SeenWorker(msgspec.Struct, array_like=True):
+    """What one node, or the whole cluster, knows of a worker."""
+
+    name: str
+    queues: set[str] = set()
+    running: int = 0
+    last_seen_at_ms: int = 0
+
+
+LIST_WORKERS: Final[Call[list[SeenWorker]]] = Call(
+    "list_workers", tuple[str, tuple[str, ...] | None, str, int], list[SeenWorker], is_safe=True
+)
+
+
+class Workers:
+    """Keeps nothing on disk: after a restart, a worker appears again with its next claim, or at once if it holds a lease."""
+
+    def __init__(self, store: Store, leases: Leases, leaders: Leaders, clock: Clock) -> None:
+        self._store = store
+        self._leases = leases
+        self._leaders = leaders
+        self._clock = clock
+        self._claims: dict[str, OrderedDict[tuple[str, str], int]] = {}  # by tenant: (worker, queue) -> last claim, oldest first
+        leaders.serve(LIST_WORKERS, self._page_here)
+
+    def note_claim(self, tenant: str, worker: str, queues: Sequence[str]) -> None:
+        """Record that a worker asks these queues for jobs."""
+        claims, now_ms = self._claims.get(tenant), self._clock.wall_ms()
+        if claims is None:
+            claims = self._claims[tenant] = OrderedDict()
+        count = len(claims)
+        for queue in queues:
+            claims[worker, queue] = now_ms
+            claims.move_to_end((worker, queue))
+        if len(claims) > count:
+            while len(claims) > PAIRS_MAX or now_ms - next(iter(claims.values())) > SEEN_WITHIN_MS:
+                claims.popitem(last=False)
+
+    def on_effects(self, effects: Sequence[Effect]) -> None:
+        """Forget the workers of a deleted tenant, whose name may be given to another."""
+        for effect in effects:
+            if type(effect) is TenantChanged and self._store.get(keys.META, tenant_key(effect.tenant)) is None:
+                self._claims.pop(effect.tenant, None)
+
+    async def page(self, tenant: str, queues: tuple[str, ...] | None, *, after: str, limit: int) -> tuple[list[SeenWorker], bool]:
+        """Return up to `limit` workers with names after `after`, and whether there are more. Nodes that do not respond are left out.
+
+        `queues` are the patterns that the caller's token is restricted to. Nothing that happened in other queues is counted.
+        """
+        pages = await self._leaders.ask_everyone(LIST_WORKERS, tenant, queues, after, limit + 1, timeout_ms=2_000)
+        workers: dict[str, SeenWorker] = {}
+        for page in pages.values():
+            for part in page:
+                _add(workers, part.name, part.queues, part.running, part.last_seen_at_ms)
+        return [workers[name] for name in sorted(workers)[:limit]], len(workers) > limit
+
+    async def _page_here(self, tenant: str, queues: tuple[str, ...] | None, after: str, limit: int) -> list[SeenWorker]:
+        workers: dict[str, SeenWorker] = {}
+        now_ms, mono_ms = self._clock.wall_ms(), self._clock.mono_ms()
+        async for claims in in_slices([*self._claims.get(tenant, OrderedDict()).items()], _ITEMS_AT_ONCE):
+            for (name, queue), at_ms in claims:
+                if name > after and now_ms - at_ms <= SEEN_WITHIN_MS and covers(queues, queue):
+                    _add(workers, name, (queue,), 0, at_ms)
+        # A worker whose slots are all busy does not claim. Each heartbeat restarts its lease, so the deadline tells when it was seen.
+        async for leases in in_slices(self._leases.all(), _ITEMS_AT_ONCE):
+            for lease in leases:
+                job = lease.state
+                if job.tenant == tenant and job.worker > after and not job.callback and covers(queues, job.queue):
+                    at_ms = now_ms + lease.deadline_ms - lease.lease_ms - mono_ms
+                    _add(workers, job.worker, (job.queue,), 1, min(max(at_ms, job.started_at_ms), now_ms))
+        return [workers[name] for name in sorted(workers)[:limit]]
+
+
+def _add(workers: dict[str, SeenWorker], name: str, queues: Iterable[str], running: int, seen_at_ms: int) -> None:
+    worker = workers.get(name)
+    if worker is None:
+        worker = workers[name] = SeenWorker(name)
+    worker.queues.update(queues)
+    worker.running += running
+    worker.last_seen_at_ms = max(worker.last_seen_at_ms, seen_at_ms)
