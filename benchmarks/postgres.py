@@ -204,7 +204,7 @@ def postgres() -> Iterator[Postgres | None]:
     directory = Path(tempfile.mkdtemp(prefix="wheelsched-bench-pg-", dir=os.environ.get("BENCH_DIR")))
     process: subprocess.Popen[Any] | None = None
     try:
-        as_user = _unprivileged(directory)
+        as_user = unprivileged(directory)
         server = Postgres(tools, directory, as_user)
         server.initdb()
         with (directory / "server.log").open("wb") as log:
@@ -219,7 +219,7 @@ def postgres() -> Iterator[Postgres | None]:
         shutil.rmtree(directory, ignore_errors=True)
 
 
-def _unprivileged(directory: Path) -> dict[str, Any]:
+def unprivileged(directory: Path) -> dict[str, Any]:
     """The server refuses to run as root: as whom else, as keywords of subprocess."""
     if os.geteuid() != 0:
         return {}

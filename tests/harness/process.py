@@ -104,7 +104,7 @@ class NodeProcess:
         watched = None if self.notes is None else (self.notes, self.sync_delay_s)
         given = (arguments, environment, files, watched, self.slow_disk, self.release)
         self._process = _processes.Process(target=_be_node, args=given, daemon=True)
-        with _without_main():
+        with without_main():
             self._process.start()
 
     def wait_ready(self, timeout_s: float = START_S_MAX) -> str:
@@ -179,7 +179,7 @@ class NodeProcess:
 
 
 @contextmanager
-def _without_main() -> Iterator[None]:
+def without_main() -> Iterator[None]:
     """The forked process would import the main module anew, be it pytest."""
     main = sys.modules["__main__"]
     sys.modules["__main__"] = ModuleType("__main__")

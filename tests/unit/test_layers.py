@@ -46,6 +46,7 @@ LINES = {
 BESIDE = {
     "client": {"core", "contract"},
     "worker": {"client", "core"},
+    "outbox": {"client", "core"},
     "executor": {"client", "contract", "core", "runtime", "worker"},
     "imports": {"core", "cron"},
     "format0": {"core", "engine", "members", "model", "raft", "replica", "store"},

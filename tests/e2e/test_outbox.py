@@ -1,0 +1,286 @@
+"""The transactional outbox, against a real PostgreSQL server and real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import multiprocessing
+import random
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from threading import Event
+
+import psycopg
+import pytest
+import sqlalchemy as sa
+from http_calls import wait_until
+from psycopg.rows import dict_row
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.links import free_ports
+from tests.harness.postgres import PostgresServer, postgres_server
+from tests.harness.process import NodeProcess, size, without_main
+from tests.harness.relay import run_relay
+from wheelsched.client import Client, NewJob
+from wheelsched.core.errors import Unavailable
+from wheelsched.outbox import Outbox, Relay
+
+pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(600)]
+
+
+@pytest.fixture(scope="module")
+def postgres() -> Iterator[PostgresServer]:
+    with postgres_server() as server:
+        yield server
+
+
+@pytest.fixture
+def url(postgres: PostgresServer) -> str:
+    return postgres.url(postgres.create_database())
+
+
+@pytest.fixture
+def client(node: NodeProcess) -> Iterator[Client]:
+    with Client(node.url) as client:
+        yield client
+
+
+@pytest.fixture
+def engine(url: str) -> Iterator[sa.Engine]:
+    engine = sa.create_engine(url.replace("postgresql:", "postgresql+psycopg:"))
+    yield engine
+    engine.dispose()
+
+
+@pytest.fixture(params=["psycopg", "sqlalchemy", "sqlalchemy-async"])
+def outbox(request: pytest.FixtureRequest, url: str, engine: sa.Engine) -> Outbox:
+    """An outbox whose relay uses each of the libraries."""
+    async_engine = create_async_engine(url.replace("postgresql:", "postgresql+asyncpg:"))
+    outbox = Outbox({"psycopg": url, "sqlalchemy": engine, "sqlalchemy-async": async_engine}[request.param])
+    outbox.create_table()
+    outbox.create_table()
+    return outbox
+
+
+def commit(url: str, outbox: Outbox, *jobs: NewJob) -> None:
+    with psycopg.connect(url) as connection:
+        outbox.add(connection, *jobs)
+
+
+def scalar(url: str, query: str) -> object:
+    with psycopg.connect(url) as connection:
+        return connection.execute(query).fetchall()[0][0]
+
+
+def payloads(client: Client, queue: str = "ship") -> list[object]:
+    return sorted(job.payload for job in client.jobs.iterate(queue=queue))
+
+
+async def test_every_kind_of_connection_adds_jobs_to_its_own_transaction(url: str, engine: sa.Engine, client: Client) -> None:
+    outbox = Outbox(lambda: psycopg.connect(url, row_factory=dict_row))
+    outbox.create_table()
+    async_engine = create_async_engine(url.replace("postgresql:", "postgresql+asyncpg:"))
+    for end in ("commit", "rollback"):
+        for name, connect in {"a": lambda: psycopg.connect(url), "b": engine.connect, "c": lambda: Session(engine)}.items():
+            with connect() as connection:
+                outbox.add(connection, NewJob("ship", f"{name} {end}"))
+                getattr(connection, end)()
+        native = await psycopg.AsyncConnection.connect(url)
+        for name, opening in {"d": native, "e": async_engine.connect(), "f": AsyncSession(async_engine)}.items():
+            async with opening as connection:
+                await outbox.add_async(connection, NewJob("ship", f"{name} {end}"))
+                await getattr(connection, end)()
+    await async_engine.dispose()
+    with psycopg.connect(url) as connection:
+        cursor = connection.execute("SELECT 7")
+        outbox.add(cursor, NewJob("ship", "g commit"))
+        assert cursor.fetchall() == [(7,)]
+    assert payloads(client) == []
+    assert Relay(outbox, client).flush() == 7
+    assert payloads(client) == [f"{name} commit" for name in "abcdefg"]
+    assert scalar(url, "SELECT count(*) FROM wheelsched_outbox") == 0
+
+
+def test_a_job_keeps_its_options_and_its_delay_counts_from_the_transaction(url: str, outbox: Outbox, client: Client) -> None:
+    payload = {"text": "nul \0, half \ud800, 100% {x}", "big": 2**70, "blob": "x" * 300_000}
+    before = datetime.now(UTC)
+    commit(url, outbox, NewJob("ship", payload, delay_s=3600, priority="bulk", window_s=60, labels={"a": "b"}, retry={"max_attempts": 2}))
+    after = datetime.now(UTC)
+    Relay(outbox, client).flush()
+    (job,) = (client.jobs.get(listed.job_id) for listed in client.jobs.list(queue="ship"))
+    assert (job.payload, job.priority, job.labels, job.retry["max_attempts"]) == (payload, "bulk", {"a": "b"}, 2)
+    assert job.timing["window_s"] == 60
+    assert before <= job.run_at - timedelta(hours=1) <= after + timedelta(milliseconds=1)
+
+
+def test_a_rejected_row_is_kept_with_its_error_and_blocks_nothing(url: str, outbox: Outbox, client: Client) -> None:
+    too_far = datetime.now(UTC) + timedelta(days=400)
+    bad = [NewJob("ship", 0, run_at=too_far), NewJob("ship", 0, priority="urgent"), NewJob("ship", 0, retry={"max_attempts": 0})]
+    commit(url, outbox, *bad, NewJob("ship", 1))
+    with psycopg.connect(url) as connection:
+        for body in ("{", '{"queue": "ship", "payload": ' + "[" * 200 + "]" * 200 + "}"):
+            connection.execute("INSERT INTO wheelsched_outbox (idempotency_key, body) VALUES ('k', %s)", [body])
+    commit(url, outbox, NewJob("ship", 2))
+    relay = Relay(outbox, client, batch_size=3)
+    assert (relay.flush(), relay.flush(), payloads(client)) == (2, 0, [1, 2])
+    rejected = outbox.rejected()
+    assert [row.error.partition(":")[0] for row in rejected] == ["run-at-too-far", *["invalid-request"] * 4]
+    assert "max_attempts" in rejected[2].error and '"max_attempts":0' in rejected[2].body
+
+    with psycopg.connect(url) as connection:
+        connection.execute("""UPDATE wheelsched_outbox SET body = '{"queue": "ship", "payload": 3}' WHERE id = %s""", [rejected[0].id])
+    assert (outbox.retry_rejected([]), outbox.retry_rejected([rejected[0].id]), relay.flush()) == (0, 1, 1)
+    assert (outbox.retry_rejected(), relay.flush(), len(outbox.rejected())) == (4, 0, 4)
+    assert payloads(client) == [1, 2, 3]
+
+
+def test_a_relay_skips_locked_rows_and_those_behind_them_with_the_same_key(url: str, outbox: Outbox, client: Client) -> None:
+    commit(
+        url, outbox, *(NewJob("ship", number, job_key="k", on_conflict="replace") for number in (1, 2, 3)), NewJob("ship", 4, job_key="j")
+    )
+    with psycopg.connect(url) as other_relay:
+        other_relay.execute("SELECT FROM wheelsched_outbox WHERE id = 1 FOR UPDATE")
+        assert (Relay(outbox, client).flush(), payloads(client)) == (1, [4])
+    assert (Relay(outbox, client).flush(), payloads(client)) == (3, [1, 2, 3, 4])
+    assert [job.payload for job in client.jobs.list(queue="ship", job_key="k")] == [3]
+
+
+def test_rows_wait_while_the_server_is_unreachable(url: str, outbox: Outbox, client: Client) -> None:
+    commit(url, outbox, NewJob("ship", 1))
+    with pytest.raises(Unavailable):
+        Relay(outbox, Client(f"http://127.0.0.1:{free_ports(1)[0]}", retries=0)).flush()
+    assert (outbox.rejected(), Relay(outbox, client).flush()) == ([], 1)
+
+
+def test_a_running_relay_survives_a_database_restart(postgres: PostgresServer, url: str, outbox: Outbox, client: Client) -> None:
+    with Relay(outbox, client, poll_s=0.02).running():
+        commit(url, outbox, NewJob("ship", 1))
+        wait_until(lambda: payloads(client) == [1], timeout_s=120)
+        postgres.restart()
+        commit(url, outbox, NewJob("ship", 2))
+        wait_until(lambda: payloads(client) == [1, 2], timeout_s=120)
+
+
+def test_the_outbox_works_on_sqlite_with_a_table_from_the_applications_metadata(tmp_path: Path, client: Client) -> None:
+    engine, metadata = sa.create_engine(f"sqlite:///{tmp_path}/db"), sa.MetaData()
+    outbox = Outbox(engine, table="jobs_out")
+    outbox.define_table(metadata)
+    metadata.create_all(engine)
+    with engine.begin() as connection:
+        outbox.add(connection, NewJob("ship", 1), NewJob("ship", 2))
+    assert (Relay(outbox, client).flush(), payloads(client)) == (2, [1, 2])
+    engine.dispose()
+
+
+def test_mistakes_are_reported_before_anything_is_written() -> None:
+    engine = sa.create_engine("sqlite://")
+    outbox, session = Outbox(engine), Session(engine)
+    for job, message in [
+        (NewJob("no spaces"), "queue 'no spaces'"),
+        (NewJob("ship", delay_s=-1), "delay_s -1"),
+        (NewJob("ship", "x" * 2**20), "put_blob"),
+        (NewJob("ship", idempotency_key=""), "idempotency_key"),
+        ({"queue": "ship"}, "task.new"),
+    ]:
+        with pytest.raises((ValueError, TypeError), match=message):
+            outbox.add(session, job)
+    with pytest.raises(TypeError, match=r"await outbox\.add_async"):
+        outbox.add(AsyncSession(), NewJob("ship"))
+    with pytest.raises(TypeError, match=r"use outbox\.add\("):
+        asyncio.run(outbox.add_async(session, NewJob("ship")))
+    with pytest.raises(TypeError, match="has the transaction"):
+        outbox.add(engine, NewJob("ship"))
+    with pytest.raises(ValueError, match="not a valid name"):
+        Outbox(engine, table='x"; --')
+    with pytest.raises(ValueError, match="create_engine") as raised:
+        Outbox("postgresql+psycopg://ada:secret@localhost/db")
+    assert "secret" not in str(raised.value)
+
+
+def test_the_sdk_imports_no_database_library_unless_asked() -> None:
+    code = "import sys, wheelsched.outbox, wheelsched.worker; print({'django', 'psycopg', 'sqlalchemy'} & set(sys.modules))"
+    assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "set()\n"
+
+
+# Holds a relay between creating jobs and committing, where a kill does the most harm. A sequence does not roll back, so `deletes` counts
+# how often rows were sent successfully.
+SLOW_DELETES = """
+CREATE TABLE orders (id int PRIMARY KEY);
+CREATE SEQUENCE deletes;
+CREATE FUNCTION count_delete() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM nextval('deletes'); RETURN NULL; END $$;
+CREATE FUNCTION linger() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(0.1); RETURN NULL; END $$;
+CREATE TRIGGER count_delete AFTER DELETE ON wheelsched_outbox FOR EACH ROW EXECUTE FUNCTION count_delete();
+CREATE TRIGGER linger AFTER DELETE ON wheelsched_outbox FOR EACH STATEMENT EXECUTE FUNCTION linger();
+"""
+SENT_AGAIN = """
+SELECT (SELECT last_value FROM deletes) - (SELECT count(*) FROM orders) + (SELECT count(*) FROM wheelsched_outbox)
+"""
+
+
+@pytest.mark.slow
+def test_with_nodes_and_relays_killed_each_committed_row_makes_exactly_one_job(tmp_path: Path, url: str) -> None:
+    outbox, rng, done = Outbox(url), random.Random(6), Event()
+    outbox.create_table()
+    with psycopg.connect(url) as connection:
+        connection.execute(SLOW_DELETES)
+
+    def produce() -> int:
+        choices, order = random.Random(7), 0
+        with psycopg.connect(url) as connection:
+            while not done.wait(0.01):
+                order += 1
+                connection.execute("INSERT INTO orders VALUES (%s)", [order])
+                outbox.add(connection, NewJob("ship", order, delay_s=choices.choice([None, 3600])))
+                connection.commit() if choices.random() < 0.7 else connection.rollback()
+        return order
+
+    def start_relay(library: str) -> multiprocessing.Process:
+        relay = multiprocessing.get_context("forkserver").Process(target=run_relay, args=(library, url, urls), daemon=True)
+        with without_main():
+            relay.start()
+        return relay
+
+    def is_deleting(library: str) -> bool:
+        return scalar(url, f"SELECT count(*) FROM pg_stat_activity WHERE application_name = '{library}' AND wait_event = 'PgSleep'") > 0
+
+    cluster, relays = ClusterProcesses(tmp_path), {}
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            cluster.start()
+            urls = [node.url for node in cluster.nodes.values()]
+            relays = {library: start_relay(library) for library in ("psycopg", "sqlalchemy")}
+            producing = pool.submit(produce)
+            for _ in range(size("E2E_OUTBOX_ROUNDS", 3)):
+                node = cluster.nodes[rng.choice(cluster.names)]
+                time.sleep(rng.random() * 0.3)
+                node.kill()
+                node.start()
+                for library in relays:
+                    wait_until(lambda library=library: is_deleting(library), timeout_s=120)
+                    time.sleep(rng.choice([0, 0, rng.random() * 0.3]))
+                    relays[library].kill()
+                    relays[library].join()
+                    relays[library] = start_relay(library)
+            done.set()
+            attempted = producing.result()
+            wait_until(lambda: scalar(url, "SELECT count(*) FROM wheelsched_outbox") == 0, timeout_s=120, every_s=0.1)
+            cluster.wait_ready()
+            with Client(urls, retries=20) as client:
+                jobs = Counter(job.payload for job in client.jobs.iterate(queue="ship"))
+        finally:
+            done.set()
+            for relay in relays.values():
+                relay.kill()
+                relay.join()
+            cluster.kill()
+    committed = scalar(url, "SELECT array_agg(id) FROM orders")
+    print(f"{len(committed)} committed, {attempted - len(committed)} rolled back, {scalar(url, SENT_AGAIN)} sent again after a kill")
+    assert 0 < len(committed) < attempted
+    assert jobs == Counter(committed)
