@@ -21,7 +21,7 @@ from tests.harness.socket_cluster import cluster_of, in_memory, is_settled
 from wheelsched.core.errors import WheelschedError
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Cancel, Clear, CreateFlow, Redrive, Reply, WipeTenant
-from wheelsched.model.flows import BLOCKED, STARTED, UPSTREAM_FAILED, FlowTask, TaskState, decode_flow, encode_graph, flow_key
+from wheelsched.model.flows import BLOCKED, NOT_NEEDED, STARTED, UPSTREAM_FAILED, FlowTask, TaskState, decode_flow, encode_graph, flow_key
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.states import FLOW_MOVES, MOVES, Outcome, Status, status_of
 
@@ -41,10 +41,13 @@ class Model:
         now = dict(self.known)
         for place in (place for place in self.order if place not in self.known):
             before = [now[earlier] for earlier in self.tasks[place].after]
-            if not self.tasks[place].when_ended and set(before) - {Status.SUCCEEDED, BLOCKED, STARTED}:
+            task, failures = self.tasks[place], set(before) - {Status.SUCCEEDED, BLOCKED, STARTED, NOT_NEEDED}
+            if not task.when_ended and failures:
                 now[place] = UPSTREAM_FAILED
             elif BLOCKED in before or STARTED in before:
                 now[place] = BLOCKED
+            elif (task.when_failed and not failures) or (not task.when_ended and NOT_NEEDED in before):
+                now[place] = NOT_NEEDED
             else:
                 now[place] = self.known[place] = STARTED
         return [now[place] for place in range(len(now))]
@@ -82,7 +85,8 @@ def story(rng: random.Random) -> None:
     count = rng.choice((3, 8, 20, rng.randint(1, 200)))
     order = rng.sample(range(count), count)
     after = {place: tuple(rng.sample(order[:rank], min(rank, rng.randint(0, 3)))) for rank, place in enumerate(order)}
-    graph = [FlowTask(str(place), "q", SPEC, after[place], rng.random() < 0.2) for place in range(count)]
+    whens = [rng.choices(("succeeded", "ended", "failed"), (6, 2, 2 * bool(after[place])))[0] for place in range(count)]
+    graph = [FlowTask(str(n), "q", SPEC, after[n], when != "succeeded", when_failed=when == "failed") for n, when in enumerate(whens)]
     model, group = Model(graph, order), OneFlow(graph)
     flow_id, meddlings, cancelled_version = group.flow.job_id, rng.randint(0, 6), 0
     last_ends: dict[int, tuple[bytes, bool]] = {}
@@ -91,7 +95,8 @@ def story(rng: random.Random) -> None:
         assert flow is not None and [task.status for task in tasks] == statuses
         started = [place for place, status in enumerate(statuses) if status == STARTED]
         failed = Status.CANCELLED if flow.version == cancelled_version else Status.DEAD
-        assert group.seen(flow) == (Status.RUNNING if started else Status.SUCCEEDED if set(statuses) == {Status.SUCCEEDED} else failed)
+        has_succeeded = set(statuses) <= {Status.SUCCEEDED, NOT_NEEDED}
+        assert group.seen(flow) == (Status.RUNNING if started else Status.SUCCEEDED if has_succeeded else failed)
         assert len(group.reader.families[keys.JOBS]) == len(started) + bool(started), "one unfinished job for each, and no other"
         group.advance(1)
         if started and (not meddlings or rng.random() > 2 / count):

@@ -22,7 +22,7 @@ from wheelsched.core.instants import format_instant, to_seconds
 from wheelsched.dispatch.activity import Quantiles
 from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.audit import Pause
-from wheelsched.model.flows import FlowTask, Graph, TaskState, decode_graph
+from wheelsched.model.flows import BLOCKED, NOT_NEEDED, UPSTREAM_FAILED, FlowTask, Graph, TaskState, decode_graph
 from wheelsched.model.rows import JobSpec, JobState, decode_spec, idempotency_instant_ms
 from wheelsched.model.schedules import REASONS, Cause, Definition, Missed, Overlap, Phase, SkipRow
 from wheelsched.model.states import Outcome, Status
@@ -31,7 +31,12 @@ from wheelsched.work.views import JobRecord, Preview, QueueView, RecentRun, Sche
 
 PRIORITY_NAMES: Final = cast(tuple[PriorityName, ...], ("critical", "default", "bulk"))
 STATUS_NAMES: Final = cast(tuple[StatusName, ...], tuple(status.name for status in Status))
-_TASK_STATUS_NAMES: Final[tuple[TaskStatusName, ...]] = (*STATUS_NAMES, "BLOCKED", "UPSTREAM_FAILED")
+_TASK_STATUS_NAMES: Final[dict[int, TaskStatusName]] = {
+    **dict(enumerate(STATUS_NAMES)),
+    BLOCKED: "BLOCKED",
+    UPSTREAM_FAILED: "UPSTREAM_FAILED",
+    NOT_NEEDED: "SKIPPED",
+}
 OUTCOME_NAMES: Final = cast(tuple[OutcomeShown, ...], tuple(outcome.name.lower() for outcome in Outcome))
 _TRIGGER_NAMES: Final = cast(tuple[TriggerName, ...], tuple(cause.name.lower() for cause in Cause))
 _SHOWN_STATUSES: Final = tuple(status for status in Status if status is not Status.DISCARDED)
@@ -95,7 +100,7 @@ def tasks(spec: JobSpec, states: Sequence[TaskState]) -> dict[str, shapes.FlowTa
 
 def _in_graph(graph: Graph, task: FlowTask) -> dict[str, Any]:
     after = [graph.tasks[place].name for place in task.after]
-    return {"after": after, "when": "ended" if task.when_ended else "succeeded", "queue": task.queue}
+    return {"after": after, "when": "failed" if task.when_failed else "ended" if task.when_ended else "succeeded", "queue": task.queue}
 
 
 def _instant_if(ms: int) -> str | UnsetType:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from wheelsched.api import answers, flows
 from wheelsched.api.request import Request
 from wheelsched.contract import bodies, shapes
+from wheelsched.contract.flows import FlowTask
 from wheelsched.contract.problem import Fault, invalid
 from wheelsched.contract.shapes import Flexible, HttpTarget, given, ms_of
 from wheelsched.contract.targets import store_target
@@ -56,7 +57,9 @@ def _graph(node: Node, tasks: bytes) -> bytes:
     if len(tasks) > limits.FLOW_BYTES_MAX:
         raise too_large("tasks", len(tasks), limits.FLOW_BYTES_MAX)
 
-    def read_content(task: shapes.JobContent, faults: list[Fault]) -> tuple[int, bytes, bytes]:
+    def read_content(task: FlowTask, faults: list[Fault]) -> tuple[int, bytes, bytes]:
+        if task.when == "failed":
+            node.upgrade.require(2, "when: failed")
         priority, payload, spec = _content(node, task, "", faults)
         return priority, payload, spec.row
 

@@ -21,7 +21,7 @@ from wheelsched.node import Node
 from wheelsched.replica.proposals import command_bytes
 
 # (priority, payload, spec) of a task, read as those of any job.
-ReadContent = Callable[[shapes.JobContent, list[Fault]], tuple[int, bytes, bytes]]
+ReadContent = Callable[[contract.FlowTask, list[Fault]], tuple[int, bytes, bytes]]
 
 _OF_TASKS: Final = ("target", "retry", "timeout_s", "start_deadline_s")
 
@@ -62,12 +62,15 @@ def _task(name: str, model: contract.FlowTask, places: Mapping[str, int], read_c
             fault = "is the task itself" if other == name else "is listed twice" if other in after else "is not a task of this flow"
             raise invalid(f"/after/{index}", f"{bodies.shown(other)} in after {fault}; list other tasks of the flow, each once")
         after[other] = places[other]
+    when = given(model.when, "succeeded")
+    if when == "failed" and not after:
+        raise invalid("/when", "when is failed, but after is empty, so the task could never run; list the tasks whose failure starts it")
     faults: list[Fault] = []
     priority, payload, spec = read_content(model, faults)
     if faults:
         raise refuse(faults)
     priority, payload = -1 if model.priority is UNSET else priority, b"" if model.payload is UNSET else payload
-    return FlowTask(name, queue, spec, tuple(after.values()), model.when == "ended", priority, payload)
+    return FlowTask(name, queue, spec, tuple(after.values()), when != "succeeded", priority, payload, when == "failed")
 
 
 async def propose_in_turns(node: Node, commands: Sequence[Create]) -> list[Reply]:

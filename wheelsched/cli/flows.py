@@ -77,7 +77,7 @@ def task_rows(tasks: Tasks) -> Iterator[tuple[object, ...]]:
     def rows(parent: str, indent: str) -> Iterator[tuple[object, ...]]:
         for name in below.get(parent, ()):
             task, is_last = tasks[name], name == below[parent][-1]
-            after = ", ".join(task["after"]) + (" (ended)" if task["when"] == "ended" else "")
+            after = ", ".join(task["after"]) + ("" if task["when"] == "succeeded" else f" ({task['when']})")
             yield f"{indent}{'└─' if is_last else '├─'} {name}", task["status"], task["queue"], task["job_id"], after or None
             yield from rows(name, (indent + ("   " if is_last else "│  "))[:_INDENT_MAX])
 
@@ -117,11 +117,16 @@ def clear(session: Session, job_id: str, names: tuple[str, ...], only: bool, yes
     output.say(f"{job_id} {after['status']}{', nothing to clear' if after['version'] == flow['version'] else ''}")
 
 
+def _was_not_needed(task: Mapping[str, Any]) -> bool:
+    """Return whether a task was skipped because nothing failed, rather than because its job missed a deadline."""
+    return task["status"] == "SKIPPED" and "finished_at" not in task
+
+
 def _again(tasks: Tasks, names: Sequence[str], *, following: bool) -> list[str]:
     """Which of the tasks that have ended a clear makes run."""
     if not tasks.keys() >= set(names):
         return []
-    ended = [name for name, task in tasks.items() if task["status"] in (*FINAL, "UPSTREAM_FAILED")]
+    ended = [name for name, task in tasks.items() if task["status"] in (*FINAL, "UPSTREAM_FAILED") and not _was_not_needed(task)]
     chosen = set(names) or {name for name in ended if tasks[name]["status"] != "SUCCEEDED"}
     for name in TopologicalSorter({name: task["after"] for name, task in tasks.items()}).static_order():
         if ((names and following) or tasks[name]["status"] == "UPSTREAM_FAILED") and chosen.intersection(tasks[name]["after"]):

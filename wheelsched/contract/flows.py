@@ -24,7 +24,7 @@ class FlowTask(JobContent, kw_only=True):
             Meta(
                 description=(
                     "`succeeded` (the default) starts the task if all tasks in `after` succeeded. `ended` starts it once they have "
-                    "all finished."
+                    "all finished. `failed` starts it once they have all finished and at least one has failed; otherwise it is SKIPPED."
                 )
             ),
         ]

@@ -10,7 +10,7 @@ StatusName = Literal["SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "CANCEL_REQUE
 FINAL: Final[frozenset[StatusName]] = frozenset({"SUCCEEDED", "DEAD", "CANCELLED", "SKIPPED"})
 
 TaskStatusName = Literal[StatusName, "BLOCKED", "UPSTREAM_FAILED"]  # of a task of a flow
-WhenName = Literal["succeeded", "ended"]
+WhenName = Literal["succeeded", "ended", "failed"]
 
 # How a worker ends an attempt, and how an attempt is shown.
 OutcomeName = Literal["succeeded", "retryable_failure", "fatal_failure", "cancelled"]

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from wheelsched.core.ids import format_job_id
 from wheelsched.engine import schedules
 from wheelsched.engine.context import SCHEDULED, SUCCEEDED, Context, not_found
-from wheelsched.engine.flows import Flow, flow_of
+from wheelsched.engine.flows import Flow, flow_of, next_status
 from wheelsched.model.commands import Clear, Reply
-from wheelsched.model.flows import BLOCKED, STARTED, UNENDED, UPSTREAM_FAILED, TaskState, is_flow
+from wheelsched.model.flows import BLOCKED, NOT_FAILED, NOT_NEEDED, STARTED, UNENDED, UPSTREAM_FAILED, TaskState, is_flow
 from wheelsched.model.rows import JobState, is_final
 from wheelsched.model.schedules import FLOW_RUNS
 from wheelsched.model.states import Status
@@ -69,12 +69,14 @@ def _refusal_to_redrive(flow: Flow, place: int, job: JobState) -> Reply | None:
         if status in UNENDED or not (task.when_ended or status == SUCCEEDED):
             awaited = f"{flow.graph.tasks[earlier].name}, which has not {'ended' if task.when_ended else 'succeeded'}"
             return Reply("task-running", f"task {task.name} of {flow_id} comes after {awaited}; it cannot run before that", job)
+    if next_status(task, {flow.tasks[earlier].status for earlier in task.after}) == NOT_NEEDED:
+        return Reply("task-running", f"task {task.name} of {flow_id} runs only if a task before it has failed, and none has", job)
     return None
 
 
 def _chosen(flow: Flow, command: Clear) -> set[int]:
     if command.tasks is None:
-        return {place for place, task in enumerate(flow.tasks) if task.status not in (SUCCEEDED, *UNENDED)}
+        return {place for place, task in enumerate(flow.tasks) if task.status not in NOT_FAILED}
     chosen: set[int] = set()
     left = [flow.graph.places[name] for name in command.tasks if name in flow.graph.places]
     while left:
@@ -85,9 +87,9 @@ def _chosen(flow: Flow, command: Clear) -> set[int]:
 
 
 def _block(flow: Flow, chosen: Collection[int]) -> list[int]:
-    """Decide these tasks anew, and all that are UPSTREAM_FAILED, which follows from the others; returns those that may start."""
+    """Decide these tasks anew, and those whose status only follows from the others; return those that may start."""
     for place, task in enumerate(flow.tasks):
-        if place in chosen or task.status == UPSTREAM_FAILED:
+        if place in chosen or task.status in (UPSTREAM_FAILED, NOT_NEEDED):
             flow.tasks[place] = TaskState(BLOCKED, task.job_id)
     return flow.decide(range(len(flow.tasks)))
 

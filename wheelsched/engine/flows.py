@@ -20,6 +20,8 @@ from wheelsched.model import keys
 from wheelsched.model.commands import Create
 from wheelsched.model.flows import (
     BLOCKED,
+    NOT_FAILED,
+    NOT_NEEDED,
     STARTED,
     UNENDED,
     UPSTREAM_FAILED,
@@ -98,6 +100,18 @@ def cancel(context: Context, state: JobState, *, actor: str, detail: str) -> Job
     return flow.state
 
 
+def next_status(task: FlowTask, before: set[int]) -> int:
+    """Return what a BLOCKED task becomes, given the statuses of the tasks that it comes after."""
+    has_failure = not before <= NOT_FAILED
+    if has_failure and not task.when_ended:
+        return UPSTREAM_FAILED
+    if not before.isdisjoint(UNENDED):
+        return BLOCKED
+    if task.when_failed:
+        return STARTED if has_failure else NOT_NEEDED
+    return STARTED if task.when_ended or NOT_NEEDED not in before else NOT_NEEDED
+
+
 class Flow:
     """One flow while a command works on it. `tasks` is changed in place, and written by `advance` or `store`."""
 
@@ -139,11 +153,11 @@ class Flow:
                 continue
             task = self.graph.tasks[place]
             before = {self.tasks[earlier].status for earlier in task.after}
-            if not task.when_ended and not before <= {SUCCEEDED, *UNENDED}:
-                self.tasks[place] = TaskState(UPSTREAM_FAILED, self.tasks[place].job_id)
-                left += self.graph.following[place]
-            elif before.isdisjoint(UNENDED):
+            if (status := next_status(task, before)) == STARTED:
                 ready.add(place)
+            elif status != BLOCKED:
+                self.tasks[place] = TaskState(status, self.tasks[place].job_id)
+                left += self.graph.following[place]
         return sorted(ready)
 
     def store(self) -> None:
@@ -164,7 +178,7 @@ class Flow:
         self.state = after
 
     def end(self, cause: str, otherwise: int, *, actor: str = "scheduler", detail: str = "") -> None:
-        """SUCCEEDED if every task has, else `otherwise`."""
+        """SUCCEEDED if no task has failed, else `otherwise`."""
         context, error = self._context, self._error()
         after = replace(self.staged(FLOW_IDLE), status=otherwise if error else SUCCEEDED, held=False, finished_at_ms=context.time_ms)
         context.record_event(cause, self.state, after, actor=actor, error=error, detail=detail)
@@ -172,7 +186,7 @@ class Flow:
 
     def _error(self) -> bytes:
         for task, ended in zip(self.graph.tasks, self.tasks, strict=True):
-            if ended.status not in (SUCCEEDED, UPSTREAM_FAILED):
+            if ended.status not in (SUCCEEDED, UPSTREAM_FAILED, NOT_NEEDED):
                 message = f"task {task.name} is {Status(ended.status).name}"
                 if ended.finished_at_ms and (why := _last_error(self._context, ended.job_id)):
                     message += f": {_in_words(why)[:_ERROR_LENGTH_MAX]}"

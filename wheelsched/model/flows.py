@@ -18,9 +18,11 @@ from wheelsched.model.rows import FORMAT, JobState, decode_spec, encode_body, ro
 from wheelsched.model.schedules import FLOW_RUNS
 from wheelsched.model.states import Status
 
-# What a task may be beside a final `Status`. STARTED: it has an unfinished job, which tells the rest.
-BLOCKED, UPSTREAM_FAILED, STARTED = range(len(Status), len(Status) + 3)
+# What a task may be beside a final `Status`. STARTED: it has an unfinished job, which tells the rest. NOT_NEEDED: it handles a
+# failure that did not happen, or depends on such a task. It is shown as SKIPPED, but unlike a skipped job it is not a failure.
+BLOCKED, UPSTREAM_FAILED, STARTED, NOT_NEEDED = range(len(Status), len(Status) + 4)
 UNENDED: Final = (BLOCKED, STARTED)
+NOT_FAILED: Final = frozenset({int(Status.SUCCEEDED), NOT_NEEDED, *UNENDED})
 
 
 class FlowTask(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -33,6 +35,7 @@ class FlowTask(msgspec.Struct, array_like=True, frozen=True, gc=False):
     when_ended: bool = False  # it starts however those have ended
     priority: int = -1  # -1: the flow's
     payload: bytes = b""
+    when_failed: bool = False  # with `when_ended`: it starts only if one of them has failed
 
 
 class TaskState(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -194,6 +194,8 @@ function Details({ job, events }) {
 
 // --- the tasks of a flow
 
+const CONDITIONS = { ended: " (any outcome)", failed: " (on failure)" };
+
 function Tasks({ flow }) {
   function clear(task) {
     const open = () => openDialog(html`<${Clear} flow=${flow} task=${task} />`);
@@ -207,7 +209,7 @@ function Tasks({ flow }) {
     { title: "Status", cell: ({ status }) => html`<${Status} of=${status} />` },
     {
       title: "After",
-      cell: ({ after, when }) => (after.length ? after.join(", ") + (when === "ended" ? " (any outcome)" : "") : NONE),
+      cell: ({ after, when }) => (after.length ? after.join(", ") + (CONDITIONS[when] ?? "") : NONE),
     },
     { title: "Job", cell: ({ job_id }) => html`<${JobLink} id=${job_id} />` },
     { title: "Started", cell: ({ started_at }) => html`<${Time} at=${started_at} />` },
