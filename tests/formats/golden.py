@@ -89,6 +89,7 @@ class Writer:
         self.enter(DATA, *burst)
         if self._format > 1:
             self._snooze_often()
+            self._limit_flows()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         self.enter(META, c.DropTenant("b", self._author()))
@@ -103,6 +104,21 @@ class Writer:
             self._now_ms += 1_000
             self.enter(DATA, c.Fire(self._now_ms), c.Claim([(job_id, 0)], 45_000, "w"))
             self.enter(DATA, c.Release(job_id, 1, self.replica.states[DATA].fencing, delay_ms=1_000))
+
+    def _limit_flows(self) -> None:
+        """Run, fail, clear and cancel flows with an alarm task under a schedule's `max_concurrency`, until their minute is full."""
+        rng, spec = self._rng, encode_spec(JobSpec())
+        graph = encode_graph([FlowTask("a", "q", spec), FlowTask("alarm", "q", spec, (0,), True, when_failed=True)])
+        definition = Definition(b"l" * 16, "a", "limited", "q", spec=encode_spec(JobSpec(graph=graph)))
+        flow_ids = [rng.randbytes(16) for _ in range(12)]
+        for limit in (1, 3, 2, -1):
+            self.enter(DATA, c.PutSchedule(encode_row(msgspec.structs.replace(definition, max_concurrency=limit)), NextRun()))
+            self.enter(DATA, *(c.StartRun(flow_id, "a", "limited", minute_max=10) for flow_id in flow_ids))
+            for _ in range(8):
+                self.enter(DATA, c.Fire(self._now_ms, [(job.job_id, job.version) for job in self._held_and_due()]))
+                tasks = [job for job in self._jobs(Status.QUEUED) if job.run and job.run.schedule == "limited"]
+                self.enter(DATA, c.Claim([(job.job_id, job.version) for job in tasks], 45_000, "w"))
+                self.enter(DATA, *self._ends(), rng.choice((c.Cancel, c.Clear, c.Clear))(rng.choice(flow_ids), "a"))
 
     def _author(self) -> Author:
         return Author("ada", "tok_1", "change", "detail", self._now_ms, self._rng.getrandbits(16))

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 
+import msgspec
+
 from tests.harness.key_checks import KEY_LETTERS, check_key_index
 from tests.harness.node import DirectNode
 from wheelsched.core.ids import group_of, occurrence_id
 from wheelsched.model import keys
-from wheelsched.model.flows import flow_key, is_flow
+from wheelsched.model.flows import flow_key, is_flow, is_parked_flow, is_running_flow
 from wheelsched.model.rows import (
     JobState,
     decode_counts,
@@ -24,6 +26,7 @@ from wheelsched.model.rows import (
     index_key_of,
     is_final,
     job_key_of,
+    place_of,
     run_instant_ms,
     split_job,
 )
@@ -145,11 +148,28 @@ def check_schedules(store: Store, group_count: int) -> None:
             skips = {key: decode_skip(row) for key, row in rows[keys.SCHEDULES].items() if key.startswith(skips_prefix)}
             assert len(skips) == course.skip_row_count, f"{name} counts {course.skip_row_count} records, there are {len(skips)}"
             wanted |= {key, definition_key, *skips}
+    wanted |= _check_flow_slots(rows[keys.SCHEDULES], runs, group_count)
     _same("schedules", rows[keys.SCHEDULES], wanted)
     for state in runs:
         assert state.run is not None
         waits = state.run.phase in (Phase.NEXT, Phase.BUFFERED) and not is_final(state)
         assert not waits or state.run.schedule_id in known, f"one_next_occurrence: {state} waits for a schedule that is gone"
+
+
+def _check_flow_slots(rows: Mapping[bytes, bytes], runs: list[JobState], group_count: int) -> set[bytes]:
+    """Check the counts of running and parked flows, and return the keys that their rows must have."""
+    wanted: set[bytes] = set()
+    counts: dict[bytes, list[int]] = {}
+    for state in runs:
+        assert state.run is not None
+        key = keys.group_prefix(group_of(state.job_id, group_count)) + b"g" + state.run.schedule_id
+        is_parked = is_parked_flow(state)
+        own = key + (b"w" + place_of(state) if is_parked else b"r" + state.job_id)
+        if is_parked or (is_running_flow(state) and own in rows):  # a flow that began in format 1 has no slot
+            wanted |= {key, own}
+            counts.setdefault(key, [0, 0])[is_parked] += 1
+    assert {key: msgspec.msgpack.decode(rows[key][1:])[:2] for key in counts} == counts
+    return wanted
 
 
 def _check_course(definition: Definition, course: Course, runs: list[JobState]) -> None:

@@ -99,7 +99,6 @@ async def test_seven_nights_of_billing_with_a_clock_change(api: Scheduling) -> N
     assert runs[0]["data_interval"] == {"from": "2026-03-24T23:00:00Z", "to": "2026-03-25T23:00:00Z"}
     assert runs[4]["data_interval"] == {"from": "2026-03-28T23:00:00Z", "to": "2026-03-29T22:00:00Z"}
     assert len((await api.good("GET", "/v1/jobs?schedule=nightly&status=SUCCEEDED"))["jobs"]) == 7 + 28
-    assert await api.refused("PATCH", "/v1/schedules/nightly", {"max_concurrency": 1}) == (400, "invalid-request", ["/max_concurrency"])
 
 
 async def test_a_task_is_due_in_the_moment_in_which_the_one_before_ends_and_has_the_flows_payload(api: Scheduling) -> None:

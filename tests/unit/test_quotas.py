@@ -288,6 +288,23 @@ async def test_a_full_minute_refuses_single_items_and_no_other_minute() -> None:
         await call(node, "POST", "/v1/jobs", JOB | {"delay_s": 600}, Wheelsched_Tenant="acme", Idempotency_Key="k")
 
 
+async def test_manual_runs_count_towards_their_minute() -> None:
+    async with cluster_of(*NAMES) as cluster:
+        node = cluster.nodes["n2"]
+        await node.tenants.put("acme", TenantRow(max_due_per_minute=16))
+        acme = partial(call, node, Wheelsched_Tenant="acme")
+        await acme("PUT", "/v1/schedules/s", {"job_template": JOB})
+        later = await acme("POST", "/v1/schedules/s/runs", {"delay_s": 1_200})
+        first = await acme("POST", "/v1/schedules/s/runs", {"delay_s": 600}, Idempotency_Key="k")
+        due = {"run_at": first["fire_at"]}
+        for _ in range(node.quotas.minute_max("acme") - 1):
+            await acme("POST", "/v1/schedules/s/runs", due)
+        for method, path in (("POST", "/v1/schedules/s/runs"), ("PATCH", f"/v1/jobs/{later['job_id']}")):
+            with pytest.raises(QuotaExceeded, match="16 jobs due in the minute"):
+                await acme(method, path, due)
+        assert await acme("POST", "/v1/schedules/s/runs", {"delay_s": 600}, Idempotency_Key="k") == first
+
+
 @pytest.mark.parametrize("names", [NAMES[:1], NAMES])
 async def test_queues_take_turns_under_their_tenant_s_cap(names: tuple[str, ...]) -> None:
     """Each has more jobs than are worked off here: `a` has a cap of its own too, and those of `c` and `d` are callbacks."""

@@ -233,7 +233,7 @@ def _definition(node: Node, request: Request, model: Model, base: Definition) ->
         raise refuse(faults)
     definition = replace(base, **changes)
     if definition.max_concurrency >= 0 and task_queues(definition.spec):
-        raise invalid("/max_concurrency", "max_concurrency does not apply to a schedule of flows; use overlap, or limit the tasks' queues")
+        node.upgrade.require(2, "max_concurrency for a schedule of flows")
     return definition
 
 
@@ -491,10 +491,13 @@ async def start_run(node: Node, request: Request) -> Response:
         actor=request.actor,
         interval=interval,
         traceparent=request.traceparent,
+        minute_max=node.quotas.minute_max(request.tenant),
     )
     reply = await start(fingerprint=fingerprint(request.body) if key else b"")
     if reply.refusal == IdempotencyKeyReused.code:
         reply = await start(fingerprint=format_0_fingerprint(request.body))
+    if reply.refusal == QuotaExceeded.code:
+        raise node.quotas.minute_is_full(request.tenant, reply.detail)
     if reply.refusal:
         raise refusal(reply)
     assert reply.state is not None

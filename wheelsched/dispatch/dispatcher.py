@@ -56,6 +56,7 @@ from wheelsched.model.rows import (
     decode_counts,
     decode_definition,
     decode_queue,
+    decode_spec,
     decode_state,
     job_key_of,
     place_of,
@@ -552,7 +553,11 @@ class Dispatcher:
 
     def _read_limit(self, tenant: str, schedule: str) -> int:
         row = self._store.get(keys.SCHEDULES, keys.definition_key(self.group_of_schedule(tenant, schedule), tenant, schedule))
-        return -1 if row is None else decode_definition(row).max_concurrency
+        definition = None if row is None else decode_definition(row)
+        if definition is None or definition.max_concurrency < 0:
+            return -1
+        # The limit of a schedule of flows counts flows (`engine/flow_slots.py`), not the leases of their tasks.
+        return -1 if decode_spec(definition.spec).graph else definition.max_concurrency
 
     def _count_runs(self, tenant: str, schedule: str) -> int | None:
         """Leased runs of a schedule; None while the rows of some may still be to be read."""

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from wheelsched.dispatch.flows import RunningFlows
 from wheelsched.dispatch.queues import QueueMemory
-from wheelsched.model.flows import is_running_flow
+from wheelsched.model.flows import is_parked_flow, is_running_flow
 from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, JobState, timer_word
 from wheelsched.model.schedules import Phase
 from wheelsched.model.states import Status, due_at_ms
@@ -136,7 +136,7 @@ class Timers:
                 kind = KIND_HELD if state.held else KIND_RETRY
             if retry:
                 queue.retrying[state.priority] += 1
-            if state.held and run is not None and run.phase == _BUFFERED:
+            if (state.held and run is not None and run.phase == _BUFFERED) or is_parked_flow(state):
                 return  # what it waits for is no instant
         wheel = self._wheel_of(group, state)
         wheel.add(due_ms, state.serial, state.version, timer_word(queue.number, state.priority, kind, state.callback))

@@ -9,11 +9,12 @@ from msgspec.structs import replace
 from wheelsched.core.ids import format_job_id
 from wheelsched.engine import schedules
 from wheelsched.engine.context import SCHEDULED, SUCCEEDED, Context, not_found
+from wheelsched.engine.flow_slots import slots_of
 from wheelsched.engine.flows import Flow, flow_of, next_status
 from wheelsched.model.commands import Clear, Reply
-from wheelsched.model.flows import BLOCKED, NOT_FAILED, NOT_NEEDED, STARTED, UNENDED, UPSTREAM_FAILED, TaskState, is_flow
+from wheelsched.model.flows import BLOCKED, NOT_FAILED, NOT_NEEDED, STARTED, UNENDED, UPSTREAM_FAILED, TaskState, is_flow, is_running_flow
 from wheelsched.model.rows import JobState, is_final
-from wheelsched.model.schedules import FLOW_RUNS
+from wheelsched.model.schedules import FLOW_PARKED, FLOW_RUNS
 from wheelsched.model.states import Status
 
 
@@ -22,7 +23,8 @@ def clear(context: Context, command: Clear) -> Reply:
     before = context.find(command.job_id, command.tenant)
     if before is None or not is_flow(before):
         return not_found(command.job_id)
-    if context.seen(before) is Status.SCHEDULED or (command.number and command.number == before.change):
+    has_not_begun = context.seen(before) is Status.SCHEDULED and not before.first_started_at_ms
+    if has_not_begun or (command.number and command.number == before.change):
         return Reply(state=before, replayed=True)
     flow, name = Flow(context, before), format_job_id(before.job_id)
     if flow.is_being_cancelled:
@@ -35,8 +37,13 @@ def clear(context: Context, command: Clear) -> Reply:
     ready = _block(flow, chosen)
     if not ready and flow.tasks == as_they_were:
         return Reply(state=before, replayed=True)
-    _go_on(context, flow, command.author.name, command.number)
-    flow.advance(ready)
+    # A flow that has no task left to run ends at once, so it does not wait for a slot.
+    if ready and _lacks_slot(context, before):
+        _go_on(context, flow, command.author.name, command.number, FLOW_PARKED)
+        flow.store()
+    else:
+        _go_on(context, flow, command.author.name, command.number)
+        flow.advance(ready)
     context.note(command.author, before.tenant, name)
     return Reply(state=flow.state)
 
@@ -54,11 +61,22 @@ def task_redriven(context: Context, job: JobState, actor: str) -> Reply | None:
         )
     if context.group_state.format >= 2 and (refusal := _refusal_to_redrive(flow, place, job)) is not None:
         return refusal
+    if _lacks_slot(context, flow.state):
+        detail = (
+            f"the schedule of {format_job_id(job.job_id)} is at its concurrency limit (max_concurrency); redrive or clear the flow "
+            f"{format_job_id(flow.state.job_id)} instead, which then waits for its turn"
+        )
+        return Reply("concurrency-limit", detail, job)
     flow.tasks[place] = TaskState(STARTED, job.job_id)
-    if is_final(flow.state):
+    if not is_running_flow(flow.state):
         _go_on(context, flow, actor, flow.state.change)
     flow.advance(_block(flow, ()))
     return None
+
+
+def _lacks_slot(context: Context, flow: JobState) -> bool:
+    """Return whether a flow would exceed its schedule's `max_concurrency` by running again."""
+    return not is_running_flow(flow) and (slots := slots_of(context, flow)) is not None and not slots.free_count()
 
 
 def _refusal_to_redrive(flow: Flow, place: int, job: JobState) -> Reply | None:
@@ -94,12 +112,15 @@ def _block(flow: Flow, chosen: Collection[int]) -> list[int]:
     return flow.decide(range(len(flow.tasks)))
 
 
-def _go_on(context: Context, flow: Flow, actor: str, number: int) -> None:
-    """The flow is RUNNING; one that had ended counts again for its schedule's overlap."""
-    before, after = flow.state, replace(flow.staged(FLOW_RUNS), change=number)
-    if not is_final(before):
+def _go_on(context: Context, flow: Flow, actor: str, number: int, stage: int = FLOW_RUNS) -> None:
+    """Make the flow RUNNING, or park it. A flow that had ended counts again for its schedule's overlap."""
+    before, after = flow.state, replace(flow.staged(stage), change=number)
+    if is_final(before):
+        # It keeps its `fire_at`, unless it was cancelled ahead of that: nothing runs before its time (`never_early`).
+        after = replace(after, status=SCHEDULED, held=True, finished_at_ms=0, fire_at_ms=min(before.fire_at_ms, context.stamp_ms))
+        flow.state = context.revive(before, schedules.redriven(context, after), actor=actor)
+    else:
         flow.move("redrive", after, actor=actor)
-        return
-    # It keeps its `fire_at`, unless it was cancelled ahead of that: nothing runs before its time (`never_early`).
-    after = replace(after, status=SCHEDULED, held=True, finished_at_ms=0, fire_at_ms=min(before.fire_at_ms, context.stamp_ms))
-    flow.state = context.revive(before, schedules.redriven(context, after), actor=actor)
+    if not is_running_flow(before) and (slots := slots_of(context, flow.state)) is not None:
+        slots.release(before)
+        (slots.park if stage == FLOW_PARKED else slots.take)(flow.state)

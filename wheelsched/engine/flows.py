@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from wheelsched.core.ids import flow_task_id
 from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, SUCCEEDED, Context, placed
+from wheelsched.engine.flow_slots import slots_of
 from wheelsched.model import keys
 from wheelsched.model.commands import Create
 from wheelsched.model.flows import (
@@ -34,7 +35,7 @@ from wheelsched.model.flows import (
     is_flow,
 )
 from wheelsched.model.rows import JobSpec, JobState, decode_attempt, decode_spec, encode_spec, is_final, split_job
-from wheelsched.model.schedules import FLOW_CANCELLING, FLOW_IDLE, FLOW_RUNS, NO_RUN, Phase
+from wheelsched.model.schedules import FLOW_CANCELLING, FLOW_IDLE, FLOW_PARKED, FLOW_RUNS, NO_RUN, Phase
 from wheelsched.model.states import Status
 
 _FREE: Final = int(Phase.FREE)
@@ -53,10 +54,25 @@ def begin_if_due(context: Context, state: JobState) -> JobState:
     run = state.run
     if run is None or run.flow != FLOW_IDLE or run.phase < _FREE or state.fire_at_ms > context.stamp_ms:
         return state
+    if (slots := slots_of(context, state)) is not None:
+        if not slots.free_count():
+            parked = replace(state, run=replace(run, flow=FLOW_PARKED))
+            context.change("park", state, parked)
+            slots.park(parked)
+            return parked
+        slots.take(state)
     flow = Flow(context, state)
     flow.move("started", flow.staged(FLOW_RUNS))
     flow.advance(range(len(flow.tasks)))
     return flow.state
+
+
+def pass_slot_on(context: Context, state: JobState) -> None:
+    """Start the first parked flow of a schedule, now that one of its flows has ended or has been postponed."""
+    if (slots := slots_of(context, state)) is not None:
+        slots.release(state)
+        if (first := slots.unpark_first()) is not None:
+            begin_if_due(context, first)
 
 
 def task_ended(context: Context, job: JobState) -> None:
@@ -80,7 +96,7 @@ def flow_of(context: Context, job: JobState) -> tuple[Flow, int] | None:
 
 
 def cancel(context: Context, state: JobState, *, actor: str, detail: str) -> JobState:
-    """Of a flow that runs: tasks that wait are CANCELLED, leased ones are asked, and it ends with the last of them."""
+    """Of a flow that has begun: tasks that wait are CANCELLED, leased ones are asked, and it ends with the last of them."""
     flow = Flow(context, state)
     # Without its row the flow is not told of each end by itself, for which all of it would be read and written.
     context.txn.delete(keys.SCHEDULES, flow_key(context.group, state.job_id))

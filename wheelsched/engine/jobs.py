@@ -28,9 +28,9 @@ from wheelsched.engine.purge import drop_attempts
 from wheelsched.model import keys
 from wheelsched.model.commands import Cancel, Clear, Create, CreateFlow, Discard, Fire, Redrive, Reply, RunNow, Update
 from wheelsched.model.effects import Fired, JobsChanged
-from wheelsched.model.flows import is_flow
+from wheelsched.model.flows import awaits_slot, is_flow
 from wheelsched.model.rows import DoneRow, JobSpec, JobState, decode_spec, done_key_of, encode_row, encode_spec, is_final, split_job
-from wheelsched.model.schedules import Phase
+from wheelsched.model.schedules import Cause, Phase
 from wheelsched.model.states import Status, due_at_ms
 
 _SET, _BUFFERED = int(Phase.SET), int(Phase.BUFFERED)
@@ -103,6 +103,9 @@ def update(context: Context, command: Update) -> Reply:
     if seen is not Status.SCHEDULED:
         detail = f"{format_job_id(before.job_id)} is {seen.name}: only a SCHEDULED job can be changed"
         return Reply("job-not-scheduled", detail, before)
+    if awaits_slot(before):
+        detail = f"{format_job_id(before.job_id)} is already due and waits for its schedule's max_concurrency, so it cannot be changed"
+        return Reply("job-not-scheduled", detail, before)
     if command.if_version and command.if_version != before.version:
         return _other_version(before, command.if_version)
     spec_bytes, payload = split_job(context.job_row(before))
@@ -119,7 +122,10 @@ def update(context: Context, command: Update) -> Reply:
     if after == before and new_spec == spec and new_payload == payload:
         return Reply(state=before, replayed=True)
     # Occurrences of schedules are never refused.
-    is_counted = command.minute_max and not waits_for_schedule and minute_of(after.fire_at_ms) != minute_of(before.fire_at_ms)
+    is_manual = before.run is not None and before.run.cause == Cause.MANUAL and context.group_state.format >= 2
+    is_counted = (
+        command.minute_max and (is_manual or not waits_for_schedule) and minute_of(after.fire_at_ms) != minute_of(before.fire_at_ms)
+    )
     if is_counted and (refusal := count_due(context, command.tenant, after.fire_at_ms, command.minute_max)):
         return refusal
     is_set = _has_moved(before, after) and (waits_for_schedule or after.fire_at_ms > context.stamp_ms)
@@ -244,7 +250,7 @@ def run_now(context: Context, command: RunNow) -> Reply:
         return Reply(state=before, replayed=True)
     if is_final(before) or context.seen(before) == CANCEL_REQUESTED:
         return finished(before, "run now")
-    if context.seen(before) not in (Status.SCHEDULED, Status.RETRYING):
+    if context.seen(before) not in (Status.SCHEDULED, Status.RETRYING) or awaits_slot(before):
         return Reply(state=before, replayed=True)
     if before.run is not None and before.run.phase <= _BUFFERED:
         return schedules.run_held(context, command, before)

@@ -21,6 +21,8 @@ from wheelsched.core.invariants import invariant
 from wheelsched.engine import flows
 from wheelsched.engine.blobs import free_blobs, keep_blobs, refuse_old_blobs
 from wheelsched.engine.context import CANCEL_REQUESTED, SCHEDULED, SKIPPED, Context, created_again, placed
+from wheelsched.engine.flow_slots import FlowSlots, slots_of
+from wheelsched.engine.minutes import count_due
 from wheelsched.engine.purge import drop_attempts
 from wheelsched.model import keys
 from wheelsched.model.audit import Pause
@@ -38,7 +40,7 @@ from wheelsched.model.commands import (
     StartRun,
 )
 from wheelsched.model.effects import CancelLeft, CaughtUp, JobsChanged, OccurrencesSkipped, ScheduleChanged
-from wheelsched.model.flows import is_flow, is_running_flow
+from wheelsched.model.flows import awaits_slot, is_flow, is_running_flow
 from wheelsched.model.rows import JobState, decode_definition, decode_spec, encode_row, encode_spec, is_final, run_instant_ms, split_job
 from wheelsched.model.schedules import (
     LATE_ALLOWED_MS,
@@ -139,8 +141,14 @@ def put_schedule(context: Context, command: PutSchedule) -> Reply:
         fingerprint=existing.fingerprint,
     )
     _store(context, definition, course, command.next)
+    _wake_parked_flows(context, definition)
     context.note(command.author, definition.tenant, definition.name)
     return Reply()
+
+
+def _wake_parked_flows(context: Context, definition: Definition) -> None:
+    """Let flows start if the schedule's limit was raised or is gone."""
+    FlowSlots(context, definition.tenant, definition.name, definition.schedule_id).wake()
 
 
 def _create(context: Context, command: PutSchedule, wanted: Definition) -> Reply:
@@ -188,6 +196,7 @@ def drop_schedule(context: Context, command: DropSchedule) -> Reply:
         # No occurrence to come, but a run that somebody may have asked for and was told of.
         cancel_job(context, _state(context, course.buffered), actor=command.author.name, detail="its schedule was deleted")
     forget_schedule(context, definition)
+    _wake_parked_flows(context, definition)
     context.note(command.author, command.tenant, command.name)
     return Reply()
 
@@ -431,6 +440,8 @@ def run_ended(context: Context, state: JobState) -> None:
     """A run is finished, or postponed before it fired: it counts no more, and one that waited for it starts."""
     run = state.run
     assert run is not None
+    if run.flow:
+        flows.pass_slot_on(context, state)
     if run.phase != _COUNTED and state.status != SKIPPED:
         return
     course = context.txn.course(state.tenant, run.schedule)
@@ -511,7 +522,7 @@ def _replace_runs(context: Context, definition: Definition, course: Course) -> N
         before = context.txn.state(job_id)
         if before is None or is_final(before) or context.seen(before) == CANCEL_REQUESTED:
             continue
-        waits = before.attempt == 0 and before.status == SCHEDULED and not is_running_flow(before)
+        waits = before.attempt == 0 and before.status == SCHEDULED and not _has_begun_as_flow(before)
         if waits and (before.held or before.fire_at_ms == context.stamp_ms):
             _skip_job(context, before, int(Reason.REPLACED))
             _count_skipped(context, definition, course, int(Reason.REPLACED), 1, before.fire_at_ms, before.fire_at_ms)
@@ -552,12 +563,14 @@ def start_run(context: Context, command: StartRun) -> Reply:
             return refusal
         definition = replace(definition, spec=spec)
     at_ms = command.run_at_ms if command.run_at_ms != -1 else context.stamp_ms + command.delay_ms
-    phase = _SET
-    if at_ms <= context.stamp_ms:
-        if (refusal := _refusal_by_hand(context, definition, course)) is not None:
-            return refusal
-        at_ms = context.stamp_ms
-        phase = _free_phase(context, definition, course)
+    at_ms = max(at_ms, context.stamp_ms)
+    is_due = at_ms == context.stamp_ms
+    if is_due and (refusal := _refusal_by_hand(context, definition, course)) is not None:
+        return refusal
+    is_counted = command.minute_max and context.group_state.format >= 2
+    if is_counted and (refusal := count_due(context, command.tenant, at_ms, command.minute_max)):
+        return refusal
+    phase = _free_phase(context, definition, course) if is_due else _SET
     run = Run(definition.schedule_id, definition.name, -1, phase, _MANUAL, from_ms=command.interval[0], to_ms=command.interval[1])
     if command.traceparent:
         definition = replace(definition, spec=encode_spec(replace(decode_spec(definition.spec), traceparent=command.traceparent)))
@@ -787,9 +800,14 @@ def _skip_job(context: Context, before: JobState, reason: int) -> None:
 
 def cancel_job(context: Context, before: JobState, *, actor: str, detail: str = "") -> JobState:
     """Any job that has not finished, and is not being cancelled."""
-    if is_running_flow(before):
+    if _has_begun_as_flow(before):
         return flows.cancel(context, before, actor=actor, detail=detail)
     return context.cancel(before, actor=actor, detail=detail)
+
+
+def _has_begun_as_flow(state: JobState) -> bool:
+    """Return whether an unfinished job is a flow that is running, or that ran before and waits to run again."""
+    return is_running_flow(state) or (awaits_slot(state) and state.first_started_at_ms > 0)
 
 
 # --- the waiting occurrence -----------------------------------------------------------------------------------------------------
@@ -851,6 +869,8 @@ def withdraw(context: Context, before: JobState) -> None:
     job_row = context.job_row(before)
     context.drop_job(before)
     drop_attempts(context, before)
+    if (slots := slots_of(context, before)) is not None:
+        slots.release(before)
     context.forget("withdraw", before, job_row)
 
 

@@ -19,6 +19,7 @@ from wheelsched.dispatch.breaker import BreakerState
 from wheelsched.insight.overview import HELD
 from wheelsched.leaders.calls import Call
 from wheelsched.leaders.leaders import NO_LEADER, Leaders
+from wheelsched.model.flows import is_parked_flow
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import Phase
 from wheelsched.model.states import FINAL, LEASED, Lane, Outcome, Status, due_at_ms
@@ -111,6 +112,8 @@ class Waits:
         now_ms, due = self._clock.wall_ms(), format_instant(due_at_ms(state))
         if state.run is not None and _is_buffered(state):
             yield "overlap", f"an earlier run of schedule {state.run.schedule} has not finished (overlap)"
+        elif state.run is not None and is_parked_flow(state):
+            yield "schedule-cap", f"schedule {state.run.schedule} is running as many flows as it may (max_concurrency)"
         elif due_at_ms(state) <= now_ms and self._dispatcher.on_hold:
             return
         elif status is Status.RETRYING and state.outcome == Outcome.RELEASED:
@@ -177,5 +180,5 @@ def _wait(state: JobState, status: Status, reasons: list[_Reason], ahead: int = 
         since_ms = state.started_at_ms or since_ms
     elif status is Status.SCHEDULED and not state.attempt:
         since_ms = state.created_at_ms
-    has_instant = status in (Status.SCHEDULED, Status.RETRYING) and not _is_buffered(state)
+    has_instant = status in (Status.SCHEDULED, Status.RETRYING) and not _is_buffered(state) and not is_parked_flow(state)
     return Wait(state.queue, status, since_ms, due_at_ms(state) if has_instant else None, reasons, ahead)

@@ -300,6 +300,7 @@ class StartRun(Command, frozen=True, tag="M"):
     interval: tuple[int, int] = (-1, -1)  # what it covers: (from, to)
     payload_ref: str = ""  # with an empty `payload`
     traceparent: str = ""
+    minute_max: int = 0  # as of `Create`; ignored before format 2
 
 
 class Backfill(Command, frozen=True, tag="B"):

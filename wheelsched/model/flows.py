@@ -15,7 +15,7 @@ import msgspec
 from wheelsched.model import keys
 from wheelsched.model.appended import used_fields
 from wheelsched.model.rows import FORMAT, JobState, decode_spec, encode_body, row_body
-from wheelsched.model.schedules import FLOW_RUNS
+from wheelsched.model.schedules import FLOW_IDLE, FLOW_PARKED, FLOW_RUNS
 from wheelsched.model.states import Status
 
 # What a task may be beside a final `Status`. STARTED: it has an unfinished job, which tells the rest. NOT_NEEDED: it handles a
@@ -111,6 +111,18 @@ def flow_row(flow: JobState, graph: Graph, stored: bytes | None) -> FlowRow:
 
 def is_flow(state: JobState) -> bool:
     return state.run is not None and state.run.flow != 0
+
+
+def awaits_slot(state: JobState) -> bool:
+    """Return whether a job is a flow that is parked, or that was cleared and has yet to start again."""
+    if state.run is None or state.status != Status.SCHEDULED:
+        return False
+    return state.run.flow == FLOW_PARKED or (state.run.flow == FLOW_IDLE and state.first_started_at_ms > 0)
+
+
+def is_parked_flow(state: JobState) -> bool:
+    """Return whether a job is a flow that has no timer because it waits for its schedule's `max_concurrency`."""
+    return state.held and state.run is not None and state.run.flow == FLOW_PARKED
 
 
 def is_running_flow(state: JobState) -> bool:

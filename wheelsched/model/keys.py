@@ -131,8 +131,8 @@ def queue_row_key(tenant: str, queue: str) -> bytes:
 
 
 # SCHEDULES: after the group a letter tells the kind of row: `d` definition, `c` course, `r` run (empty), `k` left out, `f` flow,
-# `x` a `Cancel` that `overlap: replace` has left to a later entry (from format 2 on). `i`, `j` and `l` are the index of
-# job keys (job_keys.py).
+# `x` a `Cancel` that `overlap: replace` has left to a later entry,
+# `g` the slots of `engine/flow_slots.py` (both from format 2 on). `i`, `j` and `l` are the index of job keys (job_keys.py).
 
 
 def definition_key(group: int, tenant: str, name: str) -> bytes:

@@ -71,6 +71,8 @@ LATE_ALLOWED_MS: Final = 1_000
 SKIP_ROWS_MAX: Final = 1_000
 # `Run.flow` of a flow's own job: it has not begun or has ended; its tasks are under way; the same after a cancel request.
 FLOW_IDLE, FLOW_RUNS, FLOW_CANCELLING = 1, 2, 3
+# A flow that is due, but waits for its schedule's `max_concurrency`. Like `FLOW_IDLE`, this stage is below `FLOW_RUNS`.
+FLOW_PARKED: Final = -1
 
 
 class Run(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -94,6 +94,9 @@ MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
 FLOW_MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
     (Status.SCHEDULED, "run", Status.SCHEDULED),
     (Status.SCHEDULED, "started", Status.RUNNING),
+    # A cleared flow is SCHEDULED while it waits for its schedule's `max_concurrency`.
+    *((before, "redrive", Status.SCHEDULED) for before in (Status.SCHEDULED, Status.SUCCEEDED)),
+    (Status.SCHEDULED, "redrive", Status.RUNNING),
     (Status.RUNNING, "ended", Status.SUCCEEDED),
     (Status.RUNNING, "ended", Status.DEAD),
     (Status.RUNNING, "cancel", Status.CANCELLED),

@@ -312,13 +312,15 @@ class Schedules:
         interval: tuple[int, int] = (-1, -1),
         payload_ref: str = "",
         traceparent: str = "",
+        minute_max: int = 0,
     ) -> Reply:
-        """A run by hand (`run_at_ms` -1: after the delay). Refusals: not-found, concurrency-limit, idempotency-key-reused."""
+        """A run by hand (`run_at_ms` -1: after the delay). Refusals: not-found, concurrency-limit, idempotency-key-reused,
+        quota-exceeded."""
         job_id = keyed_run_id(tenant, name, key) if key else new_run_id(tenant, name, self._clock.wall_ms(), self._rng)
         command = StartRun(
             job_id, tenant, name, run_at_ms, delay_ms, payload, fingerprint if key else b"", actor, interval, payload_ref, traceparent
         )
-        return await self._propose(self._group(tenant, name), command)
+        return await self._propose(self._group(tenant, name), replace(command, minute_max=minute_max))
 
     async def backfill(
         self, tenant: str, name: str, *, from_ms: int, to_ms: int, dry_run: bool = False, author: Author = NOBODY

@@ -1,0 +1,125 @@
+"""`max_concurrency` for a schedule of flows.
+
+A flow has no lease for the dispatcher to count, so the state machine keeps the account, from format 2 on. A flow of a schedule takes a
+slot when it starts and gives it back when it ends. Slots are counted even without a limit, because one that is set later must see them.
+A flow that finds no free slot is parked at the stage `FLOW_PARKED`, without a timer, in the order of its `fire_at` and creation.
+
+schedules   group g schedule_id                 `SlotCounts`, while the schedule has running or parked flows
+schedules   group g schedule_id r job_id        empty: this flow holds a slot
+schedules   group g schedule_id w place         empty: this flow is parked
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from wheelsched.engine.context import Context
+from wheelsched.model import keys
+from wheelsched.model.rows import FORMAT, JobState, decode_definition, encode_body, place_of, row_body
+from wheelsched.model.schedules import FLOW_IDLE, FLOW_PARKED
+
+# When a limit is raised or removed, parked flows get their timers back, so that they start at the pace of any flows that are due
+# together. Each one that starts wakes this many more, so no command has to touch them all.
+_WAKE_MAX: Final = 2
+_NO_LIMIT: Final = 1 << 62
+
+
+class SlotCounts(msgspec.Struct, array_like=True, gc=False):
+    """No parked flow has a place before `first_place`, so a scan does not have to pass the deleted rows of earlier ones."""
+
+    running: int = 0
+    parked: int = 0
+    first_place: bytes = b""
+
+
+_decode_counts: Final = msgspec.msgpack.Decoder(SlotCounts).decode
+
+
+def slots_of(context: Context, flow: JobState) -> FlowSlots | None:
+    """Return the slots that a flow competes for, or None if it is not the run of a schedule."""
+    run = flow.run
+    if run is None or not run.flow or not run.schedule_id or context.group_state.format < 2:
+        return None
+    return FlowSlots(context, flow.tenant, run.schedule, run.schedule_id)
+
+
+class FlowSlots:
+    """The running and parked flows of one schedule. Every method reads and writes the transaction, so nothing here can become stale."""
+
+    def __init__(self, context: Context, tenant: str, name: str, schedule_id: bytes) -> None:
+        self._context = context
+        self._definition_key = keys.definition_key(context.group, tenant, name)
+        self._schedule_id = schedule_id
+        self._key = keys.group_prefix(context.group) + b"g" + schedule_id
+
+    def free_count(self) -> int:
+        """Return how many more flows may start. A deleted schedule has no limit."""
+        row = self._context.txn.get(keys.SCHEDULES, self._definition_key)
+        definition = None if row is None else decode_definition(row)
+        if definition is None or definition.schedule_id != self._schedule_id or definition.max_concurrency < 0:
+            return _NO_LIMIT
+        return max(definition.max_concurrency - self._counts().running, 0)
+
+    def take(self, flow: JobState) -> None:
+        """Give a slot to a flow that is starting."""
+        counts = self._counts()
+        counts.running += 1
+        self._context.txn.put(keys.SCHEDULES, self._running_key(flow), b"")
+        self._store(counts)
+        self.wake()
+
+    def park(self, flow: JobState) -> None:
+        """Add a flow to those that wait for a slot. The caller stores its stage."""
+        counts, place = self._counts(), place_of(flow)
+        counts.first_place = min(counts.first_place, place) if counts.parked else place
+        counts.parked += 1
+        self._context.txn.put(keys.SCHEDULES, self._parked_key(place), b"")
+        self._store(counts)
+
+    def release(self, flow: JobState) -> None:
+        """Take a flow's slot away, or its place among the parked flows, if it has either."""
+        txn, counts = self._context.txn, self._counts()
+        if counts.running and txn.get(keys.SCHEDULES, key := self._running_key(flow)) is not None:
+            counts.running -= 1
+        elif counts.parked and txn.get(keys.SCHEDULES, key := self._parked_key(place_of(flow))) is not None:
+            counts.parked -= 1
+        else:
+            return
+        txn.delete(keys.SCHEDULES, key)
+        self._store(counts)
+
+    def unpark_first(self) -> JobState | None:
+        """If a slot is free, make the first parked flow an ordinary due flow again, and return it."""
+        context, counts = self._context, self._counts()
+        if not counts.parked or not self.free_count():
+            return None
+        ((key, _),) = context.txn.scan(keys.SCHEDULES, self._parked_key(counts.first_place), keys.prefix_end(self._parked_key(b"")), 1)
+        counts.parked, counts.first_place = counts.parked - 1, key[-keys.PLACE_BYTES :]
+        context.txn.delete(keys.SCHEDULES, key)
+        self._store(counts)
+        before = context.txn.state(keys.parse_place(counts.first_place)[2])
+        assert before is not None and before.run is not None and before.run.flow == FLOW_PARKED
+        after = replace(before, run=replace(before.run, flow=FLOW_IDLE))
+        context.change("unpark", before, after)
+        return after
+
+    def wake(self) -> None:
+        """Leave the first parked flows to their timers, if slots are free for them."""
+        for _ in range(min(self.free_count(), _WAKE_MAX) if self._counts().parked else 0):
+            self.unpark_first()
+
+    def _running_key(self, flow: JobState) -> bytes:
+        return self._key + b"r" + flow.job_id
+
+    def _parked_key(self, place: bytes) -> bytes:
+        return self._key + b"w" + place
+
+    def _counts(self) -> SlotCounts:
+        row = self._context.txn.get(keys.SCHEDULES, self._key)
+        return SlotCounts() if row is None else _decode_counts(row_body(row))
+
+    def _store(self, counts: SlotCounts) -> None:
+        self._context.txn.put(keys.SCHEDULES, self._key, FORMAT + encode_body(counts) if counts.running or counts.parked else None)
