@@ -22,6 +22,7 @@ MODULES = {"client": "Client", "worker": "Worker", "testing": "Testing", "webhoo
 SDK = tuple(f"wheelsched.{name}" for name in MODULES)
 # Exported only for earlier releases, or reachable but not for users.
 OMITTED = {"START_MS", "BY_CODE", "from_problem", "body", "Repeat", "Transport", "Calls", "Kind", "Producer", "Signs", "_Told"}
+OMITTED |= {"HandlerTypes"}
 NOT_CONSTRUCTED = {"wheelsched.worker.task.Task", "wheelsched.worker.job.Job"}
 HEAD = """\
 <!-- Generated from docstrings by docs/draw_python.py. Do not edit. -->
@@ -95,8 +96,12 @@ def members(cls: Any) -> Iterator[tuple[str, Any]]:
             yield name, vars(cls)[name]
 
 
+def is_plain_exception(value: Any) -> bool:
+    return inspect.isclass(value) and issubclass(value, Exception) and not inspect.isfunction(value.__init__)
+
+
 def parameters(function: Any) -> list[inspect.Parameter]:
-    if typing.is_typeddict(function) or (inspect.isclass(function) and function.__init__ is Exception.__init__):
+    if typing.is_typeddict(function) or is_plain_exception(function):
         return []
     found = [each for each in inspect.signature(function).parameters.values() if each.name not in ("self", "earlier")]
     if hasattr(function, "__struct_fields__"):  # msgspec evaluates annotations, and how they then print depends on Python's version

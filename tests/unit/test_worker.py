@@ -174,7 +174,7 @@ def test_what_a_handler_raises_becomes_its_outcome(
         (worker_tasks.refuse_and_forget, "fatal_failure", "Forgetful"),
         (worker_tasks.refuse_in_silence, "fatal_failure", "Fatal"),
         (worker_tasks.be_throttled, "retryable_failure", "PutObject: SlowDown"),
-        (worker_tasks.give_a_lock, "fatal_failure", "not JSON"),
+        (worker_tasks.give_a_lock, "succeeded", "not JSON"),
         (worker_tasks.wait_a_decimal, "retryable_failure", "Retry"),
     ],
 )
@@ -236,8 +236,8 @@ def test_an_error_is_described_in_4_kib_with_the_end_of_its_traceback() -> None:
     assert described["message"] == "x" * 1_000
 
 
-def test_a_result_that_cannot_be_handed_over_ends_the_job_and_says_so(server: FakeServer) -> None:
-    """Repeating it would repeat the work and not the outcome: NaN here, 413 from the server there."""
+def test_a_job_whose_result_cannot_be_stored_succeeds_and_says_why(server: FakeServer) -> None:
+    """A redrive would repeat the finished work. The worker rejects NaN, and the server rejects the large result with 413."""
     app = app_of(server)
     server.payload_bytes_max = 1_000
 
@@ -249,7 +249,7 @@ def test_a_result_that_cannot_be_handed_over_ends_the_job_and_says_so(server: Fa
     with running(app):
         for job in (nan, large):
             report = server.wait_report(job)
-            assert (report["outcome"], report["error"]["type"]) == ("fatal_failure", "ResultRefused")
+            assert (report["outcome"], report["error"]["type"]) == ("succeeded", "ResultRefused")
         assert server.wait_report(small)["outcome"] == "succeeded"
 
 

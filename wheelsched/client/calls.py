@@ -8,6 +8,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
+from wheelsched.client.durations import in_seconds
 from wheelsched.client.encoding import decode, header_value
 from wheelsched.client.transport import Repeat, Transport, is_repeatable
 from wheelsched.contract.problem import from_problem
@@ -129,8 +130,8 @@ def paging(limit: int | None, cursor: str | None) -> list[tuple[str, str]]:
 
 
 def given(**members: Any) -> dict[str, Any]:
-    """Those that are not None."""
-    return {name: value for name, value in members.items() if value is not None}
+    """Return the members that are not None, with durations in seconds."""
+    return {name: value for name, value in in_seconds(members).items() if value is not None}
 
 
 def item_error(status: int, problem: Mapping[str, Any] | None) -> WheelschedError:

@@ -13,6 +13,7 @@ import msgspec
 from wheelsched import tracing
 from wheelsched.client.blobs import as_sent, by_reference, holding
 from wheelsched.client.calls import BatchFailed, Calls, at_version, given, item_error, paging
+from wheelsched.client.durations import in_seconds
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
 from wheelsched.client.insight import BulkResult, Waiting
 from wheelsched.client.transport import Repeat
@@ -235,6 +236,8 @@ def work_of(options: Mapping[str, Any]) -> dict[str, Any]:
         body["timing"] = {"class": "flexible", "window_s": window_s} if window_s else {"class": "precise"}
     if isinstance(retry := body.get("retry"), RetryPolicy):
         body["retry"] = given(**{name: getattr(retry, name) for name in RetryPolicy.__struct_fields__})
+    elif isinstance(retry, Mapping):
+        body["retry"] = in_seconds(retry)
     if "tasks" in body:
         body["tasks"] = msgspec.Raw(encode_object({name: _task(task) for name, task in body["tasks"].items()}))
     return body

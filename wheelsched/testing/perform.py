@@ -106,6 +106,7 @@ async def perform(
 
 async def run_attempt(task: Task[Any], claimed: ClaimedJob, *, cancel_requested: bool = False, hooks: Hooks | None = None) -> Ended:
     """Run the handler of a claimed job, and leave it to the caller to report that."""
+    task = task._for_job(claimed)
     timeout_s = min((bound for bound in (claimed.timeout_s, task.timeout_s) if bound is not None), default=None)
     shown: list[bytes] = []
     signs = Signs(None if timeout_s is None else mono_ms() + round(timeout_s * 1000), shown.append)
@@ -113,7 +114,7 @@ async def run_attempt(task: Task[Any], claimed: ClaimedJob, *, cancel_requested:
     job = Job(claimed, signs)
     # One that would have a process to itself gets a thread: what a test has patched holds there, too.
     starter: Starter = Coroutines(hooks) if task.kind is Kind.COROUTINE else Threads(hooks)
-    running = starter.start(task.handler, job)
+    running = starter.start(task, job)
     try:
         await asyncio.wait({running.future}, timeout=timeout_s)
         if not running.future.done():

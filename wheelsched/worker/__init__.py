@@ -32,8 +32,20 @@ sends them, `handlers.py` starts coroutines, threads and processes, and `reporte
 
 from wheelsched.worker.app import App, load_app
 from wheelsched.worker.job import Job
-from wheelsched.worker.outcomes import Fatal, Retry, Snooze, Stopped
+from wheelsched.worker.outcomes import Fatal, InvalidPayload, ResultUnavailable, Retry, Snooze, Stopped
 from wheelsched.worker.runner import WorkerStatistics
 from wheelsched.worker.task import Task
 
-__all__ = ["App", "Fatal", "Job", "Retry", "Snooze", "Stopped", "Task", "WorkerStatistics", "load_app"]
+__all__ = [
+    "App",
+    "Fatal",
+    "InvalidPayload",
+    "Job",
+    "ResultUnavailable",
+    "Retry",
+    "Snooze",
+    "Stopped",
+    "Task",
+    "WorkerStatistics",
+    "load_app",
+]

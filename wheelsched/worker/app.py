@@ -20,15 +20,16 @@ from typing import Any, Final, TypeVar, Unpack
 
 import structlog
 
-from wheelsched.client import AsyncClient, NewSchedule
+from wheelsched.client import AsyncClient
 from wheelsched.client.access import AccessOptions
-from wheelsched.client.jobs import WorkOptions
 from wheelsched.client.schedules import ScheduleOptions
 from wheelsched.client.transport import urls_of
-from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, NAME_LENGTH_MAX, NAME_PATTERN, TIMEOUT_S_MAX, TIMEOUT_S_MIN, WAIT_S_MAX
+from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, NAME_LENGTH_MAX, WAIT_S_MAX
 from wheelsched.worker import system
 from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job
+from wheelsched.worker.registration import Registration, check_task
+from wheelsched.worker.router import check_vacant, joined, members_of
 from wheelsched.worker.runner import Runner, WorkerSettings, WorkerStatistics
 from wheelsched.worker.schedules import SchedulePolicy
 from wheelsched.worker.task import Kind, Producer, Task, kind_of
@@ -37,6 +38,7 @@ log = structlog.get_logger("wheelsched.worker")
 
 _THREADS_SPARE: Final = 8
 
+P = TypeVar("P")
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -98,54 +100,43 @@ class App:
         self._created_in: str = sys._getframe(1).f_globals.get("__name__", "")
 
     def task(
-        self, queue: str, *, processes: bool | None = None, reserved_slots: int = 0, **options: Unpack[ScheduleOptions]
-    ) -> Callable[[Callable[[Job], R]], Task[R]]:
-        """Register the decorated function as the handler for a queue. The function takes a `Job`, and becomes a `Task` that can enqueue
+        self,
+        queue: str,
+        *,
+        name: str | None = None,
+        processes: bool | None = None,
+        reserved_slots: int = 0,
+        ignore_result: bool = False,
+        **options: Unpack[ScheduleOptions],
+    ) -> Callable[[Callable[[Job[P]], R]], Task[R, P]]:
+        """Register the decorated function as a handler for a queue. The function takes a `Job`, and becomes a `Task` that can enqueue
         jobs.
 
-        An `async def` handler runs on the event loop, and a plain function runs in a thread. Raises ValueError if the queue's name is
-        invalid or it already has a handler.
+        An `async def` handler runs on the event loop, and a plain function runs in a thread. Raises ValueError or TypeError for an invalid
+        option, a handler that cannot be called with a job, a payload type that cannot be decoded, or a second handler with the same name.
 
-        Job options such as `retry` and `priority` apply only to jobs created through the task or its schedule, not to those from
+        Job options such as `priority` apply only to jobs created through the task or its schedule, not to those from
         `client.jobs.create`. The exception is `timeout_s`, which limits every attempt on this worker. On a timeout, a coroutine is
         cancelled and a process is killed. A thread cannot be interrupted, so it must call `job.raise_if_stopped()` regularly.
 
-        Schedule options such as `cron` or `every_s` make the task periodic. A schedule with the queue's name is stored when the worker
-        starts.
+        Schedule options such as `cron` or `every_s` make the task periodic. A schedule named `QUEUE`, or `QUEUE.NAME`, is stored when the
+        worker starts.
 
         Args:
             queue: The queue to take jobs from.
+            name: Lets several handlers share the queue. This one receives the jobs whose label `task` has this value.
             processes: Run the handler in a separate process, for CPU-bound work. It must be a plain function at the top level of a module.
                 The default for a plain function is the app's `processes`.
             reserved_slots: How many of the app's slots only this queue may use.
+            ignore_result: Discard what the handler returns, instead of storing it as the job's result.
         """
-        if not re.fullmatch(NAME_PATTERN, queue):
-            # The server would refuse the claim, and with it those of the other queues.
-            raise ValueError(f"queue {queue!r} is not a valid name; use 1 to 128 of A-Z a-z 0-9 . _ -, starting with a letter or digit")
-        if queue in self._tasks:
-            raise ValueError(f"queue {queue!r} already has a handler: {self._tasks[queue].handler!r}")
-        timeout_s = options.get("timeout_s")
-        if timeout_s is not None and not TIMEOUT_S_MIN <= timeout_s <= TIMEOUT_S_MAX:
-            raise ValueError(f"timeout_s {timeout_s:g} is not between {TIMEOUT_S_MIN} and {TIMEOUT_S_MAX}")
-        if reserved_slots < 0:
-            raise ValueError(f"reserved_slots must be at least 0, not {reserved_slots}")
-        # Both refuse an option that there is not.
-        schedule = NewSchedule(queue, queue, **options)
-        of_jobs = {name: value for name, value in options.items() if name in WorkOptions.__annotations__}
+        registration = Registration(queue, options, name=name, reserved_slots=reserved_slots, ignore_result=ignore_result)
+        check_vacant(self._tasks.get(queue), name)
 
-        def register(handler: Callable[[Job], R]) -> Task[R]:
-            function = handler.handler if isinstance(handler, Task) else handler
-            task = Task(
-                queue,
-                function,
-                self._kind_of(function, processes),
-                timeout_s=timeout_s,
-                reserved_slots=reserved_slots,
-                options=of_jobs,
-                schedule=schedule if options.keys() - of_jobs.keys() else None,
-                producer=self._producer,
-            )
-            self._tasks[queue] = task
+        def register(handler: Callable[[Job[P]], R]) -> Task[R, P]:
+            local_names = sys._getframe(1).f_locals
+            task = registration.task_for(handler, lambda function: self._kind_of(function, processes), self._producer, local_names)
+            self._tasks[queue] = joined(self._tasks.get(queue), task)
             return task
 
         return register
@@ -203,7 +194,7 @@ class App:
 
     @property
     def tasks(self) -> Mapping[str, Task[Any]]:
-        """The registered tasks, by queue name."""
+        """The registered tasks, by queue name. A queue with named handlers has one task that chooses among them."""
         return self._tasks
 
     @property
@@ -240,6 +231,8 @@ class App:
         """
         if not self._tasks:
             raise ValueError("the app has no handlers; register one with @app.task(queue)")
+        for task in members_of(self._tasks.values()):
+            check_task(task)
         if getattr(multiprocessing.current_process(), "_inheriting", False):
             # A process for handlers imports the module that started the worker. It would become a worker as well, and never begin.
             raise RuntimeError("the worker was started when its module was imported; start it under if __name__ == '__main__':")

@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import Any, Final, TypeVar
 
 from wheelsched.client import ClaimedJob, Completed, Completion
-from wheelsched.worker.outcomes import GiveBack, Retry, Snooze, Stopped, describe
+from wheelsched.worker.outcomes import GiveBack, Retry, Snooze, Stopped, describe, lost_result_reason
 
 log = logging.getLogger("wheelsched.worker")
 
@@ -95,10 +95,10 @@ class FailureLog:
         failure = self._unreported.pop(claimed.lease_token, None)
         dead = isinstance(answer, Completed) and answer.status == "DEAD"
         if failure is None:
-            if completion.outcome not in _FAILED:
-                return
-            # The handler succeeded, but the server rejected its result.
-            _write(claimed, _cause_of(completion.error), None, dead=dead)
+            if (reason := lost_result_reason(completion.error)) is not None:
+                with suppress(Exception):
+                    facts = {"job_id": claimed.job_id, "queue": claimed.queue, "attempt": claimed.attempt}
+                    log.warning("job %s in queue %s succeeded without its result: %s", claimed.job_id, claimed.queue, reason, extra=facts)
         elif dead or failure.timer is not None:
             if failure.timer is not None:
                 failure.timer.cancel()

@@ -6,12 +6,27 @@ import time
 from collections.abc import Callable, Generator, Mapping
 from datetime import UTC, datetime
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, Generic, cast, overload
 
 from wheelsched.client import ClaimedJob, DataInterval
 from wheelsched.client.encoding import encode_json
 from wheelsched.core.limits import PROGRESS_BYTES_MAX
 from wheelsched.worker.outcomes import Stopped
+from wheelsched.worker.results import upstream_result
+from wheelsched.worker.schema import Schema
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    from wheelsched.worker.producer import Call, Producer
+
+    P_co = TypeVar("P_co", covariant=True, default=Any)
+else:  # Before Python 3.13, a type variable cannot have a default at run time.
+    from typing import TypeVar
+
+    P_co = TypeVar("P_co", covariant=True)
+
+T = TypeVar("T")
 
 # Counts suspend, where the system can say so: a lease does not wait for a laptop lid.
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -43,19 +58,23 @@ class _Told:
         yield
 
 
-class Job:
+class Job(Generic[P_co]):
     """One attempt of a job, as passed to a handler.
+
+    Annotate the handler's parameter as `Job[Reminder]` to have the payload checked and converted to that type. A job whose payload does not
+    match becomes DEAD without the handler being called.
 
     A handler with `processes=True` receives a copy. Its `cancel_requested` and `lease_lost` stay False, because the process is killed
     instead.
     """
 
-    __slots__ = ("_claimed", "_payload", "_signs", "_state")
+    __slots__ = ("_claimed", "_payload", "_producer", "_signs", "_state")
 
     def __init__(self, claimed: ClaimedJob, signs: Signs) -> None:
         self._claimed = claimed
         self._signs = signs
         self._payload: list[Any] = []
+        self._producer: Producer | None = None
         self._state = SimpleNamespace()
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -65,11 +84,11 @@ class Job:
         return f"<Job {self.job_id} of {self.queue}, attempt {self.attempt}>"
 
     @property
-    def payload(self) -> Any:
-        """The payload, decoded from JSON on first access. Integers of any size are exact."""
+    def payload(self) -> P_co:
+        """The payload, as the type that the handler declares, or else as plain JSON values. Integers of any size are exact."""
         if not self._payload:
             self._payload.append(self._claimed.payload)
-        return self._payload[0]
+        return cast("P_co", self._payload[0])
 
     @property
     def state(self) -> SimpleNamespace:
@@ -240,6 +259,38 @@ class Job:
             raise RuntimeError("a copy of a job cannot report progress; call progress on the job that the handler received")
         self._signs.on_progress(raw)
         return _Told()
+
+    @overload
+    async def upstream(self, task: str) -> Any: ...
+    @overload
+    async def upstream(self, task: str, kind: type[T]) -> T: ...
+    async def upstream(self, task: str, kind: Any = Any) -> Any:
+        """Return the result of another task of this job's flow, or None if that task has no result. This needs the `read` scope.
+
+        Raises `NotFound` for an unknown task, `ResultUnavailable` if the result was not stored or is not a `kind`, and RuntimeError if
+        the job is not part of a flow.
+
+        Args:
+            task: The task's name in the flow.
+            kind: The type to convert the result to. The default is plain JSON values.
+        """
+        producer, call = self._upstream(task, kind)
+        return await producer.call(call)
+
+    @overload
+    def upstream_blocking(self, task: str) -> Any: ...
+    @overload
+    def upstream_blocking(self, task: str, kind: type[T]) -> T: ...
+    def upstream_blocking(self, task: str, kind: Any = Any) -> Any:
+        """Return the result of the flow's `task` as a `kind`, like `upstream`, in a plain function."""
+        producer, call = self._upstream(task, kind)
+        return producer.call_blocking("upstream", call)
+
+    def _upstream(self, task: str, kind: Any) -> tuple[Producer, Call[Any]]:
+        if (flow_run := self.flow_run) is None or self._producer is None:
+            raise RuntimeError(f"{self.job_id} is not running as a task of a flow, so it has no upstream task {task!r}")
+        schema = Schema(kind)
+        return self._producer, lambda client: upstream_result(client, flow_run, task, schema)
 
 
 def _copy(claimed: ClaimedJob, deadline_ms: int | None) -> Job:

@@ -5,17 +5,21 @@ from __future__ import annotations
 import traceback
 from asyncio import CancelledError, Future
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from enum import Enum
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final
 
 from wheelsched.client import Completion
+from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_json
+from wheelsched.client.values import to_plain
 from wheelsched.core.limits import BACKOFF_S_MAX, ERROR_BYTES_MAX
 
 # Of the 4 KiB the server keeps of an error; the traceback gets what is left.
 _MESSAGE_LENGTH_MAX: Final = 1_000
 _TRACEBACK_FRAMES_MAX: Final = 20
+RESULT_REFUSED: Final = "ResultRefused"
 
 
 class Retry(Exception):
@@ -30,7 +34,7 @@ class Retry(Exception):
     after_s: float | None = None
     error: str | Mapping[str, Any] | None = None
 
-    def __init__(self, after_s: float | None = None, error: str | Mapping[str, Any] | None = None) -> None:
+    def __init__(self, after_s: Seconds | None = None, error: str | Mapping[str, Any] | None = None) -> None:
         super().__init__(after_s, error)
         self.after_s = None if after_s is None else _checked_s(after_s)
         self.error = error
@@ -52,13 +56,14 @@ class Snooze(Exception):
     Each snooze uses up an attempt, so give a job that snoozes often a large `max_attempts`.
     """
 
-    def __init__(self, after_s: float) -> None:
+    def __init__(self, after_s: Seconds) -> None:
         super().__init__(after_s)
         self.after_s = _checked_s(after_s)
 
 
-def _checked_s(after_s: float) -> float:
+def _checked_s(after_s: Seconds) -> float:
     """As a float: a Decimal or a number of numpy is in range, and no JSON."""
+    after_s = seconds(after_s)
     if not 0 <= after_s <= BACKOFF_S_MAX:  # NaN is not either
         raise ValueError(f"after_s {after_s!r} is not between 0 and {BACKOFF_S_MAX}")
     return float(after_s)
@@ -66,6 +71,14 @@ def _checked_s(after_s: float) -> float:
 
 class Stopped(Exception):
     """Raised by `Job.raise_if_stopped`. Let it propagate, and the worker reports the cancellation, timeout or shutdown that caused it."""
+
+
+class InvalidPayload(TypeError, ValueError):
+    """A payload does not match the type that its task's handler declares. The message names the task and the field."""
+
+
+class ResultUnavailable(LookupError):
+    """A job succeeded, but its result was not stored or does not match the expected type."""
 
 
 class WorkerProcessDied(Exception):
@@ -110,24 +123,47 @@ def end_of(token: str, future: Future[Any], reason: StopReason | None, *, timeou
     return failed(token, error)
 
 
+@dataclass(frozen=True, slots=True)
+class UnstorableResult:
+    """Stands for a result that could not be encoded. A pool process returns it in place of that result."""
+
+    reason: str
+
+
 def succeeded(token: str, result: Any) -> Completion:
     """The end of a handler that returned. Never raises: what one handler gives is not to end the worker."""
+    if isinstance(result, UnstorableResult):
+        return without_result(token, result.reason)
+    if isinstance(result, CoroutineType | GeneratorType | AsyncGeneratorType):
+        message = f"the handler returned a {type(result).__name__} object, so its code has not run"
+        return Completion(token, "fatal_failure", error={"type": RESULT_REFUSED, "message": message})
     try:
-        return Completion(token, "succeeded", result=None if result is None else encode_json(result))
+        return Completion(token, "succeeded", result=None if result is None else _encode_result(result))
     except Exception as error:  # also a dictionary that another thread changes meanwhile
-        # The work is done and would give the same result again: repeating it repeats its effects alone.
-        return unreportable(token, f"the handler's result is not JSON: {message_of(error)}")
+        return without_result(token, f"the handler's result is not JSON: {message_of(error)}")
 
 
-def unreportable(token: str, message: str) -> Completion:
-    """The end of an attempt whose result cannot be handed over."""
-    return Completion(token, "fatal_failure", error={"type": "ResultRefused", "message": message[:_MESSAGE_LENGTH_MAX]})
+def _encode_result(result: Any) -> bytes:
+    try:
+        return encode_json(result)
+    except TypeError:
+        return encode_json(to_plain(result))  # a set as a list and nested bytes as base64, which a return annotation converts back
+
+
+def without_result(token: str, reason: str) -> Completion:
+    """Return a success whose result cannot be stored. A failure would invite a redrive, which would repeat the finished work."""
+    return Completion(token, "succeeded", error={"type": RESULT_REFUSED, "message": _clean(reason, _MESSAGE_LENGTH_MAX)})
+
+
+def lost_result_reason(error: Any) -> str | None:
+    """Return why a job that succeeded with this `error` has no result, or None if the error does not say so."""
+    return str(error.get("message")) if isinstance(error, Mapping) and error.get("type") == RESULT_REFUSED else None
 
 
 def reduced(completion: Completion, message: str) -> Completion:
-    """The same end without what the server refused of it; a success without its result is a failure that says so."""
+    """Return the same outcome without the result or error that the server rejected."""
     if completion.outcome == "succeeded":
-        return unreportable(completion.token, message)
+        return without_result(completion.token, message)
     return replace(completion, error={"type": "ErrorRefused", "message": message[:_MESSAGE_LENGTH_MAX]}, retry_after_s=None)
 
 

@@ -23,7 +23,7 @@ from wheelsched.worker import logs, system
 from wheelsched.worker.failures import with_origin
 from wheelsched.worker.hooks import HookReference, Hooks, contain
 from wheelsched.worker.job import Job
-from wheelsched.worker.outcomes import Fatal, Retry, Stopped, failed, succeeded
+from wheelsched.worker.outcomes import Fatal, Retry, Stopped, UnstorableResult, failed, lost_result_reason, succeeded
 
 HEADER: Final = struct.Struct("!Q")
 _PARENT_INTERVAL_S: Final = 0.5
@@ -161,7 +161,7 @@ def _run(call: Call, hooks: Hooks) -> tuple[Any, BaseException | None]:
         end = failed(job.lease_token, raised)
     match end.outcome:
         case "succeeded":
-            return end.result, None
+            return (end.result if (reason := lost_result_reason(end.error)) is None else UnstorableResult(reason)), None
         case "fatal_failure":
             return None, with_origin(Fatal(end.error or ""), raised)
         case _:

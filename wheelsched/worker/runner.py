@@ -331,7 +331,7 @@ class Runner:
                 releasing.create_task(self._release(claimed), name=f"release {claimed.job_id}")
 
     def _attempt_of(self, claimed: ClaimedJob, lane: _Lane) -> _Attempt:
-        task = self._tasks[claimed.queue]
+        task = self._tasks[claimed.queue]._for_job(claimed)
         token = claimed.lease_token
         timeout_s = min((bound for bound in (claimed.timeout_s, task.timeout_s) if bound is not None), default=None)
         signs = Signs(

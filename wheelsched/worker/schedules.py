@@ -21,6 +21,7 @@ from wheelsched.client import AsyncClient, Backoff, NewSchedule, Schedule
 from wheelsched.client.encoding import encode_object
 from wheelsched.core.errors import NotFound, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
 from wheelsched.core.limits import LABELS_MAX
+from wheelsched.worker.router import members_of
 from wheelsched.worker.task import Task
 
 log = structlog.get_logger("wheelsched.worker")
@@ -67,7 +68,7 @@ async def keep_schedules(client: AsyncClient, tasks: Iterable[Task[Any]], policy
     """
     if not policy.store:
         return
-    tasks = list(tasks)
+    tasks = members_of(tasks)
     declared = _declared(tasks, policy.app_name)
     await _store_patiently(client, declared)
     try:
@@ -86,7 +87,7 @@ async def keep_schedules(client: AsyncClient, tasks: Iterable[Task[Any]], policy
 
 async def sync_schedules(client: AsyncClient, tasks: Iterable[Task[Any]], policy: SchedulePolicy, *, prune: bool) -> Synced:
     """Store the tasks' schedules once, as a deploy step. With `prune`, delete those that the app owns but no longer declares."""
-    tasks = list(tasks)
+    tasks = members_of(tasks)
     declared = _declared(tasks, policy.app_name)
     for schedule, error in await _store(client, declared):
         error.add_note(f"schedule {schedule.name}")

@@ -2,25 +2,41 @@
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import inspect
-import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from enum import Enum
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Final, Generic, Unpack
 
-from wheelsched.client import AsyncClient, Client, JobOptions, NewJob, NewSchedule
-from wheelsched.client.access import AccessOptions
+from wheelsched.client import ClaimedJob, JobOptions, NewJob, NewSchedule
 from wheelsched.client.transport import urls_of
 from wheelsched.worker.job import Job
+from wheelsched.worker.outcomes import Fatal, InvalidPayload
+from wheelsched.worker.producer import Call, Producer
+from wheelsched.worker.signature import HandlerTypes
+from wheelsched.worker.task_options import check_names
 
 if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
     from wheelsched import client
 
+    P = TypeVar("P", default=Any)
+else:  # Before Python 3.13, a type variable cannot have a default at run time.
+    from typing import TypeVar
+
+    P = TypeVar("P")
+
 R = TypeVar("R")
+
+__all__ = ["NAME_LABEL", "Kind", "Producer", "Task", "kind_of", "title_of"]
+
+# The label that chooses among the named handlers of a queue.
+NAME_LABEL: Final = "task"
+_NO_PAYLOAD: Final[Any] = None
+_MESSAGE_LENGTH_MAX: Final = 1_000
 
 
 class Kind(Enum):
@@ -43,108 +59,149 @@ def kind_of(handler: Callable[[Job], Any], *, processes: bool) -> Kind:
     return Kind.COROUTINE if is_coroutine else Kind.THREAD
 
 
-class Task(Generic[R]):
+class Task(Generic[R, P]):
     """A handler registered with `@app.task`. Use it to enqueue jobs for that handler, or call it with a `Job` like the original function.
+
+    In annotations, write `Task[R]` or `Task[R, P]`, where `R` is what calling the handler returns and `P` is the payload's type. Each
+    coroutine method has a twin for synchronous code, whose name ends in `_blocking`.
 
     Attributes:
         queue: The queue that it handles.
+        name: Its name among the handlers of that queue, or None.
         handler: The original function.
         timeout_s: The time limit that this worker applies to every attempt.
         reserved_slots: How many slots only this queue may use.
+        ignore_result: Whether the handler's return value is discarded.
         options: The default options for jobs created through this task.
+        queue_settings: The settings that a starting worker stores for the queue.
         schedule: The schedule that is stored when the worker starts, or None.
     """
 
     def __init__(
         self,
         queue: str,
-        handler: Callable[[Job], R],
+        handler: Callable[[Job[P]], R],
         kind: Kind,
         *,
+        name: str | None = None,
         timeout_s: float | None = None,
         reserved_slots: int = 0,
+        ignore_result: bool = False,
         options: Mapping[str, Any] | None = None,
+        queue_settings: Mapping[str, Any] | None = None,
         schedule: NewSchedule | None = None,
         producer: Producer | None = None,
+        types: HandlerTypes | None = None,
     ) -> None:
         self.queue = queue
+        self.name = name
         self.handler = handler
         self.kind = kind
         self.timeout_s = timeout_s
         self.reserved_slots = reserved_slots
+        self.ignore_result = ignore_result
         self.options = dict(options or {})
+        self.queue_settings = dict(queue_settings or {})
         self.schedule = schedule
+        self._title = title_of(queue, name)
         self._producer = producer or Producer(urls_of(None), {})
+        self._types = types or HandlerTypes(self._title, handler)
         functools.update_wrapper(self, handler, updated=())
 
-    def __call__(self, job: Job) -> R:
-        return self.handler(job)
+    if not TYPE_CHECKING:
+
+        def __class_getitem__(cls, arguments):
+            return super().__class_getitem__(arguments if isinstance(arguments, tuple) else (arguments, Any))
+
+    def __call__(self, job: Job[Any]) -> R:
+        job._producer = self._producer
+        if (schema := self._types.payload) is not None:
+            try:
+                job._payload = [schema.decode(job.payload_raw)]
+            except ValueError as error:
+                raise Fatal({"type": "InvalidPayload", "message": self._mismatch(error)}) from None
+        result = self.handler(job)
+        return _discard(result) if self.ignore_result else result  # type: ignore[no-any-return]
 
     def __repr__(self) -> str:
-        return f"<Task {self.queue}: {self.handler!r}>"
+        return f"<Task {self._title}: {self.handler!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """For a process of its own: under the function's name its module has a task, and no longer the function that pickle looks for."""
-        name = f"{getattr(self.handler, '__module__', '')}:{getattr(self.handler, '__qualname__', '')}"
+        """Pickle by name for a pool process. The function's name refers to this task, so pickle cannot find the function itself."""
+        reference = f"{getattr(self.handler, '__module__', '')}:{getattr(self.handler, '__qualname__', '')}"
+        source: Any = self.handler
         with suppress(ImportError, AttributeError, ValueError):
-            if isinstance(found := resolve_name(name), Task) and found.handler is self.handler:
-                return resolve_name, (name,)
-        return _itself, (self.handler,)
+            if isinstance(found := resolve_name(reference), Task) and found.handler is self.handler:
+                source = reference
+        return _unpickle, (source, self.queue, self.name, self.kind, self.ignore_result)
 
-    def new(self, payload: Any = None, **options: Unpack[JobOptions]) -> NewJob:
-        """Return a `NewJob` for this task with the given `payload`, to enqueue in a batch with `client.jobs.create_many`."""
-        return NewJob(self.queue, payload, **{**self.options, **options})
+    def _members(self) -> tuple[Task[Any], ...]:
+        """Return the tasks that handle this queue's jobs. Only a `Router` has several."""
+        return (self,)
 
-    async def create(self, payload: Any = None, **options: Unpack[JobOptions]) -> client.Job:
-        """Enqueue a job for this task with the given `payload`, like `client.jobs.create`. Options override those given to `@app.task`.
+    def _for_job(self, claimed: ClaimedJob) -> Task[Any]:
+        """Return the task that handles this job of the queue."""
+        return self
+
+    def new(self, payload: P = _NO_PAYLOAD, **options: Unpack[JobOptions]) -> NewJob:
+        """Return an unsent `NewJob` for this task with the given `payload`, for `client.jobs.create_many` or an outbox.
+
+        Options override those given to `@app.task`. Raises `InvalidPayload` if the handler declares a type that the payload does not
+        match, and TypeError for an unknown option.
+        """
+        check_names(self._title, options, JobOptions.__annotations__)
+        merged: dict[str, Any] = {**self.options, **options}
+        if self.name is not None:
+            merged["labels"] = {**(merged.get("labels") or {}), NAME_LABEL: self.name}
+        is_elsewhere = payload is None and (merged.get("payload_ref") or merged.get("tasks"))
+        if (schema := self._types.payload) is not None and not is_elsewhere:
+            try:
+                payload = schema.prepare(payload)
+            except (TypeError, ValueError) as error:
+                raise InvalidPayload(self._mismatch(error)) from None
+        return NewJob(self.queue, payload, **merged)
+
+    def _mismatch(self, error: Exception) -> str:
+        assert self._types.payload is not None
+        return f"task {self._title!r}: the payload is not a valid {self._types.payload.name}: {error}"[:_MESSAGE_LENGTH_MAX]
+
+    async def create(self, payload: P = _NO_PAYLOAD, **options: Unpack[JobOptions]) -> client.Job:
+        """Enqueue a job for this task with the given `payload`, like `client.jobs.create`. The arguments are checked as by `new`.
 
         If this call is cancelled, the job may still have been created.
         """
-        return await self._producer.create(self.queue, payload, {**self.options, **options})
+        return await self._producer.call(_creating(self.new(payload, **options)))
 
-    def create_blocking(self, payload: Any = None, **options: Unpack[JobOptions]) -> client.Job:
+    def create_blocking(self, payload: P = _NO_PAYLOAD, **options: Unpack[JobOptions]) -> client.Job:
         """Enqueue a job for this task with the given `payload`, and block until it is stored. In async code, use `create`."""
-        return self._producer.create_blocking(self.queue, payload, {**self.options, **options})
+        return self._producer.call_blocking("create", _creating(self.new(payload, **options)))
 
 
-def _itself(handler: Callable[[Job], R]) -> Callable[[Job], R]:
-    return handler
+def title_of(queue: str, name: str | None) -> str:
+    """Return how messages and schedules refer to a task."""
+    return queue if name is None else f"{queue}.{name}"
 
 
-class Producer:
-    """How the tasks of an application create jobs.
+def _creating(new: NewJob) -> Call[client.Job]:
+    options = {name: getattr(new, name) for name in JobOptions.__annotations__}
+    return lambda client: client.jobs.create(new.queue, new.payload, **options)
 
-    On sockets that block, and beside an event loop in a thread: so it belongs to no loop, and nobody has to close it.
-    """
 
-    def __init__(self, base_urls: Sequence[str], access: AccessOptions) -> None:
-        self._client = Client(base_urls, **access)
-        self._given: tuple[AsyncClient, asyncio.AbstractEventLoop] | None = None
-        self._thread_id = 0
+def _discard(result: Any) -> Any:
+    async def finish(awaitable: Awaitable[Any]) -> Any:
+        return _discard(await awaitable)
 
-    def turn_to(self, base_urls: Sequence[str], access: AccessOptions) -> None:
-        """From now on at these nodes."""
-        self._client = Client(base_urls, **access)
+    if inspect.isawaitable(result):
+        return finish(result)
+    # A generator is kept, so that the worker notices that its body has not run.
+    return result if inspect.isgenerator(result) or inspect.isasyncgen(result) else None
 
-    @contextmanager
-    def using(self, client: AsyncClient) -> Iterator[None]:
-        """Meanwhile by this client, of the running event loop."""
-        before, self._given = self._given, (client, asyncio.get_running_loop())
-        self._thread_id = threading.get_ident()
-        try:
-            yield
-        finally:
-            self._given = before
 
-    async def create(self, queue: str, payload: Any, options: Mapping[str, Any]) -> client.Job:
-        if self._given is not None and self._given[1] is asyncio.get_running_loop():
-            return await self._given[0].jobs.create(queue, payload, **options)
-        return await asyncio.to_thread(self.create_blocking, queue, payload, options)
-
-    def create_blocking(self, queue: str, payload: Any, options: Mapping[str, Any]) -> client.Job:
-        if self._given is None:
-            return self._client.jobs.create(queue, payload, **options)
-        given, loop = self._given
-        if threading.get_ident() == self._thread_id:
-            raise RuntimeError("create_blocking would deadlock the event loop; await `create`, or call it in a thread")
-        return asyncio.run_coroutine_threadsafe(given.jobs.create(queue, payload, **options), loop).result()
+def _unpickle(source: Any, queue: str, name: str | None, kind: Kind, ignore_result: bool) -> Task[Any]:
+    if not isinstance(source, str):
+        return Task(queue, source, kind, name=name, ignore_result=ignore_result)
+    found: Task[Any] = resolve_name(source)
+    if (found.queue, found.name) == (queue, name):
+        return found
+    # One function handles several queues, and its name refers to the task that was registered last.
+    return Task(queue, found.handler, kind, name=name, ignore_result=ignore_result, producer=found._producer, types=found._types)

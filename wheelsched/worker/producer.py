@@ -1,0 +1,70 @@
+"""`Producer`: the client through which an app's tasks and jobs send their requests."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, TypeAlias, TypeVar
+
+from wheelsched.client import AsyncClient, Client
+from wheelsched.client.access import AccessOptions
+from wheelsched.client.blocking import finished
+
+T = TypeVar("T")
+
+# One or more requests, written once for both kinds of client. It must await nothing but the client's methods.
+Call: TypeAlias = Callable[[AsyncClient], Coroutine[Any, Any, T]]
+
+
+class Producer:
+    """Sends requests from synchronous and asynchronous code alike.
+
+    By default it uses blocking sockets, in a thread if the caller is async, so it belongs to no event loop and need not be closed.
+    """
+
+    def __init__(self, base_urls: Sequence[str], access: AccessOptions) -> None:
+        self.turn_to(base_urls, access)
+        self._given: tuple[AsyncClient, asyncio.AbstractEventLoop] | None = None
+        self._thread_id = 0
+
+    def turn_to(self, base_urls: Sequence[str], access: AccessOptions) -> None:
+        """Send later requests to these nodes."""
+        self._base_urls, self._access = base_urls, access
+        self._client = Client(base_urls, **access)
+
+    @contextmanager
+    def using(self, client: AsyncClient) -> Iterator[None]:
+        """Send requests through `client`, which belongs to the running event loop, for the duration of the block."""
+        before, self._given = self._given, (client, asyncio.get_running_loop())
+        self._thread_id = threading.get_ident()
+        try:
+            yield
+        finally:
+            self._given = before
+
+    async def call(self, call: Call[T]) -> T:
+        """Run a call that ends soon."""
+        if self._given is not None and self._given[1] is asyncio.get_running_loop():
+            return await call(self._given[0])
+        return await asyncio.to_thread(self.call_blocking, "call", call)
+
+    async def call_long(self, call: Call[T]) -> T:
+        """Run a call that may wait for a long time. It holds no thread, which would starve other calls and could not be cancelled."""
+        if self._given is None:
+            async with AsyncClient(self._base_urls, **self._access) as client:
+                return await call(client)
+        client, loop = self._given
+        if loop is asyncio.get_running_loop():
+            return await call(client)
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call(client), loop))
+
+    def call_blocking(self, method: str, call: Call[T]) -> T:
+        """Run a call in synchronous code. `method` names the asynchronous alternative for the error message."""
+        if self._given is None:
+            return finished(call(self._client._noun))
+        client, loop = self._given
+        if threading.get_ident() == self._thread_id:
+            raise RuntimeError(f"{method}_blocking would deadlock the event loop; await `{method}`, or call it in a thread")
+        return asyncio.run_coroutine_threadsafe(call(client), loop).result()

@@ -1,0 +1,68 @@
+"""Checks the options of a task and of its jobs, so that a mistake is reported where it is written."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Collection, Mapping
+from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
+
+from wheelsched.client import RetryPolicy
+from wheelsched.client.durations import in_seconds
+from wheelsched.client.schedules import ScheduleOptions
+from wheelsched.core.limits import TIMEOUT_S_MAX, TIMEOUT_S_MIN
+
+_CHOICES: Final = {
+    name: get_args(member)
+    for name, hint in get_type_hints(ScheduleOptions).items()
+    for member in get_args(hint)
+    if get_origin(member) is Literal
+}
+_FROM_CELERY: Final = {
+    "args": "the payload",
+    "kwargs": "the payload",
+    "autoretry_for": "retry, because every exception is retried",
+    "bind": "the Job that every handler receives",
+    "countdown": "delay_s",
+    "eta": "run_at",
+    "expires": "start_deadline_s",
+    "max_retries": "retry=RetryPolicy(max_attempts=...)",
+    "rate_limit": "the queue's setting rate_per_s",
+    "soft_time_limit": "timeout_s",
+    "time_limit": "timeout_s",
+}
+
+
+def check_names(task: str, options: Collection[str], known: Collection[str], prefix: str = "") -> None:
+    """Raise TypeError for an option that is not among the `known` ones."""
+    for name in options:
+        if name not in known:
+            closest = difflib.get_close_matches(name, known, n=1)
+            hint = f"; use {_FROM_CELERY[name]}" if name in _FROM_CELERY else f"; did you mean {closest[0]!r}?" if closest else ""
+            raise TypeError(f"task {task!r}: unknown option {prefix + name!r}{hint}")
+
+
+def checked_task_options(task: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the job and schedule options of `@app.task`, with durations in seconds. Raise TypeError or ValueError for an invalid one."""
+    own = ("name", "processes", "reserved_slots", "ignore_result", "max_concurrency_per_key")
+    check_names(task, options, (*ScheduleOptions.__annotations__, *own))
+    checked = in_seconds(options)
+    for name, value in checked.items():
+        if value is not None:
+            _check_value(task, name, value)
+    timeout_s = checked.get("timeout_s")
+    if timeout_s is not None and not TIMEOUT_S_MIN <= timeout_s <= TIMEOUT_S_MAX:
+        raise ValueError(f"task {task!r}: timeout_s {timeout_s:g} is not between {TIMEOUT_S_MIN} and {TIMEOUT_S_MAX}")
+    return checked
+
+
+def _check_value(task: str, name: str, value: Any) -> None:
+    if name.endswith("_s") and (isinstance(value, bool) or not isinstance(value, int | float)):
+        raise TypeError(f"task {task!r}: {name} must be a number of seconds or a timedelta, not {type(value).__name__}")
+    if name in _CHOICES and value not in _CHOICES[name]:
+        raise ValueError(f"task {task!r}: unknown {name} {value!r}; expected one of {', '.join(_CHOICES[name])}")
+    if name == "labels" and not (isinstance(value, Mapping) and all(isinstance(text, str) for pair in value.items() for text in pair)):
+        raise TypeError(f"task {task!r}: labels must map strings to strings")
+    if name == "retry" and not isinstance(value, RetryPolicy):
+        if not isinstance(value, Mapping):
+            raise TypeError(f"task {task!r}: retry must be a RetryPolicy or a mapping, not {type(value).__name__}")
+        check_names(task, value, RetryPolicy.__struct_fields__, prefix="retry.")
