@@ -1,15 +1,29 @@
-"""A worker's logging: every line that a handler logs names its job."""
+"""A worker's logging: the command's options apply to the application's loggers, and each line that a handler logs names its job.
+
+The application's own setup wins, so the work has two steps. `before_import` adds no handler, because that would make the application's
+`logging.basicConfig` do nothing. `after_import` fills in whatever the application has left open.
+"""
 
 from __future__ import annotations
 
+import functools
+import logging
+import os
+import sys
 from contextvars import ContextVar
 from typing import Any, Final
 
 import structlog
+from structlog.typing import EventDict, WrappedLogger
 
+from wheelsched.logformat import LEVELS, configure_structlog, formatter, lasting
 from wheelsched.worker.job import Job
 
-_FIELDS: Final[ContextVar[dict[str, Any] | None]] = ContextVar("wheelsched_job", default=None)
+# Holds "LEVEL:FORMAT", which is how pool processes learn the command's options. Without it, logging is left alone.
+_VARIABLE: Final = "_WHEELSCHED_WORKER_LOGS"
+_NO_JOB: Final[dict[str, Any]] = {"job_id": None, "queue": None, "attempt": None}
+_FIELDS: Final[ContextVar[dict[str, Any]]] = ContextVar("wheelsched_job", default=_NO_JOB)
+_RECORD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 
 
 def bind(job: Job) -> None:
@@ -17,3 +31,82 @@ def bind(job: Job) -> None:
     fields = {"job_id": job.job_id, "queue": job.queue, "attempt": job.attempt}
     _FIELDS.set(fields)
     structlog.contextvars.bind_contextvars(**fields)
+
+
+def choose(level: str | None, format: str) -> None:
+    """Set the options for this process and its pool. With `level` None, the application's root level applies, or else `info`."""
+    os.environ[_VARIABLE] = f"{level or ''}:{format}"
+
+
+def before_import() -> None:
+    """Prepare logging for the import of the application."""
+    if _VARIABLE not in os.environ:
+        return
+    level, _, format = os.environ[_VARIABLE].partition(":")
+    _add_job_to_records()
+    if not structlog.is_configured():
+        configure_structlog(LEVELS[level or "info"], format, lasting(sys.stderr))
+    if level or (logging.root.level == logging.WARNING and not logging.root.handlers):
+        logging.root.setLevel(LEVELS[level or "info"])
+    logging.lastResort = _handler(format)
+
+
+def after_import() -> None:
+    """Apply the options to whatever the application has not configured itself."""
+    if _VARIABLE not in os.environ:
+        return
+    level, _, format = os.environ[_VARIABLE].partition(":")
+    if level:
+        logging.root.setLevel(LEVELS[level])
+    # `dictConfig` disables existing loggers by default, which would hide every failed attempt.
+    logging.getLogger("wheelsched.worker").disabled = False
+    if not logging.root.handlers:
+        fallback = _handler(format)
+        fallback.addFilter(_has_no_other_handler)
+        logging.root.addHandler(fallback)
+    for handler in logging.root.handlers:
+        # A bare `basicConfig(level=...)` chooses a level, not a format.
+        if type(handler) is logging.StreamHandler and getattr(handler.formatter, "_fmt", None) == logging.BASIC_FORMAT:
+            handler.setFormatter(formatter(format, handler.stream, adding=[_add_extras]))
+
+
+def _handler(format: str) -> logging.Handler:
+    stream = lasting(sys.stderr)
+    handler = logging.StreamHandler(stream)
+    handler.setFormatter(formatter(format, stream, adding=[_add_extras]))
+    return handler
+
+
+def _has_no_other_handler(record: logging.LogRecord) -> bool:
+    """Return False for a record that the application handles on a logger of its own, where it would otherwise appear twice."""
+    logger = logging.getLogger(record.name)
+    while logger.parent is not None:
+        if any(not isinstance(handler, logging.NullHandler) for handler in logger.handlers):
+            return False
+        logger = logger.parent
+    return True
+
+
+def _add_extras(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
+    for name, value in vars(event["_record"]).items():
+        if name not in _RECORD_ATTRIBUTES and (value is not None or name not in _NO_JOB):
+            event.setdefault(name, value)
+    return event
+
+
+@functools.cache
+def _add_job_to_records() -> None:
+    """Give every record the attributes `job_id`, `queue` and `attempt`, so that any formatter or error tracker can use them.
+
+    A record factory cannot do this: it runs before `extra` is applied, and `extra={"job_id": ...}` would then raise KeyError.
+    """
+    make_record = logging.Logger.makeRecord
+
+    @functools.wraps(make_record)
+    def make_record_with_job(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        record = make_record(*args, **kwargs)
+        for name, value in _FIELDS.get().items():
+            vars(record).setdefault(name, value)
+        return record
+
+    logging.Logger.makeRecord = make_record_with_job  # type: ignore[method-assign]

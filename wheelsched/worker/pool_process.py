@@ -132,6 +132,7 @@ def main(connected: socket.socket) -> None:
 def _start(setup: Setup) -> Hooks:
     from wheelsched.worker.app import load_app
 
+    logs.before_import()
     registered = Hooks()
     if setup.application is not None:
         try:
@@ -141,6 +142,7 @@ def _start(setup: Setup) -> Hooks:
             if not setup.application.startswith("__main__:"):
                 raise
     hooks = registered.matching(setup.hooks)
+    logs.after_import()
     hooks.start_blocking(_event_loop)
     return hooks
 

@@ -1,0 +1,145 @@
+"""The worker command. `wheelsched worker`, `python -m wheelsched.worker` and a framework's own command all call `run_worker`.
+
+options.add_arguments(parser)
+run_worker(app, WorkerOptions.of(vars(parser.parse_args())))
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+
+from wheelsched import tracing
+from wheelsched.client import AsyncClient
+from wheelsched.client.transport import urls_of
+from wheelsched.core.addresses import URL_VARIABLE
+from wheelsched.core.errors import WheelschedError
+from wheelsched.worker import logs, reloader
+from wheelsched.worker.app import App, _access_with, load_app
+from wheelsched.worker.monitor import Watchdog, serving
+from wheelsched.worker.options import UsageError, WorkerOptions, add_arguments
+from wheelsched.worker.runner import WorkerSettings
+from wheelsched.worker.schedules import SchedulePolicy, Synced, sync_schedules
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """What the command did: the queues that it served, or the result of storing the schedules as a deploy step."""
+
+    queues: tuple[str, ...] = ()
+    schedules: Synced | None = None
+
+
+def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[[str], object] | None = None) -> Summary:
+    """Run a worker until SIGTERM or SIGINT. Call this from the main thread.
+
+    Raises `UsageError` for options or an application that cannot work, and `WheelschedError` if the server rejects the worker.
+
+    Args:
+        application: The app, or its `MODULE:APP`, which is looked for in the current directory first.
+        options: With `reload`, this process only supervises, and runs its own command line again in a child.
+        say: Receives the sentences that are meant for a person. The default prints them.
+    """
+    say = say or (lambda text: print(text, flush=True))
+    if isinstance(application, str):
+        if application.count(":") != 1 or not all(application.split(":")):
+            raise UsageError(f"{application!r} is not MODULE:APP, such as shop.tasks:app")
+        # `python -m` does this too, but an installed command starts with its own folder on the path.
+        sys.path.insert(0, os.getcwd())
+    is_deploy_step = options.schedules in ("sync", "prune")
+    if is_deploy_step and options.queues:
+        raise UsageError(f"--schedules {options.schedules} covers the whole application, so it cannot be combined with --queues")
+    logs.choose(options.log_level, options.log_format)
+    logs.before_import()
+    if options.reload and not is_deploy_step and not reloader.attach_to_supervisor():
+        reloader.supervise(reloader.folders_of(application if isinstance(application, str) else None))
+        return Summary()
+    # These are for the clients that handlers make to enqueue further jobs.
+    if options.url is not None:
+        os.environ[URL_VARIABLE] = options.url
+    os.environ.update({f"WHEELSCHED_{name.upper()}": str(value) for name, value in options.access.items()})
+    app = _load(application) if isinstance(application, str) else application
+    logs.after_import()
+    tracing.start_export("wheelsched-worker")
+
+    spec = application if isinstance(application, str) else None
+    queues = _queues(app, options.queues, spec or "the application")
+    policy = SchedulePolicy(
+        app_name=options.app_name or spec, store=options.schedules != "skip", other_queues=frozenset(app.queues) - set(queues)
+    )
+    settings = app._configure(slots=options.slots, grace_s=options.grace_s, schedules=policy)
+    try:
+        if is_deploy_step:
+            return Summary(schedules=asyncio.run(_sync(app, settings, options, say)))
+        _work(app, settings, options, queues, say)
+    except ValueError as error:  # of the settings; what goes wrong at work comes in a group
+        raise UsageError(str(error)) from error
+    return Summary(queues)
+
+
+def _work(app: App, settings: WorkerSettings, options: WorkerOptions, queues: Sequence[str], say: Callable[[str], object]) -> None:
+    with ExitStack() as stack:
+        watchdog = stack.enter_context(Watchdog(app, blocked_after_s=options.blocked_after_s))
+        if options.monitor is not None:
+            stack.enter_context(serving(options.monitor, watchdog, slots=settings.slots))
+        say(f"working on {', '.join(queues)}; press Ctrl-C to stop gracefully, twice to force")
+        app.run(url=options.url, **options.access)
+
+
+async def _sync(app: App, settings: WorkerSettings, options: WorkerOptions, say: Callable[[str], object]) -> Synced:
+    urls = settings.base_urls if options.url is None else urls_of(options.url)
+    async with AsyncClient(urls, **_access_with(options.access, settings.access)) as client:
+        synced = await sync_schedules(client, app.tasks.values(), settings.schedules, prune=options.schedules == "prune")
+    for name in synced.stored:
+        say(f"stored the schedule {name}")
+    for name in synced.orphaned:
+        if name in synced.deleted:
+            say(f"deleted the schedule {name}, which is no longer in the code")
+        else:
+            say(f"the schedule {name} is no longer in the code; --schedules prune deletes it")
+    return synced
+
+
+def _load(application: str) -> App:
+    module = application.partition(":")[0]
+    try:
+        return load_app(application)
+    except ValueError as error:
+        raise UsageError(str(error)) from error
+    except ModuleNotFoundError as error:
+        if error.name is None or not f"{module}.".startswith(f"{error.name}."):
+            raise  # a module that the application imports
+        raise UsageError(f"cannot find the module {error.name} in {os.getcwd()} or on the Python path") from error
+
+
+def _queues(app: App, wanted: Sequence[str], name: str) -> tuple[str, ...]:
+    if not app.queues:
+        raise UsageError(f"{name} has no handlers; register one with @app.task(queue)")
+    for queue in wanted:
+        if queue not in app.queues:
+            raise UsageError(f"{name} has no handler for the queue {queue!r}; its queues are {', '.join(app.queues)}")
+    return tuple(queue for queue in app.queues if not wanted or queue in wanted)
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run `python -m wheelsched.worker`, and return the exit code: 2 for a usage error, 5 if no node is available, otherwise 1 or 0."""
+    parser = argparse.ArgumentParser(prog="python -m wheelsched.worker", description="Run an application's handlers.", allow_abbrev=False)
+    parser.add_argument("application", metavar="MODULE:APP", help="A wheelsched.worker.App, such as shop.tasks:app.")
+    add_arguments(parser)
+    parsed = parser.parse_args(arguments)
+    try:
+        run_worker(parsed.application, WorkerOptions.of(vars(parsed)))
+    except UsageError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 2
+    except WheelschedError as error:
+        print(f"error: {error.title}: {error.detail}", file=sys.stderr)
+        return {400: 2, 503: 5, 504: 5}.get(error.status, 1)
+    except KeyboardInterrupt:
+        return 130
+    return 0
