@@ -29,8 +29,8 @@ HEAD = """\
 # Python reference
 
 Every public class and function of the SDK. For examples, see [Jobs](jobs.md), [Workers](workers.md), [Schedules](schedules.md) and
-[Testing](testing.md). Durations are in seconds. A timestamp argument is a `datetime` with a time zone, or an RFC 3339
-string. `**options: SomeOptions` accepts the fields of that class as keyword arguments."""
+[Testing](testing.md). `Seconds` is a number of seconds or a `timedelta`. A timestamp argument is a `datetime` with a time zone, or an
+RFC 3339 string. `**options: SomeOptions` accepts the fields of that class as keyword arguments."""
 
 
 def drawn() -> str:

@@ -3,7 +3,7 @@
 import json
 from collections import OrderedDict, namedtuple
 from dataclasses import dataclass
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum, IntEnum
 from uuid import UUID
@@ -14,6 +14,7 @@ import pytest
 
 from wheelsched.client import NewJob, NewSchedule, register_type
 from wheelsched.client.encoding import encode_json, encode_object
+from wheelsched.testing import open_test_node
 from wheelsched.worker.outcomes import succeeded
 
 ID = UUID("12345678-1234-5678-1234-567812345678")
@@ -98,3 +99,32 @@ def test_nan_and_cycles_are_rejected_inside_a_dataclass():
 def test_a_built_in_encoding_cannot_be_replaced(kind):
     with pytest.raises(ValueError, match="has a built-in JSON encoding"):
         register_type(kind, str)
+
+
+async def test_every_duration_argument_accepts_a_timedelta():
+    minute, none = timedelta(minutes=1), timedelta()
+    async with open_test_node() as node:
+        client = node.client
+        job = await client.jobs.create("q", {"wait_s": minute}, delay_s=minute, timeout_s=2 * minute, retry={"max_backoff_s": minute})
+        assert (job.fire_at - job.created_at, job.timeout_s, job.retry["max_backoff_s"]) == (minute, 120, 60)
+        assert job.payload == {"wait_s": "PT60S"}, "a payload's fields are not options"
+        assert (await client.jobs.set(job.job_id, timeout_s=3 * minute)).timeout_s == 180
+        with pytest.raises(TimeoutError):
+            await client.jobs.wait(job, timeout_s=none)
+        await client.advance_clock(by_s=minute)
+        (claimed,) = await client.claim("q", lease_s=minute, wait_s=none)
+        assert claimed.lease_expires_at == job.fire_at + minute
+        assert (await client.heartbeat(claimed.lease_token, lease_s=2 * minute)).lease_expires_at == job.fire_at + 2 * minute
+        done = await client.complete(claimed.lease_token, "retryable_failure", retry_after_s=minute)
+        assert done.next_attempt_at == job.fire_at + minute
+        await node.advance(s=minute)
+        (claimed,) = await client.claim("q")
+        await client.release(claimed.lease_token, delay_s=minute)
+        assert (await client.jobs.get(job.job_id)).next_attempt_at == job.fire_at + 2 * minute
+        (flexible,) = await client.jobs.create_many([NewJob("q", window_s=minute)], spread_s=minute)
+        assert flexible.timing["window_s"] == 60
+        await client.schedules.put("s", "q", every_s=minute, starting_deadline_s=minute)
+        schedule = await client.schedules.set("s", every_s=5 * minute, starting_deadline_s=2 * minute)
+        assert (schedule.every_s, schedule.starting_deadline_s) == (300, 120)
+        assert (await client.queues.set("q", retention_s=60 * minute)).settings.retention_s == 3600
+        assert (await client.events.list(wait_s=none)).next_cursor

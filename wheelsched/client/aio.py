@@ -14,6 +14,7 @@ from wheelsched.client import blobs
 from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.callbacks import SigningSecrets, Targets
 from wheelsched.client.calls import Calls, Valued, batch_values, chunks, decoded, given, item_error
+from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.earlier import EarlierAsyncClient, also_dataclass
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
 from wheelsched.client.events import FOLLOW_WAIT_S, Events, FeedEvent, Sinks
@@ -43,7 +44,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """
 
     token: str
-    lease_s: float | None = None
+    lease_s: Seconds | None = None
     progress: Any = UNSET
 
     def body(self) -> dict[str, Any]:
@@ -67,7 +68,7 @@ class Completion(msgspec.Struct, frozen=True):
     outcome: OutcomeName
     error: str | Mapping[str, Any] | None = None
     result: Any = None
-    retry_after_s: float | None = None
+    retry_after_s: Seconds | None = None
 
     def body(self) -> dict[str, Any]:
         said = {name: msgspec.Raw(encode_json(value)) for name, value in given(error=self.error, result=self.result).items()}
@@ -138,7 +139,7 @@ class AsyncClient(EarlierAsyncClient):
         self,
         base_url: str | Sequence[str] | None = None,
         *,
-        timeout_s: float = 30.0,
+        timeout_s: Seconds = 30.0,
         retries: int = 4,
         backoff: Backoff | None = None,
         auto_idempotency: bool = True,
@@ -152,7 +153,7 @@ class AsyncClient(EarlierAsyncClient):
 
             transport = PooledTransport(
                 urls_of(base_url),
-                timeout_s=timeout_s,
+                timeout_s=seconds(timeout_s),
                 retries=retries,
                 backoff=backoff or Backoff(),
                 access=Access(**access),
@@ -192,7 +193,7 @@ class AsyncClient(EarlierAsyncClient):
         *,
         query: Mapping[str, str | int | None] | None = None,
         headers: Mapping[str, str] | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Seconds | None = None,
         repeat: Repeat | None = None,
     ) -> bytes:
         """Send any API request and return the response body. Use this for endpoints that have no method, such as `/v1/cluster`.
@@ -214,7 +215,7 @@ class AsyncClient(EarlierAsyncClient):
             query=[(name, str(value)) for name, value in (query or {}).items() if value is not None],
             body=None if body is None else body if isinstance(body, bytes) else encode_json(body),
             headers=headers,
-            timeout_s=timeout_s,
+            timeout_s=seconds(timeout_s),
             repeat=repeat,
         )
         return answer.body
@@ -237,8 +238,8 @@ class AsyncClient(EarlierAsyncClient):
         queues: str | Sequence[str],
         *,
         jobs_max: int = 1,
-        lease_s: float | None = None,
-        wait_s: float = 0.0,
+        lease_s: Seconds | None = None,
+        wait_s: Seconds = 0.0,
         worker: str | None = None,
         fetch_blobs: bool = True,
     ) -> tuple[ClaimedJob, ...]:
@@ -264,8 +265,8 @@ class AsyncClient(EarlierAsyncClient):
         queues: str | Sequence[str],
         *,
         jobs_max: int = 1,
-        lease_s: float | None = None,
-        wait_s: float = 0.0,
+        lease_s: Seconds | None = None,
+        wait_s: Seconds = 0.0,
         worker: str | None = None,
         fetch_blobs: bool = True,
     ) -> tuple[tuple[Completed | WheelschedError, ...], tuple[ClaimedJob, ...]]:
@@ -286,7 +287,7 @@ class AsyncClient(EarlierAsyncClient):
         answer = await self._claim(queues, jobs_max, wait_s, given(lease_s=lease_s, worker=worker, completions=ends))
         return tuple(batch_values(answer, _Ended, len(completions))), await self._claimed(answer, fetch_blobs)
 
-    async def _claim(self, queues: str | Sequence[str], jobs_max: int, wait_s: float, members: dict[str, Any]) -> bytes:
+    async def _claim(self, queues: str | Sequence[str], jobs_max: int, wait_s: Seconds, members: dict[str, Any]) -> bytes:
         if not 1 <= jobs_max <= CLAIM_JOBS_MAX:
             raise ValueError(f"jobs_max {jobs_max} is not between 1 and {CLAIM_JOBS_MAX}; claim again to get more")
         body = {"max": jobs_max, "wait_s": wait_s, **members}
@@ -294,7 +295,7 @@ class AsyncClient(EarlierAsyncClient):
             path = f"/v1/queues/{path_segment(queues)}:claim"
         else:
             path, body["queues"] = "/v1/claims", [*queues]
-        timeout_s = wait_s + self._transport.timeout_s
+        timeout_s = seconds(wait_s) + self._transport.timeout_s
         answer = await self._transport.call(
             "POST", path, body=encode_object(body), repeat=Repeat.REFUSED, timeout_s=timeout_s, is_claim=True
         )
@@ -310,7 +311,7 @@ class AsyncClient(EarlierAsyncClient):
         except WheelschedError:
             return job
 
-    async def heartbeat(self, token: str, *, lease_s: float | None = None, progress: Any = UNSET) -> Lease:
+    async def heartbeat(self, token: str, *, lease_s: Seconds | None = None, progress: Any = UNSET) -> Lease:
         """Extend a lease. Raises `StaleLease` if it has been lost; stop working then, because another worker may have the job.
 
         Args:
@@ -334,7 +335,7 @@ class AsyncClient(EarlierAsyncClient):
         *,
         error: str | Mapping[str, Any] | None = None,
         result: Any = None,
-        retry_after_s: float | None = None,
+        retry_after_s: Seconds | None = None,
     ) -> Completed:
         """Report the outcome of an attempt. Raises `StaleLease`, and changes nothing, if it is no longer the job's current attempt.
 
@@ -369,7 +370,7 @@ class AsyncClient(EarlierAsyncClient):
                 results += [error] * len(chunk)
         return tuple(results)
 
-    async def release(self, token: str, *, delay_s: float | None = None) -> None:
+    async def release(self, token: str, *, delay_s: Seconds | None = None) -> None:
         """Return a job to its queue without using up an attempt. Raises `StaleLease` if the lease is lost.
 
         Args:
@@ -436,7 +437,7 @@ class AsyncClient(EarlierAsyncClient):
         """Return the time on the node's virtual clock. Raises `NotFound` if the node uses the real clock."""
         return (await self._calls.ask("GET", "/v1/clock", _Now)).now
 
-    async def advance_clock(self, *, by_s: float | None = None, to: datetime | str | None = None) -> datetime:
+    async def advance_clock(self, *, by_s: Seconds | None = None, to: datetime | str | None = None) -> datetime:
         """Advance the node's virtual clock, fire everything that becomes due, and return the new time. Pass exactly one argument.
 
         Args:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from wheelsched.client.calls import Calls, given, paging
+from wheelsched.client.durations import Seconds
 from wheelsched.client.encoding import encode_object
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Page, SigningSecret, Target
@@ -53,7 +54,7 @@ class SigningSecrets:
         """Return the valid secrets for `host`, newest first. A receiver can verify with any of them."""
         return (await self._calls.ask("GET", "/v1/signing-secrets", _Secrets, query=[("host", host)])).secrets
 
-    async def rotate(self, *, overlap_s: float | None = None) -> None:
+    async def rotate(self, *, overlap_s: Seconds | None = None) -> None:
         """Create new secrets for all hosts. Callbacks are also signed with the old ones for `overlap_s` seconds, one day by default."""
         # Repeated, it would end the oldest secret before its time.
         body = encode_object(given(overlap_s=overlap_s))

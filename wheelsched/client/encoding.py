@@ -12,6 +12,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from wheelsched.client.durations import in_seconds
 from wheelsched.client.values import json_default, to_plain
 from wheelsched.core import instants
 from wheelsched.core.depth import is_deeper
@@ -59,7 +60,8 @@ def _dumps(value: Any) -> str:
 
 
 def encode_object(members: Mapping[str, Any]) -> bytes:
-    """A JSON object; members that are `msgspec.Raw` stand in it as they are. Raises as `encode_json` does."""
+    """A JSON object; members that are `msgspec.Raw` stand in it as they are, and durations in seconds. Raises as `encode_json` does."""
+    members = in_seconds(members)
     plain = encode_json({name: value for name, value in members.items() if not isinstance(value, msgspec.Raw)})
     raws = [encode_json(name) + b":" + bytes(value) for name, value in members.items() if isinstance(value, msgspec.Raw)]
     if not raws:

@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from wheelsched.client.calls import Calls, given, paging
+from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.earlier import CallableEvents
 from wheelsched.client.encoding import decode_json, encode_object, format_instant, path_segment
 from wheelsched.client.types import Page
@@ -83,7 +84,7 @@ class Events(CallableEvents):
         cursor: str | None = None,
         from_: datetime | str | None = None,
         limit: int | None = None,
-        wait_s: float = 0,
+        wait_s: Seconds = 0,
         types: Sequence[EventTypeName] = (),
         queues: Sequence[str] = (),
     ) -> Page[FeedEvent]:
@@ -97,6 +98,7 @@ class Events(CallableEvents):
             limit: The maximum number of events.
             wait_s: How long to wait if there are no events yet.
         """
+        wait_s = seconds(wait_s)
         query = [*paging(limit, cursor), ("wait_s", str(wait_s)), *(("type", kind) for kind in _names(types))]
         query += [("queue", queue) for queue in _names(queues)]
         if from_ is not None:

@@ -13,7 +13,7 @@ import msgspec
 from wheelsched import tracing
 from wheelsched.client.blobs import as_sent, by_reference, holding
 from wheelsched.client.calls import BatchFailed, Calls, at_version, given, item_error, paging
-from wheelsched.client.durations import in_seconds
+from wheelsched.client.durations import Seconds, in_seconds, seconds
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
 from wheelsched.client.insight import BulkResult, Waiting
 from wheelsched.client.transport import Repeat
@@ -33,8 +33,8 @@ class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     max_attempts: int | None = None
-    initial_backoff_s: float | None = None
-    max_backoff_s: float | None = None
+    initial_backoff_s: Seconds | None = None
+    max_backoff_s: Seconds | None = None
 
 
 class JobFailed(WheelschedError):
@@ -71,13 +71,13 @@ class WorkOptions(TypedDict, total=False):
     """
 
     payload_ref: str | None  # instead of a payload: what `put_blob` gave
-    window_s: float | None
+    window_s: Seconds | None
     priority: PriorityName | None
     target: Mapping[str, Any] | None
     tasks: Mapping[str, Mapping[str, Any]] | None
     retry: RetryPolicy | Mapping[str, Any] | None
-    timeout_s: float | None
-    start_deadline_s: float | None
+    timeout_s: Seconds | None
+    start_deadline_s: Seconds | None
     labels: Mapping[str, str] | None
 
 
@@ -95,7 +95,7 @@ class JobOptions(WorkOptions, total=False):
     """
 
     run_at: datetime | str | None
-    delay_s: float | None
+    delay_s: Seconds | None
     idempotency_key: str | None
     job_key: str | None
     on_conflict: OnConflictName | None
@@ -119,11 +119,11 @@ class JobChanges(TypedDict, total=False):
     payload: Any
     payload_ref: str
     run_at: datetime | str
-    delay_s: float
-    window_s: float | None
+    delay_s: Seconds
+    window_s: Seconds | None
     priority: PriorityName | None
     retry: RetryPolicy | Mapping[str, Any]
-    timeout_s: float
+    timeout_s: Seconds
     labels: Mapping[str, str] | None
 
 
@@ -175,19 +175,19 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """The fields of `WorkOptions`. None uses the server's default."""
 
     payload_ref: str | None = None
-    window_s: float | None = None
+    window_s: Seconds | None = None
     priority: PriorityName | None = None
     target: Mapping[str, Any] | None = None
     tasks: Mapping[str, Mapping[str, Any]] | None = None
     retry: RetryPolicy | Mapping[str, Any] | None = None
-    timeout_s: float | None = None
-    start_deadline_s: float | None = None
+    timeout_s: Seconds | None = None
+    start_deadline_s: Seconds | None = None
     labels: Mapping[str, str] | None = None
 
 
 class _TimedWork(Work, frozen=True, kw_only=True):
     run_at: datetime | str | None = None
-    delay_s: float | None = None
+    delay_s: Seconds | None = None
     idempotency_key: str | None = None
     job_key: str | None = None
     on_conflict: OnConflictName | None = None
@@ -219,7 +219,7 @@ _WAIT_STEP_S: Final = 20.0
 _DEFAULTS: Final = {"window_s": 0, "priority": "default", "labels": {}}
 
 
-def time_of(run_at: datetime | str | None, delay_s: float | None) -> dict[str, Any]:
+def time_of(run_at: datetime | str | None, delay_s: Seconds | None) -> dict[str, Any]:
     if run_at is not None and delay_s is not None:
         raise ValueError("pass either run_at or delay_s, not both")
     return given(run_at=None if run_at is None else format_instant(run_at), delay_s=delay_s)
@@ -305,7 +305,7 @@ class Jobs:
         return as_sent(job, payload)
 
     async def create_many(
-        self, jobs: Iterable[NewJob | Mapping[str, Any]], *, spread_s: float | None = None, return_errors: bool = False
+        self, jobs: Iterable[NewJob | Mapping[str, Any]], *, spread_s: Seconds | None = None, return_errors: bool = False
     ) -> tuple[Job | WheelschedError, ...]:
         """Enqueue many jobs and return them in order. They are sent in requests of up to 1,000 jobs or 32 MiB.
 
@@ -321,7 +321,7 @@ class Jobs:
         keys = [self._calls.key(job.idempotency_key) for job in wanted]
         items = [encode_object({**job.body(), **given(idempotency_key=key)}) for job, key in zip(wanted, keys, strict=True)]
         items = [await by_reference(self._calls, item) for item in items]
-        tail = b"" if spread_s is None else b',"spread_s":' + encode_json(spread_s)
+        tail = b"" if spread_s is None else b',"spread_s":' + encode_json(seconds(spread_s))
         repeat = Repeat.REFUSED if None in keys else Repeat.ALWAYS
         with tracing.creating((job.queue for job in wanted), count=len(wanted)):
             results = await self._calls.send_many("/v1/jobs:batch", "jobs", items, _Created, tail=tail, repeat=repeat)
@@ -340,7 +340,7 @@ class Jobs:
         job = await self._calls.ask("GET", _path(job_id), Job)
         return holding(job, await self.payload(job_id)) if job.payload_ref and fetch_blob else job
 
-    async def wait(self, job: Job | str, *, timeout_s: float | None = None) -> Job:
+    async def wait(self, job: Job | str, *, timeout_s: Seconds | None = None) -> Job:
         """Wait until a job has succeeded and return it, with its `result`. A payload that is a blob is not downloaded.
 
         Raises `JobFailed` if the job finishes in any other way, and TimeoutError if it is still unfinished after `timeout_s`. A timeout
@@ -350,6 +350,7 @@ class Jobs:
             job: The job, or its id.
             timeout_s: How long to wait. The default is no limit.
         """
+        timeout_s = seconds(timeout_s)
         if timeout_s is not None and not timeout_s >= 0:
             raise ValueError(f"timeout_s must be at least 0, not {timeout_s}")
         job_id, transport = job if isinstance(job, str) else job.job_id, self._calls.transport

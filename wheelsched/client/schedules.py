@@ -11,6 +11,7 @@ import msgspec
 from wheelsched import tracing
 from wheelsched.client.blobs import as_sent, by_reference
 from wheelsched.client.calls import BatchFailed, Calls, at_version, decoded, given, item_error, paging
+from wheelsched.client.durations import Seconds
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
 from wheelsched.client.jobs import WORK, Work, WorkOptions, payload_of, time_of, work_of
 from wheelsched.client.transport import Repeat
@@ -33,7 +34,7 @@ class Timetable(TypedDict, total=False):
 
     cron: str | None
     time_zone: str | None
-    every_s: float | None
+    every_s: Seconds | None
     anchor_at: datetime | str | None
     start_at: datetime | str | None
     end_at: datetime | str | None
@@ -53,9 +54,9 @@ class ScheduleOptions(Timetable, WorkOptions, total=False):
         shadow: Records what would have run, and runs nothing.
     """
 
-    jitter_s: float | None
+    jitter_s: Seconds | None
     missed_runs: MissedPolicy | None
-    starting_deadline_s: float | None
+    starting_deadline_s: Seconds | None
     overlap: OverlapPolicy | None
     max_concurrency: int | None
     paused: bool | None
@@ -77,13 +78,13 @@ class ScheduleChanges(ScheduleOptions, total=False):
 class _RecurringWork(Work, frozen=True, kw_only=True):
     cron: str | None = None
     time_zone: str | None = None
-    every_s: float | None = None
+    every_s: Seconds | None = None
     anchor_at: datetime | str | None = None
     start_at: datetime | str | None = None
     end_at: datetime | str | None = None
-    jitter_s: float | None = None
+    jitter_s: Seconds | None = None
     missed_runs: MissedPolicy | None = None
-    starting_deadline_s: float | None = None
+    starting_deadline_s: Seconds | None = None
     overlap: OverlapPolicy | None = None
     max_concurrency: int | None = None
     paused: bool | None = None
@@ -308,7 +309,7 @@ class Schedules:
         name: str,
         *,
         run_at: datetime | str | None = None,
-        delay_s: float | None = None,
+        delay_s: Seconds | None = None,
         idempotency_key: str | None = None,
         data_interval: tuple[datetime | str, datetime | str] | None = None,
         **payload: Unpack[_OtherPayload],

@@ -10,6 +10,7 @@ from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.aio import AsyncClient
 from wheelsched.client.blocking import BlockingTransport
 from wheelsched.client.callbacks import SigningSecrets, Targets
+from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.earlier import EarlierClient, EarlierClientOptions
 from wheelsched.client.events import Events, Sinks
 from wheelsched.client.facade import Blocking, blocking, blocking_iterator
@@ -147,7 +148,7 @@ class Client(EarlierClient[AsyncClient]):
         self,
         base_url: str | Sequence[str] | None = None,
         *,
-        timeout_s: float = 30.0,
+        timeout_s: Seconds = 30.0,
         retries: int = 4,
         backoff: Backoff | None = None,
         auto_idempotency: bool = True,
@@ -156,7 +157,7 @@ class Client(EarlierClient[AsyncClient]):
     ) -> None:
         access: dict[str, Any] = {name: value for name, value in options.items() if name != "connections_max"}
         transport = transport or BlockingTransport(
-            urls_of(base_url), timeout_s=timeout_s, retries=retries, backoff=backoff or Backoff(), access=Access(**access)
+            urls_of(base_url), timeout_s=seconds(timeout_s), retries=retries, backoff=backoff or Backoff(), access=Access(**access)
         )
         client = AsyncClient(auto_idempotency=auto_idempotency, transport=transport)
         super().__init__(client)

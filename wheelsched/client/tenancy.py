@@ -9,6 +9,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from wheelsched.client.calls import Calls, given, paging
+from wheelsched.client.durations import Seconds
 from wheelsched.client.encoding import encode_object, format_instant, path_segment
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import AuditEntry, MadeToken, Page, Tenant, Token
@@ -77,7 +78,7 @@ class Tokens:
         page = await self._calls.ask("GET", "/v1/tokens", _TokenPage, query=paging(limit, cursor))
         return Page(items=page.tokens, next_cursor=page.next_cursor)
 
-    async def rotate(self, token_id: str, *, overlap_s: float | None = None, expires_at: datetime | str | None = None) -> MadeToken:
+    async def rotate(self, token_id: str, *, overlap_s: Seconds | None = None, expires_at: datetime | str | None = None) -> MadeToken:
         """Create a replacement for a token. As with `create`, a request that may have reached the server is not retried.
 
         Args:

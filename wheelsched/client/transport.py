@@ -28,6 +28,7 @@ import msgspec
 
 from wheelsched import tracing
 from wheelsched.client.access import Access
+from wheelsched.client.durations import Seconds, seconds
 from wheelsched.contract.problem import from_problem
 from wheelsched.core.addresses import DEFAULT_URL, URL_VARIABLE, Address, parse_addresses, split_addresses
 from wheelsched.core.errors import (
@@ -108,8 +109,8 @@ class Backoff(msgspec.Struct, frozen=True):
         cap_s: The highest that the limit can grow.
     """
 
-    initial_s: float = 0.1
-    cap_s: float = 5.0
+    initial_s: Seconds = 0.1
+    cap_s: Seconds = 5.0
 
     def wait_s(self, tries: int, rng: _Random, *, retry_after_s: float | None = None) -> float:
         """Return the seconds to wait after `tries` failures, drawn from `rng`. The server's `retry_after_s` is added, up to 30 seconds."""
@@ -117,7 +118,7 @@ class Backoff(msgspec.Struct, frozen=True):
         # A proxy's page says "tomorrow", and so does a date where this machine's clock is wrong; a node is back in seconds.
         asked_s = min(retry_after_s or 0.0, RETRY_AFTER_S_MAX)
         # 2^n of a large n overflows a float; beyond 2^30 every cap is long reached.
-        return asked_s + rng.random() * min(self.cap_s, self.initial_s * 2.0 ** min(tries - 1, 30))
+        return asked_s + rng.random() * min(seconds(self.cap_s), seconds(self.initial_s) * 2.0 ** min(tries - 1, 30))
 
 
 class Answer(msgspec.Struct, frozen=True):

@@ -14,6 +14,7 @@ import msgspec
 
 from wheelsched.api import Api, Server, serve
 from wheelsched.client import AsyncClient, ClaimedJob
+from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import format_instant as instant_of
 from wheelsched.core.errors import StaleLease
 from wheelsched.core.instants import parse_instant
@@ -231,7 +232,7 @@ class TestNode(EarlierTestNode):
 
     # Time.
 
-    async def advance(self, *, s: float = 0.0, to: datetime | str | int | None = None, **earlier: Unpack[EarlierAdvanceOptions]) -> int:
+    async def advance(self, *, s: Seconds = 0.0, to: datetime | str | int | None = None, **earlier: Unpack[EarlierAdvanceOptions]) -> int:
         """Move the clock forward and return the new time in Unix milliseconds. Timers on the way fire in order, each at its own time.
 
         Args:
@@ -239,7 +240,7 @@ class TestNode(EarlierTestNode):
             to: The time to advance to, instead of `s`.
         """
         check_options(earlier, EarlierAdvanceOptions)
-        to_ms = self.now_ms + round(s * 1000) + earlier.get("ms", 0) if to is None else _ms_of(to)
+        to_ms = self.now_ms + round(seconds(s) * 1000) + earlier.get("ms", 0) if to is None else _ms_of(to)
         if before_deciding := earlier.get("before_deciding"):
             if to_ms > self.now_ms + 1:
                 await self._advance_to(to_ms - 1)

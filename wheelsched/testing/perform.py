@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from wheelsched.client import ClaimedJob, Completion, DataInterval
+from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.contract.names import OutcomeName
 from wheelsched.worker.handlers import Coroutines, Starter, Threads
@@ -56,7 +57,7 @@ async def perform(
     max_attempts: int = 6,
     queue: str = "test",
     labels: Mapping[str, str] | None = None,
-    timeout_s: float | None = None,
+    timeout_s: Seconds | None = None,
     cancel_requested: bool = False,
     schedule: str | None = None,
     scheduled_for: datetime | None = None,
@@ -91,7 +92,7 @@ async def perform(
         payload_ref=None if blob is None else "blob_test",
         run_at=now,
         fire_at=now,
-        timeout_s=timeout_s,
+        timeout_s=seconds(timeout_s),
         max_attempts=max_attempts,
         labels=labels or {},
         schedule=schedule,

@@ -22,6 +22,7 @@ import structlog
 
 from wheelsched.client import AsyncClient
 from wheelsched.client.access import AccessOptions
+from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.schedules import ScheduleOptions
 from wheelsched.client.transport import urls_of
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, NAME_LENGTH_MAX, WAIT_S_MAX
@@ -63,13 +64,14 @@ class App:
         base_url: str | Sequence[str] | None = None,
         *,
         slots: int = 10,
-        lease_s: float = 45.0,
-        wait_s: float = 20.0,
-        grace_s: float = 30.0,
+        lease_s: Seconds = 45.0,
+        wait_s: Seconds = 20.0,
+        grace_s: Seconds = 30.0,
         worker: str | None = None,
         processes: bool = False,
         **access: Unpack[AccessOptions],
     ) -> None:
+        lease_s, wait_s, grace_s = seconds(lease_s), seconds(wait_s), seconds(grace_s)
         if slots < 1:
             raise ValueError(f"slots must be at least 1, not {slots}")
         if not LEASE_S_MIN <= lease_s <= LEASE_S_MAX:
