@@ -102,7 +102,7 @@ class Writer:
         self.enter(DATA, c.Create(job_id, "a", "q", 1, -1, 0, 0, 0, encode_spec(JobSpec()), b"1"))
         for _ in range(110):
             self._now_ms += 1_000
-            self.enter(DATA, c.Fire(self._now_ms), c.Claim([(job_id, 0)], 45_000, "w"))
+            self.enter(DATA, c.Fire(self._now_ms), c.Claim([(job_id, 0)], 45_000, "w", is_paced=True))
             self.enter(DATA, c.Release(job_id, 1, self.replica.states[DATA].fencing, delay_ms=1_000))
 
     def _limit_flows(self) -> None:

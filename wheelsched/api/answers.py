@@ -255,6 +255,7 @@ def queue(view: QueueView) -> shapes.Queue:
         settings=shapes.QueueSettingsInfo(
             max_concurrency=None if settings.max_concurrency < 0 else settings.max_concurrency,
             rate_per_s=None if settings.rate_per_s < 0 else settings.rate_per_s,
+            rate_burst=settings.rate_burst if settings.rate_burst > 0 else None,
             lease_s=to_seconds(settings.lease_ms),
             retention_s=to_seconds(settings.retention_ms),
             weights=shapes.WeightsInfo(critical=critical, default=default, bulk=bulk),

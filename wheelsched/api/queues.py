@@ -35,6 +35,7 @@ _DEAD: Final = frozenset({Status.DEAD})
 _SLICE: Final = 500
 # Written before others get their turn: about a millisecond.
 _VIEWS_AT_ONCE: Final = 25
+_FORMAT_1_RATE_MIN: Final = 0.001
 
 
 def _queue(request: Request) -> str:
@@ -82,11 +83,19 @@ async def get(node: Node, request: Request) -> Response:
 async def put(node: Node, request: Request) -> Response:
     queue = _queue(request)
     model = bodies.decode(shapes.QueuePut, request.body)
-    settings = _settings(model)
+    settings = _with_burst(node, _settings(model), given(model.rate_burst, 0))
     view = await node.queues.put(request.tenant, queue, settings, author=request.author)
     if settings.private:
         await node.tenants.wait_known()
     return ok(answers.queue(view))
+
+
+def _with_burst(node: Node, settings: QueueSettings, burst: int) -> QueueSettings:
+    """Make the rate strict if a burst is given, or if it is so low that a restart could allow a start too early."""
+    if burst or 0 < settings.rate_per_s < _FORMAT_1_RATE_MIN:
+        node.upgrade.require(2, "rate_burst" if burst else f"a rate_per_s below {_FORMAT_1_RATE_MIN}")
+    is_strict = burst or (0 < settings.rate_per_s < 1 and node.upgrade.format >= 2)
+    return replace(settings, rate_burst=burst) if is_strict else settings
 
 
 def _settings(model: shapes.QueuePut) -> QueueSettings:

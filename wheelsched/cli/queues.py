@@ -84,6 +84,9 @@ def get(session: Session, queue: str) -> None:
     session.output.document(session.remote.asked(session.client.queues.get, queue))
 
 
+_SECONDS_BY_UNIT: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
+
+
 class _Cap(click.ParamType[Any]):
     name = "number|none"
 
@@ -100,6 +103,16 @@ class _Cap(click.ParamType[Any]):
         return number
 
 
+class _Rate(_Cap):
+    name = "rate|none"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        count, _, unit = str(value).partition("/")
+        if unit not in _SECONDS_BY_UNIT or count == "none":
+            return super().convert(value, param, ctx)
+        return super().convert(count, param, ctx) / _SECONDS_BY_UNIT[unit]
+
+
 def _weights(_ctx: click.Context, _param: click.Parameter, value: str | None) -> dict[str, int] | None:
     if value is None:
         return None
@@ -112,7 +125,8 @@ def _weights(_ctx: click.Context, _param: click.Parameter, value: str | None) ->
 @queues.command("set")
 @click.argument("queue")
 @click.option("--max-concurrency", type=_Cap(int), help="How many jobs may run at once, or `none` for no limit.")
-@click.option("--rate", "rate_per_s", type=_Cap(float), help="How many jobs may start per second, or `none` for no limit.")
+@click.option("--rate", "rate_per_s", type=_Rate(float), help="Starts per second, a rate such as 5/m, 2/h or 1/d, or `none` for no limit.")
+@click.option("--burst", "rate_burst", type=_Cap(int), help="How many jobs may start at once, or `none` for one second's worth.")
 @click.option("--lease", "lease_s", type=DURATION, help="The lease length for claims that do not specify one.")
 @click.option("--retention", "retention_s", type=DURATION, help="How long finished jobs are kept.")
 @click.option("--weights", callback=_weights, metavar="C,D,B", help="The weights of the priorities critical,default,bulk.")
@@ -126,6 +140,7 @@ def set_(session: Session, queue: str, reset: bool, **given: Any) -> int:
     \b
     Example:
       wheelsched queues set mail --max-concurrency 20 --lease 30s
+      wheelsched queues set mail --rate 30/m --burst 1
       wheelsched queues set mail --rate none
       wheelsched queues set mail --reset
     """

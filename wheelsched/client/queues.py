@@ -22,7 +22,8 @@ class QueueOptions(TypedDict, total=False):
 
     Attributes:
         max_concurrency: How many jobs may run at once, across all workers.
-        rate_per_s: How many jobs may start per second, across all workers.
+        rate_per_s: How many jobs may start per second, across all workers. The lowest rate is `1 / 86400`, one a day.
+        rate_burst: How many jobs may start at once under `rate_per_s`. The default is one second's worth, and 1 spaces starts evenly.
         lease_s: The length of a lease if the claim does not specify one.
         retention_s: How long finished jobs are kept.
         weights: The share of claims for each priority, as in `{"critical": 70, "default": 25, "bulk": 5}`.
@@ -32,6 +33,7 @@ class QueueOptions(TypedDict, total=False):
 
     max_concurrency: int | None
     rate_per_s: float | None
+    rate_burst: int | None
     lease_s: float | None
     retention_s: float | None
     weights: Mapping[str, int] | None

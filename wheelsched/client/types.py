@@ -177,6 +177,7 @@ class QueueSettings(_Record, frozen=True, kw_only=True):
 
     max_concurrency: int | None = None
     rate_per_s: float | None = None
+    rate_burst: int | None = None
     lease_s: float | None = None
     retention_s: float | None = None
     weights: Mapping[str, int] = {}

@@ -343,7 +343,12 @@ class QueuePut(Model, kw_only=True):
     """A queue's settings. Omitted settings return to their defaults, and `null` means no limit."""
 
     max_concurrency: Annotated[int, Meta(ge=1, le=1000000)] | UnsetType | None = UNSET
-    rate_per_s: Annotated[float, Meta(ge=0.001, le=1000000)] | UnsetType | None = UNSET
+    rate_per_s: Annotated[float, Meta(ge=limits.RATE_PER_S_MIN, le=1000000)] | UnsetType | None = UNSET
+    rate_burst: (
+        Annotated[int, Meta(ge=1, le=limits.RATE_BURST_MAX, description="The most starts at once; by default one second's worth.")]
+        | UnsetType
+        | None
+    ) = UNSET
     lease_s: LeaseS | UnsetType = UNSET
     retention_s: Annotated[float, Meta(ge=0, le=RETENTION_S_MAX)] | UnsetType = UNSET
     weights: Weights | UnsetType = UNSET
@@ -764,6 +769,7 @@ class WeightsInfo(Answer, kw_only=True):
 class QueueSettingsInfo(Answer, kw_only=True):
     max_concurrency: int | None
     rate_per_s: float | None
+    rate_burst: int | None
     lease_s: float
     retention_s: float
     weights: WeightsInfo

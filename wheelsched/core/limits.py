@@ -18,6 +18,8 @@ LEASE_S_MIN, LEASE_S_MAX = 1, 43_200
 WAIT_S_MAX = 60
 # Requests that wait for a job's result on one node. Each may be a call to a peer, which accepts 10,000 at once.
 RESULT_WAITS_MAX = 5_000
+RATE_PER_S_MIN = 0.0000115  # one a day, also when it is written with three digits
+RATE_BURST_MAX = 1_000_000
 CLAIM_JOBS_MAX = 100
 ATTEMPTS_MAX = 100
 BACKOFF_S_MAX = 31_622_400

@@ -346,7 +346,10 @@ class Claims:
                 continue
             for group, of_group in self._find(queue, taken).items():
                 names = [(found.job_id, found.version) for found in of_group]
-                commands.append((group, Claim(names, queue.settings.lease_ms if lease_ms is None else lease_ms, worker)))
+                settings = queue.settings
+                commands.append(
+                    (group, Claim(names, settings.lease_ms if lease_ms is None else lease_ms, worker, settings.rate_burst >= 0))
+                )
                 parts.append(_Part(queue, of_group))
         flights, refused = self._propose(commands, parts)
         try:
@@ -427,7 +430,7 @@ class Claims:
         for part in parts:
             for found in part.found:
                 if is_gone:
-                    part.queue.drop_reserved()
+                    part.queue.drop_reserved(may_have_started=isinstance(error, OutcomeUnknown))
                 else:
                     part.queue.put_back(found.lane, shelf_of_word(TIMER.unpack(found.record)[3]), found.record)
                 if part.queue.has_callbacks and self.calls is not None:

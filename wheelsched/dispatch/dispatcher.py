@@ -48,6 +48,7 @@ from wheelsched.model.effects import (
     ScheduleChanged,
     TenantChanged,
 )
+from wheelsched.model.rates import last_start_key, latest_start_ms
 from wheelsched.model.rows import (
     CALLBACK_SHELF,
     QUEUE_NUMBER_MAX,
@@ -131,7 +132,7 @@ class Dispatcher:
         self.on_hold = False
         self.led: list[int] = []  # groups, ascending; the parts look at this very list
         self._led_terms: dict[int, int] = {}  # by group in `led`
-        self.queues = Queues(clock, settings.ready_queue_max)
+        self.queues = Queues(clock, settings.ready_queue_max, self._last_start_ms)
         self.timers = Timers(group_count, clock.wall_ms())
         replicas.commands_max = FanOut(store, replicas.book, self.timers.flows).commands_max
         self._suspended: SuspendedLeases[Lease] = SuspendedLeases(clock, replicas.term_of, group_count)
@@ -559,6 +560,9 @@ class Dispatcher:
         # The limit of a schedule of flows counts flows (`engine/flow_slots.py`), not the leases of their tasks.
         return -1 if decode_spec(definition.spec).graph else definition.max_concurrency
 
+    def _last_start_ms(self, queue: QueueMemory) -> int:
+        return latest_start_ms(self._store.multiget(keys.META, [last_start_key(group, queue.tenant, queue.name) for group in self.led]))
+
     def _count_runs(self, tenant: str, schedule: str) -> int | None:
         """Leased runs of a schedule; None while the rows of some may still be to be read."""
         if self.loader.is_behind and self.loader.is_rebuilding(self.group_of_schedule(tenant, schedule)):
@@ -629,6 +633,8 @@ class Dispatcher:
         """Attempts were handed out: the first one says how late a job is."""
         if not states:
             return
+        if queue.settings.rate_burst >= 0 and queue.settings.strict_burst:
+            queue.note_started(len(states))
         hour = self.queues.hours[queue.tenant]
         hour.add("started", states[0].started_at_ms, len(states))
         queue.activity.starts.add(states[0].started_at_ms, len(states))

@@ -15,6 +15,7 @@ from typing import Final, Protocol, Self
 from wheelsched.core.clock import Clock
 from wheelsched.dispatch.activity import Activity, LastHour
 from wheelsched.dispatch.found import ClaimedJob
+from wheelsched.dispatch.strict_rate import NEVER_STARTED, StrictBucket
 from wheelsched.model import keys
 from wheelsched.model.rows import CALLBACK_SHELF, TIMER_BYTES, QueueSettings
 from wheelsched.model.states import LANES, Status
@@ -64,6 +65,10 @@ class Sharing(Protocol):
         """A job may have ended of a queue whose room others wait for (`is_recalled`)."""
         ...
 
+    def on_started(self, queue: QueueMemory) -> None:
+        """Jobs have started under a strict rate, whose bucket does not refill until the coordinator knows."""
+        ...
+
 
 class Calling(Protocol):
     """Who takes the callbacks of all queues, as queues know it."""
@@ -73,10 +78,15 @@ class Calling(Protocol):
         ...
 
 
+def _never_started(_queue: QueueMemory) -> int:
+    return 0
+
+
 class QueueMemory:
     """What the leader knows of one queue of one tenant. `number` is this process's number of it, carried by timers."""
 
     __slots__ = (
+        "_bucket",
         "_callbacks",
         "_clock",
         "_index_prefixes",
@@ -86,6 +96,7 @@ class QueueMemory:
         "_ready_max",
         "_shares",
         "_spilling",
+        "_stale_tokens",
         "_tokens",
         "_tokens_at_ms",
         "activity",
@@ -96,6 +107,7 @@ class QueueMemory:
         "flows",
         "has_callbacks",
         "is_recalled",
+        "last_start_ms",
         "name",
         "number",
         "places",
@@ -143,6 +155,10 @@ class QueueMemory:
         self._clock = clock
         self._tokens = 0.0
         self._tokens_at_ms = clock.mono_ms()
+        # Under a strict rate, a single node uses `_bucket`. A node of a cluster returns the tokens that expired, which may be a day's.
+        self._bucket: StrictBucket | None = None
+        self._stale_tokens = 0
+        self.last_start_ms: Callable[[QueueMemory], int] = _never_started  # reads it from the led groups' rows; 0: none
         # In a cluster a cap is shared out: of `max_concurrency` this node may use `allowance`, of the rate the tokens it was given. Both
         # hold for the groups that it led when it was given them (`Sharing`); with every change of those a new `epoch` begins, and what
         # was reserved in the one before is not claimed any more.
@@ -164,7 +180,10 @@ class QueueMemory:
         self.activity.no_room_at_ms = 0
         if settings.weights != self.settings.weights:
             self._shares = PriorityShares(settings.weights)
-        if settings.rate_per_s != self.settings.rate_per_s:
+        if settings.strict_burst and self.settings.strict_burst:
+            self._change_strict_rate(settings)
+        elif settings.rate_per_s != self.settings.rate_per_s or settings.strict_burst or self.settings.strict_burst:
+            self._bucket, self._stale_tokens = None, 0
             # Full, as a bucket that nobody drew from: the first second may take a second's worth.
             self._tokens, self._tokens_at_ms = max(settings.rate_per_s, 1.0), self._clock.mono_ms()
             if self.sharing is not None:
@@ -173,10 +192,19 @@ class QueueMemory:
         if self.sharing is not None:
             self.sharing.on_settings(self)
 
+    def _change_strict_rate(self, settings: QueueSettings) -> None:
+        """Keep what the bucket holds: changing a strict rate must not allow an extra start."""
+        if self._bucket is not None:
+            self._bucket.fill(self._clock.mono_ms(), self.reserved)
+            self._bucket.rate_per_s, self._bucket.burst = settings.rate_per_s, settings.strict_burst
+        self.tokens_until_ms = 0
+
     def begin_epoch(self) -> None:
         """Other groups are led: the share of the cap was for those before."""
         self.epoch += 1
         self.allowance, self.is_recalled = 0, False
+        if self.settings.strict_burst:
+            self.tokens_until_ms = 0
 
     @property
     def shares_a_cap(self) -> bool:
@@ -311,18 +339,46 @@ class QueueMemory:
         if rate <= 0 or self.settings.paused or self.sharing is not None:
             return None  # of a shared rate the next tokens come by themselves
         self._refill()
+        if self._bucket is not None:
+            return None if self._tokens >= 1 else self._bucket.wait_ms()
         return None if self._tokens >= 1 else max(1, int((1 - self._tokens) * 1000 / rate) + 1)
 
     def _refill(self) -> None:
         now_ms = self._clock.mono_ms()
         if self.sharing is not None:
             if now_ms >= self.tokens_until_ms:
+                if self._tokens > 0 and self.settings.strict_burst:
+                    self._stale_tokens += int(self._tokens)
                 self._tokens = 0.0
             return
         rate = self.settings.rate_per_s
+        if self.settings.rate_burst >= 0 and (burst := self.settings.strict_burst):
+            if self._bucket is None:  # not made with the settings, which are read before the log is replayed
+                self._bucket = StrictBucket(rate, burst, now_ms, self.idle_ms())
+            self._bucket.fill(now_ms, self.reserved)
+            self._tokens = self._bucket.whole_tokens
+            return
         # At most one second's worth, and at least one job, so that rates below one a second work.
         self._tokens = min(max(rate, 1.0), self._tokens + rate * (now_ms - self._tokens_at_ms) / 1000)
         self._tokens_at_ms = now_ms
+
+    def _add_to_tokens(self, count: int) -> None:
+        """Take tokens for jobs that are reserved, with a negative count, or return those of jobs that did not start."""
+        self._tokens += count
+        if self._bucket is not None:
+            self._bucket.tokens += count
+
+    def idle_ms(self) -> int:
+        """Return the time since the last start under a strict rate in the groups that are led here, or `NEVER_STARTED`."""
+        at_ms = self.last_start_ms(self)
+        return max(self._clock.wall_ms() - at_ms, 0) if at_ms else NEVER_STARTED
+
+    def note_started(self, count: int) -> None:
+        """Reserved jobs have just started under a strict rate, and no longer count as reserved."""
+        if self._bucket is not None:
+            self._bucket.fill(self._clock.mono_ms(), self.reserved + count)
+        elif self.sharing is not None:
+            self.sharing.on_started(self)
 
     # A share of a rate, in whole tokens.
 
@@ -342,6 +398,12 @@ class QueueMemory:
         left = self.tokens
         self._tokens = 0.0
         return left
+
+    def take_stale_tokens(self) -> int:
+        """Return how many tokens of a strict rate have expired unused since the last call."""
+        self._refill()
+        count, self._stale_tokens = self._stale_tokens, 0
+        return count
 
     def _part_of(self, room: int, *, callbacks: bool) -> int:
         """What one kind may take of the room there is: where both have jobs ready and are asked for, each half of it, and an odd place
@@ -413,7 +475,7 @@ class QueueMemory:
         if self.tenant_cap is not None:
             self.tenant_cap.recount(self)
         if self.settings.rate_per_s >= 0:
-            self._tokens -= count
+            self._add_to_tokens(-count)
 
     def put_back(self, lane: int, shelf: int, records: bytes) -> None:
         """Records taken and not claimed go back where they were."""
@@ -421,7 +483,7 @@ class QueueMemory:
         self.reserved -= count
         self.let_back(lane, shelf, records)
         if self.settings.rate_per_s >= 0:
-            self._tokens += count
+            self._add_to_tokens(count)
 
     def let_back(self, lane: int, shelf: int, records: bytes) -> None:
         """Records that were ready before return; what finds no room stays on disk, and is read again from there."""
@@ -429,11 +491,13 @@ class QueueMemory:
         queue.put_back(records)
         self._note_spill(queue)
 
-    def drop_reserved(self) -> None:
+    def drop_reserved(self, *, may_have_started: bool = False) -> None:
         """A record taken turned out to be of a job that has moved on: it goes nowhere."""
         self.reserved -= 1
-        if self.settings.rate_per_s >= 0:
-            self._tokens += 1  # nothing started
+        if may_have_started and self.settings.strict_burst:
+            self.note_started(1)
+        elif self.settings.rate_per_s >= 0:
+            self._add_to_tokens(1)  # nothing started
 
     def make_ready(self, group: int, lane: int, shelf: int, records: bytes, count: int) -> None:
         """`count` jobs of a group have become QUEUED; `records` may lack those that the same entry takes on."""
@@ -582,8 +646,9 @@ class Waiter:
 class Queues:
     """All queues this node has seen, by name and by number."""
 
-    def __init__(self, clock: Clock, ready_max: int) -> None:
+    def __init__(self, clock: Clock, ready_max: int, last_start_ms: Callable[[QueueMemory], int] = _never_started) -> None:
         self._clock = clock
+        self._last_start_ms = last_start_ms
         self._ready_max = ready_max
         self._by_name: dict[tuple[str, str], QueueMemory] = {}
         self._by_tenant: dict[str, dict[str, QueueMemory]] = {}
@@ -635,6 +700,7 @@ class Queues:
         queue = self._by_name.get((tenant, name))
         if queue is None:
             queue = QueueMemory(tenant, name, len(self._by_number), self._clock, self._ready_max, self._spilling)
+            queue.last_start_ms = self._last_start_ms
             queue.calling, queue.tenant_cap = self.calling, self._tenant_caps.get(tenant)
             self._by_name[(tenant, name)] = self._by_tenant.setdefault(tenant, {})[name] = queue
             self._by_number.append(queue)

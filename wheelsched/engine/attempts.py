@@ -16,6 +16,7 @@ from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, RETRYIN
 from wheelsched.engine.streaks import claim_streak
 from wheelsched.model import keys
 from wheelsched.model.commands import Claim, Complete, Expire, Extend, Release, Reply
+from wheelsched.model.rates import encode_last_start, last_start_key
 from wheelsched.model.rows import JobState, decode_attempt
 from wheelsched.model.states import Outcome, Status
 
@@ -58,6 +59,8 @@ def claim(context: Context, command: Claim) -> Reply:
         states += claim_streak(context, command, len(states))
         if len(states) < len(jobs):
             states.append(_claim_one(context, *jobs[len(states)], lease_ms, worker))
+    if command.is_paced and (job := next(filter(None, states), None)) is not None:
+        context.txn.put(keys.META, last_start_key(context.group, job.tenant, job.queue), encode_last_start(context.time_ms))
     return Reply(states=tuple(states))
 
 

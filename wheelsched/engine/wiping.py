@@ -11,6 +11,7 @@ from wheelsched.engine.sinks import drop_sinks_of
 from wheelsched.model import access, keys
 from wheelsched.model.commands import Reply, WipeTenant
 from wheelsched.model.effects import QueueChanged, TenantChanged, TokenChanged
+from wheelsched.model.rates import last_starts_prefix
 from wheelsched.model.rows import decode_definition, decode_done
 from wheelsched.model.signing import signing_row_key
 
@@ -20,7 +21,9 @@ def wipe_tenant(context: Context, command: WipeTenant) -> Reply:
     says how many; fewer than asked for: nothing is left."""
     count = 0
     for wipe in (
-        (_wipe_settings,) if context.group == keys.META_GROUP else (_wipe_schedules, _wipe_jobs, _wipe_history, wipe_minutes, wipe_feed)
+        (_wipe_settings,)
+        if context.group == keys.META_GROUP
+        else (_wipe_schedules, _wipe_jobs, _wipe_history, wipe_minutes, _wipe_last_starts, wipe_feed)
     ):
         if count < command.limit:
             count += wipe(context, command.tenant, command.limit - count)
@@ -52,6 +55,14 @@ def _wipe_history(context: Context, tenant: str, limit: int) -> int:
     for key, row in rows:
         forget_finished(context, decode_done(row))
         context.txn.delete(keys.DONE, key)
+    return len(rows)
+
+
+def _wipe_last_starts(context: Context, tenant: str, limit: int) -> int:
+    prefix = last_starts_prefix(context.group, tenant)
+    rows = context.txn.scan(keys.META, prefix, keys.prefix_end(prefix), limit)
+    for key, _ in rows:
+        context.txn.delete(keys.META, key)
     return len(rows)
 
 

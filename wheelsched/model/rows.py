@@ -193,6 +193,14 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
     pause: Pause | None = None
     late_after_ms: int = 60_000
     private: bool = False
+    rate_burst: int = -1  # makes the rate strict (format 2); 0: strict, with the default burst
+
+    @property
+    def strict_burst(self) -> float:
+        """How many jobs may start at once under a strict rate (`dispatch/strict_rate.py`), or 0 if the queue has none."""
+        if self.rate_burst < 0 or self.rate_per_s <= 0:
+            return 0
+        return self.rate_burst or max(self.rate_per_s, 1.0)
 
     @property
     def paused(self) -> bool:

@@ -27,7 +27,7 @@ from wheelsched.leaders.calls import Call
 from wheelsched.leaders.leaders import Request
 from wheelsched.model.keys import META_GROUP
 from wheelsched.replica.raft_replicas import RaftReplicas
-from wheelsched.sharing.coordinator import DONE, TOKENS_MS, Allowed, Coordinator, Given, Name, QueueReport, Report
+from wheelsched.sharing.coordinator import DONE, TOKENS_AGAIN_MS, TOKENS_MS, Allowed, Coordinator, Given, Name, QueueReport, Report
 from wheelsched.sharing.offers import NO_ANSWER
 
 RENEW_MS: Final = 1_000
@@ -63,6 +63,7 @@ class _QueueUse:
     unmet: int = 0
     found_no_room: bool = False  # a job found no room since
     tokens_again_ms: int = 0  # monotonic: no use asking for tokens before
+    holds_strict_tokens: bool = False  # as far as the coordinator knows, which waits to hear what became of them
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +155,10 @@ class Allowances:
         if (queue.allowance <= used < use.reported_used) or (not queue.wanting_count and used < use.reported_used + use.reported_ready):
             self._report_in(queue, FREED_MS)
 
+    def on_started(self, queue: QueueMemory) -> None:
+        if queue in self._uses:
+            self._report_in(queue, TOKENS_AGAIN_MS if queue.tokens else 0)
+
     def on_leadership_changed(self) -> None:
         """This node leads another group, or one less: what it was allowed was for those it led before. The meta group is none of them."""
         if self._led != self._dispatcher.led:
@@ -171,7 +176,7 @@ class Allowances:
         self._wake.set()
 
     def _begin_coordinating(self) -> Coordinator:
-        self._coordinator = Coordinator(self._rng.getrandbits(62) | 1, self._group_count, self._limits, self._clock.mono_ms())
+        self._coordinator = Coordinator(self._rng.getrandbits(62) | 1, self._group_count, self._limits, self._clock.mono_ms(), self._burst)
         return self._coordinator
 
     def _report_in(self, queue: QueueMemory, in_ms: int) -> None:
@@ -210,6 +215,10 @@ class Allowances:
     def _limits(self, tenant: str, name: str) -> tuple[int, float]:
         queue = self._dispatcher.queues.get_capped(tenant, name)
         return (-1, -1.0) if queue is None else (queue.settings.max_concurrency, queue.settings.rate_per_s)
+
+    def _burst(self, tenant: str, name: str) -> float:
+        queue = self._dispatcher.queues.get(tenant, name)
+        return 0 if queue is None else queue.settings.strict_burst
 
     async def _ask(self, node: int, names: Sequence[Name]) -> None:
         with suppress(*NO_ANSWER):  # it reports by itself within a second, or is asked again
@@ -287,7 +296,7 @@ class Allowances:
         """Tell of queues that changed, or that have jobs waiting for room."""
         for queue, use in self._uses.items():
             used = queue.running + queue.reserved
-            if used != use.reported_used or use.unmet or use.found_no_room or queue.tokens:
+            if used != use.reported_used or use.unmet or use.found_no_room or queue.tokens or use.holds_strict_tokens:
                 self._report_at(queue, now_ms)
 
     async def _report_what_is_due(self) -> int:
@@ -351,7 +360,9 @@ class Allowances:
         returned = queue.drop_tokens() if settings.rate_per_s >= 0 and not ready else 0
         tokens = queue.tokens if settings.rate_per_s >= 0 else 0
         allowance = queue.allowance if settings.max_concurrency >= 0 else -1
-        return QueueReport(queue.tenant, queue.name, allowance, queue.running, queue.reserved, ready, tokens, returned)
+        returned += queue.take_stale_tokens() if settings.strict_burst else 0
+        idle_ms = queue.idle_ms() if settings.strict_burst else None
+        return QueueReport(queue.tenant, queue.name, allowance, queue.running, queue.reserved, ready, tokens, returned, idle_ms)
 
     def _take(self, queue: QueueMemory, entry: QueueReport, given: Given, sent_at_ms: int) -> None:
         """Go by an answer."""
@@ -370,7 +381,9 @@ class Allowances:
                 self.on_freed(queue)  # while the answer was on its way
         if queue.settings.rate_per_s >= 0:
             use.unmet = max(use.unmet, entry.ready - entry.tokens - given.tokens)
-            if given.tokens:
+            is_strict = entry.idle_ms is not None
+            use.holds_strict_tokens = is_strict and entry.tokens + entry.reserved + given.tokens > 0
+            if given.tokens and (is_strict or not queue.settings.strict_burst):  # the rate may have become strict since the report
                 queue.add_tokens(given.tokens, sent_at_ms + TOKENS_MS)
             use.tokens_again_ms = self._clock.mono_ms() + given.again_ms
             if given.again_ms:

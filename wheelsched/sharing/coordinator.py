@@ -18,7 +18,8 @@ clock and no network; others carry the reports.
   good.
 
 Of a rate, whole tokens are handed out. They come from one bucket, which never holds more than a second's worth together with those that
-are out; a second after it asked a node drops what it has left, and so the next coordinator begins with an empty bucket.
+are out; a second after it asked a node drops what it has left, and so the next coordinator begins with an empty bucket. A strict rate
+relies on no time-out: see `_StrictLedger`.
 """
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
+
+from wheelsched.dispatch.strict_rate import NEVER_STARTED, StrictBucket
 
 Name = tuple[str, str]  # (tenant, queue)
 Limits = Callable[[str, str], tuple[int, float]]  # max_concurrency and rate_per_s of a queue, below 0 for none
@@ -55,7 +58,8 @@ LATE: Final = 2  # nobody waits for this answer any more
 
 class QueueReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One queue on one node: its allowance, the jobs that run in its groups, those that may be on their way there, and how many more it
-    could start. `allowance` below 0: the node knows of no cap. `tokens`: of the rate, unused; `returned`: no longer wanted."""
+    could start. `allowance` below 0: the node knows of no cap. `tokens`: of the rate, unused; `returned`: no longer wanted.
+    `idle_ms`: since the last start in its groups, or `NEVER_STARTED`; None if it knows of no strict rate."""
 
     tenant: str
     queue: str
@@ -65,6 +69,7 @@ class QueueReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     ready: int
     tokens: int = 0
     returned: int = 0
+    idle_ms: int | None = None
 
 
 class Report(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -179,7 +184,7 @@ class _Ledger:
 
     # What is reported.
 
-    def leave(self, node: int) -> None:
+    def leave(self, node: int, now_ms: int) -> None:
         """The node reports nothing of the queue any more."""
         allotment = self.allotments.pop(node, None)
         if allotment is not None and allotment.open and allotment.bound:
@@ -195,9 +200,7 @@ class _Ledger:
         allotment.limit = max(entry.allowance, 0)
         allotment.used = entry.running + entry.reserved
         allotment.ready = entry.ready
-        self._fill(now_ms)
-        allotment.tokens = entry.tokens + entry.reserved
-        self._bucket += entry.returned
+        self._note_tokens(allotment, entry, now_ms)
         allotment.reported_at_ms = now_ms
         allotment.asked_at_ms = -ASK_AGAIN_MS
         return allotment
@@ -333,6 +336,11 @@ class _Ledger:
             self._rate = rate
             self._bucket, self._filled_at_ms = max(rate, 1.0), max(now_ms, self._filled_at_ms)
 
+    def _note_tokens(self, allotment: _Allotment, entry: QueueReport, now_ms: int) -> None:
+        self._fill(now_ms)
+        allotment.tokens = entry.tokens + entry.reserved
+        self._bucket += entry.returned
+
     def _fill(self, now_ms: int) -> None:
         out = 0
         for allotment in self.allotments.values():
@@ -356,14 +364,7 @@ class _Ledger:
         wanted = allotment.ready - unused
         if wanted <= 0:
             return 0, 0
-        waiting = [other for other in self.allotments.values() if other is allotment or self._can_use_tokens(other, now_ms)]
-        tokens = int(self._bucket) // len(waiting)
-        if not tokens and self._bucket >= 1 and allotment.dealt_at_ms <= min(other.dealt_at_ms for other in waiting):
-            tokens = 1
-        if self.is_capped:
-            spare = int(self._bucket - max(self._rate, 1.0) / 2) if allowance else 0
-            tokens = min(tokens, max(allowance - allotment.used - unused, spare, 0))
-        tokens = min(tokens, wanted)
+        tokens = min(self._share(allotment, unused, allowance, self._bucket, max(self._rate, 1.0), now_ms), wanted)
         if tokens:
             self._bucket -= tokens
             allotment.tokens += tokens
@@ -375,9 +376,83 @@ class _Ledger:
         missing = max(1 - self._bucket, 0.0)
         return tokens, max(TOKENS_AGAIN_MS, int(missing * 1000 / self._rate) + 1)
 
+    def _share(self, allotment: _Allotment, unused: int, allowance: int, available: float, burst: float, now_ms: int) -> int:
+        """Return how many of the available tokens a node may have."""
+        waiting = [other for other in self.allotments.values() if other is allotment or self._can_use_tokens(other, now_ms)]
+        tokens = int(available) // len(waiting)
+        if not tokens and available >= 1 and allotment.dealt_at_ms <= min(other.dealt_at_ms for other in waiting):
+            tokens = 1
+        if self.is_capped:
+            spare = int(available - burst / 2) if allowance else 0
+            tokens = min(tokens, max(allowance - allotment.used - unused, spare, 0))
+        return tokens
+
     def _can_use_tokens(self, allotment: _Allotment, now_ms: int) -> bool:
         has_place = not self.is_capped or allotment.limit > allotment.used
         return has_place and allotment.ready > 0 and now_ms - allotment.reported_at_ms <= WAITING_MS
+
+
+class _StrictLedger(_Ledger):
+    """A queue with a strict rate.
+
+    Tokens count as out until their node reports them as used or returned, or until others lead all its groups. A new ledger deals nothing
+    until every group has been reported, and then starts its bucket from the latest start that any of them has recorded.
+    """
+
+    def __init__(self, group_count: int, rate: float, burst: float, *, is_capped: bool) -> None:
+        super().__init__(group_count, rate, 0, is_capped=is_capped)
+        self._burst = burst
+        self._strict: StrictBucket | None = None
+        self._last_start_ms: int | None = None  # monotonic, from the reports so far
+
+    def set_strict_rate(self, rate: float, burst: float, now_ms: int) -> None:
+        """Fill the bucket at the old rate, and use the new one from now on."""
+        self._fill(now_ms)
+        self._rate, self._burst = rate, burst
+        if self._strict is not None:
+            self._strict.rate_per_s, self._strict.burst = rate, burst
+
+    def leave(self, node: int, now_ms: int) -> None:
+        self._fill(now_ms)
+        super().leave(node, now_ms)
+
+    def _note_tokens(self, allotment: _Allotment, entry: QueueReport, now_ms: int) -> None:
+        allotment.tokens = entry.tokens + entry.reserved
+        if self._strict is not None:
+            self._strict.tokens += entry.returned
+            return
+        if entry.idle_ms is not None and entry.idle_ms != NEVER_STARTED:
+            at_ms = now_ms - entry.idle_ms
+            self._last_start_ms = at_ms if self._last_start_ms is None else max(self._last_start_ms, at_ms)
+        self._fill(now_ms)
+        if not self.is_blind:
+            idle_ms = NEVER_STARTED if self._last_start_ms is None else now_ms - self._last_start_ms
+            self._strict = StrictBucket(self._rate, self._burst, now_ms, idle_ms)
+
+    def _fill(self, now_ms: int) -> None:
+        out = sum(allotment.tokens for allotment in self.allotments.values())
+        if self._strict is not None:
+            self._strict.fill(now_ms, out)
+        elif out:
+            self._last_start_ms = now_ms  # tokens of an earlier coordinator may be used at any moment
+
+    def deal(self, allotment: _Allotment, unused: int, allowance: int, now_ms: int) -> tuple[int, int]:
+        wanted, bucket = allotment.ready - unused, self._strict
+        if wanted <= 0:
+            return 0, 0
+        if bucket is None:
+            return 0, TOKENS_USED_MS
+        self._fill(now_ms)
+        tokens = min(self._share(allotment, unused, allowance, bucket.whole_tokens, bucket.burst, now_ms), wanted)
+        if tokens:
+            bucket.tokens -= tokens
+            allotment.tokens += tokens
+            allotment.dealt_at_ms = now_ms
+        if tokens == wanted:
+            return tokens, 0
+        # With a small burst, every millisecond that a token waits in a full bucket is lost to the rate.
+        is_urgent = not bucket.whole_tokens and bucket.burst * 1000 < 2 * TOKENS_AGAIN_MS * self._rate
+        return tokens, bucket.wait_ms() if is_urgent else max(bucket.wait_ms(), TOKENS_AGAIN_MS)
 
 
 def _pour(targets: dict[int, int], wants: dict[int, int], left: int) -> int:
@@ -406,9 +481,13 @@ class _Node:
 
 
 class Coordinator:
-    """The book of one node for as long as it is the coordinator. `token` names that time, and nothing else may; `limits(tenant, queue)`."""
+    """The book of one node for as long as it is the coordinator. `token` names that time, and nothing else may; `limits(tenant, queue)`.
+    `strict_burst(tenant, queue)` is 0 unless the queue's rate is strict."""
 
-    def __init__(self, token: int, group_count: int, limits: Limits, now_ms: int) -> None:
+    def __init__(
+        self, token: int, group_count: int, limits: Limits, now_ms: int, strict_burst: Callable[[str, str], float] = lambda *_: 0
+    ) -> None:
+        self._strict_burst = strict_burst
         self.token = token
         self._group_count = group_count
         self._limits = limits
@@ -435,18 +514,18 @@ class Coordinator:
         if known is not None and known.life == report.life and report.number <= known.number:
             return Allowed(self.token, LATE, [])
         if report.led is not None:
-            self._leave_unreported(node, report.entries)
+            self._leave_unreported(node, report.entries, now_ms)
             known = self._nodes[node] = _Node(report.life, report.number, report.epoch, dict(report.led))
         elif known is None or (known.life, known.epoch) != (report.life, report.epoch):
             return Allowed(self.token, REPORT_ALL, [])
         known.number = report.number
         return Allowed(self.token, DONE, [self._settle(node, known, entry, now_ms) for entry in report.entries])
 
-    def _leave_unreported(self, node: int, entries: Iterable[QueueReport]) -> None:
+    def _leave_unreported(self, node: int, entries: Iterable[QueueReport], now_ms: int) -> None:
         reported = {(entry.tenant, entry.queue) for entry in entries}
         for name, ledger in self._ledgers.items():
             if name not in reported:
-                ledger.leave(node)
+                ledger.leave(node, now_ms)
 
     def _settle(self, node: int, known: _Node, entry: QueueReport, now_ms: int) -> Given:
         name = (entry.tenant, entry.queue)
@@ -455,13 +534,24 @@ class Coordinator:
             self._ledgers.pop(name, None)
             return Given(0, is_limited=False)
         ledger = self._ledgers.get(name)
-        is_unaware = cap >= 0 and entry.allowance < 0
-        if ledger is None or ledger.is_capped != (cap >= 0) or (is_unaware and node in ledger.allotments):
+        burst = self._strict_burst(*name)
+        is_unaware = (cap >= 0 and entry.allowance < 0) or (burst > 0 and entry.idle_ms is None)
+        if (
+            ledger is None
+            or (ledger.is_capped, isinstance(ledger, _StrictLedger)) != (cap >= 0, burst > 0)
+            or (is_unaware and node in ledger.allotments)
+        ):
             # A cap that is new holds once all have reported that they know of it, and what they have running.
-            ledger = self._ledgers[name] = _Ledger(self._group_count, rate, self._began_at_ms, is_capped=cap >= 0)
+            if burst:
+                ledger = self._ledgers[name] = _StrictLedger(self._group_count, rate, burst, is_capped=cap >= 0)
+            else:
+                ledger = self._ledgers[name] = _Ledger(self._group_count, rate, self._began_at_ms, is_capped=cap >= 0)
         if is_unaware:
             return Given(0, is_limited=False)
-        ledger.set_rate(rate, now_ms)
+        if isinstance(ledger, _StrictLedger):
+            ledger.set_strict_rate(rate, burst, now_ms)  # this also fills the bucket before the report changes what is out
+        else:
+            ledger.set_rate(rate, now_ms)
         allotment = ledger.take_down(node, known.life, known.epoch, known.led, entry, now_ms)
         given = Given(0)
         if allotment is not None:

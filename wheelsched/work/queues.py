@@ -156,6 +156,8 @@ class QueueAdmin:
         )
         if queue.settings.rate_per_s >= 0:
             load.starts_peak = activity.starts.peak(now_ms - LATELY_MS)
+        if load.ready and queue.settings.strict_burst:
+            load.last_start_at_ms = max(load.last_start_at_ms, queue.last_start_ms(queue))  # it may have been before a restart
         if load.ready:
             load.no_room_at_ms = activity.no_room_at_ms
             load.is_at_tenant_cap = queue.tenant_cap is not None and queue in queue.tenant_cap.held_back

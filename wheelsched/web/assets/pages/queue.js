@@ -57,6 +57,7 @@ function Settings({ name, settings }) {
       <div class="fields three">
         ${field("Running at once", "max_concurrency", { hint: "max_concurrency, in the whole cluster", placeholder: "No limit" })}
         ${field("Starts per second", "rate_per_s", { hint: "rate_per_s", placeholder: "No limit" })}
+        ${field("Starts at once", "rate_burst", { hint: "rate_burst, 1 spaces starts evenly", placeholder: "One second's worth" })}
         ${field("Lease, seconds", "lease_s", { hint: "lease_s, unless the worker sets its own", required: true })}
         ${field("Late after, seconds", "late_after_s", { hint: "late_after_s, when waiting counts as a problem", required: true })}
         ${field("Keep finished jobs, seconds", "retention_s", { hint: `retention_s, now ${kept}`, required: true })}

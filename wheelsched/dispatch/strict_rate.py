@@ -1,0 +1,38 @@
+"""The token bucket of a strict rate, used by a single node and by the coordinator of a cluster.
+
+Time passes between taking a token and starting its job, and that time varies. If the bucket refilled meanwhile, a slow start could be
+followed too closely by a quick one. So a token that is out keeps its place in the bucket until it is known to be used or returned.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+NEVER_STARTED: Final = -1
+# Absorbs rounding, so that one interval yields one whole token. At one start a day it is a tenth of a millisecond.
+_ROUNDING: Final = 1e-9
+
+
+class StrictBucket:
+    """Holds `tokens`, which accrue at `rate_per_s` up to `burst`. Times are monotonic."""
+
+    __slots__ = ("_filled_at_ms", "burst", "rate_per_s", "tokens")
+
+    def __init__(self, rate_per_s: float, burst: float, now_ms: int, idle_ms: int) -> None:
+        """`idle_ms` is the time since the queue's last start, when the bucket is taken to have been empty, or `NEVER_STARTED`."""
+        self.rate_per_s, self.burst = rate_per_s, burst
+        self.tokens = burst if idle_ms == NEVER_STARTED else min(burst, rate_per_s * idle_ms / 1000)
+        self._filled_at_ms = now_ms
+
+    def fill(self, now_ms: int, out: int) -> None:
+        """Add what has accrued since the last call, during which `out` tokens were taken but not known to be used."""
+        self.tokens = min(self.tokens + self.rate_per_s * (now_ms - self._filled_at_ms) / 1000, self.burst - out)
+        self._filled_at_ms = now_ms
+
+    @property
+    def whole_tokens(self) -> int:
+        return max(int(self.tokens + _ROUNDING), 0)
+
+    def wait_ms(self) -> int:
+        """Return how long it takes at least until there is a whole token."""
+        return int(max(1 - self.tokens, 0.0) * 1000 / self.rate_per_s) + 1
