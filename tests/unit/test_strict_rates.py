@@ -117,15 +117,22 @@ async def with_workers(cluster, meanwhile):
 @pytest.mark.parametrize("node_count", [1, 3])
 @pytest.mark.parametrize("cap", [None, 1_000])
 async def test_starts_are_evenly_spaced_and_reach_the_rate_although_fsyncs_vary(node_count, cap):
+    async def keep_disks_busy():
+        """A claim that has its token then waits for an earlier fsync before it is stamped."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(6):
+                while True:
+                    await cluster.call(1, "POST", "/v1/jobs:batch", {"jobs": [{"queue": "other", "delay_s": DAY_S}] * 4})
+
     async with open_test_cluster(node_count) as cluster:
         await prepare(cluster, 100, rate_per_s=5, rate_burst=1, max_concurrency=cap)
         rng = random.Random(1)
         for node in cluster.nodes.values():
-            node.store._delay_ms = lambda: rng.choice((0, 1, 20))
-        await with_workers(cluster, asyncio.sleep(10))
+            node.store._delay_ms = lambda: rng.choice((1, 5, 20))
+        await with_workers(cluster, keep_disks_busy())
         times = start_times_ms(cluster)
         assert min(later - earlier for earlier, later in pairwise(times)) >= 200
-        assert len(times) >= 40
+        assert len(times) >= 22
 
 
 @pytest.mark.virtual_time
