@@ -16,6 +16,7 @@ from wheelsched.model.commands import KeepAnswer
 DEFAULTS = {
     "max_concurrency": None,
     "rate_per_s": None,
+    "rate_burst": None,
     "lease_s": 45,
     "late_after_s": 60,
     "private": False,
@@ -59,6 +60,7 @@ async def test_put_replaces_and_what_is_left_out_returns_to_its_default() -> Non
         wanted = {
             "max_concurrency": 5,
             "rate_per_s": 0.5,
+            "rate_burst": None,
             "lease_s": 1.5,
             "late_after_s": 60,
             "private": False,
