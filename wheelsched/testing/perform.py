@@ -18,6 +18,7 @@ from wheelsched.worker.handlers import Coroutines, Starter, Threads
 from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job, Signs, mono_ms
 from wheelsched.worker.outcomes import StopReason, end_of
+from wheelsched.worker.runner import timeout_of
 from wheelsched.worker.task import Kind, Task, kind_of
 
 _LEASE_S: Final = 45
@@ -108,7 +109,7 @@ async def perform(
 async def run_attempt(task: Task[Any], claimed: ClaimedJob, *, cancel_requested: bool = False, hooks: Hooks | None = None) -> Ended:
     """Run the handler of a claimed job, and leave it to the caller to report that."""
     task = task._for_job(claimed)
-    timeout_s = min((bound for bound in (claimed.timeout_s, task.timeout_s) if bound is not None), default=None)
+    timeout_s = timeout_of(claimed, task)
     shown: list[bytes] = []
     signs = Signs(None if timeout_s is None else mono_ms() + round(timeout_s * 1000), shown.append)
     signs.cancel_requested = cancel_requested

@@ -33,7 +33,7 @@ sends them, `handlers.py` starts coroutines, threads and processes, and `reporte
 from wheelsched.worker.app import App, load_app
 from wheelsched.worker.job import Job
 from wheelsched.worker.outcomes import Fatal, InvalidPayload, ResultUnavailable, Retry, Snooze, Stopped
-from wheelsched.worker.runner import WorkerStatistics
+from wheelsched.worker.runner import RestartNeeded, WorkerStatistics
 from wheelsched.worker.task import Task
 
 __all__ = [
@@ -41,6 +41,7 @@ __all__ = [
     "Fatal",
     "InvalidPayload",
     "Job",
+    "RestartNeeded",
     "ResultUnavailable",
     "Retry",
     "Snooze",

@@ -12,8 +12,7 @@ import socket
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import replace
 from types import FrameType
 from typing import Any, Final, TypeVar, Unpack
@@ -26,18 +25,20 @@ from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.schedules import ScheduleOptions
 from wheelsched.client.transport import urls_of
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, NAME_LENGTH_MAX, WAIT_S_MAX
-from wheelsched.worker import system
+from wheelsched.worker import handover, system
 from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job
 from wheelsched.worker.registration import Registration, check_task
 from wheelsched.worker.router import check_vacant, joined, members_of
-from wheelsched.worker.runner import Runner, WorkerSettings, WorkerStatistics
+from wheelsched.worker.runner import STOP_S, Limits, RestartNeeded, Runner, WorkerSettings, WorkerStatistics
 from wheelsched.worker.schedules import SchedulePolicy
+from wheelsched.worker.scope import DefaultExecutor
 from wheelsched.worker.task import Kind, Producer, Task, kind_of
 
 log = structlog.get_logger("wheelsched.worker")
 
 _THREADS_SPARE: Final = 8
+_CLEAN_UP_S_MIN: Final = 0.1
 
 P = TypeVar("P")
 R = TypeVar("R")
@@ -57,6 +58,12 @@ class App:
         grace_s: How long running handlers may take to finish during a shutdown.
         worker: The worker's name in job histories. The default is the host name and process id.
         processes: Run plain functions in the process pool, unless their task says `processes=False`.
+        strict_order: Always prefer the queues that were registered earlier. By default the queues take turns.
+        max_jobs_per_process: Replace a pool process after this many jobs.
+        max_memory_mb_per_process: Replace a pool process that uses more than this many MiB after a job.
+        max_jobs: Restart the worker after this many jobs.
+        max_memory_mb: Restart the worker when its own process uses more than this many MiB.
+        max_abandoned: Restart the worker when more than this many handlers that could not be stopped are still running.
     """
 
     def __init__(
@@ -69,6 +76,12 @@ class App:
         grace_s: Seconds = 30.0,
         worker: str | None = None,
         processes: bool = False,
+        strict_order: bool = False,
+        max_jobs_per_process: int | None = None,
+        max_memory_mb_per_process: float | None = None,
+        max_jobs: int | None = None,
+        max_memory_mb: float | None = None,
+        max_abandoned: int = 20,
         **access: Unpack[AccessOptions],
     ) -> None:
         lease_s, wait_s, grace_s = seconds(lease_s), seconds(wait_s), seconds(grace_s)
@@ -90,12 +103,22 @@ class App:
             # A call that takes longer than a third of the lease has to be given up while there is time for another.
             timeout_s=max(1.0, min(30.0, lease_s / 3)),
             access=access,
+            strict_order=strict_order,
+            limits=Limits(
+                max_jobs_per_process=max_jobs_per_process,
+                max_memory_mb_per_process=max_memory_mb_per_process,
+                max_jobs=max_jobs,
+                max_memory_mb=max_memory_mb,
+                max_abandoned=max_abandoned,
+            ),
         )
         self._tasks: dict[str, Task[Any]] = {}
         self._producer = Producer(self._settings.base_urls, access)
         self._runner: Runner | None = None
         self._signalled = False
         self._loop: asyncio.AbstractEventLoop | None = None
+        # The worker command sets this. Running the command line again is safe only if it is known to do nothing else.
+        self._restarts_in_place = False
         self._processes = processes
         self._hooks = Hooks()
         self._loaded_as: str | None = None
@@ -201,7 +224,7 @@ class App:
 
     @property
     def queues(self) -> tuple[str, ...]:
-        """The queues that have a handler, in the order of registration. The worker prefers earlier queues when it claims jobs."""
+        """The queues that have a handler, in the order of registration."""
         return tuple(self._tasks)
 
     def _configure(self, *, slots: int | None, grace_s: float | None, schedules: SchedulePolicy) -> WorkerSettings:
@@ -224,7 +247,8 @@ class App:
     ) -> None:
         """Run the worker on the current event loop until `stop` is called, then let running handlers finish.
 
-        This installs no signal handlers. If it is cancelled, running jobs are retried when their leases expire.
+        This installs no signal handlers. If it is cancelled, running jobs are retried when their leases expire. Raises
+        `RestartNeeded` when the worker has reached `max_jobs`, `max_memory_mb` or `max_abandoned`.
 
         Args:
             url: Overrides the app's `base_url`.
@@ -251,30 +275,57 @@ class App:
         tasks = {name: task for name, task in self._tasks.items() if task.queue not in settings.schedules.other_queues}
         self._loop = asyncio.get_running_loop()  # the liveness probe watches it
         self._runner = Runner(settings, tasks, self._hooks)
-        await self._runner.run()
+        try:
+            await self._runner.run()
+        finally:
+            if self._runner.unreleased and not self._signalled:
+                handover.release_after_exit(self._runner.handover())
 
     def run(
         self, *, url: str | None = None, concurrency: int | None = None, name: str | None = None, **access: Unpack[AccessOptions]
     ) -> None:
         """Run the worker until SIGTERM or SIGINT, then let running handlers finish. A second signal exits at once.
 
-        As with `asyncio.run`, a coroutine that ignores its cancellation prevents this from returning.
+        If a handler cannot be stopped after a signal, this ends the process instead of returning. When the worker has reached `max_jobs`,
+        `max_memory_mb` or `max_abandoned`, it exits with status 75, so that a service manager starts it again.
 
         Args:
             url: Overrides the app's `base_url`.
             concurrency: Overrides the app's `slots`.
             name: Overrides the app's `worker` name.
         """
+        if _is_loop_running():
+            raise RuntimeError("App.run cannot be called from a running event loop; await App.serve instead")
+        # asyncio has six threads on two cores. Handlers that use `asyncio.to_thread` would wait for one while their time runs out, and
+        # so would the worker itself, which has to look up the node's address now and then.
+        slots = self._settings.slots if concurrency is None else concurrency
+        threads = slots + self._settings.limits.max_abandoned + _THREADS_SPARE
+        # This does not use `asyncio.run`, which would wait for ever for a task or a thread that does not stop.
+        with self._signals(), closing(asyncio.new_event_loop()) as loop:
+            loop.set_default_executor(DefaultExecutor(threads, thread_name_prefix="wheelsched asyncio"))
+            asyncio.set_event_loop(loop)
+            status, self._runner = 1, None
+            try:
+                loop.run_until_complete(self.serve(url=url, concurrency=concurrency, name=name, **access))
+                status = 0
+            except RestartNeeded:
+                if threading.current_thread() is not threading.main_thread():
+                    raise
+                status = os.EX_TEMPFAIL
+            finally:
+                self._finish(loop, status)
+                asyncio.set_event_loop(None)
+        if status:
+            sys.exit(status)
 
-        async def serve() -> None:
-            # asyncio has six threads on two cores. Handlers that use `asyncio.to_thread` would wait for one while their time runs out, and
-            # so would the worker itself, which has to look up the node's address now and then.
-            threads = (self._settings.slots if concurrency is None else concurrency) + _THREADS_SPARE
-            asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(threads, thread_name_prefix="wheelsched asyncio"))
-            await self.serve(url=url, concurrency=concurrency, name=name, **access)
-
-        with self._signals():
-            asyncio.run(serve())
+    def _finish(self, loop: asyncio.AbstractEventLoop, status: int) -> None:
+        """Clean up after `run`. If the process is meant to end or restart and Python cannot do that, this does not return."""
+        if (runner := self._runner) is None:
+            return
+        is_clean = loop.run_until_complete(_clean_up(runner)) and not runner.unreleased
+        restart = status == os.EX_TEMPFAIL and self._restarts_in_place and not self._signalled
+        if restart or (not is_clean and (self._signalled or status == os.EX_TEMPFAIL)):
+            handover.replace_process(runner.handover(), status=status, restart=restart, is_stopping=lambda: self._signalled)
 
     @contextmanager
     def _signals(self) -> Iterator[None]:
@@ -283,16 +334,50 @@ class App:
             return
         # Not the loop's own signal handlers: those wait for a loop that a handler may be blocking.
         self._runner, self._signalled = None, False
-        with system.handling_shutdown_signals(self._on_signal):
-            yield
+        try:
+            with system.handling_shutdown_signals(self._on_signal):
+                yield
+        finally:
+            self._signalled = False
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         if self._signalled or self._runner is None:
-            sys.stderr.write(f"wheelsched worker: {signal.Signals(number).name} received, exiting immediately\n")
-            sys.stderr.flush()
-            os._exit(128 + number)
+            try:
+                if self._runner is not None:
+                    self._runner.kill_children()
+                sys.stderr.write(f"wheelsched worker: {signal.Signals(number).name} received, exiting immediately\n")
+                sys.stderr.flush()
+            finally:
+                os._exit(128 + number)
         self._signalled = True
         self._runner.stop()
+
+
+def _is_loop_running() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+async def _clean_up(runner: Runner) -> bool:
+    """Cancel the tasks that handlers have left, and wait a limited time for those and for their threads. Return True if all have ended."""
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
+        task.cancel()
+    leftovers = runner.leftovers
+    try:
+        # An abandoned handler has had its time already.
+        async with asyncio.timeout(_CLEAN_UP_S_MIN if leftovers.has_abandoned() else STOP_S):
+            if tasks:
+                await asyncio.wait(tasks)
+            await asyncio.get_running_loop().shutdown_asyncgens()
+            while leftovers.blocks_exit():  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+    except TimeoutError:
+        return False
+    return not leftovers.has_abandoned()
 
 
 def _access_with(given: AccessOptions, own: AccessOptions) -> AccessOptions:

@@ -8,21 +8,25 @@ import queue
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from wheelsched.worker.hooks import Hooks, contain, contained
+from wheelsched.worker import system
+from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job
+from wheelsched.worker.outcomes import Stopped
+from wheelsched.worker.scope import Scope, contain, contained
 
 Handler = Callable[[Job], Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Running:
-    """A handler at work. `future` has its end; `stop` asks for it, and does nothing for a thread, which looks for itself."""
+    """A running handler. `future` gets its outcome, `stop` asks it to end, and `scope` holds what it has started in this process."""
 
     future: asyncio.Future[Any]
     stop: Callable[[], object]
+    scope: Scope = field(default_factory=Scope)
 
 
 class Starter(Protocol):
@@ -41,12 +45,15 @@ class Coroutines:
     def __init__(self, hooks: Hooks | None = None) -> None:
         self._hooks = hooks or Hooks()
 
-    async def _call(self, handler: Handler, job: Job) -> Any:
+    async def _call(self, handler: Handler, job: Job, scope: Scope) -> Any:
+        scope.enter()
         return await contained(self._hooks.call(handler, job))
 
     def start(self, handler: Handler, job: Job) -> Running:
-        task = asyncio.get_running_loop().create_task(self._call(handler, job), name=f"handler {job.job_id}")
-        return Running(task, task.cancel)
+        scope = Scope(job)
+        task = asyncio.get_running_loop().create_task(self._call(handler, job, scope), name=f"handler {job.job_id}")
+        scope.add_task(task)
+        return Running(task, task.cancel, scope)
 
     def close(self) -> None:
         pass
@@ -68,12 +75,12 @@ class Threads:
 
     def start(self, handler: Handler, job: Job) -> Running:
         future: Future[Any] = Future()
-        context = contextvars.copy_context()
+        context, scope = contextvars.copy_context(), Scope(job)
         if not self._idle.acquire(blocking=False):
             threading.Thread(target=self._work, name=f"wheelsched handler {self._count + 1}", daemon=True).start()
             self._count += 1
-        self._calls.put(lambda: self._call(future, context, handler, job))
-        return Running(asyncio.wrap_future(future), lambda: None)
+        self._calls.put(lambda: self._call(future, context, handler, job, scope))
+        return Running(asyncio.wrap_future(future), scope.interrupt, scope)
 
     def close(self) -> None:
         for _ in range(self._count):
@@ -82,17 +89,23 @@ class Threads:
     def _work(self) -> None:
         while (call := self._calls.get()) is not None:
             call()
+            del call  # An idle thread must not keep its last job's payload in memory.
 
-    def _call(self, future: Future[Any], context: contextvars.Context, handler: Handler, job: Job) -> None:
+    def _call(self, future: Future[Any], context: contextvars.Context, handler: Handler, job: Job, scope: Scope) -> None:
         if not future.set_running_or_notify_cancel():
             self._idle.release()
             return  # left behind before it began
         result: Any = None
         error: BaseException | None = None
         try:
-            result = context.run(self._hooks.call_blocking, handler, job, lambda: self._loop)
+            with system.forks_exit():
+                result = context.run(scope.run, self._hooks.call_blocking, handler, job, lambda: self._loop)
         except BaseException as raised:  # it is handed on
             error = contain(raised)
+        if scope.lost_programs:
+            # The handler may have taken the end of its program for a failure of that program, or even for a success.
+            cause, error = error, Stopped()
+            error.__cause__ = cause
         # Idle before the news are out: who hears them may start the next handler at once.
         self._idle.release()
         if error is None:

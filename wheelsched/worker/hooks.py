@@ -14,8 +14,10 @@ from typing import Any, Final, Literal
 
 import structlog
 
+from wheelsched.worker import scope
 from wheelsched.worker.job import Job
-from wheelsched.worker.outcomes import message_of
+from wheelsched.worker.outcomes import Stopped
+from wheelsched.worker.scope import contain, contained
 
 log = structlog.get_logger("wheelsched.worker")
 
@@ -141,27 +143,23 @@ async def resolve(result: Any) -> Any:
 
 def resolve_blocking(result: Any, get_loop: GetLoop) -> Any:
     """Return `result`. If it is awaitable, run it on the event loop first, and block until it has finished."""
-    return _submit(result, get_loop()).result() if inspect.isawaitable(result) else result
+    return _submit(_interruptible(result), get_loop()).result() if inspect.isawaitable(result) else result
 
 
-def contain(error: BaseException) -> BaseException:
-    """Return an exception that a future can carry in place of `error`.
-
-    A future rejects StopIteration, and asyncio ends the loop on SystemExit or KeyboardInterrupt. In a handler, each is just a failure.
-    """
-    if not isinstance(error, StopIteration | SystemExit | KeyboardInterrupt | GeneratorExit):
-        return error
-    contained = RuntimeError(f"the handler raised {type(error).__name__}({message_of(error)})")
-    contained.__cause__ = error
-    return contained
-
-
-async def contained(awaitable: Awaitable[Any]) -> Any:
-    """Await `awaitable`, and turn an exception that would end the event loop into an ordinary one."""
+async def _interruptible(awaitable: Awaitable[Any]) -> Any:
+    """Await the coroutine that a handler in a thread has returned. Stopping the handler cancels it."""
+    task = asyncio.current_task()
+    if (attempt := scope.current()) is None or task is None:
+        return await resolve(awaitable)
+    attempt.main_task = task
+    if attempt.is_interrupted:
+        task.cancel()
     try:
-        return await awaitable
-    except (SystemExit, KeyboardInterrupt) as error:
-        raise contain(error) from error
+        return await resolve(awaitable)
+    except asyncio.CancelledError as cancelled:
+        raise Stopped from cancelled
+    finally:
+        attempt.main_task = None
 
 
 def _submit(awaitable: Awaitable[Any], loop: asyncio.AbstractEventLoop) -> concurrent.futures.Future[Any]:

@@ -164,8 +164,6 @@ class _Process:
     async def exit(self) -> None:
         """Ask the process to run its stop hooks and exit, and wait a limited time for that."""
         if self._process.exitcode is None and self.started.done():
-            # Once it has exited, its descendants can no longer be found through it.
-            self._tree |= system.process_tree([self.pid])
             self._shut_down(socket.SHUT_WR)
             if not await self.wait_exit(EXIT_S_MAX):
                 log.warning("pool_process_killed", pid=self.pid, why=f"it did not exit within {EXIT_S_MAX:g} s")

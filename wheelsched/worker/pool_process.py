@@ -21,9 +21,10 @@ from typing import Any, Final
 from wheelsched import tracing
 from wheelsched.worker import logs, system
 from wheelsched.worker.failures import with_origin
-from wheelsched.worker.hooks import HookReference, Hooks, contain
+from wheelsched.worker.hooks import HookReference, Hooks
 from wheelsched.worker.job import Job
 from wheelsched.worker.outcomes import Fatal, Retry, Stopped, UnstorableResult, failed, lost_result_reason, succeeded
+from wheelsched.worker.scope import contain
 
 HEADER: Final = struct.Struct("!Q")
 _PARENT_INTERVAL_S: Final = 0.5

@@ -32,6 +32,15 @@ def identify(pid: int) -> ProcessId:
         return ProcessId(pid, None)
 
 
+def is_running(process: ProcessId) -> bool:
+    """Return True if the process exists and has not exited. The result is False if the system does not reveal start times."""
+    try:
+        fields = Path(f"/proc/{process.pid}/stat").read_bytes().rpartition(b")")[2].split()
+        return fields[19] == process.started and fields[0] not in (b"Z", b"X")
+    except (OSError, IndexError):
+        return False
+
+
 def process_tree(roots: Iterable[int]) -> set[ProcessId]:
     """Return the processes `roots` and all their descendants, including those in another process group or session."""
     if not (pending := list(roots)):
