@@ -88,6 +88,7 @@ def _work(app: App, settings: WorkerSettings, options: WorkerOptions, queues: Se
         if options.monitor is not None:
             stack.enter_context(serving(options.monitor, watchdog, slots=settings.slots))
         say(f"working on {', '.join(queues)}; press Ctrl-C to stop gracefully, twice to force")
+        app._restarts_in_place = True
         app.run(url=options.url, **options.access)
 
 

@@ -89,6 +89,7 @@ class Hooks:
         """Run an `async def` handler inside the around hooks, all in the current task."""
         if not self.around:
             return await resolve(handler(job))
+        result = None  # It stays so if a hook suppresses the handler's exception.
         async with AsyncExitStack() as stack:
             for hook in self.around:
                 manager = _manager_of(hook(job))
@@ -96,17 +97,18 @@ class Hooks:
                     await stack.enter_async_context(manager)
                 else:
                     stack.enter_context(manager)
-            return await resolve(handler(job))
-        return None  # A hook has suppressed the handler's exception.
+            result = await resolve(handler(job))
+        return result
 
     def call_blocking(self, handler: Callable[[Job], Any], job: Job, get_loop: GetLoop) -> Any:
         """Run a plain function inside the around hooks, in the current thread. Async hooks run on the event loop."""
+        result = None
         with ExitStack() as stack:
             for hook in self.around:
                 manager = _manager_of(hook(job))
                 stack.enter_context(_bridge(manager, get_loop()) if isinstance(manager, AbstractAsyncContextManager) else manager)
-            return resolve_blocking(handler(job), get_loop)
-        return None  # A hook has suppressed the handler's exception.
+            result = resolve_blocking(handler(job), get_loop)
+        return result
 
     def references(self) -> list[HookReference]:
         """Return what a pool process needs to find the same hooks."""
@@ -180,7 +182,7 @@ def _bridge(manager: AbstractAsyncContextManager[Any], loop: asyncio.AbstractEve
                 raise error
 
     held = _submit(hold(), loop)
-    held.add_done_callback(lambda _: entered.done() or entered.set_result(None))
+    held.add_done_callback(lambda _: None if entered.done() else entered.set_result(None))
     if (context := entered.result()) is None:
         held.result()
     for variable, value in context.items():

@@ -341,10 +341,10 @@ class Runner:
                     asked_at_ms = mono_ms()
                     if in_turn:
                         reports = self._reporter.has_unsent
-                        jobs = await self._poll(claimer, lane.slots - lane.running, reports=reports, waits=claimer.is_alone)
+                        jobs = await self._poll(claimer, slots=lane.slots - lane.running, reports=reports, waits=claimer.is_alone)
                         await self._take(jobs, lane, work, asked_at_ms=asked_at_ms)
                 if not in_turn:
-                    jobs = await self._poll(claimer, 1, reports=False, waits=True)
+                    jobs = await self._poll(claimer, slots=1, reports=False, waits=True)
                     await self._take_in_turn(jobs, lane, work, asked_at_ms=asked_at_ms)
             except WheelschedError as error:
                 failures += 1
@@ -397,7 +397,7 @@ class Runner:
                 log.warning("slots_exhausted", lane=lane.name, slots=lane.slots, waited_s=SLOTS_WARNING_S)
         return not self._stopping.done()
 
-    async def _poll(self, claimer: Claimer, slots: int, *, reports: bool, waits: bool) -> Sequence[ClaimedJob]:
+    async def _poll(self, claimer: Claimer, *, slots: int, reports: bool, waits: bool) -> Sequence[ClaimedJob]:
         """The jobs of one claim; () also when the shutdown broke it off, whose jobs the server takes back as those of a client
         that hung up. One that carries `reports` does not wait for work: the word on them would wait as long."""
         settings, client = self._settings, self._client

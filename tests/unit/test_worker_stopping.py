@@ -1,0 +1,355 @@
+"""Handlers that are wrapped, start things, or do not stop, and the limits that replace a process."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import multiprocessing
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+import unruly_tasks
+import worker_tasks
+from fake_server import FakeJob, FakeServer
+from structlog.testing import capture_logs
+from test_worker import WAIT_S, Run, app_of, running, wait
+from test_worker_hooks import worker_command
+
+from wheelsched.worker import App, Job, RestartNeeded, runner, scope, system
+
+pytestmark = pytest.mark.blocking_allowed
+
+
+@pytest.fixture
+def server() -> Iterator[FakeServer]:
+    with FakeServer() as server:
+        yield server
+
+
+def until(condition: Callable[[], object]) -> None:
+    deadline_s = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < deadline_s, "the condition did not come true"
+        time.sleep(0.01)
+
+
+def is_gone(pid: int | str) -> bool:
+    return not system.is_running(system.identify(int(pid)))
+
+
+def cancel(server: FakeServer, job: FakeJob) -> dict[str, Any]:
+    job.cancel_requested = True
+    return server.wait_report(job)
+
+
+@pytest.mark.parametrize(
+    ("handler", "processes"),
+    [
+        (unruly_tasks.add_wrapped, False),
+        (unruly_tasks.add_in_own_loop, False),
+        (unruly_tasks.add_without_await, False),
+        (functools.partial(unruly_tasks.add, amount=1), False),
+        (functools.partial(unruly_tasks.Adder()), False),
+        (unruly_tasks.Adder(), False),
+        (lambda job: unruly_tasks.add(job), False),
+        (unruly_tasks.add_wrapped, True),
+    ],
+)
+def test_a_wrapped_coroutine_is_run(server: FakeServer, handler: Any, processes: bool) -> None:
+    app = app_of(server)
+    app.task("add", processes=processes)(handler)
+    with running(app):
+        assert server.wait_report(server.add("add", 41)).get("result") == 42
+
+
+def test_a_coroutine_behind_a_plain_wrapper_is_cancelled_at_its_timeout(server: FakeServer) -> None:
+    app = app_of(server)
+
+    @app.task("mail", timeout_s=0.1)
+    @unruly_tasks.passing_through
+    async def sleep(job: Job) -> None:
+        await asyncio.sleep(600)
+
+    with running(app):
+        assert server.wait_report(server.add("mail"))["error"]["type"] == "TimedOut"
+    assert app.statistics().abandoned == 0
+
+
+@pytest.mark.parametrize(
+    ("handler", "processes"),
+    [
+        (unruly_tasks.run_program, False),
+        (unruly_tasks.run_in_new_session, False),
+        (unruly_tasks.run_shell, False),
+        (unruly_tasks.run_in_child, False),
+        (unruly_tasks.await_program, False),
+        (unruly_tasks.await_thread, False),
+        (unruly_tasks.run_program, True),
+        (unruly_tasks.run_in_new_session, True),
+    ],
+)
+def test_stopping_a_handler_stops_its_programs(
+    server: FakeServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, handler: Any, processes: bool
+) -> None:
+    """The job is released, whatever the handler makes of its program's end."""
+    monkeypatch.setattr(scope, "TERMINATE_S", 0.1)
+    monkeypatch.setattr(runner, "STOP_S", WAIT_S)
+    app, pid = app_of(server, grace_s=0), tmp_path / "pid"
+    app.task("mail", processes=processes)(handler)
+    job = server.add("mail", str(pid))
+    with running(app):
+        until(pid.exists)
+    assert (server.released, job.reports) == ([job.job_id], [])
+    until(lambda: is_gone(pid.read_text()))
+
+
+def test_a_crashed_pool_process_takes_its_programs_along(server: FakeServer, tmp_path: Path) -> None:
+    app = app_of(server)
+    app.task("mail", processes=True)(unruly_tasks.crash_beside_program)
+    with running(app):
+        assert "killed by SIGKILL" in server.wait_report(server.add("mail", str(tmp_path / "pid")))["error"]["message"]
+        until(lambda: is_gone((tmp_path / "pid").read_text()))
+
+
+def test_stopping_a_handler_spares_a_shared_executor(server: FakeServer) -> None:
+    app = app_of(server, lease_s=3)
+    app.task("mail")(unruly_tasks.use_shared_executor)
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as executor, running(app):
+        unruly_tasks.SHARED[:] = [executor]
+        job = server.add("mail", "hang")
+        server.wait(lambda: bool(job.progress), "the executor's process")
+        assert cancel(server, job)["outcome"] == "cancelled"
+        assert server.wait_report(server.add("mail")).get("result") == job.progress[0]
+
+
+def test_stopping_a_handler_cancels_its_tasks_and_no_others(server: FakeServer) -> None:
+    app, tasks = app_of(server), dict[str, asyncio.Task[None]]()
+
+    @app.task("mail")
+    async def work(job: Job) -> Any:
+        if job.payload == "look":
+            return {name: task.cancelled() for name, task in tasks.items()}
+        tasks[job.payload] = asyncio.create_task(asyncio.sleep(600))
+        return await asyncio.sleep(600 if job.payload == "stopped" else 0)
+
+    with running(app):
+        server.wait_report(server.add("mail", "finished"))
+        server.wait_report(server.add("mail", "stopped", timeout_s=0.5))
+        assert server.wait_report(server.add("mail", "look"))["result"] == {"finished": False, "stopped": True}
+
+
+def test_an_exit_in_a_child_task_fails_only_its_job(server: FakeServer) -> None:
+    app = app_of(server)
+
+    async def leave() -> None:
+        sys.exit(3)
+
+    @app.task("mail")
+    async def work(job: Job) -> None:
+        await asyncio.gather(leave())
+
+    with running(app):
+        assert "SystemExit(3)" in server.wait_report(server.add("mail"))["error"]["message"]
+
+
+@pytest.mark.parametrize("kind", ["thread", "to_thread", "own thread", "deaf coroutine"])
+def test_a_handler_that_does_not_stop_gives_up_its_slot(server: FakeServer, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+    monkeypatch.setattr(runner, "ABANDON_S", 0.1)
+    app, end = app_of(server, slots=1), threading.Event()
+
+    def stuck_here(job: Job) -> None:
+        end.wait()
+
+    async def in_executor(job: Job) -> None:
+        await asyncio.to_thread(stuck_here, job)
+
+    async def in_thread(job: Job) -> None:
+        threading.Thread(target=stuck_here, args=(job,)).start()
+        await asyncio.sleep(600)
+
+    async def stuck_here_too(job: Job) -> None:
+        while not end.is_set():
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(0.01)
+
+    handlers = {"thread": stuck_here, "to_thread": in_executor, "own thread": in_thread, "deaf coroutine": stuck_here_too}
+    app.task("hang", timeout_s=0.5)(handlers[kind])
+    app.task("quick")(worker_tasks.quick)
+    hanging, quick = server.add("hang"), server.add("quick")
+    with capture_logs() as lines, running(app):
+        try:
+            assert server.wait_report(quick)["outcome"] == "succeeded"
+            assert server.wait_report(hanging)["error"]["type"] == "TimedOut"
+        finally:
+            end.set()
+    (line,) = [line for line in lines if line["event"] == "handler_abandoned"]
+    assert line["job_id"] == hanging.job_id and "in stuck_here" in line["stack"]
+
+
+def test_too_many_abandoned_handlers_end_the_worker(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner, "ABANDON_S", 0.05)
+    app, end = app_of(server, max_abandoned=1), threading.Event()
+    app.task("hang", timeout_s=0.1)(lambda job: end.wait())
+    jobs = [server.add("hang") for _ in range(2)]
+    try:
+        with pytest.raises(RestartNeeded, match="max_abandoned is 1"):
+            Run(app).join()
+    finally:
+        end.set()
+    assert [job.reports[0]["error"]["type"] for job in jobs] == ["TimedOut"] * 2
+
+
+@pytest.mark.parametrize(
+    ("limit", "leaks_mb"), [({"max_jobs_per_process": 2}, [0, 0, 0]), ({"max_memory_mb_per_process": 150}, [0, 150, 0])]
+)
+def test_a_pool_process_is_replaced_at_its_limit(server: FakeServer, limit: dict[str, int], leaks_mb: list[int]) -> None:
+    app = app_of(server, **limit)
+    app.task("leak", processes=True)(unruly_tasks.leak)
+    with running(app):
+        first, second, third = (server.wait_report(server.add("leak", size))["result"] for size in leaks_mb)
+        assert first == second != third
+        until(lambda: is_gone(first))
+
+
+@pytest.mark.parametrize("limit", [{"max_jobs": 1}, {"max_memory_mb": 1}])
+def test_a_worker_at_its_limit_finishes_its_jobs_without_a_grace_period(server: FakeServer, limit: dict[str, int]) -> None:
+    app, gate = app_of(server, grace_s=0, **limit), threading.Event()
+
+    @app.task("mail")
+    def work(job: Job) -> None:
+        wait(gate)
+        job.raise_if_stopped()
+
+    job, run = server.add("mail"), Run(app)
+    until(lambda: app._runner is not None and app._runner.restart_reason)
+    gate.set()
+    with pytest.raises(RestartNeeded, match=next(iter(limit))):
+        run.join()
+    assert job.status == "SUCCEEDED"
+
+
+@pytest.mark.parametrize("limit", [{"max_jobs": 0}, {"max_memory_mb": float("nan")}, {"max_abandoned": -1}, {"max_jobs_per_process": "9"}])
+def test_an_unusable_limit_is_rejected(limit: dict[str, Any]) -> None:
+    with pytest.raises(ValueError, match=next(iter(limit))):
+        App(**limit)
+
+
+def test_a_pool_process_reports_progress(server: FakeServer) -> None:
+    app = app_of(server, grace_s=0)
+    app.task("mail", processes=True)(unruly_tasks.show_progress)
+    job = server.add("mail")
+    with running(app):
+        server.wait(lambda: job.progress == [{"done": 1}], "the progress")
+
+
+# The worker has a process of its own in the remaining tests.
+
+HEADER = f"""
+import asyncio, os, pathlib, sys, time
+sys.path.append({str(Path(__file__).parent)!r})
+import unruly_tasks
+from wheelsched.worker import App, interrupts, runner
+runner.STOP_S, runner.ABANDON_S, interrupts.BLOCKED_S = 0.2, 0.2, 0.2
+
+def tick(job):
+    while True:
+        pathlib.Path(job.job_id).write_text("running")
+        time.sleep(0.001)
+"""
+
+
+def test_children_of_handlers_behave_as_under_plain_python(server: FakeServer, tmp_path: Path) -> None:
+    source = """
+app = App(slots=1)
+for processes in (False, True):
+    app.task(f"terminate-{processes}", processes=processes)(unruly_tasks.terminate_children)
+    app.task(f"fork-{processes}", processes=processes)(unruly_tasks.fork_and_exit)
+"""
+    with worker_command(server, tmp_path, HEADER + source):
+        for processes in (False, True):
+            assert server.wait_report(server.add(f"terminate-{processes}"))["result"] == [-signal.SIGTERM] * 2
+            assert server.wait_report(server.add(f"fork-{processes}"))["result"] == 7
+
+
+def test_a_shutdown_ends_running_threads_and_then_releases_their_jobs(server: FakeServer, tmp_path: Path) -> None:
+    source = """
+app = App(grace_s=0.1)
+app.task("thread")(tick)
+
+@app.task("to_thread")
+async def work(job):
+    await asyncio.to_thread(tick, job)
+"""
+    jobs = [server.add("thread"), server.add("to_thread")]
+    files = [tmp_path / job.job_id for job in jobs]
+    with worker_command(server, tmp_path, HEADER + source) as worker:
+        until(lambda: all(file.exists() for file in files))
+        worker.terminate()
+        server.wait(lambda: bool(server.released), "the first release")
+        for file in files:
+            file.unlink()
+        assert worker.wait(WAIT_S) == 0
+    assert not any(file.exists() for file in files), "a thread ran on after the release"
+    assert [(job.status, job.attempt, job.reports) for job in jobs] == [("QUEUED", 0, [])] * 2
+
+
+def test_a_worker_inside_another_program_releases_a_threads_job_when_that_exits(server: FakeServer, tmp_path: Path) -> None:
+    source = f"""
+app = App({server.url!r}, grace_s=0)
+app.task("thread")(lambda job: (app.stop(), tick(job)))
+asyncio.run(app.serve())
+sys.exit(3)
+"""
+    job = server.add("thread")
+    with worker_command(server, tmp_path, HEADER + source) as worker:
+        assert worker.wait(WAIT_S) == 3
+    server.wait(lambda: server.released == [job.job_id], "the release")
+
+
+def test_a_coroutine_that_blocks_the_loop_is_interrupted(server: FakeServer, tmp_path: Path) -> None:
+    source = """
+app = App(grace_s=0)
+
+@app.task("block")
+async def block(job):
+    tick(job)
+"""
+    with worker_command(server, tmp_path, HEADER + source) as worker:
+        assert server.wait_report(server.add("block", timeout_s=0.2))["error"]["type"] == "TimedOut"
+        job = server.add("block")
+        until((tmp_path / job.job_id).exists)
+        worker.terminate()
+        assert worker.wait(WAIT_S) == 0
+    assert server.released == [job.job_id]
+
+
+def test_the_command_restarts_in_place_and_leaves_no_program_behind(server: FakeServer, tmp_path: Path) -> None:
+    source = """
+import subprocess
+app = App(max_jobs=2)
+LIFE = os.urandom(8).hex()
+app.task("mail")(lambda job: [os.getpid(), LIFE, subprocess.Popen(["sleep", "600"]).pid])
+"""
+    jobs = [server.add("mail") for _ in range(3)]
+    with worker_command(server, tmp_path, HEADER + source) as worker:
+        pids, lives, programs = zip(*(server.wait_report(job)["result"] for job in jobs), strict=True)
+        assert set(pids) == {worker.pid} and lives[0] == lives[1] != lives[2]
+        assert is_gone(programs[0]) and is_gone(programs[1])
+        worker.terminate()
+        assert worker.wait(WAIT_S) == 0
+    until(lambda: is_gone(programs[2]))
+
+
+def test_pool_processes_and_their_programs_do_not_outlive_a_killed_worker(server: FakeServer, tmp_path: Path) -> None:
+    server.add("mail", "pid")
+    with worker_command(server, tmp_path, HEADER + 'app = App(processes=True)\napp.task("mail")(unruly_tasks.run_in_new_session)'):
+        until((tmp_path / "pid").exists)
+    until(lambda: is_gone((tmp_path / "pid").read_text()))
