@@ -89,12 +89,23 @@ class Writer:
         self.enter(DATA, *burst)
         if self._format > 1:
             self._snooze_often()
+            self._delete_finished()
             self._limit_flows()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         self.enter(META, c.DropTenant("b", self._author()))
         for group in (DATA, DATA, DATA, META):
             self.enter(group, c.WipeTenant("b"))
+
+    def _delete_finished(self) -> None:
+        """Delete finished jobs of each status, and purge a job with a short-lived key when it is kept no longer."""
+        for status in (Status.SUCCEEDED, Status.CANCELLED, Status.SKIPPED, Status.QUEUED):
+            self.enter(DATA, *(c.Discard(job.job_id, job.tenant, finished=True) for job in self._some(8, status)))
+        job_id = keyed_job_id("a", "short-lived")
+        self.enter(DATA, c.Create(job_id, "a", "s", 1, -1, 0, 0, 0, encode_spec(JobSpec()), b"1", bytes(16) + b"r"), c.Cancel(job_id, "a"))
+        for _ in range(2):
+            self._now_ms += 10 * MINUTE_MS
+            self.enter(DATA, c.Purge("a", "s", Status.CANCELLED, self._now_ms))
 
     def _snooze_often(self) -> None:
         """Snooze one job until its oldest history rows are dropped."""

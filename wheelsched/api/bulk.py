@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from wheelsched.api import cursors, job_keys
 from wheelsched.api.request import Request, Response, ok
 from wheelsched.contract import bodies, shapes
-from wheelsched.contract.insight import BulkFilter, BulkRedrive, BulkRequest, BulkResult
+from wheelsched.contract.insight import BulkDiscard, BulkFilter, BulkRedrive, BulkRequest, BulkResult
 from wheelsched.contract.problem import invalid
 from wheelsched.contract.shapes import given, ms_of
 from wheelsched.core import ids, instants
@@ -26,7 +26,7 @@ from wheelsched.model.audit import Author
 from wheelsched.model.commands import Cancel, Discard, Redrive, Reply, RunNow
 from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import is_final
-from wheelsched.model.states import Status
+from wheelsched.model.states import FINAL, Status
 from wheelsched.node import Node
 from wheelsched.tenancy.access import check_scope
 from wheelsched.work.views import JobFilter
@@ -52,6 +52,7 @@ _CANCEL: Final = _Verb("cancel", _TIMED | {Status.QUEUED, Status.RUNNING}, (Stat
 _RUN: Final = _Verb("run", _TIMED, (Status.QUEUED, Status.RUNNING))
 _REDRIVE: Final = _Verb("redrive", frozenset({Status.DEAD}))
 _DISCARD: Final = _Verb("discard", frozenset({Status.DEAD}))
+_DISCARD_FINISHED: Final = _Verb("discard finished", FINAL)
 
 
 async def cancel_many(node: Node, request: Request) -> Response:
@@ -85,7 +86,10 @@ async def redrive_many(node: Node, request: Request) -> Response:
 
 
 async def discard_many(node: Node, request: Request) -> Response:
-    return await _do(node, request, _DISCARD, bodies.decode(BulkRequest, request.body))
+    model = bodies.decode(BulkDiscard, request.body)
+    if model.finished is True:
+        node.upgrade.require(2, "deleting a finished job")
+    return await _do(node, request, _DISCARD_FINISHED if model.finished is True else _DISCARD, model)
 
 
 async def _do(node: Node, request: Request, verb: _Verb, model: BulkRequest, spread_ms: int = 0) -> Response:
@@ -118,7 +122,9 @@ def _command(request: Request, verb: _Verb, job_id: bytes, delay_ms: int) -> _Co
         return Cancel(job_id, tenant, actor)
     if verb is _RUN:
         return RunNow(job_id, tenant, actor, number=number)
-    return Redrive(job_id, tenant, delay_ms, Author(actor), number=number) if verb is _REDRIVE else Discard(job_id, tenant, Author(actor))
+    if verb is _REDRIVE:
+        return Redrive(job_id, tenant, delay_ms, Author(actor), number=number)
+    return Discard(job_id, tenant, Author(actor), finished=verb is _DISCARD_FINISHED)
 
 
 async def _apply(node: Node, request: Request, commands: list[_Command]) -> list[Reply]:

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from wheelsched.api.idempotency import fingerprint
 from wheelsched.core.errors import IdempotencyKeyReused
 from wheelsched.model.commands import Create, Reply
+from wheelsched.model.idempotency import is_short_lived
 
 _refusal_of: Final = attrgetter("refusal")
 
@@ -49,6 +50,9 @@ async def replay_creates(
 ) -> list[Reply]:
     """Return the replies with each rejected key replaced by a replay, if its job was created from the same body in format 0."""
     rejected = [place for place, reply in enumerate(replies) if reply.refusal == IdempotencyKeyReused.code]
+    rejected = [place for place in rejected if not is_short_lived(creates[place].fingerprint)]  # format 0 had no such keys
+    if not rejected:
+        return list(replies)
     wanted = {creates[place].fingerprint for place in rejected}
     try:
         items = [bytes(item) for item in msgspec.json.decode(body, type=_Batch).jobs] or [body]

@@ -13,6 +13,7 @@ from wheelsched.contract.problem import invalid
 from wheelsched.core import limits
 from wheelsched.core.errors import NotFound
 from wheelsched.core.ids import format_job_id
+from wheelsched.model.idempotency import SHORT_LIVED_MARK
 from wheelsched.model.keys import META_GROUP
 from wheelsched.node import Node
 
@@ -65,6 +66,11 @@ def checked_key(key: str, pointer: str, what: str) -> str:
 def fingerprint(body: bytes) -> bytes:
     """16 bytes that two bodies share if they say the same: order of members and white space do not count, numbers compare as written."""
     return digest(canonical(body))
+
+
+def lifetime_mark(node: Node, key: str) -> bytes:
+    """Return what to append to a job's fingerprint: a mark if the key is short-lived and the cluster can store that, or else nothing."""
+    return SHORT_LIVED_MARK if key.startswith(limits.RETRY_KEY_PREFIX) and _cluster_format(node) >= 2 else b""
 
 
 def digest(form: bytes) -> bytes:

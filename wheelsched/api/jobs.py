@@ -14,6 +14,7 @@ from wheelsched.api.request import Request, Response, ok
 from wheelsched.contract import bodies, shapes
 from wheelsched.contract.bodies import encode
 from wheelsched.contract.flows import FlowClear
+from wheelsched.contract.insight import DiscardRequest
 from wheelsched.contract.names import StatusName
 from wheelsched.contract.problem import Fault, invalid, refusal, refuse
 from wheelsched.contract.shapes import Flexible, given
@@ -270,7 +271,10 @@ async def _changed(node: Node, request: Request, job_id: bytes, reply: Reply) ->
 
 async def discard(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
-    reply = await node.propose(Discard(job_id, request.tenant, request.author))
+    finished = given(bodies.decode(DiscardRequest, request.body).finished, False)
+    if finished:
+        node.upgrade.require(2, "deleting a finished job")
+    reply = await node.propose(Discard(job_id, request.tenant, request.author, finished=finished))
     if reply.refusal:
         raise refusal(reply)
     return ok(shapes.Discarded(discarded=1))

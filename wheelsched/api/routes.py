@@ -236,7 +236,8 @@ _BY_CONTENT: Final = Param(
 _KEY: Final = Param(
     "Idempotency-Key",
     {"type": "string", "pattern": "^[!-~]{1,255}$"},
-    "Repeating a request with the same key and body returns the original result.",
+    "Repeating a request with the same key and body returns the original result. "
+    f"A key that starts with `{limits.RETRY_KEY_PREFIX}` keeps its job for 14 minutes at least, instead of 24 hours.",
 )
 _IF_MATCH: Final = Param("If-Match", _STRING, 'Apply the change only if the resource still has this `ETag`, such as `"v3"`.')
 _IF_NONE_MATCH: Final = Param("If-None-Match", _STRING, "`*`: create it only if it does not exist.")
@@ -290,8 +291,8 @@ ROUTES: Final = (
           handler=jobs.clear, tag="jobs", summary="Rerun tasks of a flow.",
           body=FlowClear, body_optional=True, answers={200: shapes.Job}, errors=(404, 409, 413, 415), group=_of_job),
     Route(method="POST", path="/v1/jobs/{job_id}:discard", scope=_OPERATE, keeps=keeping.job_elsewhere,
-          handler=jobs.discard, tag="jobs", summary="Delete a DEAD job.",
-          body=shapes.Nothing, body_optional=True, answers={200: shapes.Discarded}, errors=(404, 409, 415)),
+          handler=jobs.discard, tag="jobs", summary="Delete a DEAD job, or any finished job.",
+          body=insight.DiscardRequest, body_optional=True, answers={200: shapes.Discarded}, errors=(404, 409, 413, 415)),
     Route(method="POST", path="/v1/jobs:cancel", scope=_OPERATE, lesser_scope=_PRODUCE, keeps=keeping.by_handler,
           handler=bulk.cancel_many, tag="jobs", summary="Cancel up to 1,000 jobs, or count the matches.",
           body=insight.BulkRequest, answers={200: insight.BulkResult}, errors=(413, 415), is_long=True),
@@ -302,8 +303,8 @@ ROUTES: Final = (
           handler=bulk.redrive_many, tag="jobs", summary="Run up to 1,000 DEAD jobs again, or count the matches.",
           body=insight.BulkRedrive, answers={200: insight.BulkResult}, errors=(413, 415), is_long=True),
     Route(method="POST", path="/v1/jobs:discard", scope=_OPERATE, keeps=keeping.by_handler,
-          handler=bulk.discard_many, tag="jobs", summary="Delete up to 1,000 DEAD jobs, or count the matches.",
-          body=insight.BulkRequest, answers={200: insight.BulkResult}, errors=(413, 415), is_long=True),
+          handler=bulk.discard_many, tag="jobs", summary="Delete up to 1,000 DEAD or finished jobs, or count the matches.",
+          body=insight.BulkDiscard, answers={200: insight.BulkResult}, errors=(413, 415), is_long=True),
     Route(method="GET", path="/v1/dead-letters", scope=_READ, keeps=keeping.query,
           handler=inspection.dead_letter_groups, tag="queues", summary="Group the newest 20,000 DEAD jobs by error; cached for up to 10 s.",
           answers={200: insight.DeadLetterSummary}, query=_JOB_FILTER[:1], is_long=True),

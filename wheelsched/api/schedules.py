@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from wheelsched.api import answers, blobs, content, creating, cursors, jobs, preconditions, privacy
 from wheelsched.api.earlier import format_0_fingerprint
-from wheelsched.api.idempotency import fingerprint, header_key, job_exists, unquoted_key
+from wheelsched.api.idempotency import fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
 from wheelsched.api.items import decode_envelope, in_turns, refused
 from wheelsched.api.request import Request, Response, ok
 from wheelsched.contract import bodies, shapes
@@ -493,7 +493,7 @@ async def start_run(node: Node, request: Request) -> Response:
         traceparent=request.traceparent,
         minute_max=node.quotas.minute_max(request.tenant),
     )
-    reply = await start(fingerprint=fingerprint(request.body) if key else b"")
+    reply = await start(fingerprint=fingerprint(request.body) + lifetime_mark(node, key) if key else b"")
     if reply.refusal == IdempotencyKeyReused.code:
         reply = await start(fingerprint=format_0_fingerprint(request.body))
     if reply.refusal == QuotaExceeded.code:

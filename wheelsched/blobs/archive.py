@@ -26,6 +26,7 @@ from wheelsched.dispatch import Dispatcher
 from wheelsched.dispatch.purging import Purging
 from wheelsched.model.access import SYSTEM
 from wheelsched.model.commands import Purge
+from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import Status
 from wheelsched.replica import RaftReplicas
@@ -123,7 +124,7 @@ class Archive(Purging):
         self._purges[group, command].append((state.job_id, state.version))
         self._collected.add(state.job_id)
         retention_ms = self._clock.wall_ms() - command.before_ms
-        self._over_since_ms = min(self._over_since_ms, max(state.finished_at_ms + retention_ms, state.keep_until_ms))
+        self._over_since_ms = min(self._over_since_ms, max(state.finished_at_ms + retention_ms, kept_until_ms(state)))
 
     async def _write_and_purge(self) -> None:
         """Raises `Unavailable` where the store is out of reach and the disk has room to wait for it."""

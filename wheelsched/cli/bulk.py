@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, get_args
 
 import click
@@ -44,12 +45,12 @@ def choice_options(command: Any) -> Any:
 
 
 def change_many(session: Session, verb: BulkVerb, job_ids: tuple[str, ...], *, dry_run: bool, yes: bool, **options: Any) -> int:
-    rate_per_s = options.pop("rate_per_s", None)
+    rate_per_s, finished = options.pop("rate_per_s", None), options.pop("finished", False)
     # An empty text is given all the same: an unset variable in a script must not widen the filter.
     chosen = {name: value for name, value in options.items() if value not in (None, (), {})}
     if bool(job_ids) == bool(chosen):
         raise click.UsageError("give either job ids or a filter, such as --queue or --label")
-    change = session.client.jobs.change_many
+    change = partial(session.client.jobs.change_many, finished=finished)
     result = counted = session.remote.told(change, verb, job_ids or None, dry_run=True, **chosen)
     count = f"{'' if counted.is_exact else 'at least '}{counted.matched:,} job{'s' * (counted.matched != 1)}"
     if dry_run:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import uuid
+from functools import partial
 from typing import IO, Any, Final
 
 import click
@@ -186,9 +187,9 @@ def list_(session: Session, newest_first: bool, limit: int, everything: bool, **
 
 def _change(session: Session, verb: BulkVerb, job_ids: tuple[str, ...], options: dict[str, Any]) -> int:
     """Jobs that are merely named go one by one, so that each has its line."""
-    if not job_ids or any(value for name, value in options.items() if name != "yes"):
+    if not job_ids or any(value for name, value in options.items() if name not in ("yes", "finished")):
         return change_many(session, verb, job_ids, **options)
-    act = getattr(session.client.jobs, verb)
+    act = partial(session.client.jobs.discard, finished=True) if options.get("finished") else getattr(session.client.jobs, verb)
     return each(session, job_ids, act, told=lambda job: str((job or {}).get("status", "gone")), key="jobs", member="job_id")
 
 
@@ -239,14 +240,16 @@ def redrive(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
 
 @jobs.command()
 @choice_options
+@click.option("--finished", is_flag=True, help="Also delete SUCCEEDED, CANCELLED and SKIPPED jobs.")
 @remote_options
 def discard(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
-    """Delete DEAD jobs permanently.
+    """Delete DEAD or other finished jobs permanently.
 
     \b
     Example:
       wheelsched jobs discard job_01j9x2m4r8t6v0c3e5g7k9n1p4
       wheelsched jobs discard --error-group 5f1c09ab77d2e310 --yes
+      wheelsched jobs discard --finished --queue mail --label customer=acme
     """
     return _change(session, "discard", job_ids, options)
 

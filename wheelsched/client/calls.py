@@ -13,7 +13,7 @@ from wheelsched.client.encoding import decode, header_value
 from wheelsched.client.transport import Repeat, Transport, is_repeatable
 from wheelsched.contract.problem import from_problem
 from wheelsched.core.errors import WheelschedError
-from wheelsched.core.limits import BATCH_BYTES_MAX, BATCH_ITEMS_MAX, IDEMPOTENCY_KEY_LENGTH_MAX
+from wheelsched.core.limits import BATCH_BYTES_MAX, BATCH_ITEMS_MAX, IDEMPOTENCY_KEY_LENGTH_MAX, RETRY_KEY_PREFIX
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -65,10 +65,10 @@ class Calls:
         return decoded((await self.transport.call(method, path, **options)).body, kind)
 
     def key(self, given: str | None) -> str | None:
-        """The idempotency key of a create: the one given, or one of its own."""
+        """The idempotency key of a create: the one given, or a short-lived one that covers this client's retries."""
         if given is not None:
             return header_value("idempotency_key", given, length_max=IDEMPOTENCY_KEY_LENGTH_MAX)
-        return str(uuid.uuid4()) if self._auto_idempotency else None
+        return RETRY_KEY_PREFIX + uuid.uuid4().hex if self._auto_idempotency else None
 
     def once(self, given: str | None = None) -> dict[str, Any]:
         """Options of a call that must take effect once, however often it is sent."""

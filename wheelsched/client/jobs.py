@@ -438,9 +438,15 @@ class Jobs:
         except NotFound:
             return None
 
-    async def discard(self, job_id: str) -> None:
-        """Permanently delete the DEAD job `job_id`. Raises `JobFinished` if it has any other status."""
-        await self._calls.transport.call("POST", _path(job_id) + ":discard", echo=NotFound)
+    async def discard(self, job_id: str, *, finished: bool = False) -> None:
+        """Permanently delete a DEAD job, with its payload, result and history. Raises `JobFinished` if it has any other status.
+
+        Args:
+            job_id: The job's id.
+            finished: Also delete the job if it is SUCCEEDED, CANCELLED or SKIPPED.
+        """
+        body = encode_object({"finished": True}) if finished else None
+        await self._calls.transport.call("POST", _path(job_id) + ":discard", body=body, echo=NotFound)
 
     async def change_many(
         self,
@@ -449,6 +455,7 @@ class Jobs:
         *,
         dry_run: bool = False,
         rate_per_s: float | None = None,
+        finished: bool = False,
         on_progress: Callable[[BulkResult], object] | None = None,
         **chosen: Unpack[Chosen],
     ) -> BulkResult:
@@ -459,10 +466,15 @@ class Jobs:
             job_ids: The jobs to change.
             dry_run: Count the matching jobs without changing them.
             rate_per_s: For a redrive, how many jobs to restart per second. The method returns after submitting the last ones.
+            finished: For a discard, also delete SUCCEEDED, CANCELLED and SKIPPED jobs.
             on_progress: Called with the running totals after each request.
         """
         total, next_s = BulkResult(), 0.0
         options = {"dry_run": True} if dry_run else _paced(verb, rate_per_s)
+        if finished:
+            if verb != "discard":
+                raise ValueError("finished applies only to a discard")
+            options["finished"] = True
         for choice in _choices(job_ids, chosen):
             while True:
                 if (wait_s := next_s - time.monotonic()) > 0:

@@ -140,7 +140,7 @@ class Client(EarlierClient[AsyncClient]):
         retries: How many times to retry after a transient failure, before raising the error.
         backoff: The delay between tries. A `Retry-After` header of up to 30 seconds is also honoured.
         auto_idempotency: Give each create a random idempotency key if it has none, so that a retry cannot create a duplicate. Such jobs are
-            kept for at least 24 hours. If False, a create is retried only if the server accepted nothing.
+            kept for at least 14 minutes. If False, a create is retried only if the server accepted nothing.
         transport: A custom transport. It replaces every argument except `auto_idempotency`.
     """
 

@@ -129,6 +129,17 @@ class BulkRequest(Model, kw_only=True):
     cursor: Annotated[str, Meta(description="`next_cursor` from the previous response.")] | UnsetType | None = UNSET
 
 
+_Finished = Annotated[bool, Meta(description="Also delete SUCCEEDED, CANCELLED and SKIPPED jobs, not only DEAD ones.")]
+
+
+class DiscardRequest(Model, kw_only=True):
+    finished: _Finished | UnsetType = UNSET
+
+
+class BulkDiscard(BulkRequest, kw_only=True):
+    finished: _Finished | UnsetType = UNSET
+
+
 class BulkRedrive(BulkRequest, kw_only=True):
     spread_s: (
         Annotated[float, Meta(ge=0, le=WINDOW_S_MAX, description="Make this request's jobs due at even intervals over this many seconds.")]

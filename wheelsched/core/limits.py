@@ -60,6 +60,8 @@ INBOX_COMMANDS_MAX, INBOX_BYTES_MAX = 10_000, 64 * 1024 * 1024
 COMMAND_BYTES_MAX = 512 * 1024
 
 KEEP_KEYED_MS = 24 * 3_600_000  # a job with an idempotency key is kept this long at least
+# A key with this prefix only covers a client's retries. Its job is kept this long, which leaves a minute to purge it within 15.
+RETRY_KEY_PREFIX, KEEP_RETRY_KEYED_MS = "wheelsched-retry:", 14 * 60_000
 RETENTION_MS_DEFAULT = 30 * 86_400_000
 DEAD_RETENTION_MS = 90 * 86_400_000
 LEASE_MS_DEFAULT = 45_000

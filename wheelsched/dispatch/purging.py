@@ -20,6 +20,7 @@ from wheelsched.dispatch.queues import QueueMemory, Queues
 from wheelsched.dispatch.waking import Waking
 from wheelsched.model import keys
 from wheelsched.model.commands import Purge
+from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import JobState, decode_done
 from wheelsched.model.states import FINAL, Status
 from wheelsched.replica import RaftReplicas
@@ -157,8 +158,8 @@ class Purging:
         known_stretches = self._stretches.pop(place, ())
         if not self._store.scan(keys.DONE, prefix, keys.prefix_end(prefix), 1):
             return 0, _NEVER_MS  # most ranges are empty
-        # A job ends at or after its fire_at: nothing that was due later can be over, unless it was cancelled.
-        end = _LAST if status == Status.CANCELLED else keys.time_prefix(max(now_ms - retention_ms, 0))
+        # A job ends at or after its fire_at: nothing that was due later can be over, unless it was cancelled, and perhaps deleted then.
+        end = _LAST if status in (Status.CANCELLED, Status.DISCARDED) else keys.time_prefix(max(now_ms - retention_ms, 0))
         stretches: list[_Stretch] = []
         removed = 0
         # Behind those that are known lies what has never been looked at.
@@ -241,4 +242,4 @@ def _append(stretches: list[_Stretch], stretch: _Stretch) -> None:
 def _over_at_ms(rows: Rows, retention_ms: int) -> list[tuple[JobState, int]]:
     """When each of these is over."""
     states = [decode_done(row).state for _, row in rows]
-    return [(state, max(state.finished_at_ms + retention_ms + 1, state.keep_until_ms)) for state in states]
+    return [(state, max(state.finished_at_ms + retention_ms + 1, kept_until_ms(state))) for state in states]

@@ -18,6 +18,7 @@ from wheelsched.model.audit import AuditRow, Author
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.flows import flow_key, is_flow
+from wheelsched.model.idempotency import is_same_request
 from wheelsched.model.rows import (
     AttemptRow,
     DoneRow,
@@ -372,7 +373,7 @@ def created_again(existing: JobState, fingerprint: bytes) -> Reply:
     made = f"{format_job_id(existing.job_id)} was created with this Idempotency-Key"
     if existing.status == DISCARDED:
         return Reply("job-finished", f"{made} and has been discarded; use a new key")
-    if existing.fingerprint != fingerprint:
+    if not is_same_request(existing.fingerprint, fingerprint):
         return Reply("idempotency-key-reused", f"{made} and a different body; resend the original body, or use a new key")
     return Reply(state=existing, replayed=True)
 

@@ -16,6 +16,7 @@ from wheelsched.engine.blobs import refuse_old_blobs
 from wheelsched.engine.context import DISCARDED, Context, created_again
 from wheelsched.model.commands import CreateWithKey, KeepAnswer, Reply
 from wheelsched.model.flows import is_flow
+from wheelsched.model.idempotency import is_same_request
 from wheelsched.model.job_keys import OnConflict
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import NO_RUN
@@ -65,7 +66,7 @@ def _replay(context: Context, existing: JobState, command: CreateWithKey) -> Rep
     kept = context.done_row(existing).result if existing.status == DISCARDED else b""
     if not kept:
         return created_again(existing, command.fingerprint)
-    if existing.fingerprint != command.fingerprint:
+    if not is_same_request(existing.fingerprint, command.fingerprint):
         return Reply("idempotency-key-reused", "this Idempotency-Key was already used with a different body; use a new key")
     return Reply(replayed=True, others=(bytes.fromhex(kept.decode()),))
 

@@ -291,12 +291,15 @@ def redrive(context: Context, command: Redrive) -> Reply:
 
 
 def discard(context: Context, command: Discard) -> Reply:
-    """A DEAD job is gone. One with an idempotency key leaves a tombstone for 24 h, which refuses the key."""
+    """Delete a DEAD job, or with `finished` any final one. An idempotency key leaves a tombstone, which refuses it for up to 24 h."""
     before = context.find(command.job_id, command.tenant)
     if before is None or command.queue not in ("", before.queue):
         return not_found(command.job_id)
-    if before.status != DEAD:
-        return finished(before, "discarded")
+    if command.finished and not is_final(before):
+        detail = f"{format_job_id(before.job_id)} has not finished ({context.seen(before).name}); cancel it before you discard it"
+        return Reply("job-finished", detail, before)
+    if before.status != DEAD and not command.finished:
+        return finished(before, 'discarded without "finished": true' if is_final(before) else "discarded")
     done = context.take_done(before)
     drop_attempts(context, before)
     context.forget("discard", before, done.job, actor=command.author.name)

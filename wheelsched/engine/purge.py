@@ -8,6 +8,7 @@ from wheelsched.engine.context import DISCARDED, SUCCEEDED, Context
 from wheelsched.model import keys
 from wheelsched.model.commands import Purge, Reply
 from wheelsched.model.flows import is_flow
+from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import DoneRow, JobState, decode_done
 
 # Create, claim and success: a job that ended so has no row in `attempts`.
@@ -28,7 +29,7 @@ def purge(context: Context, command: Purge) -> Reply:
     for looked_at, (key, row) in enumerate(rows):
         done = decode_done(row)
         state = done.state
-        if state.finished_at_ms >= command.before_ms or state.keep_until_ms > context.stamp_ms:
+        if state.finished_at_ms >= command.before_ms or kept_until_ms(state) > context.stamp_ms:
             continue
         if only is not None and only.get(state.job_id) != state.version:
             continue

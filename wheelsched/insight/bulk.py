@@ -135,6 +135,8 @@ class Selections:
 
 def _could_be(statuses: frozenset[Status], state: JobState, watermark_ms: int, fencing: int) -> bool:
     """Whether a job may have had one of these at a mark, as far as becoming due and being claimed go: neither leaves a record."""
+    if state.status == Status.SUCCEEDED and state.fencing > fencing:
+        return False  # a success leaves no record either, and this one was claimed after the mark
     if state.status in FINAL or state.held:
         return True
     if state.fire_at_ms > watermark_ms:

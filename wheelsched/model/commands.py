@@ -173,6 +173,7 @@ class Discard(Command, frozen=True, tag="w"):
     tenant: str
     author: Author = NOBODY
     queue: str = ""  # as of `Redrive`
+    finished: bool = False  # any finished job, not only a DEAD one (format 2)
 
 
 class KeepAnswer(Command, frozen=True, tag="k"):

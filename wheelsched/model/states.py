@@ -87,7 +87,7 @@ MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
     (Status.CANCEL_REQUESTED, "ended", Status.CANCELLED),
     (Status.DEAD, "redrive", Status.SCHEDULED),
     (Status.DEAD, "redrive", Status.QUEUED),
-    (Status.DEAD, "discard", Status.DISCARDED),
+    *((before, "discard", Status.DISCARDED) for before in sorted(FINAL)),
 )
 
 # Beside those: of a flow, and of a task that is cleared.

@@ -46,9 +46,11 @@ function age(job, { since }) {
 }
 
 function Actions({ job: { job_id, queue, status } }) {
-  const verbs = Object.keys(VERBS).filter((verb) => VERBS[verb].statuses.includes(status));
+  const finished = ["SUCCEEDED", "CANCELLED", "SKIPPED"].includes(status);
+  const verbs = finished ? ["discard"] : Object.keys(VERBS).filter((verb) => VERBS[verb].statuses.includes(status));
+  const selection = { job_ids: [job_id], ...(finished && { finished }) };
   return verbs.map(
-    (verb) => html`<${BulkButton} verb=${verb} selection=${{ job_ids: [job_id] }} what="…${job_id.slice(-8)} of ${queue}" />`,
+    (verb) => html`<${BulkButton} verb=${verb} selection=${selection} what="…${job_id.slice(-8)} of ${queue}" />`,
   );
 }
 

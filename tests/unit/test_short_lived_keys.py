@@ -1,0 +1,76 @@
+"""An idempotency key that the SDK generates keeps its job for minutes. A caller's key keeps it for a day."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from wheelsched.core.errors import IdempotencyKeyReused
+from wheelsched.engine import streaks
+from wheelsched.testing import open_test_node
+from wheelsched.testing.node import settings_of
+
+KEY = "wheelsched-retry:1"
+
+
+async def finish_all(client):
+    for claimed in await client.claim("q", jobs_max=100):
+        await client.complete(claimed.lease_token)
+
+
+async def payloads(client):
+    return sorted(job.payload for job in (await client.jobs.list(status="SUCCEEDED")).items)
+
+
+@pytest.mark.parametrize("engine", ["compiled", "plain"])
+async def test_only_generated_keys_give_way_to_the_retention(engine, monkeypatch):
+    if engine == "plain":
+        monkeypatch.setattr(streaks, "STREAKS", None)
+        monkeypatch.setattr("wheelsched.api.creating.BATCHES", None)
+    async with open_test_node() as node:
+        client = node.client
+        await client.queues.put("q", retention_s=60)
+        await client.schedules.create("s", cron="@yearly", queue="q")
+        await client.schedules.run("s", payload="auto run")
+        await client.jobs.create("q", "auto")
+        await client.jobs.create("q", "auto with a job key", job_key="k")
+        await client.jobs.create("q", "own", idempotency_key="a")
+        await client.jobs.create_many(
+            [{"queue": "q", "payload": "auto item"}, {"queue": "q", "payload": "own item", "idempotency_key": "b"}]
+        )
+        await finish_all(client)
+        await node.advance(s=13.9 * 60)
+        assert len(await payloads(client)) == 6
+        await node.advance(s=1.1 * 60)
+        assert await payloads(client) == ["own", "own item"]
+        await node.advance(s=23.7 * 3600)
+        assert await payloads(client) == ["own", "own item"]
+        await node.advance(s=3600)
+        assert await payloads(client) == []
+
+
+async def test_a_longer_retention_still_holds_and_the_key_replays():
+    async with open_test_node() as node:
+        client = node.client
+        first = await client.jobs.create("q", "a", idempotency_key=KEY)
+        await finish_all(client)
+        await node.advance(s=3600)
+        assert (await client.jobs.create("q", "a", idempotency_key=KEY)).job_id == first.job_id
+        with pytest.raises(IdempotencyKeyReused):
+            await client.jobs.create("q", "b", idempotency_key=KEY)
+
+
+async def test_format_1_keeps_the_job_for_a_day_and_a_retry_after_the_switch_replays():
+    async with open_test_node(settings={"cluster": {"format_max": 1}}) as node:
+        client, batch = node.client, {"jobs": [{"queue": "q", "payload": "b", "idempotency_key": KEY + "b"}]}
+        await client.queues.put("q", retention_s=60)
+        first = await client.jobs.create("q", "a", idempotency_key=KEY)
+        await client.request("POST", "/v1/jobs:batch", batch)
+        await finish_all(client)
+        await node.advance(s=3600)
+        node.settings = settings_of()
+        await node.graceful_restart()
+        assert node.node.upgrade.format == 2
+        assert (await client.jobs.create("q", "a", idempotency_key=KEY)).job_id == first.job_id
+        assert json.loads(await client.request("POST", "/v1/jobs:batch", batch))["results"][0]["status"] == 200

@@ -1,0 +1,29 @@
+"""How long a job's idempotency key is remembered.
+
+A client generates a key only to cover its own retries, and says so with a prefix (`limits.RETRY_KEY_PREFIX`). From format 2 on, the API
+then appends a mark to the request's fingerprint. Rules that only copy a fingerprint, including the compiled ones, need not know about it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from wheelsched.core.limits import KEEP_RETRY_KEYED_MS
+from wheelsched.model.rows import JobState
+
+_DIGEST_BYTES: Final = 16
+SHORT_LIVED_MARK: Final = b"r"
+
+
+def is_short_lived(fingerprint: bytes) -> bool:
+    return fingerprint[_DIGEST_BYTES:] == SHORT_LIVED_MARK
+
+
+def is_same_request(fingerprint: bytes, other: bytes) -> bool:
+    """Compare two fingerprints without their marks, because the cluster may switch formats between a request and its retry."""
+    return fingerprint[:_DIGEST_BYTES] == other[:_DIGEST_BYTES]
+
+
+def kept_until_ms(job: JobState) -> int:
+    """Return the time before which a finished job or a tombstone is not purged, whatever its queue's retention."""
+    return job.created_at_ms + KEEP_RETRY_KEYED_MS if is_short_lived(job.fingerprint) else job.keep_until_ms
