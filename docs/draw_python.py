@@ -18,7 +18,14 @@ from typing import Any
 from wheelsched.core.errors import WheelschedError
 
 PAGE = Path(__file__).with_name("python.md")
-MODULES = {"client": "Client", "worker": "Worker", "testing": "Testing", "webhooks": "Webhooks", "core.errors": "Errors"}
+MODULES = {
+    "client": "Client",
+    "worker": "Worker",
+    "outbox": "Outbox",
+    "testing": "Testing",
+    "webhooks": "Webhooks",
+    "core.errors": "Errors",
+}
 SDK = tuple(f"wheelsched.{name}" for name in MODULES)
 # Exported only for earlier releases, or reachable but not for users.
 OMITTED = {"START_MS", "BY_CODE", "from_problem", "body", "Repeat", "Transport", "Calls", "Kind", "Producer", "Signs", "_Told"}

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import importlib
 import os
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,6 +21,23 @@ pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(300)]
 
 WITH_OWN_TEST = ("deploying", "frameworks", "security")
 PAGES = [page for page in sorted((ROOT / "docs").rglob("*.md")) if page.stem not in WITH_OWN_TEST and any(blocks_of(page))]
+
+# In a process of its own, because Sentry patches many libraries. Its transport prints events instead of sending them.
+SENTRY_PROGRAM = """
+import sentry_sdk, tracked
+from wheelsched.testing import SyncTestNode
+
+class Printing(sentry_sdk.Transport):
+    def capture_envelope(self, envelope):
+        if event := envelope.get_event():
+            print(event["exception"]["values"][-1]["type"], event["tags"]["queue"], event["tags"]["attempt"])
+
+sentry_sdk.init("http://key@127.0.0.1/1", transport=Printing, auto_enabling_integrations=False)
+with SyncTestNode() as node:
+    tracked.invert.create_blocking(0)
+    tracked.invert.create_blocking(2)
+    node.work_off(tracked.app)
+"""
 
 
 @pytest.fixture
@@ -54,19 +72,11 @@ def test_the_jobs_of_the_readme_get_done_and_are_seen_in_the_console(reader: Rea
         asyncio.run(look())
 
 
-def test_the_fastapi_and_django_recipes_enqueue_and_run_their_jobs(reader: Reader) -> None:
+def test_the_sentry_recipe_reports_a_failed_attempt_with_its_tags(reader: Reader) -> None:
     reader.follow(ROOT / "docs/frameworks.md")
-    web = importlib.import_module("web")
-
-    async def sign_up_twice() -> list[dict[str, str]]:
-        async with web.api.router.lifespan_context(web.api):
-            return [await web.sign_up("bob"), await web.sign_up("bob")]
-
-    first, again = asyncio.run(sign_up_twice())
-    with Client(reader.url) as client:
-        assert first == again and client.jobs.get(first["job_id"]).payload == {"to": "bob"}
-        job = wait_until(lambda: next(iter(client.jobs.list(queue="welcome", status="SUCCEEDED")), None), timeout_s=60)
-    assert job.result == "welcomed ada"
+    Path("run.py").write_text(SENTRY_PROGRAM)
+    done = subprocess.run([sys.executable, "run.py"], capture_output=True, text=True, check=False)
+    assert done.stdout.splitlines() == ["ZeroDivisionError ratios 1"], done.stderr
 
 
 def test_the_page_on_security_shows_no_token(reader: Reader) -> None:

@@ -45,7 +45,8 @@ LINES = {
 # Beside the stack. The commands use the SDK and the importers as anybody does; nothing else in the stack knows them.
 BESIDE = {
     "client": {"core", "contract"},
-    "worker": {"client", "core"},
+    "worker": {"client", "core", "outbox"},
+    "django": {"client", "core", "outbox", "worker"},
     "outbox": {"client", "core"},
     "executor": {"client", "contract", "core", "runtime", "worker"},
     "imports": {"core", "cron"},

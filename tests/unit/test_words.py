@@ -10,7 +10,8 @@ from typing import Final
 PACKAGE: Final = Path(__file__).resolve().parents[2] / "wheelsched"
 
 # What travels over HTTP has the name of what it shows, and the SDK calls it the same.
-OUTSIDE: Final = frozenset({"contract", "client", "worker"})
+# The integrations use the names that their users and Django expect.
+OUTSIDE: Final = frozenset({"contract", "client", "worker", "outbox", "django"})
 
 
 def test_no_two_packages_have_a_class_of_one_name() -> None:

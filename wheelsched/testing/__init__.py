@@ -43,6 +43,8 @@ HTTP at `wheelsched_node.url` on the test's event loop. `wheelsched_client` is i
         (end,) = await wheelsched_node.work_off(app)                                # your handlers
         assert end.status == "SUCCEEDED"
 
+Synchronous tests use `SyncTestNode`, or the fixture `wheelsched_sync`, which needs no pytest-asyncio.
+
 Tests in other languages use `wheelsched dev --clock virtual` and `POST /v1/clock:advance`.
 
 `node.py` is the first file to read, then `perform.py`. Nothing here needs pytest except the plugin, and nothing of the product imports
@@ -53,5 +55,6 @@ from wheelsched.testing.clock import SteppedClock
 from wheelsched.testing.earlier import START_MS
 from wheelsched.testing.node import TestNode, open_test_node
 from wheelsched.testing.perform import Ended, perform
+from wheelsched.testing.sync import SyncTestNode
 
-__all__ = ["START_MS", "Ended", "SteppedClock", "TestNode", "open_test_node", "perform"]
+__all__ = ["START_MS", "Ended", "SteppedClock", "SyncTestNode", "TestNode", "open_test_node", "perform"]

@@ -29,6 +29,7 @@ from wheelsched.testing.direct import DirectTransport, Gone
 from wheelsched.testing.earlier import EarlierAdvanceOptions, EarlierNodeOptions, EarlierStepOptions, EarlierTestNode, check_options
 from wheelsched.testing.perform import Ended, run_attempt
 from wheelsched.worker import App
+from wheelsched.worker.schedules import SchedulePolicy, sync_schedules
 
 START: Final = "2026-01-03T04:05:06.007Z"  # every field of a date differs
 
@@ -264,31 +265,40 @@ class TestNode(EarlierTestNode):
 
     # Work.
 
-    async def work_off(self, app: App) -> list[Ended]:
+    async def work_off(self, app: App, *, schedules: bool = False) -> list[Ended]:
         """Run the handlers of `app` on every job that is due, one at a time, and return their outcomes.
 
         Jobs that the app's tasks enqueue go to this node, and also run if they are due. Retries wait for their backoff, so `advance` first.
+        With `schedules`, first store the schedules of periodic tasks, as a starting worker does. They fire when the clock next advances.
         """
-        ended: list[Ended] = []
         with app.using(self.client):
-            while jobs := await self.client.claim(app.queues, lease_s=LEASE_S_MAX, worker="test"):
-                assert len(ended) < _JOBS_MAX, f"{_JOBS_MAX} jobs ran without the clock moving, and another is due: {jobs[0]}"
-                ended.append(await self._work_on(app, jobs[0]))
-        return ended
+            return await work_off(self.client, app, schedules=schedules)
 
-    async def _work_on(self, app: App, claimed: ClaimedJob) -> Ended:
-        token = claimed.lease_token
-        try:
-            end = await run_attempt(app.tasks[claimed.queue], claimed, hooks=app.hooks)
-        except asyncio.CancelledError:
-            await self.client.release(token)
-            raise
-        try:
-            done = await self.client.complete(token, end.outcome, error=end.error, result=end.result, retry_after_s=end.retry_after_s)
-        except StaleLease:
-            # The handler moved the clock past its own timeout.
-            return replace(end, status=(await self.client.jobs.get(claimed.job_id)).status)
-        return replace(end, status=done.status)
+
+async def work_off(client: AsyncClient, app: App, *, schedules: bool, done: int = 0) -> list[Ended]:
+    """Claim and run jobs until none is due. `done` jobs have already run since the clock last moved."""
+    if schedules:
+        await sync_schedules(client, app.tasks.values(), SchedulePolicy(), prune=False)
+    ended: list[Ended] = []
+    while jobs := await client.claim(app.queues, lease_s=LEASE_S_MAX, worker="test"):
+        assert done + len(ended) < _JOBS_MAX, f"{_JOBS_MAX} jobs ran without the clock moving, and another is due: {jobs[0]}"
+        ended.append(await _work_on(client, app, jobs[0]))
+    return ended
+
+
+async def _work_on(client: AsyncClient, app: App, claimed: ClaimedJob) -> Ended:
+    token = claimed.lease_token
+    try:
+        end = await run_attempt(app.tasks[claimed.queue], claimed, hooks=app.hooks)
+    except asyncio.CancelledError:
+        await client.release(token)
+        raise
+    try:
+        done = await client.complete(token, end.outcome, error=end.error, result=end.result, retry_after_s=end.retry_after_s)
+    except StaleLease:
+        # The handler moved the clock past its own timeout.
+        return replace(end, status=(await client.jobs.get(claimed.job_id)).status)
+    return replace(end, status=done.status)
 
 
 def settings_of(given: Mapping[str, Mapping[str, Any]] | None = None) -> Settings:

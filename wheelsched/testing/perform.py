@@ -14,7 +14,8 @@ from wheelsched.client import ClaimedJob, Completion, DataInterval
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.contract.names import OutcomeName
-from wheelsched.worker.handlers import Coroutines, Starter, Threads
+from wheelsched.testing.threads import TestThreads
+from wheelsched.worker.handlers import Coroutines, Starter
 from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job, Signs, mono_ms
 from wheelsched.worker.outcomes import StopReason, end_of
@@ -115,7 +116,7 @@ async def run_attempt(task: Task[Any], claimed: ClaimedJob, *, cancel_requested:
     signs.cancel_requested = cancel_requested
     job = Job(claimed, signs)
     # One that would have a process to itself gets a thread: what a test has patched holds there, too.
-    starter: Starter = Coroutines(hooks) if task.kind is Kind.COROUTINE else Threads(hooks)
+    starter: Starter = Coroutines(hooks) if task.kind is Kind.COROUTINE else TestThreads(hooks)
     running = starter.start(task, job)
     try:
         await asyncio.wait({running.future}, timeout=timeout_s)

@@ -1,17 +1,30 @@
 """The pytest plugin, named by the entry point `pytest11`: fixtures for tests of code that uses wheelsched.
 
-It is loaded by every pytest of an environment that has wheelsched, so it imports next to nothing by itself, and offers nothing where
-pytest-asyncio is missing.
+It is loaded by every pytest of an environment that has wheelsched, so it imports next to nothing by itself, and offers the asynchronous
+fixtures only if pytest-asyncio is installed.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING
+
+import pytest
 
 if TYPE_CHECKING:
     from wheelsched.client import AsyncClient
     from wheelsched.testing.node import TestNode
+    from wheelsched.testing.sync import SyncTestNode
+
+
+@pytest.fixture
+def wheelsched_sync() -> Iterator[SyncTestNode]:
+    """A `SyncTestNode` for a synchronous test. Every client and app in the process talks to it during the test."""
+    from wheelsched.testing.sync import SyncTestNode
+
+    with SyncTestNode() as node:
+        yield node
+
 
 try:
     import pytest_asyncio

@@ -13,12 +13,14 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from pkgutil import resolve_name
 
 from wheelsched import tracing
-from wheelsched.client import AsyncClient
+from wheelsched.client import AsyncClient, Client
 from wheelsched.client.transport import urls_of
 from wheelsched.core.addresses import URL_VARIABLE
 from wheelsched.core.errors import WheelschedError
+from wheelsched.outbox import Outbox, Relay
 from wheelsched.worker import logs, reloader
 from wheelsched.worker.app import App, _access_with, load_app
 from wheelsched.worker.monitor import Watchdog, serving
@@ -87,6 +89,10 @@ def _work(app: App, settings: WorkerSettings, options: WorkerOptions, queues: Se
         watchdog = stack.enter_context(Watchdog(app, blocked_after_s=options.blocked_after_s))
         if options.monitor is not None:
             stack.enter_context(serving(options.monitor, watchdog, slots=settings.slots))
+        for outbox in [outbox for name in options.outboxes for outbox in _load_outboxes(name)]:
+            urls = settings.base_urls if options.url is None else options.url
+            # The client is left open, because a relay that is stuck in a request may outlive this block.
+            stack.enter_context(Relay(outbox, Client(urls, **_access_with(options.access, settings.access))).running())
         say(f"working on {', '.join(queues)}; press Ctrl-C to stop gracefully, twice to force")
         app._restarts_in_place = True
         app.run(url=options.url, **options.access)
@@ -116,6 +122,20 @@ def _load(application: str) -> App:
         if error.name is None or not f"{module}.".startswith(f"{error.name}."):
             raise  # a module that the application imports
         raise UsageError(f"cannot find the module {error.name} in {os.getcwd()} or on the Python path") from error
+
+
+def _load_outboxes(name: str) -> list[Outbox]:
+    """Return the outbox, or the list of outboxes, that `name` refers to."""
+    if name.count(":") != 1 or not all(name.split(":")):
+        raise UsageError(f"--outbox {name!r} is not MODULE:OUTBOX, such as shop.db:outbox")
+    try:
+        found = resolve_name(name)
+    except (ImportError, AttributeError) as error:
+        raise UsageError(f"cannot load --outbox {name}: {error}") from error
+    outboxes = found if isinstance(found, list) else [found]
+    if not all(isinstance(outbox, Outbox) for outbox in outboxes):
+        raise UsageError(f"--outbox {name} has the type {type(found).__name__}; expected an Outbox")
+    return outboxes
 
 
 def _queues(app: App, wanted: Sequence[str], name: str) -> tuple[str, ...]:

@@ -34,6 +34,7 @@ class WorkerOptions:
     slots: int | None = None
     grace_s: float | None = None
     reload: bool = False
+    outboxes: Sequence[str] = ()
     schedules: str = "store"
     app_name: str | None = None
     monitor: tuple[str, int] | None = None
@@ -119,6 +120,7 @@ OPTIONS: Final = (
     Option("slots", ("--slots",), "How many jobs run at once. Overrides the application's slots.", "NUMBER", _slots),
     Option("grace_s", ("--grace",), "How long handlers may take to finish at shutdown. Overrides grace_s.", "DURATION", _duration_s),
     Option("reload", ("--reload",), "Restart when a Python file changes. For development.", is_flag=True),
+    Option("outboxes", ("--outbox",), "Also relay this transactional outbox; may be repeated.", "MODULE:OUTBOX", multiple=True),
     Option(
         "schedules",
         ("--schedules",),

@@ -37,6 +37,8 @@ __all__ = ["NAME_LABEL", "Kind", "Producer", "Task", "kind_of", "title_of"]
 NAME_LABEL: Final = "task"
 _NO_PAYLOAD: Final[Any] = None
 _MESSAGE_LENGTH_MAX: Final = 1_000
+# `wheelsched.django` sets this when Django starts. It takes a `NewJob` and the database's alias as `using`.
+add_to_transaction: Callable[..., None] | None = None
 
 
 class Kind(Enum):
@@ -175,6 +177,15 @@ class Task(Generic[R, P]):
     def create_blocking(self, payload: P = _NO_PAYLOAD, **options: Unpack[JobOptions]) -> client.Job:
         """Enqueue a job for this task with the given `payload`, and block until it is stored. In async code, use `create`."""
         return self._producer.call_blocking("create", _creating(self.new(payload, **options)))
+
+    def create_on_commit(self, payload: P = _NO_PAYLOAD, *, using: str | None = None, **options: Unpack[JobOptions]) -> None:
+        """In a Django project, enqueue a job with the given `payload` if and only if the current transaction commits.
+
+        The job is written to the outbox of the database with the alias `using`, which defaults to `default`.
+        """
+        if add_to_transaction is None:
+            raise RuntimeError("create_on_commit needs wheelsched.django in INSTALLED_APPS; without Django, use wheelsched.outbox")
+        add_to_transaction(self.new(payload, **options), using=using)
 
 
 def title_of(queue: str, name: str | None) -> str:

@@ -1,0 +1,177 @@
+"""Tests of `wheelsched.django` for Django's own runner. `test_examples.py` copies this file into the example project and runs it there."""
+
+import io
+import os
+import sys
+from datetime import timedelta
+from importlib import import_module
+from unittest.mock import patch
+
+import django
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import call_command
+from django.db import connection, transaction
+from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
+from django.utils import timezone
+from shop.models import Order
+from shop.tasks import ask_for_review, count_orders, ship
+
+from wheelsched.django import Backend, app, create_on_commit, worker
+from wheelsched.django.conf import get_client, read_settings
+from wheelsched.django.models import OutboxRow
+from wheelsched.django.outbox import get_outbox
+from wheelsched.outbox import Relay
+from wheelsched.testing import SyncTestNode
+from wheelsched.worker import App, Retry
+
+API = "django.tasks" if django.VERSION >= (6,) else "django_tasks"
+tasks, exceptions, signals = (import_module(API + name) for name in ("", ".exceptions", ".signals"))
+
+
+@tasks.task
+def divide(dividend, divisor=1):
+    return dividend / divisor
+
+
+@tasks.task
+async def count_all():
+    return await Order.objects.acount()
+
+
+@tasks.task(takes_context=True)
+def succeed_at_second_attempt(context):
+    if context.attempt == 1:
+        raise Retry(after_s=5)
+    return [context.attempt, context.task_result.id]
+
+
+class WithNode:
+    def setUp(self):
+        self.node = self.enterContext(SyncTestNode())
+
+
+class TasksApi(WithNode, TestCase):
+    def finish(self, result):
+        self.node.work_off(app)
+        result.refresh()
+        return result
+
+    def test_a_result_follows_its_job(self):
+        result = divide.enqueue(6, divisor=4)
+        self.assertEqual((result.status, result.attempts, divide.get_result(result.id).kwargs), ("READY", 0, {"divisor": 4}))
+        self.finish(result)
+        self.assertEqual((result.status, result.return_value, result.worker_ids, result.errors), ("SUCCESSFUL", 1.5, ["test"], []))
+        self.assertTrue(result.enqueued_at <= result.started_at <= result.finished_at)
+
+    def test_an_async_task_sees_the_tests_transaction(self):
+        Order.objects.create()
+        self.assertEqual(self.finish(count_all.enqueue()).return_value, 1)
+
+    async def test_the_async_methods_work(self):
+        result = await divide.aenqueue(1)
+        self.assertEqual((await divide.aget_result(result.id)).args, [1])
+
+    def test_an_exception_fails_the_task_at_once_and_is_signalled(self):
+        seen = []
+
+        def note(signal, task_result, **_):
+            seen.append(task_result.status)
+
+        for signal in (signals.task_enqueued, signals.task_started, signals.task_finished):
+            signal.connect(note)
+        with self.assertLogs(API, "ERROR"):
+            result = self.finish(divide.enqueue(1, 0))
+        self.assertEqual((result.status, seen), ("FAILED", ["READY", "RUNNING", "FAILED"]))
+        self.assertEqual([error.exception_class for error in result.errors], [ZeroDivisionError])
+        self.assertIn("dividend / divisor", result.errors[0].traceback)
+
+    def test_the_retry_option_retries_an_exception(self):
+        retrying = {"default": {"BACKEND": "wheelsched.django.Backend", "OPTIONS": {"retry": {"max_attempts": 2}}}}
+        with override_settings(TASKS=retrying), self.assertLogs(API, "ERROR"):
+            result = self.finish(divide.enqueue(1, 0))
+            self.node.advance(s=600)
+            self.assertEqual((self.finish(result).status, result.attempts, len(result.errors)), ("FAILED", 2, 2))
+
+    def test_a_task_may_ask_for_a_retry_and_sees_its_context(self):
+        result = self.finish(succeed_at_second_attempt.enqueue())
+        self.assertEqual(result.status, "READY")
+        self.node.advance(s=5)
+        self.assertEqual(self.finish(result).return_value, [2, result.id])
+
+    def test_run_after_and_priority_reach_the_job(self):
+        result = divide.using(run_after=timezone.now() + timedelta(hours=1), priority=-3).enqueue(1)
+        self.node.assert_created("default", priority="bulk", status="SCHEDULED")
+        self.node.advance(s=3600)
+        self.assertEqual((self.finish(result).status, divide.get_result(result.id).task.priority), ("SUCCESSFUL", -3))
+
+    def test_a_cancelled_job_has_failed(self):
+        result = divide.enqueue(1)
+        get_client().jobs.cancel(result.id)
+        self.assertEqual((self.finish(result).status, result.errors[0].exception_class.__name__), ("FAILED", "TaskFailed"))
+
+    def test_other_ids_have_no_result(self):
+        for other in ("", "nonsense", "job_" + "0" * 32, ship.create_blocking({"order": 1}).job_id):
+            with self.assertRaises(exceptions.TaskResultDoesNotExist):
+                divide.get_result(other)
+
+    def test_wrong_arguments_are_rejected_when_enqueued(self):
+        with self.assertRaisesRegex(TypeError, "count_orders.*'email'"):
+            count_orders.enqueue()
+
+    def test_a_payload_can_name_only_a_task_of_the_project(self):
+        for path in ("os.getpid", "this.s", "shop.models.Order"):
+            get_client().jobs.create("default", {"task": path, "args": [], "kwargs": {}})
+        get_client().jobs.create("default", [os.getpid()])
+        self.assertEqual([end.status for end in self.node.work_off()], ["DEAD"] * 4)
+        self.assertNotIn("this", sys.modules)
+
+
+class Outboxes(WithNode, TransactionTestCase):
+    def test_only_committed_rows_are_relayed_and_keys_keep_their_order(self):
+        with transaction.atomic():
+            create_on_commit(*(ship.new({"order": n}, job_key="k", on_conflict="replace", delay_s=60) for n in range(3)))
+            with transaction.atomic():
+                ship.create_on_commit({"order": 9})
+                transaction.set_rollback(True)
+        self.node.assert_created(ship, count=3)
+        self.node.assert_created(ship, payload={"order": 2}, status="SCHEDULED")
+        self.assertFalse(OutboxRow.objects.exists())
+
+    def test_the_command_lists_and_retries_rejected_rows(self):
+        def run(*arguments):
+            call_command("wheelsched", "outbox", *arguments, stdout=(out := io.StringIO()))
+            return out.getvalue()
+
+        ship.create_on_commit({"order": 1}, run_at=timezone.now() + timedelta(days=400))
+        ship.create_on_commit({"order": 2})
+        self.assertEqual(Relay(get_outbox("default")).flush(), 1)
+        self.assertIn("run-at-too-far", run())
+        self.assertEqual((run("--retry"), run()), ("default: rows to retry: 1\n", "default: no rejected rows\n"))
+
+    def test_a_database_without_a_relay_is_rejected(self):
+        with self.assertRaisesRegex(ImproperlyConfigured, "OUTBOX_DATABASES"):
+            ship.create_on_commit({"order": 1}, using="other")
+
+    def test_an_async_handler_leaves_no_connection_open(self):
+        ask_for_review.create_blocking({"order": Order.objects.create().pk})
+        self.assertEqual([end.status for end in self.node.work_off()], ["SUCCEEDED"])
+        self.assertTrue(connection.vendor == "sqlite" or connection.connection is None)
+
+
+class Configuration(SimpleTestCase):
+    def test_mistakes_in_the_settings_are_named(self):
+        for wrong, message in [({"SLOT": 1}, "'SLOT'.*SLOTS"), ({"OUTBOX_DATABASES": "default"}, "list of aliases"), ([], "dictionary")]:
+            with override_settings(WHEELSCHED=wrong), self.assertRaisesRegex(ImproperlyConfigured, message):
+                read_settings()
+        for wrong, message in [({"OPTIONS": {"retries": 1}}, "'retries'"), ({"QUEUES": []}, "must list its QUEUES")]:
+            with self.assertRaisesRegex(ImproperlyConfigured, message):
+                Backend("default", wrong)
+
+    def test_a_second_app_with_handlers_has_to_be_chosen(self):
+        own = App()
+        own.task("own")(lambda job: None)
+        with patch("shop.tasks.own", own, create=True):
+            with self.assertRaisesRegex(ImproperlyConfigured, "wheelsched.django:app, shop.tasks:own"):
+                worker.load_project.__wrapped__()
+            with override_settings(WHEELSCHED={"APP": "shop.tasks:own"}):
+                self.assertEqual(worker.load_project.__wrapped__().queues, ("own", "default"))

@@ -1,0 +1,20 @@
+"""The Django application's configuration."""
+
+from __future__ import annotations
+
+from django.apps import AppConfig
+
+from wheelsched.django.conf import read_settings
+from wheelsched.django.outbox import create_on_commit
+from wheelsched.worker import task
+
+
+class WheelschedConfig(AppConfig):
+    name = "wheelsched.django"
+    label = "wheelsched"
+    verbose_name = "wheelsched"
+    default_auto_field = "django.db.models.BigAutoField"
+
+    def ready(self) -> None:
+        read_settings()  # reports a misspelled key when the project starts
+        task.add_to_transaction = create_on_commit

@@ -1,0 +1,226 @@
+"""A backend for Django's Tasks API: `django.tasks` in Django 6, or the `django-tasks` package before that.
+
+A job's payload is `{"task": "shop.tasks.send", "args": [...], "kwargs": {...}, "priority": 0}`, and the job's id is the result's id.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from importlib import import_module
+from typing import Any, Final
+
+import django
+from django.apps import apps
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.utils import timezone
+from django.utils.module_loading import import_string
+
+from wheelsched import client
+from wheelsched.core.errors import InvalidRequest, NotFound
+from wheelsched.core.limits import LABEL_VALUE_LENGTH_MAX
+from wheelsched.django.conf import get_client
+from wheelsched.worker import App, Fatal, Job, Retry, Snooze, Stopped
+from wheelsched.worker.outcomes import describe
+
+# A project may keep using the package after it has moved to Django 6.
+_API: Final = "django_tasks" if django.VERSION < (6,) or "django_tasks" in settings.INSTALLED_APPS else "django.tasks"
+try:
+    _base: Any = import_module(f"{_API}.base")
+except ModuleNotFoundError as missing:
+    raise ImproperlyConfigured("the Tasks API needs Django 6, or the package django-tasks") from missing
+_exceptions: Any = import_module(f"{_API}.exceptions")
+_signals: Any = import_module(f"{_API}.signals")
+_BaseBackend: Any = import_module(f"{_API}.backends.base").BaseTaskBackend
+_normalize_json = import_module("django_tasks.utils" if _API == "django_tasks" else "django.utils.json").normalize_json
+
+TASK_LABEL: Final = "django.task"
+_OPTIONS: Final = ("retry", "timeout_s", "processes")
+_STATUSES: Final = {
+    "SUCCEEDED": "SUCCESSFUL",
+    "RUNNING": "RUNNING",
+    "CANCEL_REQUESTED": "RUNNING",
+    **dict.fromkeys(("DEAD", "CANCELLED", "SKIPPED"), "FAILED"),
+}
+
+
+class TaskFailed(Exception):
+    """Stands in a result's `errors` for a failure that was no exception of the task, such as a lost lease or a cancellation."""
+
+
+class Backend(_BaseBackend):
+    """Runs Django's tasks as wheelsched jobs. Each of the backend's `QUEUES` is a wheelsched queue.
+
+    Its `OPTIONS` are `retry`, `timeout_s` and `processes`, as for `@app.task`. Without `retry`, an exception fails the task at once.
+    """
+
+    supports_defer = supports_async_task = supports_get_result = supports_priority = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        if unknown := [name for name in self.options if name not in _OPTIONS]:
+            raise ImproperlyConfigured(f"TASKS[{alias!r}] has the unknown option {unknown[0]!r}; expected one of {', '.join(_OPTIONS)}")
+        if not self.queues:
+            raise ImproperlyConfigured(f"TASKS[{alias!r}] must list its QUEUES, because a worker has to know which ones to serve")
+
+    @property
+    def wheelsched_queues(self) -> list[str]:
+        """The queues that a worker serves for this backend."""
+        return sorted(self.queues)
+
+    def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Create the task's job at once, outside any database transaction."""
+        self.validate_task(task)
+        try:
+            inspect.signature(task.func).bind(*[None] * task.takes_context, *args, **kwargs)
+        except TypeError as error:
+            raise TypeError(f"task {task.module_path}: {error}") from None
+        payload = {"task": task.module_path, "args": _normalize_json(args), "kwargs": _normalize_json(kwargs), "priority": task.priority}
+        job = get_client().jobs.create(
+            task.queue_name,
+            payload,
+            run_at=task.run_after and task.run_after.astimezone(),  # naive if USE_TZ is off
+            priority="critical" if task.priority > 0 else "bulk" if task.priority < 0 else "default",
+            labels={TASK_LABEL: task.module_path[-LABEL_VALUE_LENGTH_MAX:]},
+            retry=self.options.get("retry"),
+            timeout_s=self.options.get("timeout_s"),
+        )
+        result = _new_result(task, job.job_id, payload, status="READY", enqueued_at=_local(job.created_at))
+        _signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> Any:
+        """Return the current state of the job `result_id`."""
+        jobs = get_client().jobs
+        try:
+            job = jobs.get(result_id)
+            if job.queue not in self.queues or TASK_LABEL not in job.labels:
+                raise NotFound(result_id)
+            attempts = jobs.attempts(result_id) if job.attempt else ()
+        except (NotFound, InvalidRequest, ValueError):
+            raise _exceptions.TaskResultDoesNotExist(result_id) from None
+        status = _STATUSES.get(job.status, "READY")
+        errors = [_error_of(attempt.error or attempt.outcome) for attempt in attempts if _has_failed(attempt)]
+        result = _new_result(
+            _find_task(job.payload, self.alias, job.queue),
+            job.job_id,
+            job.payload,
+            status=status,
+            enqueued_at=_local(job.created_at),
+            started_at=_local(attempts[0].started_at) if attempts else None,
+            last_attempted_at=_local(attempts[-1].started_at) if attempts else None,
+            finished_at=_local(job.finished_at),
+            errors=errors or ([_error_of(job.status)] if status == "FAILED" else []),
+            worker_ids=[attempt.worker or "" for attempt in attempts],
+        )
+        object.__setattr__(result, "_return_value", job.result)
+        return result
+
+
+def register_handlers(app: App, aliases: Iterable[str]) -> None:
+    """Register a handler on `app` for each queue of these backends."""
+    for alias in aliases:
+        backend = _backend(alias)
+        for queue in backend.wheelsched_queues:
+            try:
+                app.task(queue, **{name: value for name, value in backend.options.items() if name != "retry"})(_TaskRunner(alias))
+            except ValueError as error:
+                raise ImproperlyConfigured(f"TASKS[{alias!r}]: {error}") from error
+
+
+class _TaskRunner:
+    """The handler for one backend's queues. It is a class so that it can be sent to a pool process."""
+
+    def __init__(self, alias: str) -> None:
+        self._alias = alias
+
+    def __call__(self, job: Job) -> Any:
+        backend = _backend(self._alias)
+        try:
+            task = _find_task(job.payload, self._alias, job.queue)
+        except TypeError as error:
+            raise Fatal(str(error)) from None
+        now = timezone.now()
+        # Earlier attempts are not known here, but `context.attempt` counts `worker_ids`.
+        result = _new_result(task, job.job_id, job.payload, status="RUNNING", started_at=now, last_attempted_at=now)
+        result.worker_ids.extend([""] * job.attempt)
+        _signals.task_started.send(type(backend), task_result=result)
+        context = [_base.TaskContext(task_result=result)] if task.takes_context else []
+        try:
+            value = _normalize_json(task.call(*context, *result.args, **result.kwargs))
+        except (Snooze, Stopped):
+            raise
+        except Exception as error:
+            may_retry = isinstance(error, Retry) or ("retry" in backend.options and not isinstance(error, Fatal))
+            if may_retry and job.attempt < (job.max_attempts or 1):
+                raise
+            result.errors.append(_error_of(describe(error)))
+            _finish(backend, result, "FAILED", None)
+            if may_retry or isinstance(error, Fatal):
+                raise
+            raise Fatal(describe(error)) from error
+        _finish(backend, result, "SUCCESSFUL", value)
+        return value
+
+
+def _backend(alias: str) -> Any:
+    return import_module(_API).task_backends[alias]
+
+
+def _find_task(payload: Any, alias: str, queue: str) -> Any:
+    """Return the task that a payload names. Raise TypeError if it is malformed, and ImportError if this code has no such task.
+
+    Whoever can create a job chooses the name, so it may lead only to a task, and never imports a module from outside the project.
+    """
+    match payload:
+        case {"task": str(path), "args": list(), "kwargs": dict()}:
+            module = path.rpartition(".")[0]
+        case _:
+            raise TypeError('the payload is not a Django task; expected {"task": "...", "args": [...], "kwargs": {...}}')
+    is_installed = any(f"{module}.".startswith(f"{config.name}.") for config in apps.get_app_configs())
+    if module not in sys.modules and (not is_installed or module.endswith(".__main__")):
+        raise TypeError(f"{path!r} is not in an installed application; import its module from an application's tasks.py")
+    task = import_string(path)
+    if not isinstance(task, _base.Task):
+        raise TypeError(f"{path!r} is not a Django task")
+    return replace(task, backend=alias, queue_name=queue, priority=payload.get("priority", task.priority))
+
+
+def _new_result(task: Any, job_id: str, payload: Mapping[str, Any], *, status: str, **known: Any) -> Any:
+    times = dict.fromkeys(("enqueued_at", "started_at", "last_attempted_at", "finished_at"))
+    return _base.TaskResult(
+        task=task,
+        id=job_id,
+        status=_base.TaskResultStatus(status),
+        args=payload["args"],
+        kwargs=payload["kwargs"],
+        backend=task.backend,
+        **{**times, "errors": [], "worker_ids": [], **known},
+    )
+
+
+def _finish(backend: Any, result: Any, status: str, value: Any) -> None:
+    for name, changed in {"status": _base.TaskResultStatus(status), "finished_at": timezone.now(), "_return_value": value}.items():
+        object.__setattr__(result, name, changed)
+    # A receiver's error must not make finished work run again.
+    _signals.task_finished.send_robust(type(backend), task_result=result)
+
+
+def _has_failed(attempt: client.Attempt) -> bool:
+    return attempt.ended_at is not None and attempt.outcome not in ("succeeded", "released")
+
+
+def _error_of(error: Any) -> Any:
+    """Return the `TaskError` for an error that the server has stored."""
+    match error:
+        case {"type": str(name), "traceback": str(traceback)}:
+            return _base.TaskError(exception_class_path=name if "." in name else f"builtins.{name}", traceback=traceback)
+    return _base.TaskError(exception_class_path=f"{__name__}.{TaskFailed.__name__}", traceback=str(error))
+
+
+def _local(at: Any) -> Any:
+    """Return a time as `timezone.now()` would: naive and local if `USE_TZ` is off."""
+    return at if at is None or settings.USE_TZ else timezone.make_naive(at)

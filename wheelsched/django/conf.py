@@ -1,0 +1,59 @@
+"""The Django setting `WHEELSCHED`, and the `App` and `Client` that it describes."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Mapping
+from typing import Any, Final
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.db import DEFAULT_DB_ALIAS
+
+from wheelsched.client import Client
+from wheelsched.client.access import AccessOptions
+from wheelsched.worker import App
+
+_ACCESS: Final = frozenset(name.upper() for name in AccessOptions.__annotations__)
+_APP_OPTIONS: Final = _ACCESS | {
+    name.upper() for name, given in inspect.signature(App).parameters.items() if given.kind is given.KEYWORD_ONLY
+}
+_KEYS: Final = _APP_OPTIONS | {"URL", "APP", "OUTBOX_DATABASES"}
+
+
+def read_settings() -> Mapping[str, Any]:
+    """Return `settings.WHEELSCHED`. Raise `ImproperlyConfigured` if it has an unknown key or names an unknown database."""
+    given = getattr(settings, "WHEELSCHED", {})
+    if not isinstance(given, Mapping):
+        raise ImproperlyConfigured(f"WHEELSCHED must be a dictionary, not a {type(given).__name__}")
+    if unknown := [key for key in given if key not in _KEYS]:
+        raise ImproperlyConfigured(f"WHEELSCHED has the unknown key {unknown[0]!r}; expected one of {', '.join(sorted(_KEYS))}")
+    aliases = given.get("OUTBOX_DATABASES", [])
+    if not isinstance(aliases, list | tuple) or any(alias not in settings.DATABASES for alias in aliases):
+        raise ImproperlyConfigured(f"WHEELSCHED['OUTBOX_DATABASES'] is {aliases!r}; it must be a list of aliases from DATABASES")
+    return given
+
+
+def get_outbox_databases() -> list[str]:
+    """Return the aliases of the databases whose outbox the worker relays."""
+    return list(read_settings().get("OUTBOX_DATABASES", [DEFAULT_DB_ALIAS]))
+
+
+@functools.cache
+def get_app() -> App:
+    """Return the project's shared `App`."""
+    try:
+        return App(read_settings().get("URL"), **_options(_APP_OPTIONS))
+    except (TypeError, ValueError) as error:
+        raise ImproperlyConfigured(f"WHEELSCHED is invalid: {error}") from error
+
+
+@functools.cache
+def get_client() -> Client:
+    """Return a blocking client for the configured nodes, which all threads share."""
+    return Client(read_settings().get("URL"), **_options(_ACCESS))
+
+
+def _options(keys: frozenset[str]) -> dict[str, Any]:
+    return {key.lower(): value for key, value in read_settings().items() if key in keys}

@@ -1,0 +1,22 @@
+"""The outbox table as a Django model. `wheelsched.outbox` explains how it is used."""
+
+from __future__ import annotations
+
+from django.db import models
+
+
+class OutboxRow(models.Model):
+    """A job that waits to be relayed, or that the server rejected with `error`."""
+
+    idempotency_key = models.CharField(max_length=255)
+    ordering_key = models.CharField(max_length=32, null=True)
+    body = models.TextField()
+    error = models.TextField(null=True)
+    created_at = models.DateTimeField(auto_now_add=True)
+
+    class Meta:
+        db_table = "wheelsched_outbox"
+        indexes = (models.Index(fields=["ordering_key", "id"], name="wheelsched_outbox_order"),)
+
+    def __str__(self) -> str:
+        return f"outbox row {self.pk}"
