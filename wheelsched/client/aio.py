@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+import inspect
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack
@@ -389,17 +390,20 @@ class AsyncClient(EarlierAsyncClient):
         from_: datetime | str | None = None,
         types: Sequence[EventTypeName] = (),
         queues: Sequence[str] = (),
+        on_cursor: Callable[[str], object] | None = None,
     ) -> AsyncIterator[FeedEvent]:
         """Iterate over the event feed forever, waiting for new events.
 
-        To resume after a restart, save `client.cursor` after handling each event. It advances a page at a time, so you may see some events
-        twice but never miss one. Raises `CursorExpired` if the events after the cursor are no longer kept.
+        To resume after a restart, save the cursor in `on_cursor`. It advances a page at a time, so you may see some events twice but never
+        miss one. `client.cursor` holds it too. Raises `CursorExpired` if the events after the cursor are no longer kept.
 
         Args:
             cursor: Continue after this position.
             from_: Without a cursor, start at this time or at `"now"`. The default is the oldest event.
             types: Only events of these types.
             queues: Only events from these queues.
+            on_cursor: Called with the cursor once you have handled a page's events, and also after each empty page, so that the saved
+                cursor does not expire while no event matches. With `AsyncClient`, it may be an async function.
         """
         self.cursor, wait_s = cursor, 0.0
         while True:
@@ -409,6 +413,8 @@ class AsyncClient(EarlierAsyncClient):
             self.cursor = cursor = page.next_cursor
             if page.items:
                 yield page.items[-1]
+            if on_cursor is not None and cursor is not None and inspect.isawaitable(saving := on_cursor(cursor)):
+                await saving
             wait_s = FOLLOW_WAIT_S  # not before there is a cursor: a repeated "now" would be a later one
 
     async def overview(self) -> Overview:
