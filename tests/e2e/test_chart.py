@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import re
 import shutil
@@ -20,6 +21,7 @@ from wheelsched import __version__
 from wheelsched.client import Client
 from wheelsched.core.tokens import new_token
 from wheelsched.runtime.config import check_settings
+from wheelsched.worker.options import WorkerOptions, add_arguments
 
 CHART = ROOT / "conf/helm/wheelsched"
 MANIFEST = list(yaml.safe_load_all((ROOT / "conf/kubernetes.yaml").read_text()))
@@ -127,6 +129,38 @@ def test_a_pod_serves_on_until_it_has_left_its_service() -> None:
     assert program == "sleep" and 5 <= int(seconds) <= pod["terminationGracePeriodSeconds"] - 30
 
 
+def worker_pod(**values: Any) -> Any:
+    worker = {"image": "shop:1", "app": "shop:app", "tokenSecret": "t", **values}
+    return the("Deployment", rendered({"workers": {"w": worker}}))["spec"]["template"]["spec"]
+
+
+@pytest.mark.parametrize("grace_s", [0, 600])
+def test_a_workers_values_become_its_options_and_its_pod_outlasts_its_grace_period(grace_s: int) -> None:
+    program = ["python", "-m", "wheelsched.worker"]
+    pod = worker_pod(queues=["mail", "pdf"], slots=20, graceSeconds=grace_s, command=program, args=["--blocked-after", 30])
+    (container,) = pod["containers"]
+    assert container["command"][:4] == [*program, "shop:app"]
+    add_arguments(parser := argparse.ArgumentParser())
+    assert WorkerOptions.of(vars(parser.parse_args(container["command"][4:]))) == WorkerOptions(
+        queues=("mail", "pdf"), slots=20, grace_s=grace_s, monitor=("0.0.0.0", 8081), blocked_after_s=30, log_format="json"
+    )
+    assert pod["terminationGracePeriodSeconds"] == grace_s + 30
+    assert container["ports"] == [{"name": "monitor", "containerPort": 8081}]
+    assert container["livenessProbe"]["httpGet"] == {"path": "/livez", "port": "monitor"}
+
+
+def test_a_worker_without_a_monitor_gets_only_options_that_an_earlier_image_knows() -> None:
+    pod = worker_pod(monitor=False)
+    (container,) = pod["containers"]
+    assert container["command"] == ["wheelsched", "worker", "shop:app", "--log-format", "json"]
+    assert "livenessProbe" not in container and pod["terminationGracePeriodSeconds"] == 60
+
+
+def test_a_grace_period_that_is_not_a_number_is_rejected() -> None:
+    with pytest.raises(AssertionError, match=r"workers\.w\.graceSeconds must be a whole number"):
+        worker_pod(graceSeconds="5m")
+
+
 def test_the_operator_is_given_the_alerts_and_a_way_in() -> None:
     alerts = yaml.safe_load((ROOT / "conf/prometheus/alerts.yaml").read_text())
     assert the("PrometheusRule", rendered({"prometheusRule": {"enabled": True}}))["spec"] == alerts
@@ -134,8 +168,10 @@ def test_the_operator_is_given_the_alerts_and_a_way_in() -> None:
     for rule in the("PrometheusRule", documents)["spec"]["groups"][0]["rules"]:
         assert rule["annotations"]["runbook_url"].startswith("https://wiki.example.org/runbooks#")
         assert rule["annotations"]["console_url"].startswith("https://jobs.example.org/ui/")
-    assert the("PodMonitor", documents)["metadata"]["labels"]["release"] == "prometheus"
-    assert the("PodMonitor", documents)["spec"]["podMetricsEndpoints"] == [
+    nodes, workers = [document for document in documents if document["kind"] == "PodMonitor"]
+    assert nodes["metadata"]["labels"]["release"] == workers["metadata"]["labels"]["release"] == "prometheus"
+    assert workers["spec"]["podMetricsEndpoints"] == [{"port": "monitor"}]
+    assert nodes["spec"]["podMetricsEndpoints"] == [
         {
             "port": "api",
             "scheme": "https",

@@ -62,5 +62,11 @@ prometheusRule:
 #     image: registry.example.org/shop:1.4   # your code, with wheelsched installed
 #     app: shop.tasks:app
 #     tokenSecret: mailer                    # a Secret whose key `token` holds a token with the scope work
-#     replicas: 2                            # optional, as are env and resources
+#     replicas: 2                            # optional, as are env, resources and everything below
+#     queues: [mail, pdf]                    # serve only these of the app's queues
+#     slots: 20                              # overrides the app's slots
+#     graceSeconds: 300                      # overrides the app's grace_s; set it if that is above 30. The pod gets 30 s more.
+#     monitor: true                          # probes and metrics on port 8081; set false for an image with wheelsched 0.1
+#     command: [python, -m, wheelsched.worker]   # for an image with only wheelsched-sdk
+#     args: [--schedules, skip]              # further options
 workers: {}

@@ -28,7 +28,7 @@ labels: {{- include "wheelsched.labels" . | nindent 2 }}
 {{- define "wheelsched.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
-terminationGracePeriodSeconds: 60
+terminationGracePeriodSeconds: {{ .terminationGraceSeconds | default 60 }}
 securityContext:
   runAsNonRoot: true
   runAsUser: 10001

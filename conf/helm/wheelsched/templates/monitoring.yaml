@@ -22,6 +22,23 @@ spec:
         serverName: {{ include "wheelsched.host" . }}
         ca: {secret: {name: {{ .Values.tlsSecret }}, key: ca.crt}}
       {{- end }}
+{{- if .Values.workers }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ include "wheelsched.name" . }}-workers
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "wheelsched.labels" . | nindent 4 }}
+    {{- with .Values.podMonitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+spec:
+  # Each application is a job of its own, worker-NAME, so the nodes' alerts do not cover it. Only workers have this port.
+  jobLabel: app.kubernetes.io/component
+  selector:
+    matchLabels: {{- include "wheelsched.labels" . | nindent 6 }}
+  podMetricsEndpoints:
+    - port: monitor
+{{- end }}
 {{- end }}
 {{- if .Values.prometheusRule.enabled }}
 ---

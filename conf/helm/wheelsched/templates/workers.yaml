@@ -1,4 +1,16 @@
 {{- range $name, $worker := .Values.workers }}
+{{- $monitor := dig "monitor" true $worker }}
+{{- $command := concat (.command | default (list "wheelsched" "worker")) (list (required (printf "workers.%s.app is missing" $name) .app) "--log-format" "json") }}
+{{- with .queues }}{{ $command = concat $command (list "--queues" (join "," .)) }}{{ end }}
+{{- if hasKey $worker "slots" }}{{ $command = concat $command (list "--slots" (toJson .slots | trimAll "\"")) }}{{ end }}
+{{- /* The SDK's default grace_s. After it, a worker needs up to 30 s to stop its handlers, release their jobs and report outcomes. */}}
+{{- $grace := 30 }}
+{{- if hasKey $worker "graceSeconds" }}
+{{- if not (regexMatch "^[0-9]+$" (toJson .graceSeconds)) }}{{ fail (printf "workers.%s.graceSeconds must be a whole number of seconds" $name) }}{{ end }}
+{{- $grace = int .graceSeconds }}
+{{- $command = concat $command (list "--grace" (toString $grace)) }}
+{{- end }}
+{{- if $monitor }}{{ $command = concat $command (list "--monitor" "0.0.0.0:8081") }}{{ end }}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -16,11 +28,19 @@ spec:
       labels: {{- include "wheelsched.labels" $ | nindent 8 }}
         app.kubernetes.io/component: worker-{{ $name }}
     spec:
-      {{- include "wheelsched.pod" $ | nindent 6 }}
+      {{- include "wheelsched.pod" (dict "Values" $.Values "terminationGraceSeconds" (add $grace 30)) | nindent 6 }}
       containers:
         - name: worker
           image: {{ required (printf "workers.%s.image is missing" $name) .image }}
-          command: [wheelsched, worker, {{ required (printf "workers.%s.app is missing" $name) .app | quote }}, --log-format, json]
+          command: {{ concat $command (.args | default list) | toStrings | toJson }}
+          {{- if $monitor }}
+          ports: [{name: monitor, containerPort: 8081}]
+          # The application may take five minutes to import. A worker whose event loop stays blocked for about a minute is restarted.
+          startupProbe: {httpGet: {path: /livez, port: monitor}, periodSeconds: 2, timeoutSeconds: 2, failureThreshold: 150}
+          livenessProbe: {httpGet: {path: /livez, port: monitor}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
+          # A rollout stops if the new workers cannot claim jobs.
+          readinessProbe: {httpGet: {path: /readyz, port: monitor}, periodSeconds: 10, timeoutSeconds: 5}
+          {{- end }}
           env:
             # The second address also reaches nodes that are not ready, so workers can drain a node whose disk is full.
             - name: WHEELSCHED_URL
