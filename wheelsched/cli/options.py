@@ -7,7 +7,7 @@ import re
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
@@ -25,8 +25,18 @@ from wheelsched.core.userfiles import InputError, read_text
 
 F = TypeVar("F", bound=Callable[..., Any])
 
+if TYPE_CHECKING:
+    from click import ParamType as ParamType
+else:
 
-class Duration(click.ParamType[float]):
+    class ParamType(click.ParamType):
+        """click's class, which older versions do not allow to be subscripted."""
+
+        def __class_getitem__(cls, _item: Any) -> type:
+            return cls
+
+
+class Duration(ParamType[float]):
     """Seconds from `90`, `1.5s`, `10m`, `2h30m`, `1d`."""
 
     name = "duration"
@@ -40,7 +50,7 @@ class Duration(click.ParamType[float]):
             self.fail(f"{value!r} {error}", param, ctx)
 
 
-class Timestamp(click.ParamType[str]):
+class Timestamp(ParamType[str]):
     """A time with an offset, converted to RFC 3339. `words` are passed on unchanged."""
 
     name = "time"
@@ -55,7 +65,7 @@ class Timestamp(click.ParamType[str]):
             self.fail(f"{value!r} {error}", param, ctx)
 
 
-class JsonValue(click.ParamType[bytes]):
+class JsonValue(ParamType[bytes]):
     """A JSON text, with every digit as it is written; `@FILE` reads it from a file, `@-` from stdin."""
 
     name = "json"
@@ -77,7 +87,7 @@ class JsonValue(click.ParamType[bytes]):
         return load_one_json(text)
 
 
-class IdempotencyKey(click.ParamType[str]):
+class IdempotencyKey(ParamType[str]):
     """An Idempotency-Key."""
 
     name = "key"

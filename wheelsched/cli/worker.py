@@ -2,16 +2,30 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any
 
 import click
 
 from wheelsched.cli.errors import OK, USAGE, CommandFailed
-from wheelsched.cli.options import F, json_option
+from wheelsched.cli.options import F, ParamType, json_option
 from wheelsched.cli.output import Output
 from wheelsched.worker.command import run_worker
 from wheelsched.worker.options import OPTIONS, UsageError, WorkerOptions
+
+
+class _Parsed(ParamType[Any]):
+    name = "text"
+
+    def __init__(self, parse: Callable[[str], Any]) -> None:
+        self._parse = parse
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        try:
+            return self._parse(value)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
 
 
 def _worker_options(command: F) -> F:
@@ -22,7 +36,7 @@ def _worker_options(command: F) -> F:
         elif option.choices:
             how = {"type": click.Choice(option.choices)}
         else:
-            how = {"type": option.parse, "metavar": option.metavar, "multiple": option.multiple}
+            how = {"type": _Parsed(option.parse), "metavar": option.metavar, "multiple": option.multiple}
         command = click.option(*option.flags, option.name, help=option.help, **how)(command)
     return command
 

@@ -93,7 +93,7 @@ def decode_json(raw: bytes | msgspec.Raw) -> Any:
     """The value of JSON bytes: integers exact, a number beyond a float's range or the digits of an `int` as `decimal.Decimal`."""
     try:
         return msgspec.json.decode(raw)
-    except ValueError:
+    except (ValueError, msgspec.DecodeError):  # a ValueError only in later versions of msgspec
         # Numbers like 1e400 and lone surrogates are JSON, but not to msgspec; and Python reads no integer of 5,000 digits.
         return json.loads(bytes(raw), parse_float=_exact_float, parse_int=_exact_int)
 

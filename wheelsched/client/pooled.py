@@ -90,13 +90,12 @@ class PooledTransport(Transport):
     async def _send(self, address: Address, request: Request) -> Exchanged:
         if not request.is_claim:
             if self._session is None:
-                self._session = aiohttp.ClientSession(connector=self._connector())
+                self._session = aiohttp.ClientSession(connector=self._connector(), response_class=_SendOnceResponse)
             return await self._exchange(self._session, address, request)
         line = self._idle_lines.pop() if self._idle_lines else _ClaimLine()
-        reset_on_close(line.socket, on=True)
         try:
             answer = await self._exchange(line.session, address, request)
-            reset_on_close(line.socket, on=False)
+            reset_on_close(line.connector.socket, on=False)
             return answer
         finally:
             if self._is_closed():
@@ -119,8 +118,6 @@ class PooledTransport(Transport):
                 timeout=aiohttp.ClientTimeout(total=request.timeout_s, sock_connect=self._connect_s(request)),
                 allow_redirects=False,
                 ssl=self._access.tls if address.url.startswith("https:") else True,
-                # aiohttp never resends a POST, and resending a read does no harm.
-                middlewares=() if request.method == "POST" or request.method in READ_METHODS else (_send_once,),
             ) as response:
                 content = await response.read()
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
@@ -185,14 +182,17 @@ class _Watchdog:
             self._quiet_since_s = loop.time()
 
 
-async def _send_once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-    """Keep aiohttp from resending a PUT or DELETE after a disconnect, which it does for these two errors and no others."""
-    try:
-        return await send(request)
-    except aiohttp.ClientConnectorError:
-        raise
-    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
-        raise aiohttp.ClientConnectionError(str(error)) from error
+class _SendOnceResponse(aiohttp.ClientResponse):
+    """Keeps aiohttp from resending a PUT or DELETE after a disconnect, which it does for two errors and no others."""
+
+    async def start(self, connection: aiohttp.connector.Connection) -> aiohttp.ClientResponse:
+        try:
+            return await super().start(connection)
+        except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+            # aiohttp never resends a POST, and resending a read does no harm.
+            if self.method == "POST" or self.method in READ_METHODS:
+                raise
+            raise aiohttp.ClientConnectionError(str(error)) from error
 
 
 class _AbortingResponse(aiohttp.ClientResponse):
@@ -204,19 +204,24 @@ class _AbortingResponse(aiohttp.ClientResponse):
         super().close()
 
 
+class _ClaimConnector(aiohttp.TCPConnector):
+    """Exposes its connection's socket, which is set to reset on close. aiohttp has `socket_factory` only from version 3.12."""
+
+    socket: socket.socket | None = None
+
+    async def connect(self, *args: Any, **kwargs: Any) -> aiohttp.connector.Connection:
+        connection = await super().connect(*args, **kwargs)
+        self.socket = None if connection.transport is None else connection.transport.get_extra_info("socket")
+        reset_on_close(self.socket, on=True)
+        return connection
+
+
 class _ClaimLine:
     """A connection that carries one claim at a time."""
 
     def __init__(self) -> None:
-        self.socket: socket.socket | None = None
-        self.session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=1, socket_factory=self._made), response_class=_AbortingResponse
-        )
-
-    def _made(self, address: tuple[Any, ...]) -> socket.socket:
-        self.socket = socket.socket(family=address[0], type=address[1], proto=address[2])
-        reset_on_close(self.socket, on=True)
-        return self.socket
+        self.connector = _ClaimConnector(limit=1)
+        self.session = aiohttp.ClientSession(connector=self.connector, response_class=_AbortingResponse)
 
     async def close(self) -> None:
         await self.session.close()

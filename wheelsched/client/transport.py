@@ -288,7 +288,7 @@ def first_index(count: int) -> int:
 def reset_on_close(connection: socket.socket | None, *, on: bool) -> None:
     """Whether closing this connection sends a reset."""
     if connection is not None:
-        with suppress(OSError):  # closed meanwhile
+        with suppress(OSError, ValueError):  # closed meanwhile; uvloop raises ValueError for that
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", on, 0))
 
 

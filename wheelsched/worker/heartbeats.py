@@ -144,7 +144,7 @@ class Heartbeats:
             results = msgspec.json.decode(answer.body, type=_Beats).results
             if len(results) != len(beats):
                 raise ValueError(f"the server returned {len(results)} results for {len(beats)} heartbeats")
-        except (WheelschedError, ValueError) as error:
+        except (WheelschedError, ValueError, msgspec.DecodeError) as error:
             if isinstance(error, WheelschedError) and error.status in _NEWS_REFUSED:
                 self._drop_progress(token for token, _progress in beats)
             self._on_missed()

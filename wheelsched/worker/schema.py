@@ -45,7 +45,10 @@ class Schema:
         if self.kind is bytes:
             return raw
         if self._decoder is not None:
-            return self._decoder.decode(raw)
+            try:
+                return self._decoder.decode(raw)
+            except msgspec.DecodeError as error:  # a ValueError only in later versions of msgspec
+                raise ValueError(str(error)) from None
         if not self._alternatives:
             return _validate_model(self.kind, raw)
         problems = []

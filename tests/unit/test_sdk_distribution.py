@@ -1,0 +1,53 @@
+"""The light SDK in `sdk/python` is complete in itself, and the full package's pytest plugin does not load the server."""
+
+from __future__ import annotations
+
+import re
+import runpy
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+SOURCES = runpy.run_path(str(ROOT / "sdk/python/sources.py"))
+FILES = [file for file in SOURCES["sdk_files"](ROOT) if file.suffix == ".py"]
+REQUIREMENTS = tomllib.loads((ROOT / "sdk/python/pyproject.toml").read_text())["project"]["dependencies"]
+WITH_AIOHTTP = {"multidict", "yarl"}
+FOR_TYPE_CHECKERS = {"typing_extensions"}
+# Each of these is imported only for an application that uses it itself.
+OPTIONAL = {"asgiref", "django", "django_tasks", "opentelemetry", "psycopg", "pydantic", "sqlalchemy"}
+
+
+def test_the_sdk_imports_nothing_outside_itself_and_its_dependencies() -> None:
+    required = {line.partition(">=")[0] for line in REQUIREMENTS}
+    allowed = {"wheelsched", *sys.stdlib_module_names, *required, *WITH_AIOHTTP, *FOR_TYPE_CHECKERS, *OPTIONAL}
+    outside = [
+        f"{file.relative_to(ROOT)} imports {name}"
+        for file in FILES
+        for name in SOURCES["imports_of"](file)
+        if name.partition(".")[0] not in allowed or SOURCES["file_of"](ROOT, name) not in (None, *FILES)
+    ]
+    assert not outside
+
+
+def test_the_sdk_has_its_packages_and_only_the_shared_files_that_they_need() -> None:
+    names = {file.relative_to(ROOT / "wheelsched").as_posix() for file in FILES}
+    assert {"client/aio.py", "worker/__main__.py", "outbox/__init__.py", "webhooks.py", "core/__init__.py", "core/errors.py"} <= names
+    assert not {"core/settings.py", "cli/worker.py"} & names
+
+
+def test_the_sdks_dependencies_have_lower_bounds_and_no_caps() -> None:
+    assert all(re.fullmatch(r"[\w-]+>=[\d.]+", line) for line in REQUIREMENTS)
+
+
+def modules_after(code: str) -> set[str]:
+    command = [sys.executable, "-c", f"import sys; {code}; print(*sys.modules)"]
+    return set(subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.split())
+
+
+@pytest.mark.blocking_allowed
+def test_the_worker_command_imports_no_optional_library() -> None:
+    assert not modules_after("import wheelsched.worker.command, wheelsched.webhooks") & OPTIONAL
