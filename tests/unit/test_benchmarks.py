@@ -59,6 +59,15 @@ def test_a_load_script_measures_and_checks_its_bounds() -> None:
     assert "lateness at the worker, p99" in done.stdout
 
 
+@pytest.mark.timeout(600)
+@pytest.mark.linux
+def test_a_worker_copes_with_every_kind_of_faulty_handler() -> None:
+    """None of this script's bounds is a time, so they hold on a busy machine too."""
+    command = [sys.executable, "-m", "benchmarks.load_worker_faults", "--jobs", "2000", "--abandon-s", "1", "--check"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=550, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def test_a_broken_bound_is_an_exit_code_only_when_asked(capsys: pytest.CaptureFixture[str]) -> None:
     figures = [common.Figure("fine", 1.0, "ms", 2.0), common.Figure("late", 3.0, "ms", 2.0)]
     assert common.report("bounds", figures, check=False) == 0

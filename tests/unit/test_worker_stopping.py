@@ -23,7 +23,7 @@ from structlog.testing import capture_logs
 from test_worker import WAIT_S, Run, app_of, running, wait
 from test_worker_hooks import worker_command
 
-from wheelsched.worker import App, Job, RestartNeeded, runner, scope, system
+from wheelsched.worker import App, Job, RestartNeeded, pool, runner, scope, system
 
 pytestmark = pytest.mark.blocking_allowed
 
@@ -240,6 +240,15 @@ def test_a_worker_at_its_limit_finishes_its_jobs_without_a_grace_period(server: 
 def test_an_unusable_limit_is_rejected(limit: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=next(iter(limit))):
         App(**limit)
+
+
+def test_a_burst_of_short_jobs_does_not_start_a_process_for_each(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pool, "_STARTING_MAX", 1)
+    app = app_of(server, slots=12)
+    app.task("square", processes=True)(worker_tasks.square)
+    jobs = [server.add("square", 2) for _ in range(12)]
+    with running(app):
+        assert len({server.wait_report(job)["result"]["pid"] for job in jobs}) < 12
 
 
 def test_a_pool_process_reports_progress(server: FakeServer) -> None:

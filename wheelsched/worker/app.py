@@ -118,7 +118,7 @@ class App:
         self._signalled = False
         self._loop: asyncio.AbstractEventLoop | None = None
         # The worker command sets this. Running the command line again is safe only if it is known to do nothing else.
-        self._restarts_in_place = False
+        self._restart_command: handover.Command | None = None
         self._processes = processes
         self._hooks = Hooks()
         self._loaded_as: str | None = None
@@ -323,7 +323,7 @@ class App:
         if (runner := self._runner) is None:
             return
         is_clean = loop.run_until_complete(_clean_up(runner)) and not runner.unreleased
-        restart = status == os.EX_TEMPFAIL and self._restarts_in_place and not self._signalled
+        restart = self._restart_command if status == os.EX_TEMPFAIL and not self._signalled else None
         if restart or (not is_clean and (self._signalled or status == os.EX_TEMPFAIL)):
             handover.replace_process(runner.handover(), status=status, restart=restart, is_stopping=lambda: self._signalled)
 

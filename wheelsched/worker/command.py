@@ -23,6 +23,7 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.outbox import Outbox, Relay
 from wheelsched.worker import logs, reloader
 from wheelsched.worker.app import App, _access_with, load_app
+from wheelsched.worker.handover import Command
 from wheelsched.worker.monitor import Watchdog, serving
 from wheelsched.worker.options import UsageError, WorkerOptions, add_arguments
 from wheelsched.worker.runner import WorkerSettings
@@ -47,6 +48,7 @@ def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[
         options: With `reload`, this process only supervises, and runs its own command line again in a child.
         say: Receives the sentences that are meant for a person. The default prints them.
     """
+    command = Command()
     say = say or (lambda text: print(text, flush=True))
     if isinstance(application, str):
         if application.count(":") != 1 or not all(application.split(":")):
@@ -66,6 +68,7 @@ def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[
         os.environ[URL_VARIABLE] = options.url
     os.environ.update({f"WHEELSCHED_{name.upper()}": str(value) for name, value in options.access.items()})
     app = _load(application) if isinstance(application, str) else application
+    app._restart_command = command
     logs.after_import()
     tracing.start_export("wheelsched-worker")
 
@@ -94,7 +97,6 @@ def _work(app: App, settings: WorkerSettings, options: WorkerOptions, queues: Se
             # The client is left open, because a relay that is stuck in a request may outlive this block.
             stack.enter_context(Relay(outbox, Client(urls, **_access_with(options.access, settings.access))).running())
         say(f"working on {', '.join(queues)}; press Ctrl-C to stop gracefully, twice to force")
-        app._restarts_in_place = True
         app.run(url=options.url, **options.access)
 
 

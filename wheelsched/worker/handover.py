@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import IO, Any, Final, NoReturn
 
 from wheelsched.client import Client
@@ -50,14 +50,23 @@ class Handover:
 
     tokens: Sequence[str]
     urls: Sequence[str]
-    access: dict[str, Any]
+    access: dict[str, Any] = field(repr=False)
     lease_s: float
 
 
-def replace_process(handover: Handover, *, status: int, restart: bool, is_stopping: Callable[[], bool]) -> NoReturn:
+@dataclass(frozen=True, slots=True)
+class Command:
+    """This process's command line, with the directory and environment that it has now. Create it before the application changes those."""
+
+    arguments: list[str] = field(default_factory=lambda: [sys.executable, *sys.orig_argv[1:]])
+    directory: str = field(default_factory=os.getcwd)
+    environment: dict[str, str] = field(default_factory=lambda: dict(os.environ), repr=False)
+
+
+def replace_process(handover: Handover, *, status: int, restart: Command | None, is_stopping: Callable[[], bool]) -> NoReturn:
     """End all threads and child processes and release the jobs. Then exit with `status`.
 
-    With `restart`, run the same command line again instead, unless `is_stopping` shows that a signal has arrived in the meantime.
+    With `restart`, run that command instead, unless `is_stopping` shows that a signal has arrived in the meantime.
     """
     # Error trackers and trace exporters flush at exit. The time limit is for handlers that wait for the code that is stuck.
     exiting = threading.Thread(target=atexit._run_exitfuncs, name="wheelsched exit", daemon=True)
@@ -68,7 +77,7 @@ def replace_process(handover: Handover, *, status: int, restart: bool, is_stoppi
         with suppress(Exception):
             stream.flush()
     try:
-        order = _write(handover, status=status, command=[sys.executable, *sys.orig_argv[1:]] if restart and not is_stopping() else None)
+        order = _write(handover, status=status, restart=asdict(restart) if restart and not is_stopping() else None)
         os.execv(sys.executable, _command(order))
     except OSError as error:
         print(f"wheelsched worker: cannot release its jobs, so their leases will expire: {error}", file=sys.stderr, flush=True)
@@ -106,7 +115,7 @@ def _command(order: IO[str]) -> list[str]:
     return [sys.executable, "-P", "-c", _PROGRAM, str(order.fileno())]
 
 
-def main(handover: dict[str, Any], *, waits: bool = False, status: int = 0, command: list[str] | None = None) -> None:
+def main(handover: dict[str, Any], *, waits: bool = False, status: int = 0, restart: dict[str, Any] | None = None) -> None:
     jobs = Handover(**handover)
     if not waits:
         _end_children()
@@ -115,8 +124,10 @@ def main(handover: dict[str, Any], *, waits: bool = False, status: int = 0, comm
     if jobs.tokens:
         with Client(jobs.urls, timeout_s=_REQUEST_S, **jobs.access) as client, ThreadPoolExecutor(_REQUESTS_AT_ONCE) as threads:
             list(threads.map(lambda token: _release(client, token), jobs.tokens))
-    if command is not None:
-        os.execv(command[0], command)
+    if restart is not None:
+        command = Command(**restart)
+        os.chdir(command.directory)
+        os.execve(command.arguments[0], command.arguments, command.environment)
     sys.exit(status)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import multiprocessing
+import os
 import pickle
 import signal
 import socket
@@ -33,6 +34,8 @@ START_S_MAX: Final = 60.0
 EXIT_S_MAX: Final = 5.0
 # The socket shows a process's death at once, unless one of its children has inherited the other end.
 _WATCH_INTERVAL_S: Final = 1.0
+# An import keeps a core busy, so starting more processes at once would only delay the first of them.
+_STARTING_MAX: Final = max(2, os.cpu_count() or 1)
 
 
 class Processes:
@@ -44,6 +47,10 @@ class Processes:
         self._memory_mb_max = memory_mb_max
         self._all: set[_Process] = set()
         self._idle: list[_Process] = []
+        self._starting: set[_Process] = set()
+        self._failed: list[_Process] = []
+        self._waiting = 0
+        self._changed = asyncio.Event()
         self._retiring: set[asyncio.Task[None]] = set()
 
     def start(self, handler: Handler, job: Job) -> Running:
@@ -53,8 +60,8 @@ class Processes:
 
     async def shut_down(self) -> None:
         """Let the idle processes run their stop hooks, and wait until they have exited."""
-        while self._idle:
-            self._retire(self._idle.pop())
+        while self._idle or self._starting:
+            self._retire((self._idle or self._starting).pop())
         if self._retiring:
             await asyncio.wait(self._retiring)
 
@@ -70,13 +77,7 @@ class Processes:
 
     async def _run(self, handler: Handler, job: Job) -> Any:
         call = frame(Call(pickle.dumps(handler), job, tracing.traceparent(), tracing.is_exporting()))
-        process = self._take()
-        try:
-            await asyncio.wait((process.started,))
-        except asyncio.CancelledError:
-            # Keep it: a job whose timeout is shorter than the application's import would otherwise never run.
-            self._idle.insert(0, process)
-            raise
+        process = await self._take()
         try:
             if (error := process.started.result()) is not None:
                 raise error
@@ -91,19 +92,54 @@ class Processes:
             self._retire(process)
         else:
             self._idle.append(process)
+            self._changed.set()
         if finished.error is not None:
             raise finished.error
         return finished.result
 
-    def _take(self) -> _Process:
-        while self._idle:
-            if (process := self._idle.pop()).is_usable():
-                return process
-            self._retire(process)
-        # An empty context keeps what outlives this attempt from being counted as part of it.
-        process = contextvars.Context().run(_Process, self._setup())
+    async def _take(self) -> _Process:
+        """Return the first process that becomes idle or finishes starting. If its start has failed, that is the caller's failure.
+
+        A process does not belong to the job that caused its start. Otherwise a burst of short jobs would wait for a new process each, and
+        a job whose timeout is shorter than the application's import would never run.
+        """
+        self._waiting += 1
+        try:
+            while True:
+                if self._failed:
+                    return self._failed.pop()
+                while self._idle:
+                    if (process := self._idle.pop()).is_alive():
+                        return process
+                    self._retire(process)
+                if len(self._starting) < min(self._waiting, _STARTING_MAX):
+                    # An empty context keeps the process's tasks and log lines from being attributed to this attempt.
+                    contextvars.Context().run(self._spawn)
+                self._changed.clear()
+                await self._changed.wait()
+        finally:
+            self._waiting -= 1
+            while len(self._failed) > self._waiting:
+                self._retire(self._failed.pop())
+
+    def _spawn(self) -> None:
+        process = _Process(self._setup())
         self._all.add(process)
-        return process
+        self._starting.add(process)
+        process.started.add_done_callback(lambda _: self._on_started(process))
+
+    def _on_started(self, process: _Process) -> None:
+        if process not in self._starting or process.started.cancelled():
+            return
+        self._starting.remove(process)
+        if (error := process.started.result()) is None:
+            self._idle.append(process)
+        elif len(self._failed) < self._waiting:
+            self._failed.append(process)
+        else:
+            log.warning("pool_process_not_started", error=str(getattr(error, "error", error)))
+            self._retire(process)
+        self._changed.set()
 
     def _retire(self, process: _Process) -> None:
         async def retire() -> None:
@@ -146,8 +182,8 @@ class _Process:
         self._watch = self._loop.call_later(_WATCH_INTERVAL_S, self._check_alive)
         self.started = self._loop.create_task(self._start(setup), name=f"start process {self.pid}")
 
-    def is_usable(self) -> bool:
-        return self._process.exitcode is None and not (self.started.done() and self.started.result() is not None)
+    def is_alive(self) -> bool:
+        return self._process.exitcode is None
 
     async def call(self, call: bytes, job: Job) -> Finished:
         self.jobs += 1
