@@ -16,7 +16,8 @@ Guarantees:
 - Whatever a handler returns or raises, and however it dies, only its own attempt is affected.
 - Outcomes are reported in batches and retried until the server responds, even after an outage longer than the lease. The server decides
   from the lease token whether an outcome still counts.
-- A job whose handler cannot be stopped (a thread) is never released while the handler runs. Its lease expires instead.
+- A job whose handler cannot be stopped (a thread) is never released while the handler runs, but only once the process is gone.
+- Stopping a handler stops the tasks and programs that it has started. Code that does not stop gives up its slot, and is counted.
 - The worker claims only from queues that have a handler, and releases any other job that it receives.
 
 A handler that returns has succeeded, and the value is the job's result. `Fatal` fails the job permanently. `Retry`, `Snooze` and any other
@@ -27,7 +28,8 @@ Each `processes=True` slot has its own subprocess, because a shared pool that lo
 thread pool, because the threads of `concurrent.futures` keep a process from exiting.
 
 Read `app.py` first, then `task.py` and `runner.py`, which claims, starts and drains. `leases.py` interprets heartbeats, `heartbeats.py`
-sends them, `handlers.py` starts coroutines, threads and processes, and `reporter.py` reports outcomes.
+sends them, `lanes.py` orders the queues, and `reporter.py` reports outcomes. `handlers.py` starts coroutines and threads, `pool.py` starts
+processes, and `hooks.py` wraps them all. For code that does not stop, see `scope.py`, `leftovers.py`, `interrupts.py` and `handover.py`.
 """
 
 from wheelsched.worker.app import App, load_app

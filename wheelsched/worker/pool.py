@@ -238,6 +238,8 @@ class _Process:
             return WorkerProcessDied(f"the handler's process did not start within {START_S_MAX:g} s")
         except (EOFError, OSError):
             how = await self._describe_exit()
+            if self._process.exitcode in (-signal.SIGTERM, -signal.SIGINT):
+                return None  # The signal was meant for the worker, so no job is to blame. The pool will find it dead and replace it.
             return WorkerProcessDied(f"the handler's process exited during startup (it {how}); can its module be imported?")
         return finished.error
 
