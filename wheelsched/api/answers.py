@@ -254,6 +254,7 @@ def queue(view: QueueView) -> shapes.Queue:
         trouble=[trouble.code for trouble in trouble_of(load, settings, view.now_ms)],
         settings=shapes.QueueSettingsInfo(
             max_concurrency=None if settings.max_concurrency < 0 else settings.max_concurrency,
+            max_concurrency_per_key=None if settings.max_concurrency_per_key < 0 else settings.max_concurrency_per_key,
             rate_per_s=None if settings.rate_per_s < 0 else settings.rate_per_s,
             rate_burst=settings.rate_burst if settings.rate_burst > 0 else None,
             lease_s=to_seconds(settings.lease_ms),

@@ -84,8 +84,10 @@ async def put(node: Node, request: Request) -> Response:
     queue = _queue(request)
     model = bodies.decode(shapes.QueuePut, request.body)
     settings = _with_burst(node, _settings(model), given(model.rate_burst, 0))
+    if settings.max_concurrency_per_key >= 0:
+        node.upgrade.require(2, "max_concurrency_per_key")
     view = await node.queues.put(request.tenant, queue, settings, author=request.author)
-    if settings.private:
+    if settings.private or settings.max_concurrency_per_key >= 0:
         await node.tenants.wait_known()
     return ok(answers.queue(view))
 
@@ -105,6 +107,7 @@ def _settings(model: shapes.QueuePut) -> QueueSettings:
     critical, default, bulk = usual.weights
     return QueueSettings(
         max_concurrency=given(model.max_concurrency, usual.max_concurrency),
+        max_concurrency_per_key=given(model.max_concurrency_per_key, usual.max_concurrency_per_key),
         rate_per_s=given(model.rate_per_s, usual.rate_per_s),
         lease_ms=ms_of(model.lease_s, usual.lease_ms),
         retention_ms=ms_of(model.retention_s, usual.retention_ms),

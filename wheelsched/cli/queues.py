@@ -125,6 +125,7 @@ def _weights(_ctx: click.Context, _param: click.Parameter, value: str | None) ->
 @queues.command("set")
 @click.argument("queue")
 @click.option("--max-concurrency", type=_Cap(int), help="How many jobs may run at once, or `none` for no limit.")
+@click.option("--max-concurrency-per-key", type=_Cap(int), help="How many jobs with one job key may run at once, or `none` for no limit.")
 @click.option("--rate", "rate_per_s", type=_Rate(float), help="Starts per second, a rate such as 5/m, 2/h or 1/d, or `none` for no limit.")
 @click.option("--burst", "rate_burst", type=_Cap(int), help="How many jobs may start at once, or `none` for one second's worth.")
 @click.option("--lease", "lease_s", type=DURATION, help="The lease length for claims that do not specify one.")

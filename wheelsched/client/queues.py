@@ -20,18 +20,24 @@ from wheelsched.core.limits import BATCH_ITEMS_MAX
 class QueueOptions(TypedDict, total=False):
     """A queue's settings. None uses the server's default.
 
-    Attributes:
-        max_concurrency: How many jobs may run at once, across all workers.
-        rate_per_s: How many jobs may start per second, across all workers. The lowest rate is `1 / 86400`, one a day.
-        rate_burst: How many jobs may start at once under `rate_per_s`. The default is one second's worth, and 1 spaces starts evenly.
-        lease_s: The length of a lease if the claim does not specify one.
-        retention_s: How long finished jobs are kept.
-        weights: The share of claims for each priority, as in `{"critical": 70, "default": 25, "bulk": 5}`.
-        late_after_s: How long a due job may wait before the queue is reported as late.
-        private: Hides payloads, results and errors from tokens without the `operate` scope.
+        Attributes:
+            max_concurrency: How many jobs may run at once, across all workers.
+    <<<<<<< HEAD
+            rate_per_s: How many jobs may start per second, across all workers. The lowest rate is `1 / 86400`, one a day.
+            rate_burst: How many jobs may start at once under `rate_per_s`. The default is one second's worth, and 1 spaces starts evenly.
+    =======
+            max_concurrency_per_key: How many jobs with the same `job_key` may run at once, across all workers.
+            rate_per_s: How many jobs may start per second, across all workers.
+    >>>>>>> 8a3ba63 (Add max_concurrency_per_key, on the caps that schedules use)
+            lease_s: The length of a lease if the claim does not specify one.
+            retention_s: How long finished jobs are kept.
+            weights: The share of claims for each priority, as in `{"critical": 70, "default": 25, "bulk": 5}`.
+            late_after_s: How long a due job may wait before the queue is reported as late.
+            private: Hides payloads, results and errors from tokens without the `operate` scope.
     """
 
     max_concurrency: int | None
+    max_concurrency_per_key: int | None
     rate_per_s: float | None
     rate_burst: int | None
     lease_s: float | None

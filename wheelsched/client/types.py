@@ -176,6 +176,7 @@ class QueueSettings(_Record, frozen=True, kw_only=True):
     """A queue's current settings. The fields are described in `QueueOptions`."""
 
     max_concurrency: int | None = None
+    max_concurrency_per_key: int | None = None
     rate_per_s: float | None = None
     rate_burst: int | None = None
     lease_s: float | None = None

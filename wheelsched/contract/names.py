@@ -61,6 +61,7 @@ WaitCode = Literal[
     "queue-cap",
     "queue-rate",
     "schedule-cap",
+    "key-busy",
     "overlap",
     "behind-others",
     "held",

@@ -343,6 +343,9 @@ class QueuePut(Model, kw_only=True):
     """A queue's settings. Omitted settings return to their defaults, and `null` means no limit."""
 
     max_concurrency: Annotated[int, Meta(ge=1, le=1000000)] | UnsetType | None = UNSET
+    max_concurrency_per_key: (
+        Annotated[int, Meta(ge=1, le=1000000, description="How many jobs with the same `job_key` may run at once.")] | UnsetType | None
+    ) = UNSET
     rate_per_s: Annotated[float, Meta(ge=limits.RATE_PER_S_MIN, le=1000000)] | UnsetType | None = UNSET
     rate_burst: (
         Annotated[int, Meta(ge=1, le=limits.RATE_BURST_MAX, description="The most starts at once; by default one second's worth.")]
@@ -768,6 +771,7 @@ class WeightsInfo(Answer, kw_only=True):
 
 class QueueSettingsInfo(Answer, kw_only=True):
     max_concurrency: int | None
+    max_concurrency_per_key: int | None
     rate_per_s: float | None
     rate_burst: int | None
     lease_s: float

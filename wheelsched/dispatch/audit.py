@@ -14,6 +14,7 @@ import structlog
 
 from wheelsched.core.ids import format_job_id
 from wheelsched.dispatch.caps import Caps
+from wheelsched.dispatch.key_caps import LargeKeys
 from wheelsched.dispatch.leases import Leases
 from wheelsched.dispatch.loader import Loader
 from wheelsched.dispatch.occurrences import Occurrences
@@ -47,6 +48,7 @@ class Audit:
         timers: Timers,
         queues: Queues,
         caps: Caps,
+        large_keys: LargeKeys,
         targets: Targets,
         leases: Leases,
         loader: Loader,
@@ -64,6 +66,7 @@ class Audit:
         self._timers = timers
         self._queues = queues
         self._caps = caps
+        self._large_keys = large_keys
         self._targets = targets
         self._leases = leases
         self._loader = loader
@@ -124,8 +127,8 @@ class Audit:
             return self._leases.get(state.job_id) is None
         watermark_ms = self._replicas.watermark_ms(group)
         if status_of(state, watermark_ms) == Status.QUEUED:
-            if self._caps.has_parked(state):
-                return False  # put aside behind its definition's cap
+            if self._caps.has_parked(state) or self._large_keys.has_unsorted(group):
+                return False  # parked behind its cap, or about to be
             return due_at_ms(state) < self._settled_ms(group) and self._was_passed_over(state)
         is_buffered = state.run is not None and state.run.phase == Phase.BUFFERED
         if state.held and (is_buffered or is_running_flow(state) or state.job_id in self._occurrences):

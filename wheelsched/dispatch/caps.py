@@ -1,119 +1,227 @@
-"""How many runs of one definition may be leased at once. Runs beyond that are put aside when a claim comes to them, and come back
-one by one as leases end: a full cap is looked at once for each run that waits behind it, not again and again."""
+"""Limits on how many jobs of one schedule, or of one job key, may be leased at once.
+
+A job passes its cap between leaving a ready queue and being claimed. If the cap is full, the job is parked and returns when a lease ends,
+so a full cap costs one look per waiting job, not one per claim. The two kinds of cap differ only in where parked jobs wait: a schedule's
+runs in memory (`ScheduleCap`), and a key's jobs in the key's index on disk (`key_caps.py`). A cap is in memory only while it has jobs that
+are reserved or parked.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable
 
+from wheelsched.core.ids import group_of
 from wheelsched.dispatch.parked import Parked, Place
-from wheelsched.dispatch.queues import QueueMemory
-from wheelsched.model.rows import JobState
-
-Name = tuple[str, str]  # (tenant, schedule)
+from wheelsched.dispatch.queues import UNLIMITED, QueueMemory
+from wheelsched.model.rows import JobState, shelf_of
 
 
-class _Cap:
-    """One definition with a limit."""
+class Cap(ABC):
+    """One limit, and the jobs that it has let through or parked. All of its jobs are in one group."""
 
-    __slots__ = ("limit", "parked", "reserved")
+    __slots__ = ("group", "name", "reserved")
 
-    def __init__(self, limit: int) -> None:
-        self.limit = limit
-        self.reserved = 0  # let through, claim not yet applied
-        self.parked = Parked()
+    def __init__(self, name: Hashable, group: int) -> None:
+        self.name = name
+        self.group = group
+        self.reserved = 0  # let through, and the claim has not been answered yet
+
+    @property
+    @abstractmethod
+    def limit(self) -> int:
+        """How many jobs may be leased at once, or -1 for no limit."""
+
+    @property
+    @abstractmethod
+    def has_parked(self) -> bool: ...
+
+    @abstractmethod
+    def count_leased(self) -> int | None:
+        """Return how many of its jobs are leased, or None while that is not known."""
+
+    @abstractmethod
+    def park(self, queue: QueueMemory, state: JobState, record: bytes) -> None: ...
+
+    @abstractmethod
+    def unpark(self) -> list[QueueMemory]:
+        """Return parked jobs to their ready queues if there is room, and return those queues."""
+
+    @abstractmethod
+    def forget_parked(self) -> None: ...
+
+    def room(self) -> int:
+        if self.limit < 0:
+            return UNLIMITED
+        leased = self.count_leased()
+        return 0 if leased is None else self.limit - leased - self.reserved
+
+    def reserve(self, queue: QueueMemory, state: JobState, record: bytes) -> bool:
+        """Let a job through to its claim, or park it and return False.
+
+        Jobs are reserved even without a limit, because one that is set later must count the claims that are under way.
+        """
+        if self.room() <= 0:
+            self.park(queue, state, record)
+            return False
+        self.reserved += 1
+        return True
+
+    def unreserve(self, job_id: bytes) -> None:
+        self.reserved -= 1
+
+    def is_reserved(self, job_id: bytes) -> bool:
+        """Return whether another record of this job is known to have been let through."""
+        return False
+
+    @property
+    def is_idle(self) -> bool:
+        return not self.reserved and not self.has_parked
+
+
+class ScheduleCap(Cap):
+    """A schedule's `max_concurrency`."""
+
+    __slots__ = ("_count_runs", "_parked", "definition_limit")
+
+    def __init__(self, name: Hashable, group: int, limit: int, count_runs: Callable[[], int | None]) -> None:
+        super().__init__(name, group)
+        self.definition_limit = limit
+        self._count_runs = count_runs
+        self._parked = Parked()
+
+    @property
+    def limit(self) -> int:
+        return self.definition_limit
+
+    @property
+    def has_parked(self) -> bool:
+        return bool(self._parked)
+
+    @property
+    def is_idle(self) -> bool:
+        # It stays while runs are leased, which saves reading the definition again for each of them.
+        return super().is_idle and self.count_leased() == 0
+
+    def count_leased(self) -> int | None:
+        return self._count_runs()
+
+    def park(self, queue: QueueMemory, state: JobState, record: bytes) -> None:
+        self._parked.add(Place(queue, state.lane, shelf_of(state)), record)
+
+    def unpark(self) -> list[QueueMemory]:
+        room = self.room() if self._parked else 0
+        # A run that is let back reserves nothing, and its queue may have no worker. So every place gets as many runs as there is room for,
+        # and those that are claimed too late are parked again.
+        places = list(self._parked) if room > 0 else []
+        for place in places:
+            self._parked.let_back(place, room)
+        return [place.queue for place in places]
+
+    def forget_parked(self) -> None:
+        self._parked.clear()
 
 
 class Caps:
-    """`read_limit(tenant, schedule)` gives the definition's `max_concurrency`, -1 for none or where it was deleted; `count_runs(tenant,
-    schedule)` how many of its runs are leased, None while that is not known: then none is let through.
+    """The caps of the groups that this node leads. Methods that free room return the queues that have jobs ready again.
 
-    Runs are counted with and without a limit, for one that is set later binds those that wait already. What is kept follows the runs that
-    are leased or put aside, not the schedules there are."""
+    Args:
+        read_limit: Returns the `max_concurrency` of (tenant, schedule), or -1 if it has none or was deleted.
+        count_runs: Returns how many runs of (tenant, schedule) are leased, or None while that is not known.
+        new_key_cap: Makes the cap of a job's key.
+    """
 
-    def __init__(self, read_limit: Callable[[str, str], int], count_runs: Callable[[str, str], int | None]) -> None:
+    def __init__(
+        self,
+        read_limit: Callable[[str, str], int],
+        count_runs: Callable[[str, str], int | None],
+        new_key_cap: Callable[[QueueMemory, JobState], Cap],
+        *,
+        group_count: int,
+    ) -> None:
         self.read_limit = read_limit
         self._count_runs = count_runs
-        self._caps: dict[Name, _Cap] = {}
+        self._new_key_cap = new_key_cap
+        self._group_count = group_count
+        self._caps: dict[Hashable, Cap] = {}
+        self._of_schedules: dict[Hashable, ScheduleCap] = {}
 
     def __len__(self) -> int:
-        """Schedules of which something is kept."""
         return len(self._caps)
 
-    def on_lease_end(self, state: JobState) -> list[QueueMemory]:
-        """A run is leased no more: the queues that have runs ready again."""
-        assert state.run is not None
-        return self._unpark((state.tenant, state.run.schedule))
+    def get(self, state: JobState) -> Cap | None:
+        """Return a job's cap if it is in memory."""
+        return self._caps.get(cap_name(state))
 
-    def end_group(self, is_of_group: Callable[[str, str], bool]) -> None:
-        """A group is led no more; all runs of a schedule are in the schedule's group."""
-        for name in [name for name in self._caps if is_of_group(*name)]:
-            self._caps[name].parked.clear()
-            self._forget_idle(name)
+    def ensure(self, queue: QueueMemory, state: JobState) -> Cap | None:
+        """Return a job's cap, or None if it has neither a schedule nor a key. The caller must park or reserve a job, or call `unpark`."""
+        name = cap_name(state)
+        if name is None or name in self._caps:
+            return self._caps.get(name)
+        if state.job_key:
+            cap = self._new_key_cap(queue, state)
+        else:
+            assert state.run is not None
+            tenant, schedule, group = state.tenant, state.run.schedule, group_of(state.job_id, self._group_count)
+            cap = ScheduleCap(name, group, self.read_limit(tenant, schedule), lambda: self._count_runs(tenant, schedule))
+            self._of_schedules[name] = cap
+        self._caps[name] = cap
+        return cap
 
-    def on_definition(self, tenant: str, schedule: str) -> list[QueueMemory]:
-        """The definition changed, and its limit perhaps."""
-        cap = self._caps.get((tenant, schedule))
+    def reserve(self, cap: Cap, queue: QueueMemory, state: JobState, record: bytes) -> bool:
+        """Return whether a job may be claimed. Each True must be followed by `unreserve`."""
+        is_reserved = cap.reserve(queue, state, record)
+        self._forget_idle(cap)
+        return is_reserved
+
+    def unreserve(self, cap: Cap, job_id: bytes) -> list[QueueMemory]:
+        """Note that a job's claim was applied, or came to nothing."""
+        cap.unreserve(job_id)
+        return self.unpark(cap)
+
+    def unpark(self, cap: Cap | None) -> list[QueueMemory]:
         if cap is None:
             return []
-        cap.limit = self.read_limit(tenant, schedule)
-        return self._unpark((tenant, schedule))
-
-    def reserve(self, tenant: str, schedule: str) -> bool:
-        """Let a run through to its claim; False where the cap is full. Each True ends with `unreserve`."""
-        name = (tenant, schedule)
-        cap = self._caps.get(name)
-        if cap is None:
-            cap = self._caps[name] = _Cap(self.read_limit(tenant, schedule))
-        if self._room(name, cap) <= 0:
-            return False
-        cap.reserved += 1
-        return True
-
-    def unreserve(self, tenant: str, schedule: str) -> list[QueueMemory]:
-        """The claim is applied, or came to nothing: the queues that have runs ready again."""
-        name = (tenant, schedule)
-        self._caps[name].reserved -= 1
-        return self._unpark(name)
-
-    def park(self, tenant: str, schedule: str, place: Place, record: bytes) -> None:
-        self._caps[tenant, schedule].parked.add(place, record)
-
-    def has_parked(self, state: JobState) -> bool:
-        """Whether runs of the same schedule are put aside, this one perhaps among them."""
-        cap = None if state.run is None else self._caps.get((state.tenant, state.run.schedule))
-        return cap is not None and bool(cap.parked)
-
-    def forget_parked(self) -> None:
-        """The ready queues are made anew."""
-        for name, cap in list(self._caps.items()):
-            cap.parked.clear()
-            self._forget_idle(name)
-
-    def unpark_all(self) -> list[QueueMemory]:
-        """Let runs back wherever there is room: the queues that have some ready again. O(definitions whose runs were met)."""
-        return [queue for name, cap in list(self._caps.items()) if cap.parked for queue in self._unpark(name)]
-
-    def _room(self, name: Name, cap: _Cap) -> int:
-        if cap.limit < 0:
-            return 1 << 30
-        running = self._count_runs(*name)
-        return 0 if running is None else cap.limit - running - cap.reserved
-
-    def _unpark(self, name: Name) -> list[QueueMemory]:
-        cap = self._caps.get(name)
-        if cap is None:
-            return []
-        room = self._room(name, cap) if cap.parked else 0
-        # A run that is let back reserves nothing, and its queue may have no worker. So every place gets as many runs as there is room for,
-        # and those that are claimed too late are put aside again.
-        places = list(cap.parked) if room > 0 else []
-        for place in places:
-            cap.parked.let_back(place, room)
-        queues = [place.queue for place in places]
-        self._forget_idle(name)
+        queues = cap.unpark()
+        self._forget_idle(cap)
         return queues
 
-    def _forget_idle(self, name: Name) -> None:
-        cap = self._caps[name]
-        if not cap.parked and not cap.reserved and self._count_runs(*name) == 0:
-            del self._caps[name]
+    def on_definition(self, tenant: str, schedule: str) -> list[QueueMemory]:
+        """Note that a schedule changed, and perhaps its limit."""
+        cap = self._of_schedules.get((tenant, schedule))
+        if cap is not None:
+            cap.definition_limit = self.read_limit(tenant, schedule)
+        return self.unpark(cap)
+
+    def unpark_runs(self) -> list[QueueMemory]:
+        """Unpark the runs of every schedule that has room."""
+        return [queue for cap in list(self._of_schedules.values()) if cap.has_parked for queue in self.unpark(cap)]
+
+    def unpark_all(self) -> list[QueueMemory]:
+        """Unpark jobs wherever there is room. This takes time in proportion to the number of caps."""
+        return [queue for cap in list(self._caps.values()) if cap.has_parked for queue in self.unpark(cap)]
+
+    def has_parked(self, state: JobState) -> bool:
+        """Return whether jobs of the same cap are parked, this one perhaps among them."""
+        cap = self.get(state)
+        return cap is not None and cap.has_parked
+
+    def forget_parked(self, group: int | None = None) -> None:
+        """Forget the parked jobs of a group that is no longer led, or of all groups before the ready queues are rebuilt."""
+        for cap in [cap for cap in self._caps.values() if group in (None, cap.group)]:
+            cap.forget_parked()
+            self._forget_idle(cap)
+
+    def _forget_idle(self, cap: Cap) -> None:
+        if cap.is_idle and self._caps.get(cap.name) is cap:
+            del self._caps[cap.name]
+            self._of_schedules.pop(cap.name, None)
+
+
+def cap_name(state: JobState) -> Hashable:
+    """Return (tenant, queue, key) or (tenant, schedule) for a job that may be capped, and None for any other."""
+    if state.run is None:
+        return None
+    if state.job_key:
+        return state.tenant, state.queue, state.job_key
+    return (state.tenant, state.run.schedule) if state.run.schedule else None

@@ -17,9 +17,8 @@ from msgspec.structs import replace
 
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
-from wheelsched.dispatch.caps import Caps
+from wheelsched.dispatch.caps import Cap, Caps
 from wheelsched.dispatch.found import ClaimedJob, Found, find, hand_over
-from wheelsched.dispatch.parked import Place
 from wheelsched.dispatch.queues import QueueMemory, Taken, TenantCap, Waiter
 from wheelsched.model.commands import AnyCommand, Claim, Release, Reply
 from wheelsched.model.rows import TIMER, JobState, decode_spec, shelf_of_word
@@ -29,6 +28,8 @@ from wheelsched.store import Store
 # One group without a quorum does not hold up the jobs that came out of the others: they are handed over this long after they were
 # claimed at the latest, and what comes later goes back.
 STRAGGLERS_S: Final = 1.0
+# A claim stops looking for further jobs once caps have parked this many: a few milliseconds.
+_PARKED_AT_ONCE: Final = 256
 
 
 class _Part(NamedTuple):
@@ -473,28 +474,56 @@ class Claims:
     def _find(self, queue: QueueMemory, taken: Taken) -> dict[int, list[Found]]:
         """The jobs of reserved records that may be claimed, by group."""
         by_group, runs, stale = find(self._store, self._replicas.book, taken, self._group_count)
-        for _ in range(stale):
-            queue.drop_reserved()
-        if stale:
-            # One that a cap had let back and that ended otherwise meanwhile leaves its place to the next, which nothing else would wake.
-            for other in self._caps.unpark_all():
-                self.serve(other)
-            if taken.are_callbacks and self.calls is not None:
-                self.calls.on_stale()
+        if stale or runs or taken.are_callbacks:
+            return self._filter(queue, taken, by_group, runs, stale)
+        return by_group
+
+    def _filter(
+        self, queue: QueueMemory, taken: Taken, by_group: dict[int, list[Found]], runs: list[Found], stale: int
+    ) -> dict[int, list[Found]]:
+        """Drop stale records and apply breakers and caps. Tasks that a cap parks are replaced by the next ones in the queue."""
+        self._drop_stale(queue, taken, stale)
         if taken.are_callbacks:
             by_group = {group: through for group, of_group in by_group.items() if (through := self._let_through(queue, of_group))}
             runs = self._let_through(queue, runs)
-        for found in runs:
-            schedule = self._schedule_of(found.job_id)
-            if schedule and not self._caps.reserve(queue.tenant, schedule):
-                queue.drop_reserved()
-                place = Place(queue, found.lane, shelf_of_word(TIMER.unpack(found.record)[3]))
-                self._caps.park(queue.tenant, schedule, place, found.record)
-                if taken.are_callbacks and self.calls is not None:
-                    self.calls.on_unclaimed(found.job_id)
-                continue
-            by_group.setdefault(self._group_of(found.job_id), []).append(replace(found, schedule=schedule))
+        parked_count = 0
+        while runs:
+            parked = self._pass_caps(queue, runs, by_group, are_callbacks=taken.are_callbacks)
+            parked_count += parked
+            # A claim that has found nothing yet starts over by itself.
+            if not parked or not by_group or taken.are_callbacks or parked_count > _PARKED_AT_ONCE:
+                break
+            more, runs, stale = find(self._store, self._replicas.book, queue.take(parked), self._group_count)
+            self._drop_stale(queue, taken, stale)
+            for group, of_group in more.items():
+                by_group.setdefault(group, []).extend(of_group)
         return by_group
+
+    def _drop_stale(self, queue: QueueMemory, taken: Taken, count: int) -> None:
+        for _ in range(count):
+            queue.drop_reserved()
+        if count:
+            # One that a cap had let back and that ended otherwise meanwhile leaves its place to the next, which nothing else would wake.
+            for other in self._caps.unpark_runs():
+                self.serve(other)
+            if taken.are_callbacks and self.calls is not None:
+                self.calls.on_stale()
+
+    def _pass_caps(self, queue: QueueMemory, runs: list[Found], by_group: dict[int, list[Found]], *, are_callbacks: bool) -> int:
+        """Add the jobs that their caps let through to `by_group`, and return how many others there were."""
+        parked: list[tuple[Cap, bytes]] = []
+        for found in runs:
+            state = self._replicas.book.pages[found.job_id].state
+            cap = self._caps.ensure(queue, state)
+            if cap is None or self._caps.reserve(cap, queue, state, found.record):
+                by_group.setdefault(self._group_of(found.job_id), []).append(replace(found, cap=cap))
+            else:
+                parked.append((cap, found.job_id))
+        for cap, job_id in parked:
+            queue.drop_reserved()
+            if are_callbacks and self.calls is not None and not cap.is_reserved(job_id):
+                self.calls.on_unclaimed(job_id)
+        return len(parked)
 
     def _let_through(self, queue: QueueMemory, founds: Sequence[Found]) -> list[Found]:
         """Those callbacks whose targets may be called; the others were put aside."""
@@ -504,15 +533,11 @@ class Claims:
             queue.drop_reserved()
         return through
 
-    def _schedule_of(self, job_id: bytes) -> str:
-        run = self._replicas.book.pages[job_id].state.run
-        return "" if run is None else run.schedule
-
     def _end_reservations(self, parts: Sequence[_Part]) -> None:
         for part in parts:
             for found in part.found:
-                if found.schedule:
-                    for other in self._caps.unreserve(part.queue.tenant, found.schedule):
+                if found.cap is not None:
+                    for other in self._caps.unreserve(found.cap, found.job_id):
                         self.serve(other)
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:

@@ -24,6 +24,7 @@ from wheelsched.dispatch.caps import Caps
 from wheelsched.dispatch.claims import Claims
 from wheelsched.dispatch.fan_out import FanOut
 from wheelsched.dispatch.firing import Firing
+from wheelsched.dispatch.key_caps import KeyReader, LargeKeys
 from wheelsched.dispatch.leases import Lease, Leases
 from wheelsched.dispatch.loader import Loader
 from wheelsched.dispatch.occurrences import Occurrences
@@ -54,6 +55,7 @@ from wheelsched.model.rows import (
     QUEUE_NUMBER_MAX,
     TIMER_BYTES,
     JobState,
+    QueueSettings,
     decode_counts,
     decode_definition,
     decode_queue,
@@ -137,7 +139,11 @@ class Dispatcher:
         replicas.commands_max = FanOut(store, replicas.book, self.timers.flows).commands_max
         self._suspended: SuspendedLeases[Lease] = SuspendedLeases(clock, replicas.term_of, group_count)
         self.leases = Leases(clock, rng, self._propose, self._suspended, is_virtual=isinstance(clock, VirtualClock))
-        self.caps = Caps(self._read_limit, self._count_runs)
+        self.key_reader = KeyReader(
+            store, replicas.watermark_ms, lambda group, state: self.loader.will_read(group, state), group_count=group_count
+        )
+        self.caps = Caps(self._read_limit, self._count_runs, self.key_reader.new_cap, group_count=group_count)
+        self._large_keys = LargeKeys(store, replicas.book, self.caps, self.key_reader, group_count=group_count)
         self.claims = Claims(store, replicas, group_count, self.caps, self._on_started)
         self.callbacks = self.claims.calls = Callbacks(self.claims, places, weight_of, lambda: self.firing.give_way())
         self.queues.calling = self.callbacks
@@ -156,6 +162,7 @@ class Dispatcher:
             on_rebuilt=self._on_rebuilt,
             on_timers=lambda: self.firing.waking.wake(),
             on_callback=self.callbacks.are_there.set,
+            parks=self._large_keys.parks,
         )
         self.places = Places(self.leases, self.timers, self.loader, replicas.watermark_ms, group_count=group_count)
         self.backlog = Backlog(store, self.callbacks.targets, replicas.watermark_ms, self._on_stale, group_count=group_count)
@@ -186,6 +193,7 @@ class Dispatcher:
             self.timers,
             self.queues,
             self.caps,
+            self._large_keys,
             self.callbacks.targets,
             self.leases,
             self.loader,
@@ -230,7 +238,8 @@ class Dispatcher:
         self.purging.end(group)
         ended = self.leases.end_group(lambda job_id: group_of(job_id, self._group_count) == group)
         self._suspended.suspend(group, self._led_terms.pop(group), ended)
-        self.caps.end_group(lambda tenant, name: self.group_of_schedule(tenant, name) == group)
+        self.caps.forget_parked(group)
+        self._large_keys.forget(group)
         width = PARTITION_COUNT // self._group_count
         partitions = (group * width, (group + 1) * width - 1)
         # Only the queues with jobs in this group are visited, because a node may lose many groups at once and have 100,000 queues.
@@ -257,7 +266,7 @@ class Dispatcher:
         prefix = keys.group_prefix(keys.META_GROUP) + b"q"
         for key, row in scan_rows(self._store, keys.META, prefix, size=1_000):
             tenant, name = key[3:].split(b"\0")
-            self.queues.ensure(tenant.decode(), name.decode()).set_settings(decode_queue(row))
+            self._set_settings(self.queues.ensure(tenant.decode(), name.decode()), decode_queue(row))
 
     def _look_whether_held(self) -> None:
         was_on_hold, self.on_hold = self.on_hold, self._store.get(keys.META, keys.HOLD_KEY) is not None
@@ -301,6 +310,7 @@ class Dispatcher:
         self.timers.clear(self._clock.wall_ms())
         self.leases.clear_starts()
         self.caps.forget_parked()
+        self._large_keys.forget()
         self.callbacks.targets.forget_parked()
         for queue in self.queues:
             queue.clear_ready()
@@ -343,6 +353,8 @@ class Dispatcher:
         for lane in LANES:
             if ready[lane] or packed[lane]:
                 self._ready(group, lane, pack(ready[lane]) + b"".join(packed[lane]))
+        if self._large_keys.changed:
+            self._unpark_keys()
         for queue in touched:
             self.claims.serve(queue)
 
@@ -350,7 +362,7 @@ class Dispatcher:
         self, group: int, change: JobsChanged, ready: Ready, packed: tuple[list[bytes], list[bytes]], touched: dict[QueueMemory, None]
     ) -> None:
         if _ROWS is not None and not self.loader.is_reading:
-            if not change.befores:
+            if not change.befores and (change.afters[0].run is None or not change.afters[0].job_key):
                 self._created(group, change.afters, ready, packed)
                 return
             if change.tallies:
@@ -368,6 +380,8 @@ class Dispatcher:
         assert state is not None
         queue = self.queues.ensure(state.tenant, state.queue)
         watermark_ms = self._replicas.watermark_ms(group)
+        if state.run is not None and state.job_key:
+            self._large_keys.on_change(state)
         if before is not None:
             if before.status != _DISCARDED:
                 queue.cells[before.status * 3 + before.priority] -= 1
@@ -456,8 +470,8 @@ class Dispatcher:
         if before.status in _LEASED:
             if after is None or after.status not in _LEASED:
                 self.leases.end(before.job_id)
-                if before.run is not None:
-                    touched.update(dict.fromkeys(self.caps.on_lease_end(before)))
+                if before.run is not None and not before.job_key:
+                    touched.update(dict.fromkeys(self.caps.unpark(self.caps.get(before))))
         else:
             if before.start_deadline_ms >= 0:
                 self.leases.unwatch_start(before.job_id)
@@ -489,7 +503,10 @@ class Dispatcher:
         if self.loader.will_read(group, after):
             return
         if status_of(after, watermark_ms) is _QUEUED:
-            ready[after.lane].append((after, queue))
+            if after.run is not None and self._large_keys.parks(queue, after):
+                queue.make_ready(group, after.lane, shelf_of(after), b"", 1)
+            else:
+                ready[after.lane].append((after, queue))
         else:
             self.timers.add(group, after, queue)
             self.firing.wake(due_at_ms(after))
@@ -513,8 +530,24 @@ class Dispatcher:
             self.queues.forget(tenant, name)
             return
         queue = self.queues.ensure(tenant, name)
-        queue.set_settings(decode_queue(row))
+        self._set_settings(queue, decode_queue(row))
         self.claims.on_settings(queue)
+
+    def _set_settings(self, queue: QueueMemory, settings: QueueSettings) -> None:
+        key_limit = queue.settings.max_concurrency_per_key
+        queue.set_settings(settings)
+        if key_limit == settings.max_concurrency_per_key:
+            return
+        if key_limit < 0:
+            for lane, shelf, ready in queue.ready_queues():
+                ready.put_back(self._large_keys.without_large_keys(queue, lane, shelf, ready.take(len(ready))))
+        self._large_keys.changed.clear()
+        self.caps.unpark_all()
+        self.claims.serve_soon(queue)
+
+    def _unpark_keys(self) -> None:
+        for queue in self._large_keys.unpark_changed():
+            self.claims.serve_soon(queue)
 
     def _ready(self, group: int, lane: int, records: bytes, *, is_fired: bool = False) -> None:
         """QUEUED jobs of a group, packed: into their ready queues, and to whoever waits for them."""
@@ -523,11 +556,15 @@ class Dispatcher:
             if queue is None:
                 continue
             waiting = head_start.still_waiting(batch, self._replicas.book) if is_fired else batch
+            if is_fired and queue.settings.max_concurrency_per_key >= 0:
+                waiting = self._large_keys.without_large_keys(queue, lane, shelf_of_word(key << 3), waiting)
             queue.make_ready(group, lane, shelf_of_word(key << 3), waiting, len(batch) // TIMER_BYTES)
             if waiting:
                 self.claims.serve_soon(queue)
             if is_fired and queue.tenant != SYSTEM:
                 self._metrics.jobs_fired += len(batch) // TIMER_BYTES
+        if self._large_keys.changed:
+            self._unpark_keys()
 
     def _on_swept(self, swept: Sequence[Due]) -> None:
         if self.claims.waiter_count and self.claims.is_open:
@@ -572,13 +609,13 @@ class Dispatcher:
     def _on_rebuilt(self, group: int) -> None:
         """Every lease of a group is known: runs that waited for that may start."""
         self._suspended.forget(group)
-        for queue in self.caps.unpark_all():
+        for queue in self.caps.unpark_runs():
             self.claims.serve(queue)
 
     def _on_stale(self) -> None:
         """Ready records were dropped unclaimed. One that had been let back leaves its place to the next, which nothing else would wake."""
         self.callbacks.on_stale()
-        for queue in self.caps.unpark_all():
+        for queue in self.caps.unpark_runs():
             self.claims.serve(queue)
 
     def find_lease(self, job_id: bytes) -> Lease | None:
@@ -610,6 +647,12 @@ class Dispatcher:
     async def _refill_once(self) -> bool:
         """A slice for each ready queue that runs low; False where none does."""
         busy = False
+        if (sorted_queue := self._large_keys.sort_slice()) is not None:
+            self._unpark_keys()
+            self.claims.serve(sorted_queue)
+            busy = True
+            await self.firing.give_way()
+            await asyncio.sleep(0)
         for queue in self.queues.spilled():
             for lane, shelf, _ in list(queue.spilled()):
                 if shelf >= CALLBACK_SHELF or len(queue.ready_queue(lane, shelf)) > 2 * REFILL_ROWS:  # else workers would run dry
@@ -625,6 +668,7 @@ class Dispatcher:
             return  # read by the other caller meanwhile
         records, reached = self.loader.refill(queue, lane, shelf, mark, REFILL_ROWS)
         queue.note_refill(lane, shelf, reached, records)
+        self._unpark_keys()
         self.claims.serve(queue)
 
     # What is counted and seen.

@@ -17,6 +17,9 @@ from wheelsched.model import keys
 from wheelsched.model.rows import TIMER, JobSpec, JobState, split_job
 from wheelsched.store import Store
 
+if TYPE_CHECKING:
+    from wheelsched.dispatch.caps import Cap
+
 
 class ClaimedJob(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A leased job on its way to a worker."""
@@ -34,14 +37,14 @@ class Found(msgspec.Struct, frozen=True, gc=False):
     lane: int
     record: bytes
     row: bytes
-    schedule: str = ""  # whose cap it was reserved under
+    cap: Cap | None = None  # that it was reserved under
 
 
 Records = Sequence[tuple[int, bytes]]  # by lane, packed
 
 
 def find(store: Store, book: Book, taken: Records, group_count: int) -> tuple[dict[int, list[Found]], list[Found], int]:
-    """(the jobs of reserved records by group, those that are runs of schedules, how many records are stale: their rows are gone)."""
+    """(the jobs of reserved records by group, those that may have a cap, how many records are stale: their rows are gone)."""
     # Jobs that are found and put aside make no entry, which would trim it. First, for a page that went later would pass for a stale record.
     book.trim()
     if seeks := seeks_of(taken, book.by_serial, group_count):

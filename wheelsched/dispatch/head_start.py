@@ -28,7 +28,7 @@ def lay_out(swept: Sequence[Due], book: Book, queues: Queues) -> list[QueueMemor
         for record in TIMER.iter_unpack(due.records):
             page = book.by_serial.get(record[1])
             if page is None or page.state.run is not None:
-                return []  # its schedule may have a cap; and the others must not overtake it
+                return []  # its schedule or key may have a cap; and the others must not overtake it
             if not page.state.callback:
                 by_queue.setdefault(queues.ensure(page.state.tenant, page.state.queue), []).append((page.state, TIMER.pack(*record)))
     free = [queue for queue, jobs in by_queue.items() if len(jobs) <= queue.places and queue.may_take() == UNLIMITED]

@@ -111,7 +111,7 @@ class Leases:
         self.end(state.job_id)
         now_ms = self._clock.mono_ms()
         started_ago_ms = 0 if is_claim else max(self._clock.wall_ms() - state.started_at_ms, 0)
-        schedule = None if state.run is None else (state.tenant, state.run.schedule)
+        schedule = None if state.run is None or not state.run.schedule else (state.tenant, state.run.schedule)
         lease = Lease(
             state.job_id,
             state.attempt,

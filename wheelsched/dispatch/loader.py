@@ -69,6 +69,7 @@ class Loader:
         on_rebuilt: Callable[[int], None],
         on_timers: Callable[[], None],
         on_callback: Callable[[], None],
+        parks: Callable[[QueueMemory, JobState], bool],
     ) -> None:
         self._store = store
         self._heads = heads
@@ -85,6 +86,7 @@ class Loader:
         self._on_rebuilt = on_rebuilt
         self._on_timers = on_timers
         self._on_callback = on_callback  # told of each that is read
+        self._parks = parks  # whether a QUEUED job waits behind its key's cap, and so gets no record
         self._turn = asyncio.Lock()
         self._behind: dict[tuple[int, int], Range] = {}  # by (lane, group): left to `rebuild_lane`
         self._ahead: dict[tuple[int, int], Range] = {}  # by (lane, group): left to `load_ahead`
@@ -306,7 +308,10 @@ class Loader:
             if state.status in LEASED:
                 self._leases.grant(state, is_claim=False)
             elif status_of(state, watermark) == Status.QUEUED:
-                ready.append((state, queue))
+                if state.run is not None and self._parks(queue, state):
+                    queue.make_ready(group, lane, shelf_of(state), b"", 1)
+                else:
+                    ready.append((state, queue))
             elif state.held or due_at_ms(state) > watermark:
                 self._timers.add(group, state, queue)
             if state.start_deadline_ms >= 0 and state.attempt == 0 and not (state.held and state.run is not None):
@@ -360,7 +365,8 @@ class Loader:
                 continue
             if (left := self._ahead.get((lane, group))) is not None and left[0] <= job_key_of(group, state) < left[1]:
                 continue  # the scan makes its timer from the job row alone, so the job must not be claimed before that
-            records.append(((state.fire_at_ms, state.serial), state.version))
+            if state.run is None or not self._parks(queue, state):
+                records.append(((state.fire_at_ms, state.serial), state.version))
         if len(rows) < rows_max:
             return records, None
         at_ms, serial, _ = keys.parse_place(rows[-1][0][-keys.PLACE_BYTES :])

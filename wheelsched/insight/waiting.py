@@ -139,6 +139,8 @@ class Waits:
                 <= self._dispatcher.leases.count_runs(state.tenant, name)
             ):
                 yield "schedule-cap", f"schedule {name} is at its concurrency limit of {limit} (max_concurrency)"
+        if state.job_key and 0 <= (limit := settings.max_concurrency_per_key) <= self._dispatcher.key_reader.row_of(state).leased:
+            yield "key-busy", f"its job key is at the queue's limit of {limit:,} running per key (max_concurrency_per_key)"
         if state.callback:
             url = decode_target(record.spec.target).url
             name = origin_of(url).name

@@ -194,6 +194,7 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
     late_after_ms: int = 60_000
     private: bool = False
     rate_burst: int = -1  # makes the rate strict (format 2); 0: strict, with the default burst
+    max_concurrency_per_key: int = -1
 
     @property
     def strict_burst(self) -> float:

@@ -56,6 +56,7 @@ function Settings({ name, settings }) {
     <form class="stack" onSubmit=${submitting(save)}>
       <div class="fields three">
         ${field("Running at once", "max_concurrency", { hint: "max_concurrency, in the whole cluster", placeholder: "No limit" })}
+        ${field("Running at once per job key", "max_concurrency_per_key", { hint: "max_concurrency_per_key", placeholder: "No limit" })}
         ${field("Starts per second", "rate_per_s", { hint: "rate_per_s", placeholder: "No limit" })}
         ${field("Starts at once", "rate_burst", { hint: "rate_burst, 1 spaces starts evenly", placeholder: "One second's worth" })}
         ${field("Lease, seconds", "lease_s", { hint: "lease_s, unless the worker sets its own", required: true })}

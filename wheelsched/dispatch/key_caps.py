@@ -1,0 +1,264 @@
+"""`max_concurrency_per_key`: the cap of one job key, and what keeps a key's backlog out of the ready queues.
+
+The key's index (`model/job_keys.py`) says how many of its jobs are leased and which are next. So a key's limit and order hold from the
+moment that a node leads its group, and parking a job just drops its ready record: `KeyCap.unpark` makes new records from the index.
+A job may then have two records, and the second is stale by the time that it is taken.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from wheelsched.core.ids import PARTITION_COUNT, group_of, group_of_serial, key_digest
+from wheelsched.dispatch.caps import Cap, Caps, cap_name
+from wheelsched.dispatch.queues import QueueMemory
+from wheelsched.dispatch.timers import pack
+from wheelsched.engine import Book
+from wheelsched.model import job_keys, keys
+from wheelsched.model.job_keys import FRESH, RETRIES, KeyRow
+from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, decode_state, place_of, shelf_of
+from wheelsched.model.states import Priority
+from wheelsched.store import Store
+from wheelsched.timers import without_partitions
+
+# The jobs of a key with more unfinished jobs than this are parked as they become due, so that other keys never queue behind them.
+LARGE_KEY_JOBS: Final = 256
+# The most jobs of one key and priority that are unparked at a time.
+UNPARKED_MAX: Final = 128
+# Retries are indexed by the time of their next attempt. The order of `fire_at` holds among this many due ones of a key and priority.
+RETRIES_COMPARED: Final = 256
+# How many records of a batch are sampled for large keys, and how many are sorted in one turn of the loop.
+_SAMPLES_MAX, _SORTED_AT_ONCE = 4, 128
+
+
+class KeyReader:
+    """Reads the index of job keys on a group's leader.
+
+    Args:
+        will_read: Returns whether the loader has yet to reach a job of a group. Such a job must not be claimed before that.
+    """
+
+    def __init__(
+        self, store: Store, watermark_ms: Callable[[int], int], will_read: Callable[[int, JobState], bool], *, group_count: int
+    ) -> None:
+        self._store = store
+        self._watermark_ms = watermark_ms
+        self._will_read = will_read
+        self._group_count = group_count
+
+    def new_cap(self, queue: QueueMemory, state: JobState) -> KeyCap:
+        return KeyCap(self, queue, state, group_of(state.job_id, self._group_count))
+
+    def row_of(self, state: JobState) -> KeyRow:
+        """Return the row of a job's key."""
+        return self.row(group_of(state.job_id, self._group_count), key_digest(state.tenant, state.queue, state.job_key))
+
+    def row(self, group: int, digest: bytes) -> KeyRow:
+        return job_keys.decode_key_row(self._store.get(keys.SCHEDULES, job_keys.key_row_key(group, digest)))
+
+    def queued(self, group: int, digest: bytes, row: KeyRow, priority: int, count: int) -> list[bytes]:
+        """Return the places of the first `count` QUEUED jobs of a key and priority, by `fire_at` and creation."""
+        retries = self._due(group, digest, row, RETRIES + priority, max(RETRIES_COMPARED, count))
+        return sorted(self._due(group, digest, row, FRESH + priority, count) + retries)[:count]
+
+    def claimable(self, group: int, places: list[bytes]) -> list[JobState]:
+        rows = self._store.multiget(keys.STATE, [keys.state_key(group, keys.parse_place(place)[2]) for place in places])
+        return [state for row in rows if row is not None and not self._will_read(group, state := decode_state(row))]
+
+    def _due(self, group: int, digest: bytes, row: KeyRow, section: int, count: int) -> list[bytes]:
+        first, end = row.firsts[section], keys.time_prefix(self._watermark_ms(group) + 1)
+        count = min(count, row.counts[section])
+        if not count or first >= end:
+            return []
+        if count == 1:
+            return [first[-keys.PLACE_BYTES :]]
+        prefix = job_keys.section_prefix(group, digest, section)
+        return [key[-keys.PLACE_BYTES :] for key, _ in self._store.scan(keys.SCHEDULES, prefix + first, prefix + end, count)]
+
+
+class KeyCap(Cap):
+    """The cap of one job key. With a limit, it also lets jobs through only in the key's order."""
+
+    __slots__ = ("_digest", "_has_parked", "_queue", "_reader", "_reserved_ids", "unparked")
+
+    def __init__(self, reader: KeyReader, queue: QueueMemory, state: JobState, group: int) -> None:
+        super().__init__(cap_name(state), group)
+        self._reader = reader
+        self._queue = queue
+        self._digest = key_digest(state.tenant, state.queue, state.job_key)
+        self._reserved_ids: set[bytes] = set()
+        self._has_parked = False  # whether some QUEUED job may have no record
+        self.unparked: set[bytes] = set()  # the ids of jobs whose records `unpark` has made, and that have not changed since
+
+    @property
+    def limit(self) -> int:
+        return self._queue.settings.max_concurrency_per_key
+
+    @property
+    def has_parked(self) -> bool:
+        return self._has_parked
+
+    def count_leased(self) -> int:
+        return self._row().leased
+
+    def reserve(self, queue: QueueMemory, state: JobState, record: bytes) -> bool:
+        if TIMER.unpack(record)[2] != state.version:
+            return False  # a stale record
+        self.unparked.discard(state.job_id)
+        if self.is_reserved(state.job_id):
+            self.park(queue, state, record)  # usually a second record, but the job may be QUEUED again before its claim is answered
+            return False
+        if self.limit >= 0 and not self._is_next(state):
+            self.park(queue, state, record)
+            # Only the next job: any other could be taken ahead of it, be parked again, and keep a worker spinning.
+            self._unpark(1)
+            return False
+        if not super().reserve(queue, state, record):
+            return False
+        self._reserved_ids.add(state.job_id)
+        return True
+
+    def unreserve(self, job_id: bytes) -> None:
+        super().unreserve(job_id)
+        self._reserved_ids.discard(job_id)
+
+    def is_reserved(self, job_id: bytes) -> bool:
+        return job_id in self._reserved_ids
+
+    def park(self, queue: QueueMemory, state: JobState, record: bytes) -> None:
+        self._has_parked = True
+
+    def unpark(self) -> list[QueueMemory]:
+        return [self._queue] if self._has_parked and self._unpark(UNPARKED_MAX) else []
+
+    def forget_parked(self) -> None:
+        self._has_parked = False
+        self.unparked.clear()
+
+    def _row(self) -> KeyRow:
+        return self._reader.row(self.group, self._digest)
+
+    def _is_next(self, state: JobState) -> bool:
+        row = self._row()
+        return row.job_count == 1 or self._next(row, state.priority, 1) == [place_of(state)]
+
+    def _next(self, row: KeyRow, priority: int, count: int) -> list[bytes]:
+        places = self._reader.queued(self.group, self._digest, row, priority, count + len(self._reserved_ids))
+        return [place for place in places if keys.parse_place(place)[2] not in self._reserved_ids][:count]
+
+    def _unpark(self, count_max: int) -> bool:
+        """Give the next jobs of each priority a ready record, as many as there is room for. Return whether any got one."""
+        count = min(self.room(), count_max)
+        if count <= 0:
+            return False
+        row = self._row()
+        by_priority = [self._next(row, priority, count + 1) for priority in Priority]
+        places = [place for places in by_priority for place in places[:count] if keys.parse_place(place)[2] not in self.unparked]
+        states = self._reader.claimable(self.group, places) if places else []
+        for state in states:
+            self.unparked.add(state.job_id)
+            self._queue.let_back(state.lane, shelf_of(state), pack([(state, self._queue)]))
+        if all(len(places) <= count for places in by_priority):
+            self.forget_parked()
+        return bool(states)
+
+
+class _Unsorted(NamedTuple):
+    queue: QueueMemory
+    group: int
+    lane: int
+    shelf: int
+    records: memoryview
+
+
+class LargeKeys:
+    """Parks the jobs of large keys before they enter a ready queue, where other keys' jobs would have to wait behind them.
+
+    A timer's record does not name its job's key, and looking up a million of them takes seconds. But the record does name the partition.
+    So if a sample of a batch shows a large key, the records of that partition are set aside and sorted in the background.
+    """
+
+    def __init__(self, store: Store, book: Book, caps: Caps, reader: KeyReader, *, group_count: int) -> None:
+        self._store = store
+        self._book = book
+        self._caps = caps
+        self._reader = reader
+        self._group_count = group_count
+        self._unsorted: deque[_Unsorted] = deque()
+        self.changed: dict[Cap, None] = {}  # caps that `unpark_changed` has to look at
+
+    def on_change(self, state: JobState) -> None:
+        """Note that a job with a key has changed, which may have freed room or made another job the next."""
+        if isinstance(cap := self._caps.get(state), KeyCap):
+            cap.unparked.discard(state.job_id)
+            self.changed[cap] = None
+
+    def parks(self, queue: QueueMemory, state: JobState) -> bool:
+        """Park a QUEUED job if its key is large, and return whether it was parked. Call `unpark_changed` before the turn ends."""
+        if queue.settings.max_concurrency_per_key < 0 or not state.job_key:
+            return False
+        cap = self._caps.get(state)
+        if (cap is None or not cap.has_parked) and self._reader.row_of(state).job_count <= LARGE_KEY_JOBS:
+            return False
+        cap = cap or self._caps.ensure(queue, state)
+        assert isinstance(cap, KeyCap)
+        if state.job_id in cap.unparked:
+            return False  # its record may have been spilled
+        cap.park(queue, state, b"")
+        self.changed[cap] = None
+        return True
+
+    def unpark_changed(self) -> list[QueueMemory]:
+        caps, self.changed = self.changed, {}
+        return [queue for cap in caps for queue in self._caps.unpark(cap)]
+
+    def without_large_keys(self, queue: QueueMemory, lane: int, shelf: int, records: bytes) -> bytes:
+        """Return the records that may enter a ready queue now, and set the others aside. Call `unpark_changed` before the turn ends."""
+        for _ in range(_SAMPLES_MAX):
+            middle = len(records) // TIMER_BYTES // 2 * TIMER_BYTES
+            sample = self._states(lane, records[middle : middle + TIMER_BYTES])
+            if not sample or not self.parks(queue, sample[0]):
+                break
+            partition = sample[0].serial % PARTITION_COUNT
+            others = without_partitions(records, partition, partition)
+            if others:
+                records = without_partitions(without_partitions(records, 0, partition - 1), partition + 1, PARTITION_COUNT - 1)
+            group = group_of_serial(sample[0].serial, self._group_count)
+            self._unsorted.append(_Unsorted(queue, group, lane, shelf, memoryview(records)))
+            records = others
+        return records
+
+    def sort_slice(self) -> QueueMemory | None:
+        """Park or make ready some of the records that were set aside. Return their queue, or None if there are no more."""
+        if not self._unsorted:
+            return None
+        batch, size = self._unsorted.popleft(), _SORTED_AT_ONCE * TIMER_BYTES
+        if len(batch.records) > size:
+            self._unsorted.append(batch._replace(records=batch.records[size:]))
+        queue, states = batch.queue, self._states(batch.lane, bytes(batch.records[:size]))
+        queue.let_back(batch.lane, batch.shelf, pack([(state, queue) for state in states if not self.parks(queue, state)]))
+        return queue
+
+    def has_unsorted(self, group: int) -> bool:
+        return any(batch.group == group for batch in self._unsorted)
+
+    def forget(self, group: int | None = None) -> None:
+        """Drop the unsorted records of a group that is no longer led, or of all groups."""
+        self._unsorted = deque(batch for batch in self._unsorted if group not in (None, batch.group))
+
+    def _states(self, lane: int, records: bytes) -> list[JobState]:
+        """Return the states of the jobs whose records are still current. The book is not filled with jobs that may wait for hours."""
+        versions, states, seeks = set(), [], []
+        for fire_at_ms, serial, version, _ in TIMER.iter_unpack(records):
+            versions.add((serial, version))
+            if (page := self._book.by_serial.get(serial)) is not None:
+                states.append(page.state)
+            else:
+                seeks.append(keys.job_seek(group_of_serial(serial, self._group_count), lane, fire_at_ms, serial))
+        if seeks:
+            found = self._store.find(keys.JOBS, sorted(seeks))
+            rows = self._store.multiget(keys.STATE, [key[:2] + key[-16:] for key, _ in found])  # group and id
+            states += [decode_state(row) for row in rows if row is not None]
+        return [state for state in states if (state.serial, state.version) in versions]
