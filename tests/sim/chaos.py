@@ -6,7 +6,8 @@
 Three or five nodes start from one file (`cluster_process.py`) and reach each other through proxies (`links.py`). Clients call any of
 them, at random: they create (single, in batches, with keys sent again and again), claim, heartbeat, end attempts every way there is,
 abandon some, end some long after their lease, cancel, read. More workers than its cap allows want the jobs of one queue and hold them for a
-while: how many they hold at once is known to themselves. A metronome makes a precise job come due in every group four times a
+while: how many they hold at once is known to themselves. Others do the same in a queue that runs one job per key at a time.
+A metronome makes a precise job come due in every group four times a
 second, created long before: how late they start is the gap that a fault makes. In the end workers drain the queues, `history.check`
 compares what the clients know with what the cluster tells, `check_reads` whether what each of them was told of a job fits one order of
 events, and the rows of all replicas are compared.
@@ -81,6 +82,10 @@ CAPPED: Final = "capped"
 CAP: Final = 3
 CAPPED_LEASE_S: Final = 10
 CAPPED_WORKERS: Final = 8
+# A queue with `max_concurrency_per_key` 1, and more workers than keys.
+KEYED: Final = "keyed"
+JOB_KEYS: Final = ("a", "b", "c", "d")
+KEYED_WORKERS: Final = 6
 PAUSES_S: Final = {
     "produce": 0.3,
     "work": 0.1,
@@ -90,6 +95,8 @@ PAUSES_S: Final = {
     "beat_worker": 0.0,
     "fill_capped": 2.0,
     "hold_capped": 0.0,
+    "fill_keyed": 2.0,
+    "hold_keyed": 0.0,
 }
 
 # kind -> how often it is drawn.
@@ -186,6 +193,8 @@ class ChaosClients(Clients):
         self.started_ms: dict[str, int] = {}  # job -> when a worker had it for the first time
         self.beats: dict[str, Beat] = {}
         self.holds: list[Hold] = []
+        self.holds_by_key: dict[str, list[Hold]] = defaultdict(list)
+        self._job_keys: dict[str, str] = {}  # by job, as its claim said
         self.surprises: list[str] = []
         self.answers: Counter[int] = Counter()
         self.late_refused = 0
@@ -235,6 +244,8 @@ class ChaosClients(Clients):
                 if early_ms > EARLY_MS_MAX:
                     self.surprises.append(f"never_early: {job['job_id']} was handed out {early_ms} ms before it was due")
                 self.started_ms.setdefault(job["job_id"], now_ms)
+                if "job_key" in job:
+                    self._job_keys[job["job_id"]] = job["job_key"]
 
     async def read(self, path: str) -> Any:
         """The JSON of a GET that has to succeed once the cluster is whole."""
@@ -325,6 +336,25 @@ class ChaosClients(Clients):
             self.holds.append(Hold(call.answered_at, max(until, call.answered_at), len(call.jobs)))
             await self.end_many(list(call.jobs.values()), call.worker)
 
+    # A queue with job keys.
+
+    async def fill_keyed(self) -> None:
+        items = [self._new() for _ in range(6)]
+        for creation, body in items:
+            creation.queue = body["queue"] = KEYED
+            body["job_key"] = self.rng.choice(JOB_KEYS)
+            body.pop("delay_s", None)
+        await self._create_all(items)
+
+    async def hold_keyed(self) -> None:
+        call = await self.claim((KEYED,), jobs_max=2, lease_s=CAPPED_LEASE_S, wait_s=1)
+        if call.jobs:
+            await asyncio.sleep(self.rng.uniform(0.2, 1))
+            until = min(time.monotonic(), call.sent_at + CAPPED_LEASE_S)
+            for job_id in call.jobs:
+                self.holds_by_key[self._job_keys[job_id]].append(Hold(call.answered_at, max(until, call.answered_at), 1))
+            await self.end_many(list(call.jobs.values()), call.worker)
+
     # The metronome.
 
     async def make_beats(self) -> None:
@@ -386,7 +416,7 @@ class ChaosClients(Clients):
         waiting = "&".join(f"status={name}" for name in ("SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "CANCEL_REQUESTED"))
         while True:
             with suppress(Interrupted):
-                call = await self.claim((*QUEUES, STILL, BEAT, CAPPED), jobs_max=100, lease_s=3, wait_s=0.5)
+                call = await self.claim((*QUEUES, STILL, BEAT, CAPPED, KEYED), jobs_max=100, lease_s=3, wait_s=0.5)
                 if call.jobs:
                     await self.end_many(list(call.jobs.values()), call.worker)
                     continue
@@ -786,6 +816,8 @@ class Report:
     late_accepted: int = 0
     capped_jobs: int = 0
     capped_most: int = 0
+    keyed_jobs: int = 0
+    keyed_most: int = 0
     stop_s_max: float = 0.0
     skipped: list[str] = field(default_factory=list)
     faults: list[str] = field(default_factory=list)
@@ -839,6 +871,7 @@ class Report:
             f"Ends long after the lease: {self.late_refused} refused as stale, {self.late_accepted} accepted because nobody else had "
             "the job.",
             f"Of a queue with `max_concurrency` {CAP} workers held at most {self.capped_most} jobs at once, {self.capped_jobs:,} in all.",
+            f"With `max_concurrency_per_key` 1 they held at most {self.keyed_most} of one key at once, {self.keyed_jobs:,} in all.",
             f"{len(self.beats):,} precise jobs ({1 / BEAT_S:g} a second and group) fired late by p50 {_at(late, 0.5)}, "
             f"p99 {_at(late, 0.99)}; "
             f"**longest gap in firing {_last(late)}**. In a worker's hands, lost attempts included: p50 {_at(handed, 0.5)}, "
@@ -898,6 +931,7 @@ async def run(plan: Plan, directory: Path, tell: Callable[[str], None] = lambda 
             clients = ChaosClients(History(), random.Random(plan.seed + 1), cluster.nodes)
             async with clients.session():
                 await clients.put(f"/v1/queues/{CAPPED}", {"max_concurrency": CAP})
+                await clients.put(f"/v1/queues/{KEYED}", {"max_concurrency_per_key": 1})
                 for name, body in zones.schedules.items():
                     await clients.put(f"/v1/schedules/{name}", body)
                 await _play(plan, chaos, clients, rng, report, tell)
@@ -909,6 +943,7 @@ async def run(plan: Plan, directory: Path, tell: Callable[[str], None] = lambda 
 async def _play(plan: Plan, chaos: Chaos, clients: ChaosClients, rng: random.Random, report: Report, tell: Callable[[str], None]) -> None:
     acts = [clients.produce] * plan.producers + [clients.work] * plan.workers
     acts += [clients.oversleep, clients.cancel, clients.read_one, clients.fill_capped] + [clients.hold_capped] * CAPPED_WORKERS
+    acts += [clients.fill_keyed] + [clients.hold_keyed] * KEYED_WORKERS
     available = chaos.available(plan.kinds)
     report.skipped = [kind for kind in plan.kinds if kind not in available]
     until = time.monotonic() + plan.minutes * 60
@@ -955,6 +990,8 @@ async def _judge(
     report.jobs, report.attempts = len(told.jobs), sum(len(found.attempts) for found in told.jobs.values())
     report.retried = sum(max(0, len(found.attempts) - 1) for found in told.jobs.values())
     report.capped_jobs, report.capped_most = sum(hold.jobs for hold in clients.holds), most_at_once(clients.holds)
+    report.keyed_jobs = sum(map(len, clients.holds_by_key.values()))
+    report.keyed_most = max(map(most_at_once, clients.holds_by_key.values()), default=0)
     report.counts, report.answers = clients.history.counts(), clients.answers
     report.reads = sum(map(len, clients.seen.values()))
     report.late_refused, report.late_accepted = clients.late_refused, clients.late_accepted
@@ -967,6 +1004,8 @@ async def _judge(
     report.faults += check_reads(clients.seen)
     if report.capped_most > CAP:
         report.faults.append(f"cap: {report.capped_most} jobs of {CAPPED} ran at once, and its max_concurrency is {CAP}")
+    if report.keyed_most > 1:
+        report.faults.append(f"key: {report.keyed_most} live leases shared a key in {KEYED}, and its max_concurrency_per_key is 1")
     for name in cluster.names:
         status = await asyncio.to_thread(cluster.ask, name, "/status")
         if status is None or status["in_flight"] or status["ready_jobs"]["count"]:

@@ -20,6 +20,7 @@ def filter_options(command: Any) -> Any:
     for option in (
         click.option("--to", "to_at", type=TIME, help="Only jobs due before this time."),
         click.option("--from", "from_at", type=TIME, help="Only jobs due at or after this time."),
+        click.option("--job-key", help="Only unfinished jobs with this key. Needs --queue."),
         click.option("--schedule", help="Only runs of this schedule."),
         click.option(
             "--label", "labels", multiple=True, metavar="KEY=VALUE", callback=labels_of, help="Only with this label; may be repeated."

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import uuid
 from functools import partial
-from typing import IO, Any, Final
+from typing import IO, Any, Final, get_args
 
 import click
 
@@ -17,7 +17,7 @@ from wheelsched.cli.many import each, lines_of, once, send, tell_lines
 from wheelsched.cli.options import DURATION, KEY, TIME, Session, callback_option, remote_options, said, work_options
 from wheelsched.cli.output import short
 from wheelsched.client import JobFailed
-from wheelsched.contract.names import BulkVerb
+from wheelsched.contract.names import BulkVerb, OnConflictName
 
 COLUMNS: Final = ("JOB", "QUEUE", "STATUS", "FIRE AT", ">ATTEMPT", "PRIORITY", "~LAST ERROR")
 
@@ -53,6 +53,8 @@ def _job_options(command: Any) -> Any:
 @flows.tasks_option
 @_job_options
 @click.option("--start-deadline", "start_deadline_s", type=DURATION, help="Skip the job if it has not started this long after it is due.")
+@click.option("--job-key", help="Your name for what the job is about, such as invoice-7.")
+@click.option("--on-conflict", type=click.Choice(get_args(OnConflictName)), help="What to do if an unfinished job has the same --job-key.")
 @click.option("--key", type=KEY, help="An idempotency key. Repeating the command with the same key creates no duplicates.")
 @click.option(
     "--from",
@@ -71,6 +73,7 @@ def create(session: Session, queue: str | None, key: str | None, source: IO[byte
       wheelsched jobs create report --at 2026-11-01T07:00:00Z --window 1h
       wheelsched jobs create hooks --callback https://api.example.com/paid --payload '{"order": 4711}'
       wheelsched jobs create orders --tasks '{charge: {}, ship: {after: [charge]}}'
+      wheelsched jobs create reminders --delay 1h --job-key invoice-7 --on-conflict replace
       wheelsched jobs create --from jobs.jsonl
     """
     given = said(options)
@@ -84,8 +87,14 @@ def create(session: Session, queue: str | None, key: str | None, source: IO[byte
     if session.output.as_json:
         session.output.document(job)
     else:
-        session.output.say(f"{job['job_id']} {job['status']} for {job['fire_at']} in queue {job['queue']}")
+        session.output.say(f"{job['job_id']} {job['status']} for {job['fire_at']} in queue {job['queue']}{_conflict_words(job)}")
     return OK
+
+
+def _conflict_words(job: dict[str, Any]) -> str:
+    if job.get("conflict"):
+        return ", which already had the job key"
+    return f", replacing {', '.join(job['replaced'])}" if job.get("replaced") else ""
 
 
 def _create_many(session: Session, source: IO[bytes], key: str | None) -> int:
@@ -203,6 +212,7 @@ def cancel(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
     Example:
       wheelsched jobs cancel job_01j9x2m4r8t6v0c3e5g7k9n1p4
       wheelsched jobs cancel --queue mail --label campaign=autumn --dry-run
+      wheelsched jobs cancel --queue reminders --job-key invoice-7 --yes
     """
     return _change(session, "cancel", job_ids, options)
 

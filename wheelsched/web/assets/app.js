@@ -47,7 +47,7 @@ function Tools() {
   return html`
     <div class="tools">
       <form role="search" onSubmit=${submitting(search)}>
-        <input id="search" name="text" type="search" aria-label="Search" placeholder="Job id, label:value, name" autocomplete="off" />
+        <input id="search" name="text" type="search" aria-label="Search" placeholder="Job id, queue/key, label:value, name" autocomplete="off" />
       </form>
       <button class="quiet" title="Switch times to ${isUtc ? LOCAL_ZONE : "UTC"}" onClick=${() => prefer("zone", isUtc ? "local" : "UTC")}>
         ${viewerZone()}
@@ -60,7 +60,9 @@ function Tools() {
 
 function search(values, form) {
   const text = values.text.trim();
+  const inQueue = /^([A-Za-z0-9][\w.-]*)\/(.+)$/.exec(text); // a queue's name has no slash or colon, but a job key may
   if (/^job_[0-9a-z]{20,}$/.test(text)) location.assign(href(`jobs/${text}`));
+  else if (inQueue) location.assign(href("jobs", { queue: inQueue[1], job_key: inQueue[2] }));
   else if (text.includes(":")) location.assign(href("jobs", { label: text }));
   else if (text) location.assign(href("search", { for: text }));
   form.reset();

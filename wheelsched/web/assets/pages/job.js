@@ -181,13 +181,14 @@ function Details({ job, events }) {
     Queue: html`<${QueueLink} name=${job.queue} />`,
     Schedule: job.schedule && html`<${ScheduleLink} name=${job.schedule} /> <span class="muted">${spaced(job.trigger ?? "")}</span>`,
     Flow: job.flow_run && html`<${JobLink} id=${job.flow_run} />, task ${job.flow_task}`,
+    "Job key": job.job_key && html`<a href=${href("jobs", { queue: job.queue, job_key: job.job_key })}><code>${job.job_key}</code></a>`,
     Due: html`<${Time} at=${job.fire_at} />, ${timing.class}${timing.window_s && ` within ${duration(timing.window_s)}`}`,
     Covers: interval && html`<${Time} at=${interval.from} /> to <${Time} at=${interval.to} />`,
     Priority: job.priority,
     Calls: target?.url && html`<code>${target.method} ${target.url}</code>`,
     Limits: !tasks && `${count(retry.max_attempts, "attempt")} of at most ${duration(job.timeout_s)}`,
     Labels: Object.keys(labels).length && html`<${Labels} of=${labels} />`,
-    Key: !tasks && html`<code>${job_id}@${firstDue}</code>`,
+    "Idempotency key": !tasks && html`<code>${job_id}@${firstDue}</code>`,
     Trace: job.traceparent && html`<code>${job.traceparent.split("-")[1]}</code>`,
   };
   const copy = html`<${Copy} text=${curl(`jobs/${job_id}`)} what="command">Copy as curl<//>`;

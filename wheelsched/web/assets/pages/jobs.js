@@ -9,7 +9,7 @@ import { QueueFilter } from "./queues.js";
 
 const PAGE_SIZE = 50;
 const CALLS_MAX = 20;
-const FILTERS = ["queue", "status", "label", "schedule", "from", "to"];
+const FILTERS = ["queue", "status", "label", "schedule", "job_key", "from", "to"];
 const STATUSES = { "": "Any", ...Object.fromEntries(Object.keys(STATUS_TONES).map((status) => [status, status])) };
 
 const COLUMNS = [
@@ -62,6 +62,7 @@ export default function Jobs({ query }) {
         <${Filter} label="Status" name="status" options=${STATUSES} />
         <${Filter} label="Label" name="label" placeholder="name:value" />
         <${Filter} label="Schedule" name="schedule" placeholder="Any" />
+        <${Filter} label="Job key" name="job_key" placeholder="Needs a queue" />
         <${Filter} label="Due from" name="from" type="datetime-local" />
         <${Filter} label="Due before" name="to" type="datetime-local" />
         <${Filter} label="Order" name="order" options=${{ "": "Newest first", asc: "Oldest first" }} />

@@ -1,4 +1,4 @@
-// Queues and schedules by the start of their names. Job ids and labels lead straight to their pages (app.js).
+// Queues and schedules by the start of their names. Job ids, job keys and labels lead straight to their pages (app.js).
 
 import { href, usePoll } from "../api.js";
 import { Empty, Loaded, Page, QueueLink, ScheduleLink, Table, html } from "../parts.js";
@@ -12,7 +12,7 @@ const COLUMNS = [
 export default function Search({ query }) {
   const prefix = query.get("for") ?? "";
   const poll = usePoll(async (get) => (await Promise.all([find(get, "queue", prefix), find(get, "schedule", prefix)])).flat(), 10);
-  const nothing = html`<${Empty} title="Nothing found">Search for a whole job id, a label as name:value, or the start of a name.<//>`;
+  const nothing = html`<${Empty} title="Nothing found">Search for a whole job id, a job key as queue/key, a label as name:value, or the start of a name.<//>`;
   return html`
     <${Page} title="Search" note="Queues and schedules that begin with “${prefix}”">
       <${Loaded} poll=${poll}>${(rows) => (rows.length ? html`<${Table} label="Found" columns=${COLUMNS} rows=${rows} />` : nothing)}<//>
