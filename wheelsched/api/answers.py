@@ -19,6 +19,7 @@ from wheelsched.contract.names import MissedPolicy, OutcomeShown, OverlapPolicy,
 from wheelsched.contract.targets import decode_target
 from wheelsched.core.ids import format_job_id, format_schedule_id, format_token
 from wheelsched.core.instants import format_instant, to_seconds
+from wheelsched.cron.holidays import format_day
 from wheelsched.dispatch.activity import Quantiles
 from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.audit import Pause
@@ -291,6 +292,7 @@ def schedule(record: ScheduleRecord, *, has_content: bool = True) -> shapes.Sche
         max_concurrency=definition.max_concurrency if definition.max_concurrency >= 0 else None,
         start_at=format_instant(definition.start_ms) if definition.start_ms >= 0 else None,
         end_at=format_instant(definition.end_ms) if definition.end_ms >= 0 else None,
+        skip_dates=[format_day(day) for day in definition.skip_days],
         paused=definition.paused,
         pause=pause(definition.pause),
         shadow=definition.shadow,

@@ -34,6 +34,7 @@ from wheelsched.core.errors import (
 )
 from wheelsched.core.ids import keyed_run_id
 from wheelsched.cron import jitter_of, parse
+from wheelsched.cron.holidays import parse_day
 from wheelsched.leaders.pages import ANSWER_BYTES_MAX
 from wheelsched.model.flows import task_queues
 from wheelsched.model.schedules import Definition, Missed, Overlap
@@ -214,6 +215,7 @@ def _definition(node: Node, request: Request, model: Model, base: Definition) ->
     faults: list[Fault] = []
     changes = _timing(model, base, faults)
     changes |= _bounds(model, base, faults)
+    changes |= _skip_days(model, faults)
     changes |= _policies(model, base, faults)
     if not isinstance(model.job_template, UnsetType):
         template_faults: list[Fault] = []
@@ -296,6 +298,19 @@ def _bounds(model: Model, base: Definition, faults: list[Fault]) -> dict[str, ob
     return {"start_ms": start_ms, "end_ms": end_ms}
 
 
+def _skip_days(model: Model, faults: list[Fault]) -> dict[str, object]:
+    if isinstance(model.skip_dates, UnsetType):
+        return {}
+    days = set()
+    for index, text in enumerate(model.skip_dates or ()):
+        try:
+            days.add(parse_day(text))
+        except ValueError as error:
+            faults.append({"pointer": f"/skip_dates/{index}", "detail": f"{bodies.shown(text)} in skip_dates {error}"})
+            break
+    return {"skip_days": tuple(sorted(days))}
+
+
 def _policies(model: Model, base: Definition, faults: list[Fault]) -> dict[str, object]:
     changes: dict[str, object] = {}
     if not isinstance(model.jitter_s, UnsetType):
@@ -348,6 +363,8 @@ def _anchored(definition: Definition, now_ms: int) -> Definition:
 async def _check(node: Node, definition: Definition, existing: Definition | None = None) -> None:
     """Raise what is wrong with its times or its blobs, or that its tenant has no room for another schedule."""
     node.schedules.preview(definition, after_ms=node.clock.wall_ms(), count=1)
+    if definition.skip_days:
+        node.upgrade.require(2, "skip_dates")
     try:
         await node.quotas.check_new_schedule(definition.tenant)
     except QuotaExceeded:

@@ -29,6 +29,7 @@ UNSETTABLE: Final = (
     "anchor_at",
     "start_at",
     "end_at",
+    "skip_dates",
     "jitter_s",
     "missed_runs",
     "starting_deadline_s",
@@ -71,6 +72,20 @@ def schedules() -> None:
 # --- what a schedule is ---------------------------------------------------------------------------------------------------------
 
 
+def _dates_of(_ctx: click.Context, _param: click.Parameter, values: tuple[str, ...]) -> list[str] | None:
+    if not values:
+        return None
+    from wheelsched.cron.holidays import parse_day
+
+    dates = [text.strip() for value in values for text in value.split(",")]
+    for text in dates:
+        try:
+            parse_day(text)
+        except ValueError as error:
+            raise click.BadParameter(f"{text!r} {error}") from None
+    return dates
+
+
 def _timing_options(command: Any) -> Any:
     for option in reversed(
         (
@@ -80,6 +95,14 @@ def _timing_options(command: Any) -> Any:
             click.option("--anchor", "anchor_at", type=TIME, help="The time that --every counts from.  [default: now]"),
             click.option("--start", "start_at", type=TIME, help="Do not run before this time."),
             click.option("--end", "end_at", type=TIME, help="Do not run at or after this time."),
+            click.option(
+                "--skip-date",
+                "skip_dates",
+                multiple=True,
+                metavar="DATE",
+                callback=_dates_of,
+                help="Do not run on this date, such as 2027-12-25. May be repeated, or list several with commas.",
+            ),
         )
     ):
         command = option(command)
@@ -299,6 +322,7 @@ def preview_here(spec: Mapping[str, Any], *, name: str | None, after: str | None
     """What `POST /v1/schedules:preview` answers, by the time-zone data installed here. Raises as the node would."""
     from wheelsched.core.instants import format_instant
     from wheelsched.cron import Timing, ZoneData, parse, warnings
+    from wheelsched.cron.holidays import parse_day
 
     if spec.get("cron") is not None and spec.get("every_s") is not None:
         raise click.UsageError("give --every or a cron expression, not both")
@@ -308,16 +332,17 @@ def preview_here(spec: Mapping[str, Any], *, name: str | None, after: str | None
     now_ms = time.time_ns() // 1_000_000
     after_ms = now_ms if after is None else _instant(after, "after")
     bounds = instants["start_at"], instants["end_at"]
+    skip_days = [parse_day(text) for text in spec.get("skip_dates", ())]
     if spec.get("cron") is None:
         if not EVERY_S_MIN <= spec["every_s"] <= DELAY_S_MAX:
             raise click.UsageError(f"--every {spec['every_s']:g} s is out of range; use {EVERY_S_MIN} to {DELAY_S_MAX:,} s")
         anchor_ms = instants["anchor_at"] if instants["anchor_at"] >= 0 else now_ms
         timing = Timing.of_interval(round(spec["every_s"] * 1000), anchor_ms, *bounds)
-        runs = timing.upcoming(after_ms, count)
+        runs = timing.skipping(skip_days).upcoming(after_ms, count)
         return {"next_runs": [format_instant(at_ms) for at_ms in runs], "next_runs_local": [], "warnings": []}
     expression = parse(spec["cron"], name=name)
     zone = ZoneData.of_package().zone(spec.get("time_zone") or "UTC")
-    runs = Timing.of_cron(expression, zone, *bounds).upcoming(after_ms, count)
+    runs = Timing.of_cron(expression, zone, *bounds).skipping(skip_days).upcoming(after_ms, count)
     return {
         "next_runs": [format_instant(at_ms) for at_ms in runs],
         "next_runs_local": [zone.local_text(at_ms) for at_ms in runs],

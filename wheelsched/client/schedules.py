@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from datetime import datetime
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import date, datetime
 from typing import Any, Final, TypedDict, Unpack
 
 import msgspec
@@ -30,6 +30,7 @@ class Timetable(TypedDict, total=False):
         anchor_at: The time from which `every_s` is counted. The default is the schedule's creation.
         start_at: There are no runs before this time.
         end_at: There are no runs at or after this time.
+        skip_dates: Up to 1,000 dates without runs, such as holidays. They are dates in `time_zone`, or in UTC for `every_s`.
     """
 
     cron: str | None
@@ -38,6 +39,7 @@ class Timetable(TypedDict, total=False):
     anchor_at: datetime | str | None
     start_at: datetime | str | None
     end_at: datetime | str | None
+    skip_dates: Sequence[date | str] | None
 
 
 class ScheduleOptions(Timetable, WorkOptions, total=False):
@@ -82,6 +84,7 @@ class _RecurringWork(Work, frozen=True, kw_only=True):
     anchor_at: datetime | str | None = None
     start_at: datetime | str | None = None
     end_at: datetime | str | None = None
+    skip_dates: Sequence[date | str] | None = None
     jitter_s: Seconds | None = None
     missed_runs: MissedPolicy | None = None
     starting_deadline_s: Seconds | None = None
@@ -118,7 +121,12 @@ _OWN: Final = tuple(name for name in ScheduleOptions.__annotations__ if name not
 
 
 def _own(members: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: format_instant(value) if name in _INSTANTS and value is not None else value for name, value in members.items()}
+    own = {name: format_instant(value) if name in _INSTANTS and value is not None else value for name, value in members.items()}
+    if (dates := own.get("skip_dates")) is not None:
+        if isinstance(dates, str | date):
+            raise TypeError(f"skip_dates must be a list of dates, not the single value {dates!r}")
+        own["skip_dates"] = [day.isoformat() if isinstance(day, date) else day for day in dates]
+    return own
 
 
 def _raw(members: Mapping[str, Any]) -> msgspec.Raw:

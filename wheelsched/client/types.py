@@ -7,7 +7,7 @@ Timestamps are datetimes in UTC. A `status` is the name that the API uses, such 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from datetime import datetime
+from datetime import date, datetime
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
@@ -340,6 +340,7 @@ class Schedule(_Record, frozen=True, kw_only=True):
     anchor_at: datetime | None = None
     start_at: datetime | None = None
     end_at: datetime | None = None
+    skip_dates: tuple[date, ...] = ()
     jitter_s: float = 0.0
     missed_runs: str | None = None
     starting_deadline_s: float | None = None

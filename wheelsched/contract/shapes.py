@@ -385,6 +385,12 @@ class MissedRuns(Model, kw_only=True):
     starting_deadline_s: StartingDeadlineS | UnsetType | None = UNSET
 
 
+SkipDates = Annotated[
+    list[Annotated[str, Meta(extra_json_schema={"format": "date"})]],
+    Meta(max_length=limits.SKIP_DATES_MAX, description="Dates without runs, such as 2027-12-25, in `time_zone` (UTC for `every_s`)."),
+]
+
+
 class _ScheduleFields(Model, kw_only=True):
     """What a schedule has beside its name and template. `null` is the default."""
 
@@ -456,6 +462,7 @@ class _ScheduleFields(Model, kw_only=True):
         | UnsetType
         | None
     ) = UNSET
+    skip_dates: SkipDates | UnsetType | None = UNSET
     paused: (
         Annotated[
             bool,
@@ -871,6 +878,7 @@ class Schedule(Answer, kw_only=True):
     max_concurrency: int | None
     start_at: Instant | None
     end_at: Instant | None
+    skip_dates: SkipDates
     paused: bool
     pause: PauseInfo | None
     shadow: bool

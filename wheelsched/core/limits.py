@@ -34,6 +34,7 @@ OVERLAP_S_DEFAULT, OVERLAP_S_MAX = 86_400, 2_592_000  # of a token that was rota
 NOTE_LENGTH_MAX = 200
 RECENT_RUNS_MAX = 20
 NEXT_RUNS, PREVIEW_MAX = 5, 100  # instants that an answer with a schedule shows; that a preview may ask for
+SKIP_DATES_MAX = 1_000
 URL_LENGTH_MAX = 2_048
 SINKS_MAX = 1_000  # of a tenant
 FILTER_NAMES_MAX = 100  # queues that a sink or a reader of the feed names

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import hashlib
-from dataclasses import dataclass
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 
 from wheelsched.cron.calendar import text_of
 from wheelsched.cron.counting import count_between
 from wheelsched.cron.every import count_every, last_every, next_every
 from wheelsched.cron.expression import CronExpression
+from wheelsched.cron.holidays import DAY_MS, day_of, spans_of
 from wheelsched.cron.instants import LIST_MAX, jumped_reading, last_before, next_after
 from wheelsched.cron.zones import Zone
 
@@ -29,6 +32,7 @@ class Timing:
     """The runs `start_at_ms <= run < end_at_ms` of a schedule; -1 stands for no such bound, and in answers for no such run.
 
     Made by `of_cron`, `of_interval` and `none`. No run is before 1970. Jitter is not in it: these are the nominal instants.
+    `skip_days` is sorted, and holds the days (`holidays.py`) without runs, in the zone or else in UTC.
     """
 
     expression: CronExpression | None
@@ -37,6 +41,7 @@ class Timing:
     anchor_at_ms: int
     start_at_ms: int = -1
     end_at_ms: int = -1
+    skip_days: tuple[int, ...] = ()
 
     @classmethod
     def of_cron(cls, expression: CronExpression, zone: Zone, start_at_ms: int = -1, end_at_ms: int = -1) -> Timing:
@@ -53,8 +58,18 @@ class Timing:
         """Of a definition run only by hand or by API."""
         return cls(None, None, 0, 0)
 
+    def skipping(self, days: Iterable[int]) -> Timing:
+        """Return this timing without the runs on the given days."""
+        return replace(self, skip_days=tuple(sorted(set(days))))
+
     def next_after(self, after_ms: int) -> int:
         """The first run strictly later than `after_ms`; -1 if there are no more."""
+        at_ms = self._next_match(after_ms)
+        while self.skip_days and (span := self._skipped_span(at_ms)) is not None:
+            at_ms = self._next_match(span[1] - 1)
+        return at_ms
+
+    def _next_match(self, after_ms: int) -> int:
         after_ms = max(after_ms, self._first_ms() - 1)
         at_ms: int | None = None
         if self.expression is not None and self.zone is not None:
@@ -65,6 +80,12 @@ class Timing:
 
     def last_before(self, before_ms: int) -> int:
         """The last run strictly earlier than `before_ms`; -1 if there was none."""
+        at_ms = self._last_match(before_ms)
+        while self.skip_days and (span := self._skipped_span(at_ms)) is not None:
+            at_ms = self._last_match(span[0])
+        return at_ms
+
+    def _last_match(self, before_ms: int) -> int:
         before_ms = self._at_most_end(before_ms)
         at_ms: int | None = None
         if self.expression is not None and self.zone is not None:
@@ -75,12 +96,24 @@ class Timing:
 
     def stretch_from(self, at_ms: int) -> int:
         """The instant that the pattern has before the run `at_ms`, whether the schedule had begun by then or not."""
+        at_ms = self._match_before(at_ms)
+        while self.skip_days and at_ms and (span := self._skipped_span(at_ms)) is not None:
+            at_ms = self._match_before(span[0] if self.expression else at_ms - (at_ms - span[0]) // self.every_ms * self.every_ms)
+        return at_ms
+
+    def _match_before(self, at_ms: int) -> int:
         if self.expression is not None and self.zone is not None:
             return max(last_before(self.expression, self.zone, at_ms) or 0, 0)
         return max(at_ms - self.every_ms, 0)
 
     def count(self, from_ms: int, to_ms: int) -> int:
         """How many runs there are with `from_ms <= run < to_ms`; none of them is looked at."""
+        total, days = self._count_matches(from_ms, to_ms), self.skip_days
+        for day in days[bisect_left(days, from_ms // DAY_MS - 1) : bisect_right(days, to_ms // DAY_MS + 1)]:
+            total -= sum(self._count_matches(max(start, from_ms), min(end, to_ms)) for start, end in spans_of(day, self.zone))
+        return total
+
+    def _count_matches(self, from_ms: int, to_ms: int) -> int:
         from_ms, to_ms = max(from_ms, self._first_ms()), self._at_most_end(to_ms)
         if self.expression is not None and self.zone is not None:
             return count_between(self.expression, self.zone, from_ms, to_ms)
@@ -111,6 +144,14 @@ class Timing:
             return ""
         reading = jumped_reading(self.expression, self.zone, at_ms)
         return "" if reading is None else text_of(reading).replace(" ", "T")
+
+    def _skipped_span(self, at_ms: int) -> tuple[int, int] | None:
+        """Return the interval of a skipped day that contains an instant, or None if there is none or the instant is -1."""
+        day = day_of(at_ms, self.zone)
+        index = bisect_left(self.skip_days, day)
+        if at_ms < 0 or self.skip_days[index : index + 1] != (day,):
+            return None
+        return next(span for span in spans_of(day, self.zone) if span[0] <= at_ms < span[1])
 
     def _first_ms(self) -> int:
         return max(self.start_at_ms, 0)

@@ -6,7 +6,7 @@ from typing import Final
 
 from wheelsched.core.errors import InvalidSchedule, Unavailable
 from wheelsched.core.ids import group_of, occurrence_id
-from wheelsched.cron import Timing, Zone, ZoneData, parse, warnings
+from wheelsched.cron import CronExpression, Timing, Zone, ZoneData, parse, warnings
 from wheelsched.engine.context import placed
 from wheelsched.model import keys
 from wheelsched.model.commands import Occur
@@ -16,6 +16,7 @@ from wheelsched.store import Store
 
 # Parsed schedules kept: a few hundred bytes each, and a parse costs some 20 us.
 TIMINGS_MAX: Final = 20_000
+_SKIP_DAYS_PER_TIMING: Final = 10  # this many skipped days take as much memory as a timing
 # Occurrences with a job of their own that are passed over in a row: those of a backfill of the future, or of a clock set back.
 TAKEN_MAX: Final = 100_000
 # Steps back to the last occurrence that has started, of windows that overlap: of a day over a second they are some 350, 10 us each.
@@ -23,7 +24,7 @@ OVERLAPPING_MAX: Final = 2_000
 
 _HOUR_MS: Final = 3_600_000
 
-_Key = tuple[str, str, str, int, int, int, int]
+_Key = tuple[str, str, str, int, int, int, int, tuple[int, ...]]
 
 
 class Timetable:
@@ -33,8 +34,9 @@ class Timetable:
         self._store = store
         self._group_count = group_count
         self._timings: dict[_Key, Timing] = {}
+        self._timings_size = 0
         self._zones = zones
-        self._advice: dict[Timing, tuple[str, ...]] = {}
+        self._advice: dict[tuple[CronExpression, Zone], tuple[str, ...]] = {}
         self._advice_hour = 0
 
     @property
@@ -45,6 +47,7 @@ class Timetable:
         """Compute by other time-zone data from now on."""
         self._zones = zones
         self._timings.clear()
+        self._timings_size = 0
         self._advice.clear()
 
     def timing(self, definition: Definition) -> Timing:
@@ -53,12 +56,16 @@ class Timetable:
             return Timing.none()
         # The name counts where a field is hashed by it; a few other expressions have the letter too.
         name = definition.name if "h" in definition.cron.lower() else ""
-        key = (definition.cron, name, definition.zone, definition.every_ms, definition.anchor_ms, definition.start_ms, definition.end_ms)
+        bounds = (definition.start_ms, definition.end_ms, definition.skip_days)
+        key = (definition.cron, name, definition.zone, definition.every_ms, definition.anchor_ms, *bounds)
         timing = self._timings.get(key)
         if timing is None:
-            if len(self._timings) >= TIMINGS_MAX:
+            if self._timings_size >= TIMINGS_MAX:
                 self._timings.clear()
-            timing = self._timings[key] = self._make(definition)
+                self._timings_size = 0
+            timing = self._make(definition)
+            timing = self._timings[key] = timing.skipping(definition.skip_days) if definition.skip_days else timing
+            self._timings_size += 1 + len(definition.skip_days) // _SKIP_DAYS_PER_TIMING
         return timing
 
     def _make(self, definition: Definition) -> Timing:
@@ -76,9 +83,9 @@ class Timetable:
         if hour != self._advice_hour or len(self._advice) >= TIMINGS_MAX:
             self._advice.clear()
             self._advice_hour = hour
-        found = self._advice.get(timing)
+        found = self._advice.get((timing.expression, zone))
         if found is None:
-            found = self._advice[timing] = warnings(timing.expression, zone, now_ms)
+            found = self._advice[timing.expression, zone] = warnings(timing.expression, zone, now_ms)
         return found
 
     def zone(self, definition: Definition) -> Zone | None:

@@ -128,6 +128,7 @@ class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
     key_digest: bytes = b""  # of the Idempotency-Key it was made with
     fingerprint: bytes = b""  # of that request's body
     pause: Pause | None = None  # while it is paused
+    skip_days: tuple[int, ...] = ()  # sorted days since 1970 without runs, in its zone
 
 
 class Course(msgspec.Struct, array_like=True, gc=False):
@@ -189,7 +190,8 @@ def same_definition(one: Definition, other: Definition) -> bool:
 
 
 def same_timing(one: Definition, other: Definition) -> bool:
-    """Whether both have the same occurrences; when their runs start is another matter."""
+    """Whether both have the same pattern. Neither the start times of their runs nor their skipped days count, so editing those does not
+    lose an occurrence that is waiting for its jitter."""
     return all(getattr(one, name) == getattr(other, name) for name in _TIMING)
 
 

@@ -41,7 +41,7 @@ export default function Schedule({ name, query }) {
 async function load(get, name, query) {
   const path = `schedules/${name}`;
   const [schedule, runs] = await Promise.all([get(path), get(`${path}/runs`, { ...pick(query, "cursor"), limit: RUNS_SHOWN })]);
-  const { cron, time_zone, every_s, anchor_at, start_at, end_at, next_runs } = schedule;
+  const { cron, time_zone, every_s, anchor_at, start_at, end_at, skip_dates, next_runs } = schedule;
   if (!next_runs.length) return { schedule, runs, upcoming: schedule };
   // From the occurrence that waits: one before it may have been run or cancelled ahead of its time.
   const after = new Date(Date.parse(next_runs[0]) - 1);
@@ -53,10 +53,17 @@ async function load(get, name, query) {
     anchor_at,
     start_at,
     end_at,
+    skip_dates,
     after,
     count: RUNS_SHOWN,
   });
   return { schedule, runs, upcoming };
+}
+
+/** Return the dates, or their number and range if there are many. The tooltip lists all of them. */
+function skippedDates(dates) {
+  const text = dates.length > 3 ? `${dates.length} from ${dates[0]} to ${dates.at(-1)}` : dates.join(", ");
+  return text && html`<span title=${dates.join(", ")}>${text}</span>`;
 }
 
 function body({ schedule, runs, upcoming }) {
@@ -69,6 +76,7 @@ function body({ schedule, runs, upcoming }) {
     Jitter: schedule.jitter_s && duration(schedule.jitter_s),
     Begins: schedule.start_at && html`<${Time} at=${schedule.start_at} />`,
     Ends: schedule.end_at && html`<${Time} at=${schedule.end_at} />`,
+    "Skipped dates": skippedDates(schedule.skip_dates),
     Shadow: schedule.shadow && "records, runs nothing",
     Changed: html`<${Time} at=${schedule.updated_at} />`,
   };

@@ -1,0 +1,52 @@
+"""Calendar dates on which a schedule does not run. A date is stored as its number of days since 1970-01-01."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import date
+from itertools import pairwise
+from typing import Final
+
+from wheelsched.cron.zones import Zone
+
+DAY_MS: Final = 86_400_000
+_EPOCH: Final = date(1970, 1, 1).toordinal()
+# `date.fromisoformat` alone would also accept 20271225 and 2027-W51-6.
+_DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
+
+
+def parse_day(text: str) -> int:
+    """Return the day of a date such as `2027-12-25`. Raise ValueError, with a message that can follow the text, if it is not one."""
+    with suppress(ValueError):
+        if _DATE.fullmatch(text):
+            return date.fromisoformat(text).toordinal() - _EPOCH
+    raise ValueError("is not a valid date; write YYYY-MM-DD, such as 2027-12-25")
+
+
+def format_day(day: int) -> str:
+    return date.fromordinal(day + _EPOCH).isoformat()
+
+
+def day_of(at_ms: int, zone: Zone | None) -> int:
+    """Return the day that a zone's calendar shows at an instant. None stands for UTC."""
+    return (at_ms + _offset_ms(at_ms, zone)) // DAY_MS
+
+
+def spans_of(day: int, zone: Zone | None) -> Iterator[tuple[int, int]]:
+    """Yield the intervals [from, to) in which a zone's calendar shows a day, one for each UTC offset that it has on that day.
+
+    They need not be adjacent, because a clock may be set back across midnight. A day that the zone skipped has none.
+    """
+    earliest_ms, latest_ms = (day - 1) * DAY_MS, (day + 2) * DAY_MS
+    changes = [] if zone is None else [change.at_ms for change in zone.transitions(earliest_ms, latest_ms)]
+    for start_ms, end_ms in pairwise((earliest_ms, *changes, latest_ms)):
+        midnight_ms = day * DAY_MS - _offset_ms(start_ms, zone)
+        from_ms, to_ms = max(start_ms, midnight_ms), min(end_ms, midnight_ms + DAY_MS)
+        if from_ms < to_ms:
+            yield from_ms, to_ms
+
+
+def _offset_ms(at_ms: int, zone: Zone | None) -> int:
+    return 0 if zone is None else zone.offset_s(at_ms // 1000) * 1000
