@@ -99,7 +99,7 @@ def answer(status: int, body: bytes = b"", **headers: str) -> bytes:
 
 def a_callback(url: str = "http://127.0.0.1:1/", **changes: Any) -> ClaimedCallback:
     """A claimed callback; members of its target by their names."""
-    members = {name: changes.pop(name) for name in ("method", "headers", "retry_on") if name in changes}
+    members = {name: changes.pop(name) for name in ("method", "headers", "retry_on", "body") if name in changes}
     number = changes.pop("number", 1)
     values: dict[str, Any] = {
         "tenant": "default",

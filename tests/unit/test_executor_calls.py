@@ -151,6 +151,16 @@ async def test_get_and_delete_have_no_body(caller: Caller, method: str) -> None:
     verify(request.body, request.headers, SECRET)
 
 
+@pytest.mark.parametrize("text", ['a=1&b="ü"\r\n\\\0', ""])
+@pytest.mark.parametrize("content_type", ["application/x-www-form-urlencoded", None])
+async def test_a_text_body_is_sent_and_signed_byte_for_byte(caller: Caller, text: str, content_type: str | None) -> None:
+    async with Receiver() as receiver:
+        await caller.call(a_callback(receiver.url, body=text, headers={"Content-Type": content_type} if content_type else {}))
+    [request] = receiver.received
+    assert (request.body, request.headers["Content-Type"]) == (text.encode(), content_type or "text/plain; charset=utf-8")
+    verify(request.body, request.headers, SECRET)
+
+
 # What an answer means
 
 

@@ -19,6 +19,7 @@ from wheelsched.contract.names import MissedPolicy, OutcomeShown, OverlapPolicy,
 from wheelsched.contract.targets import decode_target
 from wheelsched.core.ids import format_job_id, format_schedule_id, format_token
 from wheelsched.core.instants import format_instant, to_seconds
+from wheelsched.core.limits import CACHED_TARGET_BYTES_MAX
 from wheelsched.cron.holidays import format_day
 from wheelsched.dispatch.activity import Quantiles
 from wheelsched.dispatch.found import ClaimedJob
@@ -112,11 +113,11 @@ def _content(spec: JobSpec, payload: bytes) -> dict[str, Any]:
     return {"payload_ref": spec.payload_ref} if spec.payload_ref else {"payload": Raw(payload)}
 
 
-def _asked(spec: JobSpec) -> dict[str, Any]:
+def _asked(spec: JobSpec, has_content: bool = True) -> dict[str, Any]:
     """The members that say how a job is to run, the same for most jobs of a queue."""
     members: dict[str, Any] = {
         "timing": _timing(spec.window_ms),
-        "target": _target(spec.target, spec.timeout_ms) if spec.target else _TASK,
+        "target": target_of(spec, has_content=has_content) if spec.target else _TASK,
         "retry": _retry(spec.max_attempts, spec.initial_backoff_ms, spec.max_backoff_ms),
         "timeout_s": to_seconds(spec.timeout_ms),
     }
@@ -126,8 +127,13 @@ def _asked(spec: JobSpec) -> dict[str, Any]:
     return members
 
 
-@lru_cache(maxsize=1_024)
-def _target(row: bytes, timeout_ms: int) -> Raw:
+def target_of(spec: JobSpec, *, has_content: bool) -> Raw:
+    """Return a job's HTTP target. Its text body is content, which is hidden whenever a payload would be."""
+    show = _cached_target if len(spec.target) <= CACHED_TARGET_BYTES_MAX else _target
+    return show(spec.target, spec.timeout_ms, has_content)
+
+
+def _target(row: bytes, timeout_ms: int, has_content: bool) -> Raw:
     """An HTTP target with the job's timeout, which both of them show."""
     target = decode_target(row)
     return Raw(
@@ -139,9 +145,13 @@ def _target(row: bytes, timeout_ms: int) -> Raw:
                 "headers": target.headers,
                 "timeout_s": to_seconds(timeout_ms),
                 "retry_on": target.retry_on,
+                **({"body": target.body} if has_content and target.body is not UNSET else {}),
             }
         )
     )
+
+
+_cached_target: Final = lru_cache(maxsize=1_024)(_target)
 
 
 @lru_cache(maxsize=1_024)
@@ -314,7 +324,7 @@ def schedule(record: ScheduleRecord, *, has_content: bool = True) -> shapes.Sche
 def _template(definition: Definition, has_content: bool) -> shapes.JobTemplateInfo:
     spec = decode_spec(definition.spec)
     content = _content(spec, definition.payload) if has_content else {}
-    asked = _asked_of_flow(spec, has_content) if spec.graph else _asked(spec)
+    asked = _asked_of_flow(spec, has_content) if spec.graph else _asked(spec, has_content)
     return shapes.JobTemplateInfo(queue=definition.queue, priority=PRIORITY_NAMES[definition.priority], **content, **asked)
 
 
@@ -323,7 +333,7 @@ def _asked_of_flow(spec: JobSpec, has_content: bool) -> dict[str, Any]:
     shown = {}
     for task in graph.tasks:
         own = decode_spec(task.spec)
-        members = shown[task.name] = _in_graph(graph, task) | _asked(own)
+        members = shown[task.name] = _in_graph(graph, task) | _asked(own, has_content)
         if has_content and (task.payload or own.payload_ref):
             members |= _content(own, task.payload)
         if task.priority != -1:

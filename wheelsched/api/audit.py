@@ -19,7 +19,7 @@ from wheelsched.tenancy.audit import AuditFilter
 _DETAIL_BYTES_MAX: Final = 2_048
 # A longer body is told by its length: nobody waits for it to be read twice.
 _BODY_BYTES_MAX: Final = 64 * 1_024
-_HIDDEN: Final = frozenset({"payload", "headers"})
+_HIDDEN: Final = frozenset({"payload", "headers", "body"})
 _WORD_LENGTH_MAX: Final = 255
 # More than clocks of nodes differ by, and less than it takes until the name of a deleted tenant is free.
 _SKEW_MS: Final = 2_000

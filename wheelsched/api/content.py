@@ -13,7 +13,7 @@ from wheelsched.contract import bodies, shapes
 from wheelsched.contract.flows import FlowTask
 from wheelsched.contract.problem import Fault, invalid
 from wheelsched.contract.shapes import Flexible, HttpTarget, given, ms_of
-from wheelsched.contract.targets import store_target
+from wheelsched.contract.targets import check_payload_allowed, store_target
 from wheelsched.core import instants, limits
 from wheelsched.core.errors import PayloadTooLarge, RunAtTooFar
 from wheelsched.model.blobs import REF, cannot_be_named
@@ -70,7 +70,13 @@ def _content(node: Node, model: shapes.JobContent, traceparent: str, faults: lis
     window_ms = instants.to_ms(model.timing.window_s) if isinstance(model.timing, Flexible) else 0
     payload = payload_of(node, model)
     priority = PRIORITIES[given(model.priority, "default")]
-    return priority, b"null" if payload is None else payload, _spec(model, window_ms, traceparent, faults)
+    spec = _spec(model, window_ms, traceparent, faults)
+    if isinstance(model.target, HttpTarget) and isinstance(model.target.body, str):
+        check_payload_allowed(spec.spec.target, payload)
+        if (size := len(model.target.body.encode())) > node.settings.limits.payload_bytes:
+            raise too_large("target.body", size, node.settings.limits.payload_bytes)
+        node.upgrade.require(2, "target.body")
+    return priority, b"null" if payload is None else payload, spec
 
 
 def time_of(node: Node, run_at: str | UnsetType, delay_s: float | UnsetType, faults: list[Fault]) -> tuple[int, int]:
@@ -123,7 +129,7 @@ def too_large(field: str, size: int, most: int) -> PayloadTooLarge:
     as_blob = "upload it with POST /v1/blobs and send payload_ref (a cluster needs the blobs.url setting for this)"
     way_out = as_blob if field == "payload" else "store it elsewhere and send a reference"
     detail = f"{field} has {size} bytes, but the limit is {most}; {way_out}"
-    return PayloadTooLarge(detail, errors=({"pointer": "/" + field, "detail": detail},))
+    return PayloadTooLarge(detail, errors=({"pointer": "/" + field.replace(".", "/"), "detail": detail},))
 
 
 def shown(spec: JobSpec) -> Spec:

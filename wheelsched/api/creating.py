@@ -21,6 +21,7 @@ from wheelsched.contract import bodies, shapes
 from wheelsched.contract.bodies import encode
 from wheelsched.contract.problem import Fault, refusal, refuse
 from wheelsched.contract.shapes import JobCreate, ms_of
+from wheelsched.contract.targets import has_body
 from wheelsched.core import ids, limits
 from wheelsched.core.errors import (
     IdempotencyKeyReused,
@@ -188,6 +189,8 @@ async def _scanned(node: Node, request: Request) -> list[Draft | WheelschedError
 
 
 def _keep_spec(members: bytes, spec: Spec) -> None:
+    if has_body(spec.spec.target):
+        return  # the compiled path would not reject a payload beside it
     if len(_specs) >= _SPECS_MAX:
         _specs.clear()
         _specs[b""] = PLAIN

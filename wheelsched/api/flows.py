@@ -69,7 +69,9 @@ def _task(name: str, model: contract.FlowTask, places: Mapping[str, int], read_c
     priority, payload, spec = read_content(model, faults)
     if faults:
         raise refuse(faults)
-    priority, payload = -1 if model.priority is UNSET else priority, b"" if model.payload is UNSET else payload
+    # A task with a text body has no use for a copy of the flow's payload.
+    inherits_payload = model.payload is UNSET and not (isinstance(model.target, shapes.HttpTarget) and model.target.body is not UNSET)
+    priority, payload = -1 if model.priority is UNSET else priority, b"" if inherits_payload else payload
     return FlowTask(name, queue, spec, tuple(after.values()), when != "succeeded", priority, payload, when == "failed")
 
 

@@ -18,6 +18,7 @@ from wheelsched.contract.insight import DiscardRequest
 from wheelsched.contract.names import StatusName
 from wheelsched.contract.problem import Fault, invalid, refusal, refuse
 from wheelsched.contract.shapes import Flexible, given
+from wheelsched.contract.targets import check_payload_allowed
 from wheelsched.core import ids, instants
 from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable
 from wheelsched.leaders.pages import in_slices
@@ -166,8 +167,9 @@ async def patch(node: Node, request: Request) -> Response:
     command = _update(node, request, job_id, model)
     if (faults := flows.misplaced(model)) and (await record_of(node, request, job_id)).tasks:
         raise refuse(faults)
-    if command.payload is not None and request.caller.queues is not None:
+    if command.payload is not None:
         record = await record_of(node, request, job_id)
+        check_payload_allowed(record.spec.target, command.payload)
         check_queues(request, record.state.queue, encode_spec(record.spec))  # a flow's payload goes to its tasks
     if command.payload_ref:
         await blobs.check_ref(node, request.tenant, command.payload_ref)

@@ -1,4 +1,4 @@
-"""A private queue shows payload, result, progress and errors to scope `operate` alone.
+"""A private queue shows payload, callback body, result, progress and errors to scope `operate` alone.
 
 A worker still gets the payload of what it claims, and whoever creates a job is answered with what was sent.
 """
@@ -62,6 +62,8 @@ def job(node: Node, request: Request, record: JobRecord, *, is_basic: bool = Fal
     is_hidden = hides(node, request, record.state.queue, record.spec)
     if is_hidden or is_basic:
         shown.payload = shown.result = shown.progress = shown.last_error = UNSET
+        if record.spec.target:
+            shown.target = answers.target_of(record.spec, has_content=False)
         if is_hidden:
             shown.payload_ref = UNSET
         elif record.error:

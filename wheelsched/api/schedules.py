@@ -20,6 +20,7 @@ from wheelsched.contract import bodies, shapes
 from wheelsched.contract.bodies import encode
 from wheelsched.contract.problem import Fault, inside, invalid, refusal, refuse
 from wheelsched.contract.shapes import given, ms_of
+from wheelsched.contract.targets import check_payload_allowed
 from wheelsched.core import instants, limits
 from wheelsched.core.errors import (
     IdempotencyKeyReused,
@@ -37,6 +38,7 @@ from wheelsched.cron import jitter_of, parse
 from wheelsched.cron.holidays import parse_day
 from wheelsched.leaders.pages import ANSWER_BYTES_MAX
 from wheelsched.model.flows import task_queues
+from wheelsched.model.rows import decode_spec
 from wheelsched.model.schedules import Definition, Missed, Overlap
 from wheelsched.node import Node
 from wheelsched.work.views import ScheduleRecord
@@ -491,7 +493,8 @@ async def start_run(node: Node, request: Request) -> Response:
     with inside("/data_interval"):
         interval = (-1, -1) if isinstance(model.data_interval, UnsetType) else _interval(model.data_interval)
     found = await node.schedules.read(request.tenant, name)
-    if payload is not None and request.caller.queues is not None and found:
+    if payload is not None and found:
+        check_payload_allowed(decode_spec(found.definition.spec).target, payload)
         content.check_queues(request, found.definition.queue, found.definition.spec)  # a flow's payload goes to its tasks
     if payload_ref := given(model.payload_ref, ""):
         await blobs.check_ref(node, request.tenant, payload_ref)

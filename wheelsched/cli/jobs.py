@@ -11,10 +11,11 @@ import click
 
 from wheelsched.cli import flows
 from wheelsched.cli.bulk import change_many, choice_options, filter_options
+from wheelsched.cli.callback_options import callback_options
 from wheelsched.cli.earlier import GroupWithAliases
 from wheelsched.cli.errors import FAILURE, OK, TIMED_OUT, CommandFailed
 from wheelsched.cli.many import each, lines_of, once, send, tell_lines
-from wheelsched.cli.options import DURATION, KEY, TIME, Session, callback_option, remote_options, said, work_options
+from wheelsched.cli.options import DURATION, KEY, TIME, Session, remote_options, said, work_options
 from wheelsched.cli.output import short
 from wheelsched.client import JobFailed
 from wheelsched.contract.names import BulkVerb, OnConflictName
@@ -49,7 +50,7 @@ def _job_options(command: Any) -> Any:
 
 @jobs.command()
 @click.argument("queue", required=False)
-@callback_option
+@callback_options
 @flows.tasks_option
 @_job_options
 @click.option("--start-deadline", "start_deadline_s", type=DURATION, help="Skip the job if it has not started this long after it is due.")

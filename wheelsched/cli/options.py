@@ -188,16 +188,6 @@ def work_options(command: F) -> F:
     return command
 
 
-def _target_of(_ctx: click.Context, _param: click.Parameter, url: str | None) -> dict[str, str] | None:
-    return None if url is None else {"type": "http", "url": url}
-
-
-# Of whatever has a target, which cannot be changed in a job that is there.
-callback_option: Final = click.option(
-    "--callback", "target", metavar="URL", callback=_target_of, help="POST the payload to this URL; no worker is needed."
-)
-
-
 def said(options: Mapping[str, Any]) -> dict[str, Any]:
     """The options that were given, as the SDK has them."""
     found = {name: value for name, value in options.items() if name not in _RETRY and value is not None and value != {}}

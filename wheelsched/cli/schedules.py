@@ -9,13 +9,14 @@ from typing import IO, Any, Final
 
 import click
 
+from wheelsched.cli.callback_options import callback_options
 from wheelsched.cli.earlier import GroupWithAliases
 from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
 from wheelsched.cli.flows import tasks_option
 from wheelsched.cli.jobs import COLUMNS as JOB_COLUMNS
 from wheelsched.cli.jobs import job_cells
 from wheelsched.cli.many import each, lines_of, once, send, tell_lines
-from wheelsched.cli.options import DURATION, JSON, KEY, TIME, Session, callback_option, remote_options, said, work_options
+from wheelsched.cli.options import DURATION, JSON, KEY, TIME, Session, remote_options, said, work_options
 from wheelsched.core.limits import DELAY_S_MAX, EVERY_S_MIN, NEXT_RUNS, PREVIEW_MAX, RECENT_RUNS_MAX, RUN_MS_MAX
 
 POLICIES: Final = ("run_latest", "run_all", "skip")
@@ -132,7 +133,7 @@ def _spec_options(command: Any) -> Any:
         )
     ):
         command = option(command)
-    return _timing_options(callback_option(tasks_option(work_options(command))))
+    return _timing_options(callback_options(tasks_option(work_options(command))))
 
 
 def _whole(options: Mapping[str, Any]) -> dict[str, Any]:

@@ -62,7 +62,8 @@ class WorkOptions(TypedDict, total=False):
         payload_ref: A blob from `put_blob`, to use instead of a payload.
         window_s: Lets the job start at any time within this many seconds after it is due.
         priority: `critical`, `default` or `bulk`.
-        target: Calls a URL instead of waiting for a worker, as in `{"type": "http", "url": "https://example.com/paid"}`.
+        target: Calls a URL instead of waiting for a worker, as in `{"type": "http", "url": "https://example.com/paid"}`. Add `body` to
+            send that text instead of a payload.
         tasks: Makes the job a flow. Maps each task's name to its `after`, `when`, `queue`, `payload` and any of these options.
         retry: A `RetryPolicy`, or a mapping with the same fields.
         timeout_s: The time limit for one attempt. The default is 3,600, or 30 for a callback.

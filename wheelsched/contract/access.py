@@ -109,7 +109,7 @@ class AuditActor(Answer, kw_only=True):
 
 class AuditEntry(Answer, kw_only=True):
     """One audited change. `tenant` is null for a change to the cluster, and `actor` is null if authentication was off. `object` is the name
-    or id of what changed. `detail` is the request body without payloads and headers, truncated to 2 KiB."""
+    or id of what changed. `detail` is the request body without payloads, text bodies and headers, truncated to 2 KiB."""
 
     at: Instant
     tenant: Name | None

@@ -135,6 +135,10 @@ class HttpTarget(Model, tag_field="type", tag="http", kw_only=True):
     url: TargetUrl
     method: Annotated[MethodName, Meta(extra_json_schema={"default": "POST"})] | UnsetType = UNSET
     headers: TargetHeaders | UnsetType = UNSET
+    body: (
+        Annotated[str, Meta(description="Text to send as the request body, in UTF-8, instead of a payload. It has a payload's size limit.")]
+        | UnsetType
+    ) = UNSET
     timeout_s: Annotated[TimeoutS, Meta(description="An alias for the job's `timeout_s`.")] | UnsetType = UNSET
     retry_on: (
         Annotated[

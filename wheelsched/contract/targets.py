@@ -12,11 +12,11 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 import msgspec
-from msgspec import UnsetType
+from msgspec import UNSET, UnsetType
 
 from wheelsched.contract.bodies import encode, escape_pointer, shown
 from wheelsched.contract.names import MethodName
-from wheelsched.contract.problem import Fault
+from wheelsched.contract.problem import Fault, invalid
 from wheelsched.contract.shapes import HttpTarget, SecretHeader, given
 from wheelsched.core import limits
 
@@ -30,6 +30,8 @@ _HOST: Final = re.compile(r"(?:[A-Za-z0-9_][A-Za-z0-9._-]*|\[?[0-9A-Fa-f:.]+\]?)
 _VISIBLE: Final = re.compile(r"[!-~]+\Z")
 _PORTS: Final = {"http": 80, "https": 443}
 _PORT_MAX: Final = 65_535
+
+METHODS_WITHOUT_BODY: Final = frozenset({"GET", "DELETE"})
 
 _TOKEN: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+\Z")  # RFC 9110, 5.6.2
 _VALUE: Final = re.compile(r"[ -~]*\Z")
@@ -67,6 +69,7 @@ class StoredTarget(msgspec.Struct, frozen=True, gc=False):
     method: MethodName = "POST"
     headers: dict[str, str | SecretHeader] = {}
     retry_on: list[int] = []
+    body: str | UnsetType = UNSET  # sent instead of the payload; left out of the JSON if there is none
 
 
 class OutgoingCall(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,9 +87,26 @@ class OutgoingCall(msgspec.Struct, frozen=True, kw_only=True):
 _decode = msgspec.json.Decoder(StoredTarget).decode
 
 
-@lru_cache(maxsize=4_096)
+_decode_cached = lru_cache(maxsize=4_096)(_decode)
+
+
 def decode_target(row: bytes) -> StoredTarget:
-    return _decode(row)
+    return _decode_cached(row) if len(row) <= limits.CACHED_TARGET_BYTES_MAX else _decode(row)
+
+
+def has_body(row: bytes) -> bool:
+    """Return whether a job's stored target, which may be empty, has a text body."""
+    return bool(row) and decode_target(row).body is not UNSET
+
+
+def check_payload_allowed(row: bytes, payload: bytes | None) -> None:
+    """Raise `InvalidRequest` if a payload is given for a stored target with a text body. An empty payload stands for a `payload_ref`.
+
+    Null is accepted, because it is what such a job shows as its payload.
+    """
+    if payload not in (None, b"null") and has_body(row):
+        field = "payload" if payload else "payload_ref"
+        raise invalid(f"/{field}", f"{field} cannot be combined with target.body, which is sent instead of it; use only one of them")
 
 
 @lru_cache(maxsize=4_096)
@@ -135,7 +155,9 @@ def _fault_of(url: str) -> str:
 
 def store_target(target: HttpTarget, timeout_s: float | UnsetType, faults: list[Fault]) -> tuple[bytes, float]:
     """(the target as it is stored, how long a call may take); what is wrong is added to `faults`. `timeout_s`: the job's."""
-    stored = StoredTarget(target.url, given(target.method, "POST"), given(target.headers, {}), given(target.retry_on, []))
+    stored = StoredTarget(target.url, given(target.method, "POST"), given(target.headers, {}), given(target.retry_on, []), target.body)
+    if stored.body is not UNSET and stored.method in METHODS_WITHOUT_BODY:
+        faults.append({"pointer": "/target/body", "detail": f"a {stored.method} callback sends no body; use POST, PUT or PATCH"})
     check_target(stored, faults, "target.")
     return encode(stored), _timeout_s(target.timeout_s, timeout_s, faults)
 

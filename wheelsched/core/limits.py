@@ -39,6 +39,7 @@ URL_LENGTH_MAX = 2_048
 SINKS_MAX = 1_000  # of a tenant
 FILTER_NAMES_MAX = 100  # queues that a sink or a reader of the feed names
 TARGET_HEADERS_MAX, TARGET_HEADERS_BYTES_MAX = 32, 8 * 1024
+CACHED_TARGET_BYTES_MAX = 16 * 1024  # a larger target has a long text body, and caches do not keep it
 RETRY_ON_MAX = 20
 CALL_TIMEOUT_S_DEFAULT = 30  # of a job whose target is HTTP
 OVERLAP_S_DEFAULT, OVERLAP_S_MAX = 86_400, 2_592_000  # how long an old secret is good beside the new one

@@ -22,7 +22,7 @@ from yarl import URL
 
 from wheelsched import tracing
 from wheelsched.contract.shapes import SecretHeader
-from wheelsched.contract.targets import OutgoingCall, origin_of
+from wheelsched.contract.targets import METHODS_WITHOUT_BODY, OutgoingCall, origin_of
 from wheelsched.core.instants import format_instant, to_ms
 from wheelsched.executor.addresses import Network, is_address, may_be_called, plain_host
 from wheelsched.executor.blobs import BlobBody, BlobSource, BlobUnavailable
@@ -37,7 +37,6 @@ log = structlog.get_logger("wheelsched.executor")
 
 # For name, connection and TLS together.
 CONNECT_S: Final = 10.0
-_WITHOUT_BODY: Final = frozenset({"GET", "DELETE"})
 _RETRIED_BY_AIOHTTP: Final = frozenset({"GET", "PUT", "DELETE"})
 _AUTHORITY: Final = re.compile(r"^\w+://[^/?]*")
 
@@ -160,7 +159,7 @@ class Caller:
         now_s = self._wall_s()
         headers = self._headers(job, host, now_s)
         signer = Signer(idempotency_key=job.idempotency_key, at_s=int(now_s), secrets=job.signing_secrets)
-        body = None if job.target.method in _WITHOUT_BODY else await self._signed_body(job, signer, progress)
+        body = None if job.target.method in METHODS_WITHOUT_BODY else await self._signed_body(job, signer, progress)
         headers.update(signer.headers())
         request = {
             "method": job.target.method,
@@ -185,7 +184,7 @@ class Caller:
 
     async def _signed_body(self, job: OutgoingCall, signer: Signer, progress: _Progress) -> bytes | BlobBody:
         if job.payload_ref is None:
-            signer.update(body := bytes(job.payload))
+            signer.update(body := job.target.body.encode() if isinstance(job.target.body, str) else bytes(job.payload))
             return body
 
         async def sign(piece: bytes) -> None:
@@ -201,8 +200,8 @@ class Caller:
     def _headers(self, job: OutgoingCall, host: HostSecrets | None, now_s: float) -> CIMultiDict[str]:
         """`host`: whose secrets may be sent; None where the connection is open to everybody."""
         headers = CIMultiDict({"User-Agent": self._agent})
-        if job.target.method not in _WITHOUT_BODY:
-            headers["Content-Type"] = "application/json" if job.payload_ref is None else "application/octet-stream"
+        if job.target.method not in METHODS_WITHOUT_BODY:
+            headers["Content-Type"] = _default_content_type(job)
         for name, value in job.target.headers.items():
             if isinstance(value, SecretHeader):
                 if host is None:
@@ -215,6 +214,12 @@ class Caller:
             own |= _job_headers(job)
         headers.update(own)
         return headers
+
+
+def _default_content_type(job: OutgoingCall) -> str:
+    if isinstance(job.target.body, str):
+        return "text/plain; charset=utf-8"
+    return "application/json" if job.payload_ref is None else "application/octet-stream"
 
 
 def _job_headers(job: ClaimedCallback) -> dict[str, str]:

@@ -62,7 +62,7 @@ def split_to_fit(jobs: list[ClaimedJob]) -> tuple[list[ClaimedJob], list[Claimed
     """The first jobs, as many as one message holds, and the rest."""
     size = 0
     for position, job in enumerate(jobs):
-        size += JOB_BYTES + len(job.payload)
+        size += JOB_BYTES + len(job.payload) + len(job.spec.target)
         if size > ANSWER_BYTES_MAX and position:
             return jobs[:position], jobs[position:]
     return jobs, []

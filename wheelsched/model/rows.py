@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from wheelsched.core.invariants import broken, invariant
-from wheelsched.core.limits import LEASE_MS_DEFAULT, RETENTION_MS_DEFAULT
+from wheelsched.core.limits import CACHED_TARGET_BYTES_MAX, LEASE_MS_DEFAULT, RETENTION_MS_DEFAULT
 from wheelsched.model import keys
 from wheelsched.model.appended import used_fields
 from wheelsched.model.audit import Pause
@@ -344,11 +344,11 @@ def split_job(row: bytes) -> tuple[bytes, bytes]:
 
 
 class _Specs(dict[bytes, JobSpec]):
-    """Kept by their bytes, for jobs that differ in their payload alone share them. Not those of flows, which may be large."""
+    """Kept by their bytes, for jobs that differ in their payload alone share them. Large ones, such as flows, are not kept."""
 
     def __missing__(self, row: bytes) -> JobSpec:
         spec = _decode_spec(row)
-        if not spec.graph:
+        if not spec.graph and len(spec.target) <= CACHED_TARGET_BYTES_MAX:
             if len(self) >= _SPECS_KEPT_MAX:
                 self.clear()
             self[row] = spec
