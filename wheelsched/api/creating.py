@@ -10,7 +10,7 @@ import msgspec
 from msgspec import UnsetType
 from msgspec.structs import astuple, force_setattr, replace
 
-from wheelsched.api import answers, blobs, earlier, flows, job_keys
+from wheelsched.api import answers, blobs, credentials, earlier, flows, job_keys
 from wheelsched.api.batches import BATCHES
 from wheelsched.api.content import DELAY_MS_MAX, PLAIN, Spec, check_queues, content_of, shown, time_of
 from wheelsched.api.idempotency import checked_key, digest, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
@@ -77,7 +77,7 @@ async def _lone_draft(node: Node, request: Request) -> Draft:
     body, order, item, key = request.body, request.front.orders.take(), None, header_key(request)
     if key.startswith('"'):
         key = await unquoted_key(node, key, lambda quoted: job_exists(request, ids.keyed_job_id(request.tenant, quoted)))
-    if BATCHES is not None and not request.traceparent:
+    if BATCHES is not None and not request.traceparent and not credentials.needs_check(node, request):
         bodies.check_utf8(body)
         item = BATCHES.scan_job(body, node.settings.limits.payload_bytes, node.clock.wall_ms() + DELAY_MS_MAX, _specs)
         if item is not None and len(item) == 6:
@@ -155,7 +155,12 @@ async def admit(node: Node, request: Request, keyed_ids: list[bytes | None], tas
 
 async def _scanned(node: Node, request: Request) -> list[Draft | WheelschedError] | None:
     """The items of a body in which nothing is unusual but single items; None for another body."""
-    if BATCHES is None or len(request.body) > _SCAN_BYTES_MAX or request.caller.queues is not None:
+    if (
+        BATCHES is None
+        or len(request.body) > _SCAN_BYTES_MAX
+        or request.caller.queues is not None
+        or credentials.needs_check(node, request)
+    ):
         return None
     now_ms = node.clock.wall_ms()
     scanned = BATCHES.scan_jobs(request.body, node.settings.limits.payload_bytes, now_ms + DELAY_MS_MAX, _specs)
@@ -269,6 +274,7 @@ def _draft(node: Node, request: Request, model: JobCreate, body: bytes, key: str
     """The command of one job, everything checked that can be without its group."""
     faults: list[Fault] = []
     priority, payload, spec = content_of(node, model, request.traceparent, faults)
+    credentials.check(node, request, model)
     run_at_ms, delay_ms = time_of(node, model.run_at, model.delay_s, faults)
     if faults:
         raise refuse(faults)

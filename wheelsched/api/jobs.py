@@ -8,7 +8,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api import answers, blobs, cursors, flows, history, job_keys, preconditions, privacy
+from wheelsched.api import answers, blobs, credentials, cursors, flows, history, job_keys, preconditions, privacy
 from wheelsched.api.content import PRIORITIES, check_queues, payload_of, spec_members, time_of
 from wheelsched.api.request import Request, Response, ok
 from wheelsched.contract import bodies, shapes
@@ -164,6 +164,7 @@ def bound_of(query: dict[str, list[str]], name: str, default: int) -> int:
 async def patch(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
     model = bodies.decode(shapes.JobPatch, request.body)
+    credentials.check(node, request, model)
     command = _update(node, request, job_id, model)
     if (faults := flows.misplaced(model)) and (await record_of(node, request, job_id)).tasks:
         raise refuse(faults)

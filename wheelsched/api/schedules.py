@@ -11,7 +11,7 @@ from typing import Any, Final, cast
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api import answers, blobs, content, creating, cursors, jobs, preconditions, privacy
+from wheelsched.api import answers, blobs, content, creating, credentials, cursors, jobs, preconditions, privacy
 from wheelsched.api.earlier import format_0_fingerprint
 from wheelsched.api.idempotency import fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
 from wheelsched.api.items import decode_envelope, in_turns, refused
@@ -224,6 +224,7 @@ def _definition(node: Node, request: Request, model: Model, base: Definition) ->
         with inside("/job_template"):
             # No trace: a request's would differ each time and make every replacement a new version.
             priority, payload, spec = content.content_of(node, model.job_template, "", template_faults)
+            credentials.check(node, request, model.job_template)
             content.check_queues(request, model.job_template.queue, spec.row)
         faults += [fault | {"pointer": "/job_template" + fault["pointer"]} for fault in template_faults]
         changes |= {
@@ -488,6 +489,7 @@ async def start_run(node: Node, request: Request) -> Response:
     faults: list[Fault] = []
     run_at_ms, delay_ms = content.time_of(node, model.run_at, model.delay_s, faults)
     payload = content.payload_of(node, model)
+    credentials.check(node, request, model)
     if faults:
         raise refuse(faults)
     with inside("/data_interval"):

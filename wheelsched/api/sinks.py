@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from wheelsched.api import cursors
+from wheelsched.api import credentials, cursors
 from wheelsched.api.request import Request, Response, ok
 from wheelsched.contract import bodies
 from wheelsched.contract.events import SinkInfo, SinkPage, SinkPut
@@ -20,6 +20,7 @@ from wheelsched.node import Node
 
 async def put(node: Node, request: Request) -> Response:
     name, model = _name(request), bodies.decode(SinkPut, request.body)
+    credentials.check(node, request, model)
     target = StoredTarget(model.url, headers=dict(sorted(given(model.headers, {}).items())))
     faults: list[Fault] = []
     check_target(target, faults, "")

@@ -33,6 +33,8 @@ async def put(node: Node, request: Request) -> Response:
         raise InvalidRequest(f"the tenant name {SYSTEM} is reserved; choose another name")
     told = asdict(bodies.decode(TenantPut, request.body))
     row = TenantRow(**{field: value for field, value in told.items() if isinstance(value, int)})
+    if row.reject_credentials:
+        node.upgrade.require(2, "reject_credentials")
     is_new = await node.tenants.put(name, row, author=request.author)
     return await _changed(node, 201 if is_new else 200, _told(name, row))
 

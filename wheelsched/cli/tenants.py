@@ -26,6 +26,7 @@ def tenants() -> None:
 @click.option("--max-pending", type=click.IntRange(min=0), help="How many unfinished jobs it may have.  [default: no limit]")
 @click.option("--max-stored-bytes", type=click.IntRange(min=0), help="How many bytes of jobs it may store.  [default: no limit]")
 @click.option("--max-due-per-minute", type=click.IntRange(min=20_000), help="How many jobs may be due in one minute.  [default: no limit]")
+@click.option("--reject-credentials", is_flag=True, help="Reject payloads, labels and headers with an obvious credential.")
 @remote_options
 def put(session: Session, name: str, **settings: int | None) -> None:
     """Create a tenant, or replace its settings.

@@ -147,6 +147,7 @@ class Tenants:
         max_pending: int | None = None,
         max_stored_bytes: int | None = None,
         max_due_per_minute: int | None = None,
+        reject_credentials: bool = False,
     ) -> Tenant:
         """Create a tenant or replace its settings. A limit that you omit is removed.
 
@@ -158,6 +159,7 @@ class Tenants:
             max_pending: How many unfinished jobs it may have.
             max_stored_bytes: How many bytes its jobs may occupy, including finished ones.
             max_due_per_minute: How many jobs it may create for any one minute.
+            reject_credentials: Raise `CredentialInPayload` for a payload, label or header with an obvious credential.
         """
         body = given(
             weight=weight,
@@ -166,6 +168,7 @@ class Tenants:
             max_pending=max_pending,
             max_stored_bytes=max_stored_bytes,
             max_due_per_minute=max_due_per_minute,
+            reject_credentials=reject_credentials or None,
         )
         return await self._calls.ask("PUT", _path(name), Tenant, body=encode_object(body))
 

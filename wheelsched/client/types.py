@@ -481,6 +481,7 @@ class TenantSettings(_Record, frozen=True, kw_only=True):
         max_pending: How many unfinished jobs it may have.
         max_stored_bytes: How many bytes its jobs may occupy, including finished ones.
         max_due_per_minute: How many jobs it may create for any one minute.
+        reject_credentials: Whether payloads, labels and headers with an obvious credential are rejected.
     """
 
     weight: int = 1
@@ -489,6 +490,7 @@ class TenantSettings(_Record, frozen=True, kw_only=True):
     max_pending: int | None = None
     max_stored_bytes: int | None = None
     max_due_per_minute: int | None = None
+    reject_credentials: bool = False
 
 
 class TenantUsage(_Record, frozen=True, kw_only=True):

@@ -149,6 +149,12 @@ class TenantPut(Model, kw_only=True):
     max_stored_bytes: Annotated[int, _limit("Bytes of stored job data at which creates are rejected")] | UnsetType | None = UNSET
     # Each group keeps its part of it, and below that chance makes the parts too uneven.
     max_due_per_minute: Annotated[int, _limit("Maximum jobs due in one UTC minute", ge=20_000)] | UnsetType | None = UNSET
+    reject_credentials: (
+        Annotated[
+            bool, Meta(description="Reject payloads, labels and headers with an obvious credential.", extra_json_schema={"default": False})
+        ]
+        | UnsetType
+    ) = UNSET
 
 
 class TenantSettings(Answer, kw_only=True):
@@ -158,6 +164,7 @@ class TenantSettings(Answer, kw_only=True):
     max_pending: int | None
     max_stored_bytes: int | None
     max_due_per_minute: int | None
+    reject_credentials: bool
 
 
 class TenantUsage(Answer, kw_only=True):

@@ -50,6 +50,12 @@ class RunAtTooFar(WheelschedError):
     code, status, title = "run-at-too-far", 400, "Run time too far ahead"
 
 
+class CredentialInPayload(WheelschedError):
+    """A payload, label or header contains a credential, and the tenant has `reject_credentials` set."""
+
+    code, status, title = "credential-in-payload", 400, "Credential in payload"
+
+
 class Unauthenticated(WheelschedError):
     """The token is missing, unknown, expired or revoked."""
 
@@ -201,6 +207,7 @@ BY_CODE: dict[str, type[WheelschedError]] = {
         InvalidRequest,
         InvalidSchedule,
         RunAtTooFar,
+        CredentialInPayload,
         Unauthenticated,
         Forbidden,
         NotFound,

@@ -57,6 +57,7 @@ class TenantRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     max_stored_bytes: int = -1
     max_due_per_minute: int = -1
     created_at_ms: int = 0  # what is on record from before is another's, which had this name
+    reject_credentials: bool = False  # see `api/credentials.py`
 
 
 class TokenRow(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -1,0 +1,92 @@
+"""The tenant setting `reject_credentials`, which keeps obvious credentials out of stored jobs.
+
+It guards against accidents, not against a client that sets out to hide something. Errors name the kind and the field, never the value.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from wheelsched.api.request import Request
+from wheelsched.contract import bodies, shapes
+from wheelsched.contract.events import SinkPut
+from wheelsched.contract.flows import FlowTask, FlowTasks
+from wheelsched.core.errors import CredentialInPayload
+from wheelsched.node import Node
+
+Checked = shapes.JobContent | shapes.JobPatch | shapes.RunCreate | SinkPut
+
+# Each pattern starts with a literal, which is searched for quickly. Each repeat is bounded, or stops at the slash that the next
+# candidate must contain, so a search takes linear time. A quote ends a match, so none spans two JSON strings.
+_KINDS: Final = {
+    "a PEM private key": re.compile(rb"-----BEGIN [A-Z0-9 ]{0,40}PRIVATE KEY(?: BLOCK)?-----"),
+    "an AWS access key id": re.compile(rb"A(?:KIA[A-Z0-9]{16}|SIA[A-Z2-7]{16})(?<![A-Za-z0-9].{20})(?![A-Za-z0-9])"),
+    "a wheelsched token": re.compile(rb"wst_(?<![A-Za-z0-9].{4})[A-Za-z0-9_-]{43}(?![A-Za-z0-9])"),
+    "a URL with a password": re.compile(rb'://[^\s/?#"<>:\[]*+:[^\s/?#"<>@]++@[\w\[]'),
+}
+# JSON inside a JSON string has its backslashes doubled, so any number of them introduces an escape.
+_ESCAPE: Final = re.compile(rb"\\+(u00[0-7][0-9A-Fa-f]|[/bfnrt])?")
+
+
+def _unescape(match: re.Match[bytes]) -> bytes:
+    escape = match[1] or b"\\"
+    if len(escape) > 1:
+        return bytes.fromhex(escape[3:].decode())
+    return escape if escape in b"/\\" else b" "
+
+
+def find_credential(text: bytes) -> str:
+    """Return the kind of a credential in JSON or plain text, or an empty string if there is none."""
+    if b"\\" in text:
+        text = b"%b\n%b" % (text, _ESCAPE.sub(_unescape, text))
+    return next((kind for kind, pattern in _KINDS.items() if pattern.search(text)), "")
+
+
+def _is_enabled(node: Node, request: Request) -> bool:
+    settings = node.access.settings_of(request.tenant)
+    return settings is not None and settings.reject_credentials
+
+
+def needs_check(node: Node, request: Request) -> bool:
+    """Return whether a request must leave the compiled path, which does not look into fields, so that `check` sees it."""
+    return _is_enabled(node, request) and bool(find_credential(request.body))
+
+
+def check(node: Node, request: Request, model: Checked) -> None:
+    """Raise `CredentialInPayload` if the tenant rejects credentials and the model has one. Its `tasks` must have been validated."""
+    if not _is_enabled(node, request):
+        return
+    for pointer, text in _fields(model):
+        if kind := find_credential(text):
+            detail = (
+                f"{pointer[1:].replace('/', '.')} contains {kind}, and this tenant has reject_credentials set; send a reference to the "
+                "secret instead"
+            )
+            raise CredentialInPayload(detail, errors=({"pointer": pointer, "detail": detail},))
+
+
+def _fields(model: Checked) -> Iterator[tuple[str, bytes]]:
+    """Yield the JSON pointer and content of each field to search."""
+    if isinstance(model, SinkPut):
+        yield from _pairs("/headers", model.headers or {})
+        return
+    if model.payload:
+        yield "/payload", bytes(model.payload)
+    if not isinstance(model, shapes.RunCreate):
+        yield from _pairs("/labels", model.labels or {})
+    if isinstance(model, shapes.JobContent) and isinstance(model.target, shapes.HttpTarget):
+        yield from _pairs("/target/headers", model.target.headers or {})
+        yield "/target/body", (model.target.body or "").encode()
+    if isinstance(model, shapes.JobTemplate) and model.tasks:
+        for name, task in bodies.decode_part(FlowTasks, b'{"tasks":%b}' % bytes(model.tasks)).tasks.items():
+            for pointer, text in _fields(bodies.decode_part(FlowTask, bytes(task))):
+                yield f"/tasks/{name}{pointer}", text
+
+
+def _pairs(pointer: str, pairs: Mapping[str, object]) -> Iterator[tuple[str, bytes]]:
+    for name, value in pairs.items():
+        yield pointer, name.encode()  # first, because the next pointer repeats the name
+        if isinstance(value, str):
+            yield f"{pointer}/{bodies.escape_pointer(name)}", value.encode()
