@@ -120,7 +120,8 @@ class Writer:
         """Run, fail, clear and cancel flows with an alarm task under a schedule's `max_concurrency`, until their minute is full."""
         rng, spec = self._rng, encode_spec(JobSpec())
         graph = encode_graph([FlowTask("a", "q", spec), FlowTask("alarm", "q", spec, (0,), True, when_failed=True)])
-        definition = Definition(b"l" * 16, "a", "limited", "q", spec=encode_spec(JobSpec(graph=graph)))
+        definition = Definition(b"l" * 16, "a", "limited", "q", spec=encode_spec(JobSpec(graph=graph)), skip_days=(20_000,))
+        self.enter(META, c.PutTenant("c", self._author(), TenantRow(reject_credentials=True)))
         flow_ids = [rng.randbytes(16) for _ in range(12)]
         for limit in (1, 3, 2, -1):
             self.enter(DATA, c.PutSchedule(encode_row(msgspec.structs.replace(definition, max_concurrency=limit)), NextRun()))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from datetime import date, datetime, timedelta
+from importlib.resources import files
 from itertools import pairwise
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -26,7 +27,7 @@ ZONES = ZoneData.of_package()
     [
         ("Europe/Berlin", "2026-03-29"),
         ("America/Santiago", "2026-09-06"),  # midnight is skipped
-        ("America/Havana", "2026-11-01"),  # midnight is repeated
+        ("America/Havana", "2023-11-05"),  # midnight is repeated
         ("America/St_Johns", "2006-10-29"),  # the clock goes back from 00:01 to the day before
         ("Pacific/Apia", "2011-12-30"),  # a whole day is skipped
         ("Europe/Berlin", "2726-10-31"),
@@ -37,7 +38,8 @@ def test_a_timing_has_exactly_the_runs_that_are_on_other_local_dates(zone: str, 
     rng, middle = random.Random(1), date.fromisoformat(around)
     first_ms = (parse_day(around) - 8) * DAY_MS
     whole = Timing.of_interval(pattern, first_ms) if isinstance(pattern, int) else Timing.of_cron(parse(pattern), ZONES.zone(zone))
-    local = ZoneInfo("UTC" if isinstance(pattern, int) else zone)
+    with files("tzdata").joinpath("zoneinfo", "UTC" if isinstance(pattern, int) else zone).open("rb") as file:
+        local = ZoneInfo.from_file(file)  # the system's copy may be of another version
     every = whole.upcoming(first_ms - 1, whole.count(first_ms, first_ms + 16 * DAY_MS))
     for _ in range(8):
         dates = {middle + timedelta(days) for days in rng.sample(range(-2, 3), rng.randint(1, 4))}
@@ -95,7 +97,7 @@ async def test_a_backfill_leaves_the_dates_out() -> None:
 async def test_catch_up_after_downtime_leaves_the_dates_out(policy: str, days: list[int], skipped: dict[str, int]) -> None:
     async with scheduling() as api:
         await api.put("s", skip_dates=["2026-01-07", "2026-01-09"], missed_runs={"policy": policy}, **DAILY)
-        api.node.clock.advance(parse_instant("2026-01-09T12:00:00Z") - api.node.now_ms)
+        api.node.clock.advance(ms=parse_instant("2026-01-09T12:00:00Z") - api.node.now_ms)
         await api.node.advance(s=1)
         assert [job["scheduled_for"] for job in await api.work()] == [f"2026-01-0{day}T23:00:00Z" for day in days]
         assert (await api.get("s"))["skipped"] == skipped
