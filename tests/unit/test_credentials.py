@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from wheelsched.api.credentials import find_credential
 
 from tests.harness.callers import Callers, open_callers
+from wheelsched.api.credentials import find_credential
 from wheelsched.core.tokens import new_token
 
 PEM = "-----BEGIN {}-----".format

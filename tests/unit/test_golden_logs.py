@@ -10,7 +10,7 @@ import pytest
 from tests.formats.golden import Replica, read_golden
 from wheelsched.engine import context, streaks
 from wheelsched.model import keys, rows
-from wheelsched.model.commands import AnyCommand, decode_entry, encode_entry
+from wheelsched.model.commands import AnyCommand, PutTenant, decode_entry, encode_entry
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 
 SERVED = range(OLDEST_SERVED, NEWEST_FORMAT + 1)
@@ -24,6 +24,9 @@ def only_appends(recorded, encoded):
     """Return whether an entry is encoded as recorded, apart from fields appended to its commands, which an older release ignores."""
     old, new = msgpack.unpackb(recorded, strict_map_key=False), msgpack.unpackb(encoded, strict_map_key=False)
     new[2] = [command[: len(earlier)] for command, earlier in zip(new[2], old[2], strict=True)]
+    for command, earlier in zip(new[2], old[2], strict=True):
+        if command[0] == PutTenant.__struct_config__.tag:  # its settings are a nested row, whose appended fields are ignored too
+            command[3] = command[3][: len(earlier[3])]
     return new == old
 
 
