@@ -26,11 +26,12 @@ from sqlalchemy.orm import Session
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.links import free_ports
 from tests.harness.postgres import PostgresServer, postgres_server
-from tests.harness.process import NodeProcess, size, without_main
+from tests.harness.process import MakeNode, NodeProcess, size, without_main
 from tests.harness.relay import run_relay
 from wheelsched.client import Client, NewJob
-from wheelsched.core.errors import Unavailable
+from wheelsched.core.errors import Forbidden, QuotaExceeded, Unavailable
 from wheelsched.outbox import Outbox, Relay
+from wheelsched.outbox.storage import PendingRow
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(600)]
 
@@ -150,6 +151,62 @@ def test_a_relay_skips_locked_rows_and_those_behind_them_with_the_same_key(url: 
         assert (Relay(outbox, client).flush(), payloads(client)) == (1, [4])
     assert (Relay(outbox, client).flush(), payloads(client)) == (3, [1, 2, 3, 4])
     assert [job.payload for job in client.jobs.list(queue="ship", job_key="k")] == [3]
+
+
+# Each of the first 20 deletions adds a row, as a busy application would.
+STREAM = """
+CREATE TABLE deleted (position serial, id bigint);
+CREATE FUNCTION replenish() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    INSERT INTO deleted (id) VALUES (OLD.id);
+    INSERT INTO wheelsched_outbox (idempotency_key, body) SELECT 'after-' || OLD.id, '{"queue": "stream"}' WHERE OLD.id <= 20;
+    RETURN NULL;
+END $$;
+CREATE TRIGGER replenish AFTER DELETE ON wheelsched_outbox FOR EACH ROW EXECUTE FUNCTION replenish();
+"""
+
+
+def test_a_stream_of_new_rows_does_not_starve_a_row_that_was_skipped(url: str, client: Client) -> None:
+    outbox = Outbox(url)
+    outbox.create_table()
+    with psycopg.connect(url) as connection:
+        connection.execute(STREAM)
+    commit(url, outbox, NewJob("ship", 1, job_key="k"), NewJob("ship", 2, job_key="k"), NewJob("stream"))
+    assert Relay(outbox, client).flush() == 23
+    assert scalar(url, "SELECT position FROM deleted WHERE id = 2") <= 5
+
+
+def test_a_forbidden_queue_rejects_its_row_but_a_wrong_token_rejects_none(url: str, tmp_path: Path, make_node: MakeNode) -> None:
+    (tmp_path / "token").write_text(admin_token := "wst_" + "a" * 43)
+    node = make_node(settings={"auth.mode": "token", "auth.admin_token_file": tmp_path / "token"})
+    node.start()
+    outbox = Outbox(url)
+    outbox.create_table()
+    commit(url, outbox, NewJob("secret"), NewJob("ship", 1))
+    with Client(node.url, token=admin_token) as admin:
+        consumer = admin.tokens.create("consumer", scopes=["read"]).token
+        producer = admin.tokens.create("producer", scopes=["produce"], queues=["ship"]).token
+    with Client(node.url, token=consumer) as client, pytest.raises(Forbidden):
+        Relay(outbox, client).flush()
+    assert outbox.rejected() == []
+    with Client(node.url, token=producer) as client:
+        assert Relay(outbox, client).flush() == 1
+    assert [row.error.partition(":")[0] for row in outbox.rejected()] == ["forbidden"]
+
+
+def test_rows_over_a_quota_wait_and_hold_up_no_others(url: str, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    outbox = Outbox(url)
+    outbox.create_table()
+    commit(url, outbox, *(NewJob("full") for _ in range(5)), *(NewJob("ship", number) for number in range(5)))
+    relay = Relay(outbox, client, batch_size=2)
+    send = relay._send
+
+    def send_with_quota(rows: list[PendingRow]) -> list[Exception | None]:
+        return [QuotaExceeded("full") if "full" in row.body else send([row])[0] for row in rows]
+
+    with monkeypatch.context() as patch, pytest.raises(QuotaExceeded):
+        patch.setattr(relay, "_send", send_with_quota)
+        relay.flush()
+    assert (payloads(client), outbox.rejected(), relay.flush()) == ([0, 1, 2, 3, 4], [], 5)
 
 
 def test_rows_wait_while_the_server_is_unreachable(url: str, outbox: Outbox, client: Client) -> None:

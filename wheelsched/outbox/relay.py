@@ -18,7 +18,7 @@ from wheelsched.client.blocking import finished
 from wheelsched.client.calls import item_error
 from wheelsched.client.encoding import decode, encode_object
 from wheelsched.client.transport import Backoff
-from wheelsched.core.errors import Forbidden, InvalidRequest, PayloadTooLarge, QuotaExceeded, Unauthenticated, WheelschedError
+from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, QuotaExceeded, Unauthenticated, WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX, ERROR_BYTES_MAX
 from wheelsched.outbox.outbox import Outbox
 from wheelsched.outbox.storage import PendingRow, Rows
@@ -42,8 +42,8 @@ class _Accepted(msgspec.Struct):
 
 class _Batch(NamedTuple):
     last_id: int
+    size: int
     created: int
-    rejected: int
     transient_error: WheelschedError | None
 
 
@@ -114,47 +114,47 @@ class Relay:
             thread.join(_STOP_S_MAX)
 
     def _flush(self) -> int:
-        """Sweep the table in order of id until a sweep changes nothing.
-
-        A sweep passes over rows that failed for the moment, so they hold up no others. It takes only the first row of each job key.
-        """
-        created = 0
-        while True:
-            after_id, has_changed, error = 0, False, None
-            while not self._stopping.is_set() and (batch := self._storage.transact(partial(self._relay_batch, after_id=after_id))):
-                after_id, error = batch.last_id, batch.transient_error or error
-                created += batch.created
-                has_changed |= bool(batch.created or batch.rejected)
-            if not has_changed:
-                if error is not None:
-                    raise error
-                return created
+        """Relay batches from the front of the table until it is empty, or holds only rows that have failed for the moment."""
+        created, after_id, error = 0, 0, None
+        while not self._stopping.is_set():
+            batch = self._storage.transact(partial(self._relay_batch, after_id=after_id))
+            if batch is None:
+                break
+            created += batch.created
+            # Pass over only the rows that failed, so that they hold up no others. Otherwise look at the front again: a row may have
+            # committed late, or have been skipped because of a lock or an earlier row with its job key.
+            if batch.transient_error is not None:
+                after_id, error = batch.last_id, batch.transient_error
+            if error is not None and batch.size < self._batch_size:
+                break  # the backlog is gone, so it is time to back off and return to the failed rows
+        if error is not None:
+            raise error
+        return created
 
     def _relay_batch(self, rows: Rows, *, after_id: int) -> _Batch | None:
         pending = rows.lock_pending(after_id=after_id, limit=self._batch_size)
         if not pending:
             return None
-        created, rejected, transient_error = [], 0, None
+        created, transient_error = [], None
         for row, error in zip(pending, self._send(pending), strict=True):
             if error is None:
                 created.append(row.id)
             elif _is_permanent(error):
                 text = f"{error.code}: {error.detail}".replace("\0", "\\0").encode(errors="backslashreplace")[:ERROR_BYTES_MAX]
                 rows.reject(row.id, text.decode(errors="ignore"))
-                rejected += 1
                 log.error("outbox_row_rejected", table=self._table, row_id=row.id, code=error.code, error=error.detail)
             else:
                 transient_error = error
         if created:
             rows.delete(created)
-        return _Batch(pending[-1].id, len(created), rejected, transient_error)
+        return _Batch(pending[-1].id, len(pending), len(created), transient_error)
 
     def _send(self, rows: Sequence[PendingRow]) -> list[WheelschedError | None]:
         """Return the error of each row, or None if its job exists. Raise if the whole request failed for a reason that no row caused."""
         try:
             items = [finished(by_reference(self._calls, _encode_item(row))) for row in rows]
             return finished(self._calls.send_batch("/v1/jobs:batch", "jobs", items, _Accepted))
-        except (InvalidRequest, PayloadTooLarge, Forbidden) as error:
+        except (InvalidRequest, PayloadTooLarge) as error:
             # One row can spoil a whole request, so find it by bisection.
             if len(rows) == 1:
                 return [error]
