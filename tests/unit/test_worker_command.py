@@ -213,6 +213,13 @@ def test_a_bad_option_is_a_usage_error(worker: Worker, command: tuple[str, ...],
     assert message in worker.log and "Traceback" not in worker.log
 
 
+@pytest.mark.parametrize("code", ["int('x')", "app.on_start(lambda: int('x'))"])
+def test_the_applications_own_value_error_keeps_its_traceback(worker: Worker, code: str) -> None:
+    (worker.folder / "tasks.py").write_text(TASKS.format(setup="") + code)
+    assert worker.start().wait(WAIT_S) == 1
+    assert f"    {code}\n" in worker.log
+
+
 def test_a_blocked_loop_fails_the_liveness_probe_and_is_logged_with_its_stack(worker: Worker) -> None:
     worker.start("--monitor", "0", "--blocked-after", "1s")
     worker.run_jobs("task")

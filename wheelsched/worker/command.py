@@ -10,6 +10,7 @@ import argparse
 import asyncio
 import os
 import sys
+import traceback
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -82,7 +83,9 @@ def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[
         if is_deploy_step:
             return Summary(schedules=asyncio.run(_sync(app, settings, options, say)))
         _work(app, settings, options, queues, say)
-    except ValueError as error:  # of the settings; what goes wrong at work comes in a group
+    except ValueError as error:  # from the settings or a start hook; what goes wrong at work comes in a group
+        if _is_raised_by_application(error):
+            raise
         raise UsageError(str(error)) from error
     return Summary(queues)
 
@@ -119,6 +122,8 @@ def _load(application: str) -> App:
     try:
         return load_app(application)
     except ValueError as error:
+        if _is_raised_by_application(error):
+            raise
         raise UsageError(str(error)) from error
     except ModuleNotFoundError as error:
         if error.name is None or not f"{module}.".startswith(f"{error.name}."):
@@ -138,6 +143,12 @@ def _load_outboxes(name: str) -> list[Outbox]:
     if not all(isinstance(outbox, Outbox) for outbox in outboxes):
         raise UsageError(f"--outbox {name} has the type {type(found).__name__}; expected an Outbox")
     return outboxes
+
+
+def _is_raised_by_application(error: Exception) -> bool:
+    """Return True for an error outside wheelsched. It needs its traceback, whereas our own messages explain themselves."""
+    *_, (frame, _line) = traceback.walk_tb(error.__traceback__)
+    return not frame.f_globals.get("__name__", "").startswith("wheelsched.")
 
 
 def _queues(app: App, wanted: Sequence[str], name: str) -> tuple[str, ...]:

@@ -62,32 +62,31 @@ def supervise(folders: Sequence[str]) -> None:
     """Run this process's command line in a child until SIGTERM, SIGINT or SIGHUP, which is passed on to the child."""
     files = _scan(folders)
     child: subprocess.Popen[bytes] | None = None
-    stopping = restarting = False
+    signals: list[int] = []
 
-    def on_signal(_number: int, _frame: FrameType | None) -> None:
-        nonlocal stopping
-        stopping = True
+    def on_signal(number: int, _frame: FrameType | None) -> None:
+        signals.append(number)
         if child is not None:
             child.terminate()
 
     before = {number: signal.signal(number, on_signal) for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)}
     try:
-        while not stopping:
+        while not signals:
             # The child gets its own session. Otherwise Ctrl-C would reach it twice, which forces it to exit at once.
             environment = {**os.environ, _VARIABLE: str(os.getpid())}
             child = subprocess.Popen([sys.executable, *sys.orig_argv[1:]], env=environment, start_new_session=True)
-            if stopping:
+            if signals:
                 child.terminate()
             restarting = has_exited = False
-            while not stopping and not restarting:
+            while not signals and not restarting:
                 time.sleep(_POLL_S)
-                if not has_exited and not stopping and child.poll() is not None:
+                if not has_exited and not signals and child.poll() is not None:
                     has_exited = True
                     log.warning("worker_exited", exit_code=child.returncode, remedy="save a file to start it again")
-                if restarting := _scan(folders) != files and not stopping:
+                if restarting := _scan(folders) != files and not signals:
                     child.terminate()
             child.wait()
-            if not stopping:
+            if not signals:
                 files, previous = _scan(folders), files
                 _announce(sorted({path for path, _ in files.items() ^ previous.items()}))
     finally:
