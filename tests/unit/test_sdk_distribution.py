@@ -35,7 +35,15 @@ def test_the_sdk_imports_nothing_outside_itself_and_its_dependencies() -> None:
 
 def test_the_sdk_has_its_packages_and_only_the_shared_files_that_they_need() -> None:
     names = {file.relative_to(ROOT / "wheelsched").as_posix() for file in FILES}
-    assert {"client/aio.py", "worker/__main__.py", "outbox/__init__.py", "webhooks.py", "core/__init__.py", "core/errors.py"} <= names
+    assert {
+        "client/aio.py",
+        "worker/__main__.py",
+        "outbox/__init__.py",
+        "django/apps.py",
+        "webhooks.py",
+        "core/__init__.py",
+        "core/errors.py",
+    } <= names
     assert not {"core/settings.py", "cli/worker.py"} & names
 
 
@@ -51,3 +59,14 @@ def modules_after(code: str) -> set[str]:
 @pytest.mark.blocking_allowed
 def test_the_worker_command_imports_no_optional_library() -> None:
     assert not modules_after("import wheelsched.worker.command, wheelsched.webhooks") & OPTIONAL
+
+
+@pytest.mark.blocking_allowed
+def test_the_pytest_plugin_imports_no_server() -> None:
+    loaded = {name for name in modules_after("import wheelsched.testing.plugin") if name.startswith("wheelsched")}
+    assert loaded == {"wheelsched", "wheelsched.testing", "wheelsched.testing.plugin"}
+
+
+@pytest.mark.blocking_allowed
+def test_perform_is_the_function_even_after_its_module_was_imported() -> None:
+    assert "wheelsched.node" in modules_after("import wheelsched.testing.node; from wheelsched.testing import *; assert callable(perform)")

@@ -51,10 +51,46 @@ Tests in other languages use `wheelsched dev --clock virtual` and `POST /v1/cloc
 this package.
 """
 
-from wheelsched.testing.clock import SteppedClock
-from wheelsched.testing.earlier import START_MS
-from wheelsched.testing.node import TestNode, open_test_node
-from wheelsched.testing.perform import Ended, perform
-from wheelsched.testing.sync import SyncTestNode
+import importlib
+import sys
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from wheelsched.testing.clock import SteppedClock
+    from wheelsched.testing.earlier import START_MS
+    from wheelsched.testing.node import TestNode, open_test_node
+    from wheelsched.testing.perform import Ended, perform
+    from wheelsched.testing.sync import SyncTestNode
 
 __all__ = ["START_MS", "Ended", "SteppedClock", "SyncTestNode", "TestNode", "open_test_node", "perform"]
+
+_MODULES = {
+    "SteppedClock": "clock",
+    "START_MS": "earlier",
+    "TestNode": "node",
+    "open_test_node": "node",
+    "Ended": "perform",
+    "perform": "perform",
+    "SyncTestNode": "sync",
+}
+
+
+class _LazyPackage(ModuleType):
+    """Imports each name on first use. pytest loads this package for the plugin in every run, and most runs never need the server."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        # Importing the module `perform` would otherwise hide the function of that name.
+        if not (name in _MODULES and isinstance(value, ModuleType)):
+            super().__setattr__(name, value)
+
+    def __dir__(self) -> list[str]:
+        return sorted({*super().__dir__(), *_MODULES})
+
+
+sys.modules[__name__].__class__ = _LazyPackage
