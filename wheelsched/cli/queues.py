@@ -9,7 +9,7 @@ from typing import Any, Final
 import click
 
 from wheelsched.cli.errors import OK
-from wheelsched.cli.options import DURATION, Session, remote_options
+from wheelsched.cli.options import DURATION, ParamType, Session, remote_options
 
 _SHOWN: Final = ("SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "DEAD")
 
@@ -87,7 +87,7 @@ def get(session: Session, queue: str) -> None:
 _SECONDS_BY_UNIT: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 
 
-class _Cap(click.ParamType[Any]):
+class _Cap(ParamType[Any]):
     name = "number|none"
 
     def __init__(self, kind: type[int] | type[float]) -> None:
