@@ -185,7 +185,7 @@ def _add_entry(collector: Collector, reading: _Reading, place: str, line: str) -
         line = line[1:]  # cronie: run it without a line in syslog
         warnings.append("dropped the leading '-', which only kept the run out of syslog")
     time, rest = _split(line, system=reading.system)
-    _check_shape(time, line)
+    _check_shape(time, rest, line)
     user, command = _user_and_command(reading, rest, line)
     flags = _FLAGS.match(command)
     if flags is not None:
@@ -239,13 +239,17 @@ def _add_entry(collector: Collector, reading: _Reading, place: str, line: str) -
     )
 
 
-def _check_shape(time: list[str], line: str) -> None:
+def _check_shape(time: list[str], rest: str, line: str) -> None:
     if odd := re.search(r"[^ -~]", " ".join(time)):
         raise Rejected(f"the time contains the character U+{ord(odd[0]):04X}", "retype it in ASCII, with spaces or tabs between fields")
     if re.match(r"export\s+\w+=", line):
         raise Rejected("a crontab is not a shell script, and has no export", "write NAME=value")
     if placeholder := re.search(r"\$\{?\w+\}?|\{\{|\{%|<%", " ".join(time) or line.split()[0]):
         raise Rejected(f"the time has the placeholder {placeholder[0]}", "render the template, or import the output of crontab -l")
+    if len(time) > 5 and re.search(", | ,", " ".join(time)):
+        raise Rejected("a list must not contain spaces", "remove them from around the commas")
+    if line.startswith("@") and re.match(r"\*(?:/\d+)?\s", rest):
+        raise Rejected(f"{time[0]} is followed by the time field {rest.split()[0]!r}", "write either a macro or five fields")
     if not line.startswith("@") and (len(time) < 5 or not any(map(looks_like_field, time))):
         count = len(list(takewhile(looks_like_field, time)))
         raise Rejected(

@@ -260,7 +260,7 @@ class Collector:
         try:
             self._add(schedule)
         except Rejected:
-            self._names = (*self._names, schedule.name)
+            self._names = tuple(dict.fromkeys((*self._names, schedule.name)))
             raise
 
     def _add(self, schedule: PlannedSchedule) -> None:
