@@ -187,6 +187,15 @@ async def test_find_a_job_and_read_what_happened(user: User, node: TestNode) -> 
     await user.sees("claimed by host-9, attempt 1", "dead: failed fatally", "KeyError: 'vat_id'")
 
 
+async def test_find_a_job_by_its_key(user: User, node: TestNode) -> None:
+    key = "invoice:7 <b>&"
+    job = await node.client.jobs.create("mail", job_key=key, delay_s=600)
+    await user.write("Search", f"mail/{key}", enter=True)
+    await user.sees(f"All that match queue mail, job_key {key}")
+    await user.follow(f"…{job.job_id[-8:]}")
+    await user.sees("Job key", key, "Idempotency key")
+
+
 async def test_learn_why_a_job_still_waits(user: User, node: TestNode) -> None:
     job = (await node.client.jobs.list(queue="mail")).items[-1]
     await user.write("Search", job.job_id, enter=True)

@@ -35,7 +35,7 @@ from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, Fire, Reply
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.rows import JobSpec, decode_state, encode_spec
-from wheelsched.model.states import FINAL, Outcome
+from wheelsched.model.states import FINAL, Outcome, Status
 from wheelsched.raft import AnyMessage, AppendResponse, Configuration, RaftConfig, VoteRequest, VoteResponse, make_configuration
 from wheelsched.replica.proposals import Batch
 from wheelsched.replica.raft_member import RaftMember
@@ -197,7 +197,9 @@ class SimNode(Machine):
                         memory.pop(before.job_id, None)
 
     def versions(self, group: int) -> dict[bytes, int]:
-        return {key[2:]: decode_state(row).version for key, row in self.rows(keys.STATE, group)}
+        """Return the version of each job. A tombstone is not a job."""
+        states = [decode_state(row) for _, row in self.rows(keys.STATE, group)]
+        return {state.job_id: state.version for state in states if state.status != Status.DISCARDED}
 
 
 # ---- what clients know

@@ -1,7 +1,7 @@
 // One job: why it waits, where its time went, and what it carries.
 
 import { useEffect, useState } from "../vendor/hooks.js";
-import { curl, openDialog, post, request, state, usePoll } from "../api.js";
+import { curl, href, openDialog, post, request, state, usePoll } from "../api.js";
 import { BulkButton, VERBS } from "../bulk.js";
 import { Confirm } from "../dialogs.js";
 import { NONE, count, duration, errorText, relative, secondsBetween, spaced, time } from "../format.js";
