@@ -221,11 +221,11 @@ class ModelGroup:
         job.fire_at = self.place(job, S.SCHEDULED, self.stamp + delay)
         return ""
 
-    def discard(self, name: str) -> str:
+    def discard(self, name: str, finished: bool) -> str:
         job = self.find(name)
         if job is None:
             return "not-found"
-        if job.status is not S.DEAD:
+        if job.status not in ((S.SUCCEEDED, S.DEAD, S.CANCELLED, S.SKIPPED) if finished else (S.DEAD,)):
             return "job-finished"
         if job.fingerprint:
             job.version += 1
@@ -418,7 +418,8 @@ class Story:
         return Redrive(job_id, "acme", delay), self.model.redrive(step.job, delay)
 
     def _discard(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
-        return Discard(job_id, "acme"), self.model.discard(step.job)
+        finished = step.number % 2 == 0
+        return Discard(job_id, "acme", finished=finished), self.model.discard(step.job, finished)
 
     def _purge(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
         status = (S.SUCCEEDED, S.DEAD, S.CANCELLED, S.SKIPPED, S.DISCARDED)[step.number % 5]

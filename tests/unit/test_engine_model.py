@@ -9,7 +9,7 @@ from engine_model import MOVES_SEEN, STEPS, Step, merged, play_again, random_sto
 from hypothesis import given, settings
 
 from tests.harness.process import share
-from wheelsched.model.states import LEGAL, Status
+from wheelsched.model.states import FINAL, LEGAL, Status
 
 
 @settings(max_examples=share(400), deadline=None)
@@ -40,6 +40,6 @@ def test_random_stories_reach_every_move() -> None:
     for story in random_stories(random.Random(7), 250):
         seen |= story.moves
     # A discard leaves no job to be seen afterwards.
-    reached = {(before, after) for before, _, after in seen} | {(Status.DEAD, Status.DISCARDED)}
+    reached = {(before, after) for before, _, after in seen} | {(before, Status.DISCARDED) for before in FINAL}
     assert reached >= LEGAL, [(before.name, after.name) for before, after in sorted(LEGAL - reached)]
     assert seen <= MOVES_SEEN

@@ -39,9 +39,11 @@ async def test_only_generated_keys_give_way_to_the_retention(engine, monkeypatch
         await client.jobs.create_many(
             [{"queue": "q", "payload": "auto item"}, {"queue": "q", "payload": "own item", "idempotency_key": "b"}]
         )
+        await client.jobs.create_many([{"queue": "q", "payload": "auto batch"}] * 2)
+        await client.jobs.create_many([{"queue": "q", "payload": "auto item"}])
         await finish_all(client)
         await node.advance(s=13.9 * 60)
-        assert len(await payloads(client)) == 6
+        assert len(await payloads(client)) == 9
         await node.advance(s=1.1 * 60)
         assert await payloads(client) == ["own", "own item"]
         await node.advance(s=23.7 * 3600)

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from itertools import compress
+from operator import itemgetter
 from typing import Any, Final, cast
 
 import msgspec
 from msgspec import UnsetType
-from msgspec.structs import astuple, force_setattr, replace
+from msgspec.structs import astuple, replace
 
 from wheelsched.api import answers, blobs, credentials, earlier, flows, job_keys
 from wheelsched.api.batches import BATCHES
 from wheelsched.api.content import DELAY_MS_MAX, PLAIN, Spec, check_queues, content_of, shown, time_of
-from wheelsched.api.idempotency import checked_key, digest, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
+from wheelsched.api.idempotency import checked_key, digest_for_keys, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
 from wheelsched.api.items import decode_envelope, in_turns, refused, results_json
 from wheelsched.api.outcomes import after_change
 from wheelsched.api.request import Request, Response
@@ -36,7 +38,6 @@ from wheelsched.core.surrogates import decode_with_halves
 from wheelsched.model.blobs import named_by
 from wheelsched.model.commands import Create, CreateFlow, CreateWithKey, Reply
 from wheelsched.model.flows import TaskState, decode_graph, task_queues
-from wheelsched.model.idempotency import SHORT_LIVED_MARK
 from wheelsched.model.job_keys import OnConflict
 from wheelsched.model.states import status_of
 from wheelsched.node import Node
@@ -54,6 +55,8 @@ _SCAN_BYTES_MAX: Final = 1024 * 1024
 # Specs of jobs seen lately, by the bytes of the members they come from, so that each is decoded and encoded once.
 _specs: dict[bytes, Spec] = {b"": PLAIN}
 _SPECS_MAX: Final = 4_096
+# A scanned item with an idempotency key has eight fields. These run in C, so they add no instructions per job.
+_has_key, _key_of_item = (8).__eq__, itemgetter(6)
 
 
 class Draft(msgspec.Struct, gc=False):
@@ -183,13 +186,8 @@ async def _scanned(node: Node, request: Request) -> list[Draft | WheelschedError
             _keep_spec(key, draft.spec)
     await _check_blobs(node, request, items, [place for place, _ in odd])
     new_ids = node.new_job_ids(request.tenant, sizes.count(6))
-    prefix = limits.RETRY_KEY_PREFIX
-    may_be_marked = 8 in sizes and lifetime_mark(node, prefix)
-    marked = [place for place, size in enumerate(sizes) if size == 8 and items[place][6].startswith(prefix)] if may_be_marked else ()
-    BATCHES.draft_many(items, new_ids, request.tenant, spread_ms, order, Create, Draft, ids.keyed_job_id, digest)
-    for place in marked:
-        command = items[place].command
-        force_setattr(command, "fingerprint", command.fingerprint + SHORT_LIVED_MARK)  # nothing else refers to the command yet
+    marked_digest = digest_for_keys(node, map(_key_of_item, compress(items, map(_has_key, sizes))))
+    BATCHES.draft_many(items, new_ids, request.tenant, spread_ms, order, Create, Draft, ids.keyed_job_id, marked_digest)
     return items
 
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from operator import methodcaller
 from typing import Final
 
 from wheelsched.api.canonical import canonical
@@ -18,6 +20,7 @@ from wheelsched.model.keys import META_GROUP
 from wheelsched.node import Node
 
 _KEY: Final = re.compile(r"[!-~]{1,255}\Z")
+_is_retry_key: Final = methodcaller("startswith", limits.RETRY_KEY_PREFIX)
 # A string as a structured header writes it (RFC 8941, 3.3.3), which is the form that the IETF draft gives for Idempotency-Key.
 _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])+)"')
 # Without its time, the reference of a blob that was uploaded `by_content` stands for its bytes; any other is still one of a kind.
@@ -70,11 +73,22 @@ def fingerprint(body: bytes) -> bytes:
 
 def lifetime_mark(node: Node, key: str) -> bytes:
     """Return what to append to a job's fingerprint: a mark if the key is short-lived and the cluster can store that, or else nothing."""
-    return SHORT_LIVED_MARK if key.startswith(limits.RETRY_KEY_PREFIX) and _cluster_format(node) >= 2 else b""
+    return SHORT_LIVED_MARK if _is_retry_key(key) and _cluster_format(node) >= 2 else b""
 
 
-def digest(form: bytes) -> bytes:
+def digest_for_keys(node: Node, keys: Iterable[str]) -> Callable[[bytes], bytes]:
+    """Return a `digest` that is called once for each of these keys, in order, and appends that key's `lifetime_mark`."""
+    are_short_lived = [*map(_is_retry_key, keys)]
+    if not any(are_short_lived) or _cluster_format(node) < 2:
+        return digest
+    if all(are_short_lived):  # as the SDK sends a batch
+        return partial(digest, mark=SHORT_LIVED_MARK)
+    marks = iter([SHORT_LIVED_MARK * is_short_lived for is_short_lived in are_short_lived])
+    return lambda form: digest(form, next(marks))
+
+
+def digest(form: bytes, mark: bytes = b"") -> bytes:
     """The fingerprint of a body in canonical form."""
     if form.find(b"blob_") >= 0:  # with `in`, or a longer word, the search costs as much as the hash
         form = _UPLOADED_AT.sub(b"", form)
-    return hashlib.sha256(form).digest()[:16]  # which processors do by themselves
+    return hashlib.sha256(form).digest()[:16] + mark  # which processors do by themselves

@@ -682,9 +682,14 @@ class Dispatcher:
         hour = self.queues.hours[queue.tenant]
         hour.add("started", states[0].started_at_ms, len(states))
         queue.activity.starts.add(states[0].started_at_ms, len(states))
-        # A job that was snoozed is on attempt 1 again, but it is not late.
-        firsts = [state for state in states if state.attempt == 1 and state.started_at_ms == state.first_started_at_ms]
-        starts = _counted([(state.lane, state.started_at_ms, state.fire_at_ms) for state in firsts])
+        # A snoozed job is on attempt 1 again, but it is not late. Version 2 is the common case: created, then claimed.
+        starts = _counted(
+            [
+                (state.lane, state.started_at_ms, state.fire_at_ms)
+                for state in states
+                if state.version == 2 or (state.attempt == 1 and state.started_at_ms == state.first_started_at_ms)
+            ]
+        )
         for (lane, started_at_ms, fire_at_ms), count in starts:
             late_ms = max(started_at_ms - fire_at_ms, 0)
             if queue.tenant != SYSTEM:
