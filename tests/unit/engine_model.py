@@ -147,7 +147,7 @@ class ModelGroup:
             self.place(job, S.RETRYING, self.stamp + (retry_after if retry_after >= 0 else backoff))
         return ""
 
-    def release(self, name: str, token: tuple[int, int], undelivered: bool) -> str:
+    def release(self, name: str, token: tuple[int, int], undelivered: bool, delay_ms: int) -> str:
         job = self.leased(name, token)
         if job is None:
             return "stale-lease"
@@ -155,6 +155,9 @@ class ModelGroup:
         job.outcome = Outcome.RELEASED
         if job.status is S.CANCEL_REQUESTED:
             self.end(job, S.CANCELLED)
+        elif delay_ms:
+            job.attempt, job.deadline = job.attempt - 1, -1
+            self.place(job, S.RETRYING, self.stamp + delay_ms)
         else:
             job.attempt -= 1
             job.status = S.QUEUED
@@ -395,7 +398,8 @@ class Story:
     def _release(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
         token = self._token(step, job)
         undelivered = step.number % 2 == 0
-        return Release(job_id, *token, undelivered), self.model.release(step.job, token, undelivered)
+        delay_ms = step.number * 100 if step.number % 4 == 1 else 0
+        return Release(job_id, *token, undelivered, delay_ms=delay_ms), self.model.release(step.job, token, undelivered, delay_ms)
 
     def _extend(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
         token = self._token(step, job)

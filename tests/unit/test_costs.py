@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from tests.harness.http import call, open_api
 from wheelsched._native import compiled
+from wheelsched.core.limits import RETRY_KEY_PREFIX
 from wheelsched.engine import machine, streaks
 from wheelsched.replica.raft_replicas import RaftReplicas
 from wheelsched.testing import open_test_node
@@ -65,14 +66,16 @@ def counted() -> Iterator[Count]:
         sys.settrace(before)
 
 
-async def costs() -> tuple[float, float]:
+async def costs(key_prefix: str = "") -> tuple[float, float]:
     """Instructions a job: of its create, of its claim with its completion."""
     async with open_test_node(settings={"cluster": {"group_count": 8}}) as test_node:
         node = test_node.node
         open_api(node)
 
         async def create(number: int) -> None:
-            jobs = [{"queue": "mail", "payload": {"n": place}, "idempotency_key": f"{number}-{place}"} for place in range(BATCH)]
+            jobs = [
+                {"queue": "mail", "payload": {"n": place}, "idempotency_key": f"{key_prefix}{number}-{place}"} for place in range(BATCH)
+            ]
             assert len((await call(node, "POST", "/v1/jobs:batch", {"jobs": jobs}))["results"]) == BATCH
 
         async def work() -> None:
@@ -94,6 +97,11 @@ async def costs() -> tuple[float, float]:
 async def test_a_job_costs_no_more_than_it_did() -> None:
     create, pair = await costs()
     assert (create <= CREATE_MAX, pair <= PAIR_MAX) == (True, True), f"{create:.0f} and {pair:.0f} instructions a job"
+
+
+async def test_the_short_lived_keys_of_the_sdk_stay_on_the_compiled_path() -> None:
+    (create, pair), (marked_create, marked_pair) = await costs(), await costs(RETRY_KEY_PREFIX)
+    assert marked_create <= 1.03 * create and marked_pair <= 1.03 * pair
 
 
 def one_more_object(commands: Any, pages: Any, unread: Any = machine._unread) -> Any:

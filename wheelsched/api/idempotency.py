@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Awaitable, Callable, Iterable
-from functools import partial
 from operator import methodcaller
 from typing import Final
 
@@ -82,13 +81,13 @@ def digest_for_keys(node: Node, keys: Iterable[str]) -> Callable[[bytes], bytes]
     if not any(are_short_lived) or _cluster_format(node) < 2:
         return digest
     if all(are_short_lived):  # as the SDK sends a batch
-        return partial(digest, mark=SHORT_LIVED_MARK)
+        return lambda form: digest(form) + SHORT_LIVED_MARK
     marks = iter([SHORT_LIVED_MARK * is_short_lived for is_short_lived in are_short_lived])
-    return lambda form: digest(form, next(marks))
+    return lambda form: digest(form) + next(marks)
 
 
-def digest(form: bytes, mark: bytes = b"") -> bytes:
+def digest(form: bytes) -> bytes:
     """The fingerprint of a body in canonical form."""
     if form.find(b"blob_") >= 0:  # with `in`, or a longer word, the search costs as much as the hash
         form = _UPLOADED_AT.sub(b"", form)
-    return hashlib.sha256(form).digest()[:16] + mark  # which processors do by themselves
+    return hashlib.sha256(form).digest()[:16]  # which processors do by themselves
