@@ -50,7 +50,7 @@ async def test_every_node_responds_when_the_job_ends_without_polling(monkeypatch
         assert [(job["status"], job["result"]) for job in await asyncio.gather(*waits)] == [("SUCCEEDED", 7)] * 3
         assert now_s() - ended_s < 0.1
         assert len(reads) == 6
-        assert not cluster.face(leader).results._waiters
+        assert not cluster.face(leader).results.waiters
 
 
 @virtual
@@ -62,7 +62,7 @@ async def test_an_unfinished_job_is_returned_when_the_time_is_up():
             assert (await start_wait(cluster, node, path, 1.5))["status"] == "QUEUED"
             assert now_s() - began_s == pytest.approx(1.5, abs=0.1)
         await asyncio.sleep(0.1)
-        assert not cluster.face(leader).results._waiters
+        assert not cluster.face(leader).results.waiters
 
 
 @virtual
@@ -145,7 +145,7 @@ async def test_the_client_returns_a_result_and_raises_for_a_failure_or_a_timeout
 
 async def test_a_client_that_hangs_up_frees_its_place():
     async with open_test_node(serve=True) as node, asyncio.timeout(60):
-        job, counts = await node.client.jobs.create("q"), node.node.results._waiters
+        job, counts = await node.client.jobs.create("q"), node.node.results.waiters
         _, writer = await asyncio.open_connection("127.0.0.1", int(node.url.rpartition(":")[2]))
         writer.write(f"GET /v1/jobs/{job.job_id}?wait_s=60 HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
         while not counts:  # noqa: ASYNC110

@@ -217,7 +217,8 @@ class Parts:
         if self._started:
             self.dispatcher.on_effects(group, effects)
             self.sinks.on_effects(group, effects)
-            self.results.on_effects(effects)
+            if self.results.waiters:
+                self.results.on_effects(effects)
             if group == keys.META_GROUP:
                 self.access.on_effects(effects)
                 self.quotas.on_effects(effects)

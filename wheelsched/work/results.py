@@ -24,7 +24,7 @@ class Results:
     def __init__(self, jobs: Jobs, leaders: Leaders) -> None:
         self._jobs = jobs
         self._leaders = leaders
-        self._waiters: dict[bytes, dict[asyncio.Future[None], None]] = {}  # by job id, in order of arrival
+        self.waiters: dict[bytes, dict[asyncio.Future[None], None]] = {}  # by job id, in order of arrival
         leaders.serve(WAIT_FOR_END, self._wait_here)
 
     async def wait(self, tenant: str, job_id: bytes, wait_ms: int) -> None:
@@ -44,7 +44,7 @@ class Results:
         if state is None or is_final(state):
             return
         woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        waiters = self._waiters.setdefault(job_id, {})
+        waiters = self.waiters.setdefault(job_id, {})
         waiters[woken] = None
         try:
             with suppress(TimeoutError):
@@ -53,13 +53,11 @@ class Results:
         finally:
             del waiters[woken]
             if not waiters:
-                del self._waiters[job_id]
+                del self.waiters[job_id]
 
     def on_effects(self, effects: Sequence[Effect]) -> None:
         """Wake the waiters of the jobs that an entry finished or removed."""
-        waiters = self._waiters
-        if not waiters:
-            return
+        waiters = self.waiters
         for effect in effects:
             if type(effect) is JobsChanged:
                 changed = effect.afters or effect.befores
@@ -67,11 +65,11 @@ class Results:
 
     def on_follow(self, group: int) -> None:
         """Wake the waiters of a group that this node no longer leads, so that they move to the new leader."""
-        self._wake(job_id for job_id in self._waiters if self._group_of(job_id) == group)
+        self._wake(job_id for job_id in self.waiters if self._group_of(job_id) == group)
 
     def _wake(self, job_ids: Iterable[bytes]) -> None:
         for job_id in job_ids:
-            for woken in self._waiters[job_id]:
+            for woken in self.waiters[job_id]:
                 if not woken.done():
                     woken.set_result(None)
 
