@@ -32,7 +32,8 @@ async def put(node: Node, request: Request) -> Response:
     if name == SYSTEM:
         raise InvalidRequest(f"the tenant name {SYSTEM} is reserved; choose another name")
     told = asdict(bodies.decode(TenantPut, request.body))
-    row = TenantRow(**{field: value for field, value in told.items() if isinstance(value, int)})
+    given: dict[str, Any] = {field: value for field, value in told.items() if isinstance(value, int)}
+    row = TenantRow(**given)
     if row.reject_credentials:
         node.upgrade.require(2, "reject_credentials")
     is_new = await node.tenants.put(name, row, author=request.author)

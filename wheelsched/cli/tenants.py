@@ -28,7 +28,7 @@ def tenants() -> None:
 @click.option("--max-due-per-minute", type=click.IntRange(min=20_000), help="How many jobs may be due in one minute.  [default: no limit]")
 @click.option("--reject-credentials", is_flag=True, help="Reject payloads, labels and headers with an obvious credential.")
 @remote_options
-def put(session: Session, name: str, **settings: int | None) -> None:
+def put(session: Session, name: str, reject_credentials: bool, **limits: int | None) -> None:
     """Create a tenant, or replace its settings.
 
     Settings that you omit are reset to their defaults.
@@ -38,7 +38,7 @@ def put(session: Session, name: str, **settings: int | None) -> None:
       wheelsched tenants put acme
       wheelsched tenants put acme --weight 3 --creates-per-s 500 --max-pending 1000000
     """
-    answer = session.remote.asked(session.client.tenants.put, name, **settings)
+    answer = session.remote.asked(session.client.tenants.put, name, reject_credentials=reject_credentials, **limits)
     if session.output.as_json:
         session.output.document(answer)
     session.output.say(f"saved tenant {name}; give it access with `wheelsched tokens create NAME --tenant {name} --scope …`")
