@@ -16,7 +16,7 @@ from wheelsched.worker import App, Job, runner
 SLOTS = 32
 MEMORY_MB_MAX = 200
 PROCESS_MEMORY_MB_MAX = 100
-LEAK_MB = 8
+LEAK_MB = 24
 
 runner.ABANDON_S = float(os.environ.get("FAULTS_ABANDON_S", runner.ABANDON_S))
 app = App(slots=SLOTS, max_memory_mb=MEMORY_MB_MAX, max_memory_mb_per_process=PROCESS_MEMORY_MB_MAX, max_jobs_per_process=1_000)

@@ -16,7 +16,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -132,6 +132,15 @@ def sleeping(marker: str) -> list[int]:
     return [int(pid) for pid in os.listdir("/proc") if pid.isdigit() and command_of(pid) == f"sleep\0{marker}\0".encode()]
 
 
+def dead_letters(client: Client, queue: str) -> Iterator[str]:
+    cursor = None
+    while True:
+        page = client.dead_letters.list(queue, cursor=cursor)
+        yield from (job.job_id for job in page)
+        if (cursor := page.next_cursor) is None:
+            return
+
+
 def measure(run: Run, jobs: int) -> list[Figure]:
     started_s, client = time.monotonic(), run.client
     for first in range(0, jobs, BATCH):
@@ -142,7 +151,7 @@ def measure(run: Run, jobs: int) -> list[Figure]:
     # The server ends a hanging attempt before the worker has given up on it.
     run.wait(lambda: len(run.unexplained()))
     took_s = time.monotonic() - started_s
-    dead = {job.job_id for queue in set(HEALTHY) for job in client.dead_letters.list(queue)}
+    dead = {job_id for queue in set(HEALTHY) for job_id in dead_letters(client, queue)}
 
     # The worker may still have a restart ahead of it, which waits for any of these jobs that it has started. So they get a few attempts.
     retry = RetryPolicy(max_attempts=4, initial_backoff_s=1, max_backoff_s=1)
@@ -181,6 +190,7 @@ def measure(run: Run, jobs: int) -> list[Figure]:
         Figure("children that outlive the worker", survivors(), "processes", 0),
         Figure("exit status", abs(status), "", 0),
         Figure("abandoned handlers", events.count("handler_abandoned"), "handlers"),
+        Figure("pool processes replaced", events.count("pool_process_replaced"), "processes"),
         Figure("restarts in place", events.count("worker_restarting"), "restarts"),
     ]
 
