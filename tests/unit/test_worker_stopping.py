@@ -90,6 +90,7 @@ def test_a_coroutine_behind_a_plain_wrapper_is_cancelled_at_its_timeout(server: 
         (unruly_tasks.run_in_new_session, False),
         (unruly_tasks.run_shell, False),
         (unruly_tasks.run_in_child, False),
+        (unruly_tasks.run_in_pool, False),
         (unruly_tasks.await_program, False),
         (unruly_tasks.await_thread, False),
         (unruly_tasks.run_program, True),

@@ -43,6 +43,12 @@ def run_in_child(job: Job) -> None:
     child.join()
 
 
+def run_in_pool(job: Job) -> None:
+    """The pool would replace a worker that is killed, and the idle one holds a lock that the pool needs in order to end."""
+    with multiprocessing.get_context("fork").Pool(2) as pool:
+        pool.map(os.system, [script(job)])
+
+
 async def await_program(job: Job) -> None:
     await (await asyncio.create_subprocess_shell(script(job))).wait()
 

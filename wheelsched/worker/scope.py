@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import multiprocessing.pool
 import multiprocessing.process
 import os
 import signal
@@ -24,7 +25,7 @@ from typing import Any, Final, TypeVar
 
 from wheelsched.worker import system
 from wheelsched.worker.job import Job
-from wheelsched.worker.outcomes import message_of
+from wheelsched.worker.outcomes import Stopped, message_of
 
 T = TypeVar("T")
 
@@ -69,6 +70,7 @@ class Scope:
         self._threads: list[weakref.ref[threading.Thread]] = []
         self._borrowed_threads: set[int] = set()
         self._programs: dict[system.ProcessId, weakref.ref[Any]] = {}
+        self._pools: list[weakref.ref[multiprocessing.pool.Pool]] = []
         # For each thread inside `os.system`, the children that it had before.
         self._shell_calls: dict[int, list[int]] = {}
         self._terminated: set[system.ProcessId] = set()
@@ -164,7 +166,13 @@ class Scope:
         # The tree is recorded first, because the children of a program that has exited can no longer be found.
         tree = system.process_tree(pids)
         self._terminated |= tree
-        system.send_signal(tree, signal.SIGTERM)
+        # A pool must end its workers itself. It would replace those that are killed, or deadlock on a lock that one of them held.
+        pools, self._pools = self._pools, []
+        for reference in pools:
+            if (pool := reference()) is not None:
+                threading.Thread(target=_terminate_pool, args=(pool,), name="wheelsched pool terminator", daemon=True).start()
+        workers = {process for process, handle in self._programs.copy().items() if "PoolWorker" in getattr(handle(), "name", "")}
+        system.send_signal(tree - workers, signal.SIGTERM)
         asyncio.get_running_loop().call_later(TERMINATE_S, self._kill_terminated)
 
     def _kill_terminated(self) -> None:
@@ -211,6 +219,15 @@ def _is_running(process: system.ProcessId, reference: weakref.ref[Any]) -> bool:
     with suppress(ValueError):  # A closed multiprocessing.Process raises it.
         return (handle.poll() if isinstance(handle, subprocess.Popen) else handle.exitcode) is None
     return False
+
+
+def _terminate_pool(pool: multiprocessing.pool.Pool) -> None:
+    pool.terminate()
+    # A terminated pool leaves its callers waiting for ever, and has no public way to wake them.
+    for result in list(getattr(pool, "_cache", {}).values()):
+        with suppress(AttributeError):
+            result._success, result._value = False, Stopped()
+            result._event.set()
 
 
 def _stack_of(task: asyncio.Task[Any]) -> traceback.StackSummary:
@@ -313,6 +330,11 @@ def install() -> None:
     def start_process(scope: Scope, original: Any, process: Any) -> None:
         original(process)
         scope._add_program(process)
+
+    @_wraps(multiprocessing.pool.Pool, "__init__")
+    def create_pool(scope: Scope, original: Any, pool: multiprocessing.pool.Pool, /, *args: Any, **kwargs: Any) -> None:
+        original(pool, *args, **kwargs)
+        scope._pools = [*(reference for reference in scope._pools if reference() is not None), weakref.ref(pool)]
 
     @_wraps(os, "system")
     def shell(scope: Scope, original: Any, command: Any) -> Any:
