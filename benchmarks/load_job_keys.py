@@ -15,7 +15,7 @@ from itertools import count, repeat
 from statistics import median
 from typing import Any
 
-from benchmarks.client import Connection, batch_request, connections, get, instant, now_ms, post, pump, run_loop, watched
+from benchmarks.client import Connection, connections, get, instant, now_ms, post, pump, run_loop, watched
 from benchmarks.common import BenchmarkFailed, Figure, Node, report, running_node
 
 QUEUE, LARGE_KEY = "accounts", "large"
@@ -30,10 +30,7 @@ _numbers = count()
 
 
 async def ask(line: Connection, request: bytes) -> Any:
-    status, body = await line.call(request)
-    if status >= 300:
-        raise BenchmarkFailed(f"{status} {body[:300]!r}")
-    return json.loads(body)
+    return json.loads(await line.ask(request))
 
 
 def post_json(path: str, body: object) -> bytes:
@@ -77,8 +74,8 @@ async def time_other_keys(line: Connection, until_ms: float) -> tuple[list[float
 
 async def measure(node: Node, *, jobs: int, creates_per_s: float, seconds: float, rss_mib_max: float) -> list[Figure]:
     due_ms = now_ms() + 20_000 + jobs / creates_per_s * 1000
-    job = json.dumps({"queue": QUEUE, "job_key": LARGE_KEY, "run_at": instant(due_ms), "payload": {"account": 7}}).encode()
-    batch = batch_request([job] * BATCH)
+    job = {"queue": QUEUE, "job_key": LARGE_KEY, "run_at": instant(due_ms), "payload": {"account": 7}}
+    batch = post_json("/v1/jobs:batch", {"jobs": [job] * BATCH})
     async with watched(node.port, node.rss_bytes) as watch:
         async with connections(node.port, LINES) as lines:
             await ask(lines[0], b"PUT" + post_json(f"/v1/queues/{QUEUE}", {"max_concurrency_per_key": 1}).removeprefix(b"POST"))
