@@ -70,6 +70,14 @@ async def test_a_burst_of_claims_is_spread_over_several_entries(entries):
     assert [entry["claim"] for entry in entries if entry["claim"]] == [1_600, 400]
 
 
+async def test_replacing_the_jobs_of_many_keys_is_spread_over_several_entries(entries):
+    async with scheduling(settings=ONE_GROUP) as api:
+        jobs = [{"queue": "q", "job_key": f"k{number}"} for number in range(6)]
+        await api.good("POST", "/v1/jobs:batch", {"jobs": jobs * 90})
+        await api.good("POST", "/v1/jobs:batch", {"jobs": [job | {"on_conflict": "replace"} for job in jobs]})
+    assert [entry["cancel"] for entry in entries if entry["cancel"]] == [180, 180, 180]
+
+
 async def test_a_schedule_counts_a_bounded_number_of_redriven_runs(monkeypatch):
     monkeypatch.setattr(schedules, "_ADOPTED_MAX", 3)
     async with open_test_node(settings=ONE_GROUP) as node:

@@ -7,14 +7,18 @@ from typing import Any
 from urllib.parse import quote
 
 import pytest
+from backups import back_up, restored_node
 from scheduling import Scheduling, scheduling
 
-from tests.harness.callers import open_callers
+from tests.harness.callers import Callers, open_callers
 from tests.harness.checks import all_rows, check_audit, check_depth, check_listing, check_rows, check_schedules
 from tests.harness.key_checks import KEY_LETTERS
+from tests.harness.node import open_test_node
+from wheelsched.backup.verifying import verify
 from wheelsched.client import AsyncClient, NewJob
 from wheelsched.core import limits
 from wheelsched.model import keys
+from wheelsched.tenancy.quotas import Quotas
 
 JOB = {"queue": "q", "job_key": "k"}
 
@@ -62,6 +66,7 @@ async def test_the_key_comes_back_with_the_job_its_claim_and_its_events(api):
     (claimed,) = await api.work("q")
     assert claimed["job_key"] == (await get(api, job))["job_key"] == key
     assert [event["data"]["job_key"] for event in (await api.good("GET", "/v1/events"))["events"]] == [key] * 3
+    assert {event["job_key"] for event in (await api.good("GET", f"/v1/jobs/{job['job_id']}/events"))["events"]} == {key}
     assert await listed(api, key) == []
 
 
@@ -234,6 +239,38 @@ async def test_deleting_a_tenant_deletes_its_keys(tmp_path):
         assert [key for key in all_rows(callers.node.store)[keys.SCHEDULES] if key[2:3] in KEY_LETTERS] == []
 
 
+async def test_keep_does_not_show_the_payload_in_a_private_queue(tmp_path):
+    async with open_callers(tmp_path) as callers:
+        produce = await callers.token("produce")
+        await callers.ok("PUT", "/v1/queues/q", {"private": True}, tenant="acme")
+        await callers.ok("POST", "/v1/jobs", JOB | {"payload": "secret"}, token=produce)
+        kept = await callers.ok("POST", "/v1/jobs", JOB | {"on_conflict": "keep"}, token=produce)
+        assert (kept["conflict"], "payload" in kept) == ("kept", False)
+
+
+async def test_a_replace_that_a_quota_rejects_cancels_nothing(monkeypatch):
+    monkeypatch.setattr(Quotas, "minute_max", lambda _self, _tenant: 2)
+    async with scheduling() as api:
+        jobs = [await create(api, delay_s=5), await create(api, delay_s=5)]
+        await create(api, 429, delay_s=5, on_conflict="replace")
+        assert await listed(api) == ids(*jobs)
+        await create(api, 200, delay_s=5, on_conflict="keep")
+
+
+async def test_keys_survive_a_backup(tmp_path):
+    async with scheduling() as api:
+        await api.good("PUT", "/v1/queues/q", {"max_concurrency_per_key": 1})
+        jobs = [await create(api) for _ in range(3)]
+        await api.http.claim("q")
+        manifest, now_ms = await back_up(api.node, tmp_path / "backup"), api.node.now_ms
+    assert verify(tmp_path / "backup") == (manifest, [])
+    async with restored_node(tmp_path / "backup", now_ms=now_ms) as node:
+        assert await node.claim("q") == []
+        new = await Callers(node).ok("POST", "/v1/jobs", JOB | {"on_conflict": "replace"}, token=None)
+        assert new["replaced"] == ids(*jobs[1:])
+        check_rows(node.store, node.node.group_count)
+
+
 async def test_keys_are_unavailable_until_the_cluster_uses_format_2():
     async with scheduling(settings={"cluster": {"format_max": 1}}) as api:
         assert (await api.refused("POST", "/v1/jobs", JOB))[0] == 503
@@ -249,3 +286,11 @@ async def test_the_client_creates_lists_and_cancels_by_key(api):
         assert [job.job_id for job in await client.jobs.list(queue="q", job_key="a b")] == [new.job_id]
         assert [job.job_key for job in await client.claim("q")] == ["a b"]
         assert await client.jobs.cancel_by_key("q", "a b") == 1
+
+
+async def test_the_client_does_not_take_the_payload_that_it_sent_for_that_of_a_kept_job(tmp_path):
+    async with open_test_node(settings={"blobs": {"url": tmp_path.as_uri()}}) as node:
+        await node.client.jobs.create("q", "a" * 70_000, job_key="k")
+        kept = await node.client.jobs.create("q", "b", job_key="k", on_conflict="keep")
+        with pytest.raises(LookupError, match="not downloaded"):
+            _ = kept.payload

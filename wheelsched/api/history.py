@@ -164,6 +164,7 @@ class _Story:
                 version=self._version,
                 actor=actor or None,
                 detail=detail or None,
+                job_key=self._record.state.job_key or UNSET,
             )
         )
         self._seen = after

@@ -59,5 +59,5 @@ def holding(job: J, blob: bytes) -> J:
 
 
 def as_sent(job: Job, payload: Any) -> Job:
-    """The answer to a call, with the payload that went as a blob."""
-    return job if job.payload_ref is None or payload is None else holding(job, encode_json(payload))
+    """The answer to a call, with the payload that went as a blob. A job that was kept has a payload of its own."""
+    return job if job.payload_ref is None or payload is None or job.conflict else holding(job, encode_json(payload))

@@ -163,6 +163,7 @@ class Event(_Record, frozen=True, kw_only=True):
     version: int | None = None
     actor: str | None = None
     detail: Any = None
+    job_key: str | None = None
 
 
 class Lateness(_Record, frozen=True, kw_only=True):

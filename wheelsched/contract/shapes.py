@@ -701,6 +701,7 @@ class Event(Answer, kw_only=True):
     version: int
     actor: str | None
     detail: str | None
+    job_key: str | UnsetType = UNSET
 
 
 class Events(Answer, kw_only=True):

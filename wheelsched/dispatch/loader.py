@@ -339,6 +339,9 @@ class Loader:
         of_group_max = rows_max // max(len(self._led), 1) + 8
         for group in self._led:
             records, reached = self._refill_group(group, queue, lane, shelf, mark, of_group_max)
+            if reached is not None and not records and queue.settings.max_concurrency_per_key >= 0:
+                # Probably the backlog of one large key, all of it in this group: pass over it in longer strides.
+                records, reached = self._refill_group(group, queue, lane, shelf, reached, rows_max)
             found += records
             if reached is not None:
                 complete_below = reached if complete_below is None else min(complete_below, reached)

@@ -67,12 +67,13 @@ async def perform(
     trigger: str | None = None,
     flow_run: str | None = None,
     flow_task: str | None = None,
+    job_key: str | None = None,
 ) -> Ended:
     """Run one handler on a made-up job, without a node, and return the outcome. Exceptions become outcomes, as in a worker.
 
     A plain function runs in a thread, even with `processes=True`, so that a test's patches apply. The arguments `attempt`, `max_attempts`,
-    `queue`, `labels`, `cancel_requested`, `schedule`, `scheduled_for`, `data_interval`, `trigger`, `flow_run` and `flow_task` set the `Job`
-    properties of the same names.
+    `queue`, `labels`, `cancel_requested`, `schedule`, `scheduled_for`, `data_interval`, `trigger`, `flow_run`, `flow_task` and
+    `job_key` set the `Job` properties of the same names.
 
     Args:
         handler: A `Task`, or any function that takes a `Job`.
@@ -103,6 +104,7 @@ async def perform(
         trigger=trigger,
         flow_run=flow_run,
         flow_task=flow_task,
+        job_key=job_key,
     )
     return await run_attempt(task, claimed, cancel_requested=cancel_requested)
 
