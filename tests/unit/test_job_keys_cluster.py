@@ -61,7 +61,8 @@ async def test_a_batch_that_needs_several_messages_to_its_leader_takes_effect_in
 
 def test_the_callbacks_of_a_key_are_made_one_after_another():
     async def story() -> None:
-        async with open_calling(lambda _host, _job_id, _at_s: Answer(Endpoint.SUCCESS, Outcome.SUCCEEDED, after_s=1)) as calling:
+        slow = Answer(after_s=1, endpoint=Endpoint.SUCCESS, outcome=Outcome.SUCCEEDED)
+        async with open_calling(lambda _host, _job_id, _at_s: slow) as calling:
             open_api(calling.node)
             await call(calling.node, "PUT", "/v1/queues/q", {"max_concurrency_per_key": 1})
             items = [JOB | {"target": {"type": "http", "url": f"https://{host}.example.com/"}} for host in "aabab" * 4]
