@@ -422,6 +422,8 @@ cdef class Streaks:
             command = commands[start]
             if type(command) is not self.complete_kind or <int>field(command, "outcome") != OUTCOME_SUCCEEDED:
                 break
+            if <bytes?>field(command, "error"):  # it may say why there is no result, and is then kept
+                break
             job_id, result = <bytes?>field(command, "job_id"), <bytes?>field(command, "result")
             page = pages.get(job_id)
             if page is None:

@@ -91,11 +91,21 @@ class Writer:
             self._snooze_often()
             self._delete_finished()
             self._limit_flows()
+            self._succeed_without_result()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         self.enter(META, c.DropTenant("b", self._author()))
         for group in (DATA, DATA, DATA, META):
             self.enter(group, c.WipeTenant("b"))
+
+    def _succeed_without_result(self) -> None:
+        """Store a queue's default retry policy, and report successes with an error that is kept and with one that is not."""
+        self.enter(META, c.PutQueue("a", "retried", encode_row(QueueSettings(retry=(3, -1, 5_000)))))
+        for error in (b'{"type":"ResultRefused"}', b'"ignored"'):
+            job_id = self._rng.randbytes(16)
+            self.enter(DATA, c.Create(job_id, "a", "q", 1, -1, 0, 0, 0, encode_spec(JobSpec()), b"1"))
+            self.enter(DATA, c.Fire(self._now_ms), c.Claim([(job_id, 0)], 45_000, "w"))
+            self.enter(DATA, c.Complete(job_id, 1, self.replica.states[DATA].fencing, Outcome.SUCCEEDED, 0, error))
 
     def _delete_finished(self) -> None:
         """Delete finished jobs of each status, and purge a job with a short-lived key when it is kept no longer."""

@@ -316,7 +316,9 @@ as_function: Callable[[Job], str] = plain
 async def main(job: Job) -> None:
     await plain.create({"any": "payload"})
     await plain.create()
-    await remind.create(Reminder(7))
+    created = await remind.create(Reminder(7), delay_s=timedelta(days=3))
+    assert_type(await remind.wait(created), int)
+    assert_type(plain.wait_blocking(created), str)
     await remind.create({"invoice": 7})  # rejected
     remind.create_blocking(None)  # rejected
     remind.new(7)  # rejected

@@ -7,7 +7,7 @@ from decimal import Decimal
 
 import pydantic
 
-from wheelsched.worker import App, Job
+from wheelsched.worker import App, Job, Snooze
 
 app = App("http://127.0.0.1:1", wait_s=0.1, slots=1)
 
@@ -26,6 +26,11 @@ def thank(job: Job) -> str:
 @app.task("opaque", processes=True)
 def opaque(job: Job) -> object:
     return object()
+
+
+@app.task("poll", processes=True)
+def poll(job: Job) -> None:
+    raise Snooze(60, count=False)
 
 
 # These are defined after the handlers that refer to them.

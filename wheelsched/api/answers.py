@@ -246,6 +246,14 @@ def claimed_members(item: ClaimedJob) -> dict[str, Any]:
 # --- queues ---------------------------------------------------------------------------------------------------------------------
 
 
+def _default_retry(max_attempts: int, initial_backoff_ms: int, max_backoff_ms: int) -> shapes.DefaultRetryInfo:
+    return shapes.DefaultRetryInfo(
+        max_attempts=UNSET if max_attempts < 0 else max_attempts,
+        initial_backoff_s=UNSET if initial_backoff_ms < 0 else to_seconds(initial_backoff_ms),
+        max_backoff_s=UNSET if max_backoff_ms < 0 else to_seconds(max_backoff_ms),
+    )
+
+
 def queue(view: QueueView) -> shapes.Queue:
     zeros = (0, 0, 0)
     settings, load = view.settings, view.load
@@ -273,6 +281,7 @@ def queue(view: QueueView) -> shapes.Queue:
             weights=shapes.WeightsInfo(critical=critical, default=default, bulk=bulk),
             late_after_s=to_seconds(settings.late_after_ms),
             private=settings.private,
+            retry=UNSET if settings.retry is None else _default_retry(*settings.retry),
         ),
     )
 

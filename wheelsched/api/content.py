@@ -18,7 +18,7 @@ from wheelsched.core import instants, limits
 from wheelsched.core.errors import PayloadTooLarge, RunAtTooFar
 from wheelsched.model.blobs import REF, cannot_be_named
 from wheelsched.model.flows import task_queues
-from wheelsched.model.rows import JobSpec, encode_spec
+from wheelsched.model.rows import JobSpec, RetryDefault, encode_spec
 from wheelsched.node import Node
 
 PRIORITIES: Final = {"critical": 0, "default": 1, "bulk": 2}
@@ -34,6 +34,7 @@ class Spec(NamedTuple):
     timing: bytes
     tail: bytes
     target: bytes
+    names_retry: bool = False  # the request has its own policy, so the queue's default does not apply
 
 
 def check_queues(request: Request, queue: str, spec: bytes) -> None:
@@ -43,25 +44,25 @@ def check_queues(request: Request, queue: str, spec: bytes) -> None:
             request.check_queue(name)
 
 
-def content_of(node: Node, model: shapes.JobTemplate, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, Spec]:
+def content_of(node: Node, tenant: str, model: shapes.JobTemplate, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, Spec]:
     """(priority, payload, spec): what a job is, apart from its time."""
     shapes.check_name(model.queue, "/queue", "queue")
     priority, payload, spec = _content(node, model, traceparent, faults)
     if not isinstance(model.tasks, UnsetType):
         faults += flows.misplaced(model)
-        spec = shown(replace(spec.spec, graph=_graph(node, bytes(model.tasks))))
+        spec = shown(replace(spec.spec, graph=_graph(node, tenant, bytes(model.tasks))))
     return priority, payload, spec
 
 
-def _graph(node: Node, tasks: bytes) -> bytes:
+def _graph(node: Node, tenant: str, tasks: bytes) -> bytes:
     if len(tasks) > limits.FLOW_BYTES_MAX:
         raise too_large("tasks", len(tasks), limits.FLOW_BYTES_MAX)
 
-    def read_content(task: FlowTask, faults: list[Fault]) -> tuple[int, bytes, bytes]:
+    def read_content(task: FlowTask, queue: str, faults: list[Fault]) -> tuple[int, bytes, bytes]:
         if task.when == "failed":
             node.upgrade.require(2, "when: failed")
         priority, payload, spec = _content(node, task, "", faults)
-        return priority, payload, spec.row
+        return priority, payload, with_default_retry(spec, node.queues.settings(tenant, queue).retry).row
 
     return flows.graph_of(tasks, read_content)
 
@@ -154,7 +155,16 @@ def _spec(model: shapes.JobContent, window_ms: int, traceparent: str, faults: li
     ):
         return PLAIN
     payload_ref = given(model.payload_ref, "")
-    return shown(replace(_DEFAULTS, payload_ref=payload_ref, window_ms=window_ms, traceparent=traceparent, **spec_members(model, faults)))
+    spec = shown(replace(_DEFAULTS, payload_ref=payload_ref, window_ms=window_ms, traceparent=traceparent, **spec_members(model, faults)))
+    return spec if model.retry is UNSET else spec._replace(names_retry=True)
+
+
+def with_default_retry(spec: Spec, default: RetryDefault | None) -> Spec:
+    """Return `spec` with its queue's default retry policy, unless it has its own. A flow is not retried itself; its tasks are."""
+    if default is None or spec.names_retry or spec.spec.graph:
+        return spec
+    fields = zip(("max_attempts", "initial_backoff_ms", "max_backoff_ms"), default, strict=True)
+    return shown(replace(spec.spec, **{name: value for name, value in fields if value >= 0}))
 
 
 def spec_members(model: shapes.JobContent | shapes.JobPatch, faults: list[Fault]) -> dict[str, Any]:

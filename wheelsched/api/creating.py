@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from itertools import compress
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any, Final, cast
 
 import msgspec
@@ -14,7 +14,7 @@ from msgspec.structs import astuple, replace
 
 from wheelsched.api import answers, blobs, credentials, earlier, flows, job_keys
 from wheelsched.api.batches import BATCHES
-from wheelsched.api.content import DELAY_MS_MAX, PLAIN, Spec, check_queues, content_of, shown, time_of
+from wheelsched.api.content import DELAY_MS_MAX, PLAIN, Spec, check_queues, content_of, shown, time_of, with_default_retry
 from wheelsched.api.idempotency import checked_key, digest_for_keys, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
 from wheelsched.api.items import decode_envelope, in_turns, refused, results_json
 from wheelsched.api.outcomes import after_change
@@ -47,6 +47,7 @@ _ITEMS_AT_ONCE: Final = 100
 _ONLY_JOB: Final = slice(len('{"results":[{"status":201,"job":'), -len("}]}"))  # of the answer to a batch of one
 _ARE_PLAIN: Final = frozenset({Create})
 _BATCH_OPAQUE: Final = frozenset({"jobs"})
+_queue_of: Final = attrgetter("queue")
 _decode_members: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -68,6 +69,8 @@ class Draft(msgspec.Struct, gc=False):
 
 async def create(node: Node, request: Request) -> Response:
     (draft,) = drafts = [await _lone_draft(node, request)]
+    if node.queues.settings(request.tenant, draft.command.queue).retry is not None:
+        _apply_default_retries(node, request.tenant, drafts, [draft.command])
     command = draft.command
     replies = await _propose(node, request, [command])
     if BATCHES is not None and type(command) is Create and (body := BATCHES.created_json(drafts, replies, None)) is not None:
@@ -99,6 +102,8 @@ async def create_batch(node: Node, request: Request) -> Response:
     bodies.check_utf8(request.body)
     drafts = await _scanned(node, request) or await _decoded(node, request)
     good = [draft.command for draft in drafts if type(draft) is Draft]
+    if _apply_default_retries(node, request.tenant, drafts, good):
+        good = [draft.command for draft in drafts if type(draft) is Draft]
     if not _ARE_PLAIN.issuperset(map(type, good)):
         return await _batch_in_turns(node, request, drafts, good)
     replied = await _propose(node, request, good) if good else []
@@ -118,6 +123,25 @@ async def create_batch(node: Node, request: Request) -> Response:
             await asyncio.sleep(0)
         results.append(encode(await _result(node, request, draft, reply)))
     return Response(200, results_json(results) if BATCHES is None else BATCHES.created_json(drafts, replies, results))
+
+
+def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[Draft | WheelschedError], commands: list[Create]) -> bool:
+    """Give each draft that names no retry policy the default of its queue. Return False if none of the queues has one.
+
+    This comes after decoding, because decoded specs are cached and shared by all queues.
+    """
+    defaults = {queue: node.queues.settings(tenant, queue).retry for queue in set(map(_queue_of, commands))}
+    if not any(defaults.values()):
+        return False
+    changed: dict[tuple[str, bytes], Spec] = {}
+    for draft in drafts:
+        if isinstance(draft, Draft) and not draft.spec.names_retry:
+            queue, row = key = draft.command.queue, draft.spec.row
+            if key not in changed:
+                changed[key] = with_default_retry(draft.spec, defaults[queue])
+            if changed[key].row != row:
+                draft.spec, draft.command = changed[key], replace(draft.command, spec=changed[key].row)
+    return True
 
 
 async def _propose(node: Node, request: Request, creates: list[Create], *, in_turns: bool = False) -> list[Reply]:
@@ -202,13 +226,13 @@ def _keep_spec(members: bytes, spec: Spec) -> None:
 
 def _trace(items: list[Any], traceparent: str) -> None:
     """Give every job that was read its request's trace."""
-    traced: dict[bytes, Spec] = {}
+    traced: dict[tuple[bytes, bool], Spec] = {}
     for place, item in enumerate(items):
         if len(item) != 2:
             spec = item[5]
-            if spec.row not in traced:
-                traced[spec.row] = shown(replace(spec.spec, traceparent=traceparent))
-            items[place] = (*item[:5], traced[spec.row], *item[6:])
+            if (key := (spec.row, spec.names_retry)) not in traced:
+                traced[key] = shown(replace(spec.spec, traceparent=traceparent))._replace(names_retry=spec.names_retry)
+            items[place] = (*item[:5], traced[key], *item[6:])
 
 
 async def _decoded(node: Node, request: Request) -> list[Draft | WheelschedError]:
@@ -271,7 +295,7 @@ async def _result(node: Node, request: Request, draft: Draft | WheelschedError, 
 def _draft(node: Node, request: Request, model: JobCreate, body: bytes, key: str, *, spread_ms: int, order: int) -> Draft:
     """The command of one job, everything checked that can be without its group."""
     faults: list[Fault] = []
-    priority, payload, spec = content_of(node, model, request.traceparent, faults)
+    priority, payload, spec = content_of(node, request.tenant, model, request.traceparent, faults)
     credentials.check(node, request, model)
     run_at_ms, delay_ms = time_of(node, model.run_at, model.delay_s, faults)
     if faults:

@@ -20,8 +20,8 @@ from wheelsched.model.flows import FlowTask, encode_graph
 from wheelsched.node import Node
 from wheelsched.replica.proposals import command_bytes
 
-# (priority, payload, spec) of a task, read as those of any job.
-ReadContent = Callable[[contract.FlowTask, list[Fault]], tuple[int, bytes, bytes]]
+# (priority, payload, spec) of a task in the given queue, read as those of any job.
+ReadContent = Callable[[contract.FlowTask, str, list[Fault]], tuple[int, bytes, bytes]]
 
 _OF_TASKS: Final = ("target", "retry", "timeout_s", "start_deadline_s")
 
@@ -66,7 +66,7 @@ def _task(name: str, model: contract.FlowTask, places: Mapping[str, int], read_c
     if when == "failed" and not after:
         raise invalid("/when", "when is failed, but after is empty, so the task could never run; list the tasks whose failure starts it")
     faults: list[Fault] = []
-    priority, payload, spec = read_content(model, faults)
+    priority, payload, spec = read_content(model, queue, faults)
     if faults:
         raise refuse(faults)
     # A task with a text body has no use for a copy of the flow's payload.

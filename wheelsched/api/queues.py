@@ -25,7 +25,7 @@ from wheelsched.core.errors import NotFound
 from wheelsched.leaders.pages import in_slices
 from wheelsched.model.audit import Author
 from wheelsched.model.commands import Discard, KeepAnswer, Redrive
-from wheelsched.model.rows import QueueSettings
+from wheelsched.model.rows import QueueSettings, RetryDefault
 from wheelsched.model.states import Status
 from wheelsched.node import Node
 from wheelsched.work.views import JobFilter, JobRecord
@@ -86,8 +86,10 @@ async def put(node: Node, request: Request) -> Response:
     settings = _with_burst(node, _settings(model), given(model.rate_burst, 0))
     if settings.max_concurrency_per_key >= 0:
         node.upgrade.require(2, "max_concurrency_per_key")
+    if settings.retry is not None:
+        node.upgrade.require(2, "a default retry policy")
     view = await node.queues.put(request.tenant, queue, settings, author=request.author)
-    if settings.private or settings.max_concurrency_per_key >= 0:
+    if settings.private or settings.max_concurrency_per_key >= 0 or settings.retry is not None:
         await node.tenants.wait_known()
     return ok(answers.queue(view))
 
@@ -114,7 +116,13 @@ def _settings(model: shapes.QueuePut) -> QueueSettings:
         weights=(given(weights.critical, critical), given(weights.default, default), given(weights.bulk, bulk)),
         late_after_ms=ms_of(model.late_after_s, usual.late_after_ms),
         private=given(model.private, False),
+        retry=_retry(given(model.retry, shapes.Retry())),
     )
+
+
+def _retry(model: shapes.Retry) -> RetryDefault | None:
+    values = given(model.max_attempts, -1), ms_of(model.initial_backoff_s, -1), ms_of(model.max_backoff_s, -1)
+    return values if max(values) >= 0 else None
 
 
 async def pause(node: Node, request: Request) -> Response:

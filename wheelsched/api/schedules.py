@@ -223,7 +223,8 @@ def _definition(node: Node, request: Request, model: Model, base: Definition) ->
         template_faults: list[Fault] = []
         with inside("/job_template"):
             # No trace: a request's would differ each time and make every replacement a new version.
-            priority, payload, spec = content.content_of(node, model.job_template, "", template_faults)
+            priority, payload, spec = content.content_of(node, request.tenant, model.job_template, "", template_faults)
+            spec = content.with_default_retry(spec, node.queues.settings(request.tenant, model.job_template.queue).retry)
             credentials.check(node, request, model.job_template)
             content.check_queues(request, model.job_template.queue, spec.row)
         faults += [fault | {"pointer": "/job_template" + fault["pointer"]} for fault in template_faults]

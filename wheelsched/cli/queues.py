@@ -122,6 +122,19 @@ def _weights(_ctx: click.Context, _param: click.Parameter, value: str | None) ->
     return dict(zip(("critical", "default", "bulk"), map(int, parts), strict=True))
 
 
+def _retry(ctx: click.Context, param: click.Parameter, value: str | None) -> dict[str, float] | str | None:
+    if value is None or value == "none":
+        return value
+    attempts, *backoffs = value.split(",")
+    if len(backoffs) > 2:
+        raise click.BadParameter(f"{value!r} has more than three parts; write attempts, first backoff and longest backoff, as in 10,1s,5m")
+    durations = [DURATION.convert(text, param, ctx) for text in backoffs]
+    return {
+        "max_attempts": _Cap(int).convert(attempts, param, ctx),
+        **dict(zip(("initial_backoff_s", "max_backoff_s"), durations, strict=False)),
+    }
+
+
 @queues.command("set")
 @click.argument("queue")
 @click.option("--max-concurrency", type=_Cap(int), help="How many jobs may run at once, or `none` for no limit.")
@@ -133,6 +146,7 @@ def _weights(_ctx: click.Context, _param: click.Parameter, value: str | None) ->
 @click.option("--weights", callback=_weights, metavar="C,D,B", help="The weights of the priorities critical,default,bulk.")
 @click.option("--late-after", "late_after_s", type=DURATION, help="How long a due job may wait before it is reported as late.")
 @click.option("--private/--no-private", default=None, help="Require the operate scope to see payloads, results and errors.")
+@click.option("--retry", callback=_retry, metavar="N[,FIRST[,MAX]]|none", help="Default attempts and backoffs, such as 10,1s,5m.")
 @click.option("--reset", is_flag=True, help="Reset all other settings to their defaults.")
 @remote_options
 def set_(session: Session, queue: str, reset: bool, **given: Any) -> int:

@@ -8,10 +8,11 @@ from typing import Any, Literal, TypedDict, Unpack
 import msgspec
 
 from wheelsched.client.calls import Calls, given, paging
+from wheelsched.client.durations import Seconds
 from wheelsched.client.earlier import CallableDeadLetters, CallableQueues
 from wheelsched.client.encoding import encode_object, path_segment
 from wheelsched.client.insight import DeadLetterSummary
-from wheelsched.client.jobs import job_page
+from wheelsched.client.jobs import RetryPolicy, job_page, work_of
 from wheelsched.client.types import Job, Page, Queue
 from wheelsched.core.errors import NotFound
 from wheelsched.core.limits import BATCH_ITEMS_MAX
@@ -20,31 +21,29 @@ from wheelsched.core.limits import BATCH_ITEMS_MAX
 class QueueOptions(TypedDict, total=False):
     """A queue's settings. None uses the server's default.
 
-        Attributes:
-            max_concurrency: How many jobs may run at once, across all workers.
-    <<<<<<< HEAD
-            rate_per_s: How many jobs may start per second, across all workers. The lowest rate is `1 / 86400`, one a day.
-            rate_burst: How many jobs may start at once under `rate_per_s`. The default is one second's worth, and 1 spaces starts evenly.
-    =======
-            max_concurrency_per_key: How many jobs with the same `job_key` may run at once, across all workers.
-            rate_per_s: How many jobs may start per second, across all workers.
-    >>>>>>> 8a3ba63 (Add max_concurrency_per_key, on the caps that schedules use)
-            lease_s: The length of a lease if the claim does not specify one.
-            retention_s: How long finished jobs are kept.
-            weights: The share of claims for each priority, as in `{"critical": 70, "default": 25, "bulk": 5}`.
-            late_after_s: How long a due job may wait before the queue is reported as late.
-            private: Hides payloads, results and errors from tokens without the `operate` scope.
+    Attributes:
+        max_concurrency: How many jobs may run at once, across all workers.
+        max_concurrency_per_key: How many jobs with the same `job_key` may run at once, across all workers.
+        rate_per_s: How many jobs may start per second, across all workers. The lowest rate is `1 / 86400`, one a day.
+        rate_burst: How many jobs may start at once under `rate_per_s`. The default is one second's worth, and 1 spaces starts evenly.
+        lease_s: The length of a lease if the claim does not specify one.
+        retention_s: How long finished jobs are kept.
+        weights: The share of claims for each priority, as in `{"critical": 70, "default": 25, "bulk": 5}`.
+        late_after_s: How long a due job may wait before the queue is reported as late.
+        private: Hides payloads, results and errors from tokens without the `operate` scope.
+        retry: The retry policy of new jobs that have none of their own.
     """
 
     max_concurrency: int | None
     max_concurrency_per_key: int | None
     rate_per_s: float | None
     rate_burst: int | None
-    lease_s: float | None
-    retention_s: float | None
+    lease_s: Seconds | None
+    retention_s: Seconds | None
     weights: Mapping[str, int] | None
-    late_after_s: float | None
+    late_after_s: Seconds | None
     private: bool | None
+    retry: RetryPolicy | Mapping[str, Any] | None
 
 
 class Choice(TypedDict, total=False):
@@ -106,7 +105,8 @@ class Queues(CallableQueues):
 
     async def put(self, queue: str, **settings: Unpack[QueueOptions]) -> Queue:
         """Replace all settings of `queue`. Settings that you omit return to their defaults."""
-        return await self._calls.ask("PUT", _path(queue), Queue, body=encode_object(given(**settings)))
+        body = given(**settings) | work_of({"retry": settings.get("retry")})
+        return await self._calls.ask("PUT", _path(queue), Queue, body=encode_object(body))
 
     async def set(self, queue: str, **changes: Unpack[QueueOptions]) -> Queue:
         """Change some settings of `queue`. Settings that you omit are kept, and None restores a default.
@@ -152,7 +152,7 @@ class DeadLetters(CallableDeadLetters):
         return await self._calls.ask("GET", "/v1/dead-letters", DeadLetterSummary, query=[*given(queue=queue).items()])
 
     async def redrive(
-        self, queue: str, job_ids: Sequence[str] | Literal["all"], *, spread_s: float | None = None, **choice: Unpack[Choice]
+        self, queue: str, job_ids: Sequence[str] | Literal["all"], *, spread_s: Seconds | None = None, **choice: Unpack[Choice]
     ) -> int:
         """Run DEAD jobs again, and return how many were restarted.
 

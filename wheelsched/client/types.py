@@ -185,6 +185,7 @@ class QueueSettings(_Record, frozen=True, kw_only=True):
     weights: Mapping[str, int] = {}
     late_after_s: float | None = None
     private: bool = False
+    retry: Mapping[str, Any] | None = None
 
 
 class Queue(_Record, frozen=True, kw_only=True):

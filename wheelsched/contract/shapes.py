@@ -359,6 +359,7 @@ class QueuePut(Model, kw_only=True):
     lease_s: LeaseS | UnsetType = UNSET
     retention_s: Annotated[float, Meta(ge=0, le=RETENTION_S_MAX)] | UnsetType = UNSET
     weights: Weights | UnsetType = UNSET
+    retry: Retry | UnsetType | None = UNSET
     late_after_s: (
         Annotated[
             float,
@@ -781,6 +782,14 @@ class WeightsInfo(Answer, kw_only=True):
     bulk: int
 
 
+class DefaultRetryInfo(Answer, kw_only=True):
+    """The retry policy of new jobs that have none. An omitted field has the server's default."""
+
+    max_attempts: int | UnsetType = UNSET
+    initial_backoff_s: float | UnsetType = UNSET
+    max_backoff_s: float | UnsetType = UNSET
+
+
 class QueueSettingsInfo(Answer, kw_only=True):
     max_concurrency: int | None
     max_concurrency_per_key: int | None
@@ -791,6 +800,7 @@ class QueueSettingsInfo(Answer, kw_only=True):
     weights: WeightsInfo
     late_after_s: float
     private: bool
+    retry: DefaultRetryInfo | UnsetType = UNSET
 
 
 class PauseInfo(Answer, kw_only=True):

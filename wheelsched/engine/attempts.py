@@ -6,6 +6,7 @@ anything for a caller of another tenant, who is answered as though there were no
 
 from __future__ import annotations
 
+import re
 from typing import Final, Protocol
 
 import msgspec
@@ -28,6 +29,8 @@ _O_CANCELLED: Final = int(Outcome.CANCELLED)
 _O_EXPIRED: Final = int(Outcome.LEASE_EXPIRED)
 _O_TIMED_OUT: Final = int(Outcome.TIMED_OUT)
 _O_RELEASED: Final = int(Outcome.RELEASED)
+# The one error that a success keeps: it says why the job has no result.
+_RESULT_REFUSED: Final = re.compile(rb'"type"\s*:\s*"ResultRefused"')
 _REPORTED: Final = (_O_SUCCEEDED, _O_RETRYABLE, _O_FATAL, _O_CANCELLED, _O_TIMED_OUT)
 
 # How many times its longest backoff a callback waits at most because its receiver asks for it.
@@ -276,6 +279,8 @@ def _end_attempt(
         return context.finish(cause, before, after, error=error, result=result)
     if before.status == CANCEL_REQUESTED:
         context.record_attempt(cause, before, after, outcome=outcome, seen=Status(status), detail="cancel_too_late")
+    if error and context.group_state.format >= 2 and _RESULT_REFUSED.search(error):
+        return context.finish(cause, before, after, error=error, result=result)
     return context.finish(cause, before, after, result=result)
 
 

@@ -182,6 +182,10 @@ class GroupState(msgspec.Struct, array_like=True, gc=False):
     format: int = 1  # the format of the group's rows and rules (model/formats.py)
 
 
+# (max_attempts, initial_backoff_ms, max_backoff_ms), with -1 for a value that keeps the default of `JobSpec`.
+RetryDefault = tuple[int, int, int]
+
+
 class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Row of the meta group. -1: none."""
 
@@ -195,6 +199,7 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
     private: bool = False
     rate_burst: int = -1  # makes the rate strict (format 2); 0: strict, with the default burst
     max_concurrency_per_key: int = -1
+    retry: RetryDefault | None = None  # for new jobs that have no policy (format 2)
 
     @property
     def strict_burst(self) -> float:

@@ -16,7 +16,7 @@ from wheelsched.api import Api, Server, serve
 from wheelsched.client import AsyncClient, ClaimedJob
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import format_instant as instant_of
-from wheelsched.core.errors import StaleLease
+from wheelsched.core.errors import PayloadTooLarge, StaleLease
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import LEASE_S_MAX
 from wheelsched.core.settings import Settings
@@ -29,6 +29,8 @@ from wheelsched.testing.direct import DirectTransport, Gone
 from wheelsched.testing.earlier import EarlierAdvanceOptions, EarlierNodeOptions, EarlierStepOptions, EarlierTestNode, check_options
 from wheelsched.testing.perform import Ended, run_attempt
 from wheelsched.worker import App
+from wheelsched.worker.outcomes import without_result
+from wheelsched.worker.queue_settings import sync_settings
 from wheelsched.worker.schedules import SchedulePolicy, sync_schedules
 
 START: Final = "2026-01-03T04:05:06.007Z"  # every field of a date differs
@@ -269,7 +271,7 @@ class TestNode(EarlierTestNode):
         """Run the handlers of `app` on every job that is due, one at a time, and return their outcomes.
 
         Jobs that the app's tasks enqueue go to this node, and also run if they are due. Retries wait for their backoff, so `advance` first.
-        With `schedules`, first store the schedules of periodic tasks, as a starting worker does. They fire when the clock next advances.
+        With `schedules`, first store the tasks' schedules and queue settings, as a starting worker does.
         """
         with app.using(self.client):
             return await work_off(self.client, app, schedules=schedules)
@@ -278,6 +280,7 @@ class TestNode(EarlierTestNode):
 async def work_off(client: AsyncClient, app: App, *, schedules: bool, done: int = 0) -> list[Ended]:
     """Claim and run jobs until none is due. `done` jobs have already run since the clock last moved."""
     if schedules:
+        await sync_settings(client, app.tasks.values())
         await sync_schedules(client, app.tasks.values(), SchedulePolicy(), prune=False)
     ended: list[Ended] = []
     while jobs := await client.claim(app.queues, lease_s=LEASE_S_MAX, worker="test"):
@@ -294,7 +297,14 @@ async def _work_on(client: AsyncClient, app: App, claimed: ClaimedJob) -> Ended:
         await client.release(token)
         raise
     try:
-        done = await client.complete(token, end.outcome, error=end.error, result=end.result, retry_after_s=end.retry_after_s)
+        if not end.uses_attempt:
+            await client.release(token, delay_s=end.retry_after_s)
+            return replace(end, status=(await client.jobs.get(claimed.job_id)).status)
+        try:
+            done = await client.complete(token, end.outcome, error=end.error, result=end.result, retry_after_s=end.retry_after_s)
+        except PayloadTooLarge as error:
+            end = replace(end, result=None, error=without_result(token, f"the server rejected the outcome: {error.detail}").error)
+            done = await client.complete(token, end.outcome, error=end.error)
     except StaleLease:
         # The handler moved the clock past its own timeout.
         return replace(end, status=(await client.jobs.get(claimed.job_id)).status)

@@ -18,7 +18,7 @@ from wheelsched.testing.threads import TestThreads
 from wheelsched.worker.handlers import Coroutines, Starter
 from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job, Signs, mono_ms
-from wheelsched.worker.outcomes import StopReason, end_of
+from wheelsched.worker.outcomes import Postponement, StopReason, end_of
 from wheelsched.worker.runner import timeout_of
 from wheelsched.worker.task import Kind, Task, kind_of
 
@@ -35,6 +35,7 @@ class Ended:
         result: What the handler returned, after a round trip through JSON.
         error: The error that a worker would report.
         retry_after_s: The delay that the handler requested with `Retry` or `Snooze`.
+        uses_attempt: False after `Snooze(count=False)`.
         exception: What the handler raised.
         progress: The last progress that the handler reported.
         status: The job's new status, such as `RETRYING`. Only `TestNode.work_off` sets it.
@@ -45,6 +46,7 @@ class Ended:
     result: Any = None
     error: Any = None
     retry_after_s: float | None = None
+    uses_attempt: bool = True
     exception: BaseException | None = None
     progress: Any = None
     status: str | None = None
@@ -136,7 +138,8 @@ async def run_attempt(task: Task[Any], claimed: ClaimedJob, *, cancel_requested:
         outcome=end.outcome,
         result=None if end.result is None else decode_json(end.result),
         error=end.error,
-        retry_after_s=end.retry_after_s,
+        retry_after_s=seconds(end.retry_after_s),
+        uses_attempt=not isinstance(end, Postponement),
         exception=None if running.future.cancelled() else running.future.exception(),
         progress=decode_json(shown[-1]) if shown else None,
     )

@@ -132,6 +132,7 @@ class App:
         processes: bool | None = None,
         reserved_slots: int = 0,
         ignore_result: bool = False,
+        max_concurrency_per_key: int | None = None,
         **options: Unpack[ScheduleOptions],
     ) -> Callable[[Callable[[Job[P]], R]], Task[R, P]]:
         """Register the decorated function as a handler for a queue. The function takes a `Job`, and becomes a `Task` that can enqueue
@@ -154,8 +155,17 @@ class App:
                 The default for a plain function is the app's `processes`.
             reserved_slots: How many of the app's slots only this queue may use.
             ignore_result: Discard what the handler returns, instead of storing it as the job's result.
+            max_concurrency_per_key: How many jobs with the same `job_key` may run at once, across all workers. A starting worker stores it
+                as a setting of the queue.
         """
-        registration = Registration(queue, options, name=name, reserved_slots=reserved_slots, ignore_result=ignore_result)
+        registration = Registration(
+            queue,
+            options,
+            name=name,
+            reserved_slots=reserved_slots,
+            ignore_result=ignore_result,
+            max_concurrency_per_key=max_concurrency_per_key,
+        )
         check_vacant(self._tasks.get(queue), name)
 
         def register(handler: Callable[[Job[P]], R]) -> Task[R, P]:

@@ -27,6 +27,7 @@ from wheelsched.worker.app import App, _access_with, load_app
 from wheelsched.worker.handover import Command
 from wheelsched.worker.monitor import Watchdog, serving
 from wheelsched.worker.options import UsageError, WorkerOptions, add_arguments
+from wheelsched.worker.queue_settings import sync_settings
 from wheelsched.worker.runner import WorkerSettings
 from wheelsched.worker.schedules import SchedulePolicy, Synced, sync_schedules
 
@@ -106,6 +107,7 @@ def _work(app: App, settings: WorkerSettings, options: WorkerOptions, queues: Se
 async def _sync(app: App, settings: WorkerSettings, options: WorkerOptions, say: Callable[[str], object]) -> Synced:
     urls = settings.base_urls if options.url is None else urls_of(options.url)
     async with AsyncClient(urls, **_access_with(options.access, settings.access)) as client:
+        await sync_settings(client, app.tasks.values())
         synced = await sync_schedules(client, app.tasks.values(), settings.schedules, prune=options.schedules == "prune")
     for name in synced.stored:
         say(f"stored the schedule {name}")

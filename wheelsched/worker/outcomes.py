@@ -53,12 +53,19 @@ class Fatal(Exception):
 class Snooze(Exception):
     """Raise this in a handler to run the job again in `after_s` seconds.
 
-    Each snooze uses up an attempt, so give a job that snoozes often a large `max_attempts`.
+    By default each snooze uses up an attempt. With `count=False` it does not, so the job can snooze any number of times.
     """
 
-    def __init__(self, after_s: Seconds) -> None:
+    count = True
+
+    def __init__(self, after_s: Seconds, *, count: bool = True) -> None:
         super().__init__(after_s)
         self.after_s = _checked_s(after_s)
+        self.count = count
+
+
+class Postponement(Completion, frozen=True):
+    """A snooze that uses no attempt, which the worker sends as a release. If that fails, it is reported as an ordinary snooze."""
 
 
 def _checked_s(after_s: Seconds) -> float:
@@ -171,8 +178,9 @@ def failed(token: str, error: BaseException) -> Completion:
     """The end of a handler that raised, in plain values that can be sent. Never raises."""
     try:
         match error:
-            case Snooze(after_s=after_s):
-                return Completion(token, "retryable_failure", error={"type": "Snooze"}, retry_after_s=_checked_s(after_s))
+            case Snooze(after_s=after_s, count=count):
+                kind = Completion if count else Postponement
+                return kind(token, "retryable_failure", error={"type": "Snooze"}, retry_after_s=_checked_s(after_s))
             case Retry(after_s=after_s):
                 wait_s = None if after_s is None else _checked_s(after_s)
                 return Completion(token, "retryable_failure", error=_given(error.error, error), retry_after_s=wait_s)

@@ -14,16 +14,17 @@ import sys
 import threading
 import time
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Final
 
 from wheelsched import tracing
+from wheelsched.client.access import AccessOptions
 from wheelsched.worker import logs, system
 from wheelsched.worker.failures import with_origin
 from wheelsched.worker.hooks import HookReference, Hooks
 from wheelsched.worker.job import Job
-from wheelsched.worker.outcomes import Fatal, Retry, Stopped, UnstorableResult, failed, lost_result_reason, succeeded
+from wheelsched.worker.outcomes import Fatal, Postponement, Retry, Snooze, Stopped, UnstorableResult, failed, lost_result_reason, succeeded
 from wheelsched.worker.scope import contain
 
 HEADER: Final = struct.Struct("!Q")
@@ -36,6 +37,8 @@ class Setup:
 
     application: str | None
     hooks: list[HookReference]
+    base_urls: tuple[str, ...]
+    access: AccessOptions = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,11 +140,14 @@ def _start(setup: Setup) -> Hooks:
     registered = Hooks()
     if setup.application is not None:
         try:
-            registered = load_app(setup.application).hooks
+            app = load_app(setup.application)
         except ValueError:
             # A script may create its app under `if __name__ == "__main__"`, which does not run here.
             if not setup.application.startswith("__main__:"):
                 raise
+        else:
+            registered = app.hooks
+            app._producer.turn_to(setup.base_urls, setup.access)  # the worker's options may override the app's own
     hooks = registered.matching(setup.hooks)
     logs.after_import()
     hooks.start_blocking(_event_loop)
@@ -165,6 +171,8 @@ def _run(call: Call, hooks: Hooks) -> tuple[Any, BaseException | None]:
     match end.outcome:
         case "succeeded":
             return (end.result if (reason := lost_result_reason(end.error)) is None else UnstorableResult(reason)), None
+        case "retryable_failure" if isinstance(end, Postponement):
+            return None, Snooze(end.retry_after_s or 0, count=False)
         case "fatal_failure":
             return None, with_origin(Fatal(end.error or ""), raised)
         case _:

@@ -19,6 +19,8 @@ class Router(Task[Any]):
 
     def __init__(self, tasks: Sequence[Task[Any]]) -> None:
         self._tasks = {task.name: task for task in tasks}
+        for task in tasks:
+            task._shares_queue = True
         super().__init__(
             tasks[0].queue,
             self._reject,

@@ -29,9 +29,10 @@ from wheelsched.worker.interrupts import watching
 from wheelsched.worker.job import Job, Signs, mono_ms
 from wheelsched.worker.lanes import Claimer, Lane, claimers_of, lanes_of
 from wheelsched.worker.leftovers import Leftovers
-from wheelsched.worker.outcomes import GiveBack, Stopped, StopReason, end_of
+from wheelsched.worker.outcomes import GiveBack, Postponement, Stopped, StopReason, end_of
 from wheelsched.worker.pool import Processes
 from wheelsched.worker.pool_process import Setup
+from wheelsched.worker.queue_settings import store_defaults, store_limits
 from wheelsched.worker.reporter import Answer, Reporter
 from wheelsched.worker.schedules import SchedulePolicy, keep_schedules
 from wheelsched.worker.scope import tracking
@@ -186,7 +187,7 @@ class Runner:
         self._reporter = Reporter(self._client.complete_many, self)
         self._failures = FailureLog()
         self._pool = Processes(
-            cache(lambda: Setup(settings.application, hooks.references())),
+            cache(lambda: Setup(settings.application, hooks.references(), settings.base_urls, settings.access)),
             jobs_max=settings.limits.max_jobs_per_process,
             memory_mb_max=settings.limits.max_memory_mb_per_process,
         )
@@ -299,6 +300,9 @@ class Runner:
                 async with asyncio.TaskGroup() as claiming:
                     claiming.create_task(self._store_schedules(), name="schedules")
                     claiming.create_task(self._watch_limits(), name="limits")
+                    if self._settings.schedules.store:
+                        await self._store_key_limits()
+                        claiming.create_task(self._unless_stopped(store_defaults(self._client, self._tasks.values())), name="defaults")
                     for claimer in self._claimers:
                         claiming.create_task(self._claim_for(claimer, work), name=f"claims {claimer.lane.name}")
                 await self._drain()
@@ -319,6 +323,14 @@ class Runner:
         """Keep the app's schedules stored while jobs are worked on. A schedule that the server rejects ends the worker."""
         try:
             await self._unless_stopped(keep_schedules(self._client, self._tasks.values(), self._settings.schedules))
+        except WheelschedError as error:
+            self._refusal = error
+            self._begin_stop()
+
+    async def _store_key_limits(self) -> None:
+        """Store each `max_concurrency_per_key` before the first claim. A limit that the server rejects ends the worker."""
+        try:
+            await self._unless_stopped(store_limits(self._client, self._tasks.values()))
         except WheelschedError as error:
             self._refusal = error
             self._begin_stop()
@@ -575,6 +587,10 @@ class Runner:
     async def _settle(self, attempt: _Attempt, future: asyncio.Future[Any], *, is_left: bool) -> None:
         claimed = attempt.claimed
         end = end_of(claimed.lease_token, future, _reason_of(attempt), timeout_s=attempt.timeout_s)
+        if isinstance(end, Postponement) and await self._postpone(claimed, end):
+            tracing.processed("released")
+            self._forget(claimed.lease_token)
+            return
         self._failures.on_ended(claimed, future, end)
         if isinstance(end, Completion):
             tracing.processed(end.outcome, end.error)
@@ -590,6 +606,18 @@ class Runner:
         if end is GiveBack.RELEASE:
             await self._release(claimed)
         self._forget(claimed.lease_token)
+
+    async def _postpone(self, claimed: ClaimedJob, end: Postponement) -> bool:
+        """Snooze the job without using an attempt. Return False if the snooze must be reported as an ordinary one instead."""
+        try:
+            await self._client.release(claimed.lease_token, delay_s=end.retry_after_s)
+        except StaleLease:
+            return True
+        except WheelschedError as error:
+            log.warning("release_failed", job_id=claimed.job_id, attempt=claimed.attempt, error=str(error))
+            return False
+        self._count("released")
+        return True
 
     def _free(self, lane: Lane) -> None:
         lane.running -= 1

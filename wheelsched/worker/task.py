@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from enum import Enum
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Any, Final, Generic, Unpack
+from typing import TYPE_CHECKING, Any, Final, Generic, Unpack, overload
 
-from wheelsched.client import ClaimedJob, JobOptions, NewJob, NewSchedule
+from wheelsched.client import AsyncClient, ClaimedJob, JobOptions, NewJob, NewSchedule
+from wheelsched.client.durations import Seconds
 from wheelsched.client.transport import urls_of
+from wheelsched.core.errors import JobFinished, NotFound
 from wheelsched.worker.job import Job
 from wheelsched.worker.outcomes import Fatal, InvalidPayload
 from wheelsched.worker.producer import Call, Producer
+from wheelsched.worker.results import result_of
 from wheelsched.worker.signature import HandlerTypes
 from wheelsched.worker.task_options import check_names
 
@@ -30,6 +33,7 @@ else:  # Before Python 3.13, a type variable cannot have a default at run time.
     P = TypeVar("P")
 
 R = TypeVar("R")
+T = TypeVar("T")
 
 __all__ = ["NAME_LABEL", "Kind", "Producer", "Task", "kind_of", "title_of"]
 
@@ -106,6 +110,7 @@ class Task(Generic[R, P]):
         self.queue_settings = dict(queue_settings or {})
         self.schedule = schedule
         self._title = title_of(queue, name)
+        self._shares_queue = name is not None
         self._producer = producer or Producer(urls_of(None), {})
         self._types = types or HandlerTypes(self._title, handler)
         functools.update_wrapper(self, handler, updated=())
@@ -123,7 +128,7 @@ class Task(Generic[R, P]):
             except ValueError as error:
                 raise Fatal({"type": "InvalidPayload", "message": self._mismatch(error)}) from None
         result = self.handler(job)
-        return _discard(result) if self.ignore_result else result  # type: ignore[no-any-return]
+        return _discard(result) if self.ignore_result else result
 
     def __repr__(self) -> str:
         return f"<Task {self._title}: {self.handler!r}>"
@@ -186,6 +191,79 @@ class Task(Generic[R, P]):
         if add_to_transaction is None:
             raise RuntimeError("create_on_commit needs wheelsched.django in INSTALLED_APPS; without Django, use wheelsched.outbox")
         add_to_transaction(self.new(payload, **options), using=using)
+
+    async def find(self, *, job_key: str) -> list[client.Job]:
+        """Return this task's unfinished jobs that have the given `job_key`, in order of `fire_at`. This needs the `read` scope."""
+        return await self._producer.call(lambda client: self._find(client, job_key))
+
+    def find_blocking(self, *, job_key: str) -> list[client.Job]:
+        """Return this task's unfinished jobs that have the given `job_key`, like `find`, in synchronous code."""
+        return self._producer.call_blocking("find", lambda client: self._find(client, job_key))
+
+    async def _find(self, client: AsyncClient, job_key: str) -> list[client.Job]:
+        jobs = client.jobs.iterate(queue=self.queue, job_key=self._checked_key(job_key))
+        return [job async for job in jobs if not self._shares_queue or job.labels.get(NAME_LABEL) == self.name]
+
+    async def cancel(self, *, job_key: str) -> int:
+        """Cancel this task's unfinished jobs that have the given `job_key`, and return how many there were, which may be 0.
+
+        This needs the `produce` scope, and also `read` if the queue has named handlers.
+        """
+        return await self._producer.call(lambda client: self._cancel(client, job_key))
+
+    def cancel_blocking(self, *, job_key: str) -> int:
+        """Cancel this task's unfinished jobs that have the given `job_key`, like `cancel`, in synchronous code."""
+        return self._producer.call_blocking("cancel", lambda client: self._cancel(client, job_key))
+
+    async def _cancel(self, client: AsyncClient, job_key: str) -> int:
+        if not self._shares_queue:
+            return await client.jobs.cancel_by_key(self.queue, self._checked_key(job_key))
+        # Other handlers' jobs may have the same key, and a bulk cancellation that filters by label needs the `operate` scope.
+        count = 0
+        for job in await self._find(client, job_key):
+            with suppress(JobFinished, NotFound):
+                await client.jobs.cancel(job.job_id)
+                count += 1
+        return count
+
+    def _checked_key(self, job_key: str) -> str:
+        # The client omits a filter that is None, and would then select every job of the queue.
+        if not isinstance(job_key, str):
+            raise TypeError(f"task {self._title!r}: job_key must be a string, not {type(job_key).__name__}")
+        return job_key
+
+    @overload
+    async def wait(self: Task[Coroutine[Any, Any, T], Any], job: client.Job | str, *, timeout_s: Seconds | None = None) -> T: ...
+    @overload
+    async def wait(self, job: client.Job | str, *, timeout_s: Seconds | None = None) -> R: ...
+    async def wait(self, job: client.Job | str, *, timeout_s: Seconds | None = None) -> Any:
+        """Wait until a job has succeeded, and return its result as the type that the handler declares. This needs the `read` scope.
+
+        Raises `JobFailed` if the job finishes in any other way, TimeoutError if it is still unfinished after `timeout_s`, and
+        `ResultUnavailable` if its result was not stored or has another type. A timeout does not cancel the job.
+
+        Args:
+            job: The job, or its id.
+            timeout_s: How long to wait. The default is no limit.
+        """
+        return await self._producer.call_long(self._waiting(job, timeout_s))
+
+    @overload
+    def wait_blocking(self: Task[Coroutine[Any, Any, T], Any], job: client.Job | str, *, timeout_s: Seconds | None = None) -> T: ...
+    @overload
+    def wait_blocking(self, job: client.Job | str, *, timeout_s: Seconds | None = None) -> R: ...
+    def wait_blocking(self, job: client.Job | str, *, timeout_s: Seconds | None = None) -> Any:
+        """Wait up to `timeout_s` for `job` to succeed and return its result, like `wait`, in synchronous code."""
+        return self._producer.call_blocking("wait", self._waiting(job, timeout_s))
+
+    def _waiting(self, job: client.Job | str, timeout_s: Seconds | None) -> Call[Any]:
+        schema = None if self.ignore_result else self._types.result
+
+        async def wait(client: AsyncClient) -> Any:
+            finished = await client.jobs.wait(job, timeout_s=timeout_s)
+            return None if schema is None else result_of(finished, schema)
+
+        return wait
 
 
 def title_of(queue: str, name: str | None) -> str:

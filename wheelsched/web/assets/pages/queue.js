@@ -40,18 +40,22 @@ function body(queue) {
 function Settings({ name, settings }) {
   const [save, error] = useAction(async ({ privacy, ...texts }) => {
     const numbers = Object.fromEntries(Object.entries(texts).map(([key, text]) => [key, text === "" ? null : Number(text)]));
-    const { critical, default: normal, bulk, ...rest } = numbers;
+    const { critical, default: normal, bulk, max_attempts, initial_backoff_s, max_backoff_s, ...rest } = numbers;
+    const retry = Object.entries({ max_attempts, initial_backoff_s, max_backoff_s }).filter(([, value]) => value !== null);
     await send("PUT", `queues/${name}`, {
       ...settings,
       ...rest,
       weights: { critical, default: normal, bulk },
       private: privacy === "true",
+      retry: Object.fromEntries(retry),
     });
     return `Saved the settings of ${name}.`;
   });
   const kept = duration(settings.retention_s);
   const field = (label, key, rest) =>
     html`<${Field} label=${label} name=${key} value=${settings[key]} type="number" step="any" ...${rest} />`;
+  const retryField = (label, key, usual) =>
+    field(label, key, { value: settings.retry?.[key], hint: `retry.${key}, for jobs without a policy`, placeholder: usual });
   return html`
     <form class="stack" onSubmit=${submitting(save)}>
       <div class="fields three">
@@ -62,6 +66,9 @@ function Settings({ name, settings }) {
         ${field("Lease, seconds", "lease_s", { hint: "lease_s, unless the worker sets its own", required: true })}
         ${field("Late after, seconds", "late_after_s", { hint: "late_after_s, when waiting counts as a problem", required: true })}
         ${field("Keep finished jobs, seconds", "retention_s", { hint: `retention_s, now ${kept}`, required: true })}
+        ${retryField("Attempts", "max_attempts", "6")}
+        ${retryField("First backoff, seconds", "initial_backoff_s", "10")}
+        ${retryField("Longest backoff, seconds", "max_backoff_s", "600")}
         <${Field} label="Payloads, results and errors" name="privacy" hint="private" value=${String(settings.private)}
           options=${{ false: "Visible to read-only tokens", true: "Visible only with the operate scope" }} />
         ${Object.entries(settings.weights).map(([priority, value]) => field(`Weight of ${priority}`, priority, { value, required: true }))}
