@@ -96,6 +96,7 @@ async def test_a_schedule_is_made_with_its_defaults_and_tells_its_next_runs() ->
             "max_concurrency": None,
             "start_at": None,
             "end_at": None,
+            "skip_dates": [],
             "paused": False,
             "shadow": False,
             "next_runs": [f"2026-01-{day:02}T08:00:00Z" for day in range(6, 11)],
