@@ -209,6 +209,11 @@ def test_a_cronjob_that_is_only_partly_understood_is_a_problem(text: str, cause:
     assert plan.problems[0].names == names
 
 
+def test_a_document_without_a_kind_or_a_schedule_is_skipped() -> None:
+    plan = cronjobs(f"resources: [backup.yaml]\n---\n{CRONJOB}")
+    assert only(plan).name == "backup" and plan.skipped == 1
+
+
 def test_a_member_in_the_wrong_place_gets_a_warning() -> None:
     assert only(cronjobs(CRONJOB + "  backoffLimit: 0\n")).warnings == ("not imported: spec.backoffLimit",)
 

@@ -145,6 +145,7 @@ def test_a_file_that_would_lose_a_value_is_rejected(create: Create, file: Path, 
         ('[\n  {"queue": "mail"},\n  {"queue": "reports"}\n]\n', ["k-2", "k-3"]),
         ('[{"queue": "mail"}, {"queue": "reports"}]', ["k-1", "k-2"]),
         ('{\n  "queue": "mail"\n}\n{\n  "queue": "reports"\n}\n', ["k-1", "k-4"]),
+        ('{"queue": "mail",\n "payload": 1}\n{"queue": "reports"}\n', ["k-1", "k-3"]),
     ],
 )
 def test_jobs_may_be_an_array_or_indented_objects(call: Call, fake: ScriptedNode, file: Path, text: str, keys: list[str]) -> None:

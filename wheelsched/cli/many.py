@@ -31,7 +31,7 @@ _REFUSED_SHOWN: Final = 20
 _START_BYTES: Final = 65_536
 _COMMENT: Final = re.compile(r"^[ \t]*#.*", re.MULTILINE)
 # After comments: an array, an object that is not closed on its first line, or a line that ends with a lone CR.
-_NOT_JSON_LINES: Final = re.compile(rb"(?:\xef\xbb\xbf|\s|#[^\r\n]*+)*+(?:\[|\{\s*?\n|[^\r\n]*+\r[^\r\n])")
+_NOT_JSON_LINES: Final = re.compile(rb"(?:\xef\xbb\xbf|\s|#[^\r\n]*+)*+(?:\[|(?=\{)[^\n]*[{\[,:][ \t\r]*+\n|[^\r\n]*+\r[^\r\n])")
 
 
 def once(session: Session, call: Callable[..., object], *args: Any, key: str | None, **options: Any) -> Any:

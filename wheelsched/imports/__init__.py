@@ -3,20 +3,20 @@
 Five readers (of crontabs, Kubernetes, Celery beat, Airflow and EventBridge) turn what another scheduler exports into
 `PlannedSchedule`s and, for each thing that cannot be taken over, an `ImportProblem` that names its place and the way out. `compare` then
 holds what a plan would have fired against a log of what the old scheduler ran. Pure functions: the texts, the zone data and the
-instant of "now" come in as arguments; nothing is executed, opened or asked over a network. Python is read with `ast`, YAML with the
-safe loader.
+instant of "now" come in as arguments; nothing is executed, opened or asked over a network. Python is read with `ast`, and JSON and
+YAML with the readers in `core`.
 
 Promises. `same_instants`: a schedule that is in the plan without a warning about its times runs when the source's own rules say, to
 the minute; what cannot be said exactly in our grammar is a Problem, never an approximation. `same_names`: the same text gives the
 same names, so that importing twice changes nothing. `none_dropped`: every entry of the source is in the plan, in its problems or in
-its notes.
+its notes; `Collector.entry` enforces it.
 
 Decided: a plan keeps what its source did. Cron does not retry and does not catch up, so neither does what came from it, although our
 own defaults do; each reader's docstring says what it sets and why, and `docs/migrating.md` tells the user.
 
 Read `plan.py` first (what a reader hands over, and how everything is checked), then `crontab.py`, the plainest reader. `fields.py` has
-what the cron dialects share; `celery_python.py` reads configuration files without running them; `logs.py` and `shadow.py` are the
-comparison with the past, `dialects.py` that with the coming year.
+what the cron dialects share; `manifests.py` finds Kubernetes objects; `celery_python.py` reads configuration files without running them;
+`logs.py` and `shadow.py` are the comparison with the past, `dialects.py` that with the coming year.
 """
 
 from wheelsched.imports.airflow import read_airflow

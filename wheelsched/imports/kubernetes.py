@@ -82,7 +82,7 @@ def _check_rendered(manifest: ManifestObject, path: str, value: Any) -> None:
 
 def _skip(collector: Collector, manifest: ManifestObject, top: Members) -> None:
     """Skip an object of another kind, unless it seems to hold a schedule."""
-    if manifest.kind is None:
+    if manifest.kind is None and re.search("(?i)schedule|cron", exact.write(top.value)):
         raise Rejected(
             "it has no kind, so it is not a manifest", "import the output of kubectl get cronjobs -A -o yaml, or of helm template"
         )
