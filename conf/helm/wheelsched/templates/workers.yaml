@@ -3,7 +3,7 @@
 {{- $command := concat (.command | default (list "wheelsched" "worker")) (list (required (printf "workers.%s.app is missing" $name) .app) "--log-format" "json") }}
 {{- with .queues }}{{ $command = concat $command (list "--queues" (join "," .)) }}{{ end }}
 {{- if hasKey $worker "slots" }}{{ $command = concat $command (list "--slots" (toJson .slots | trimAll "\"")) }}{{ end }}
-{{- /* The SDK's default grace_s. After it, a worker needs up to 30 s to stop its handlers, release their jobs and report outcomes. */}}
+{{- /* The SDK's default grace_s. After it, a worker gets 30 s to stop its handlers, release their jobs and report outcomes. */}}
 {{- $grace := 30 }}
 {{- if hasKey $worker "graceSeconds" }}
 {{- if not (regexMatch "^[0-9]+$" (toJson .graceSeconds)) }}{{ fail (printf "workers.%s.graceSeconds must be a whole number of seconds" $name) }}{{ end }}
