@@ -126,6 +126,7 @@ async def test_replace_payload_keeps_the_earliest_time_even_if_it_has_passed(api
     late = await create(api, on_conflict="replace_payload", delay_s=300, payload="latest")
     assert (late["fire_at"], late["status"]) == ("2026-01-05T10:01:00Z", "QUEUED")
     assert [job["payload"] for job in await api.work("q")] == ["latest"]
+    assert {event["at"] for event in (await api.good("GET", f"/v1/jobs/{late['job_id']}/events"))["events"]} == {"2026-01-05T10:02:00Z"}
     assert (await create(api, on_conflict="replace_payload", delay_s=300))["fire_at"] == "2026-01-05T10:07:00Z"
 
 

@@ -127,7 +127,10 @@ class _Story:
     def _fire(self) -> None:
         if self._seen in (Status.SCHEDULED, Status.RETRYING):
             cause = "fire" if self._seen is Status.SCHEDULED else "timer"
-            self._move(self._due_ms, self._seen, Status.QUEUED, actor=SCHEDULER, detail=cause, counts=False)
+            state = self._record.state
+            # With `replace_payload`, a job's `fire_at` may be earlier than the job itself.
+            at_ms = max(self._due_ms, state.created_at_ms) if state.job_key else self._due_ms
+            self._move(at_ms, self._seen, Status.QUEUED, actor=SCHEDULER, detail=cause, counts=False)
 
     def _claim(self, index: int) -> None:
         state = self._record.state
