@@ -83,6 +83,7 @@ async def test_put_replaces_and_what_is_left_out_returns_to_its_default() -> Non
     [
         ({"max_concurrency": 0}, "/max_concurrency"),
         ({"max_concurrency": 1.5}, "/max_concurrency"),
+        ({"max_concurrency_per_key": 0}, "/max_concurrency_per_key"),
         ({"rate_per_s": 0}, "/rate_per_s"),
         ({"lease_s": 0.5}, "/lease_s"),
         ({"lease_s": None}, "/lease_s"),

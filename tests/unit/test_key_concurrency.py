@@ -177,6 +177,9 @@ class Story:
         self.limit = self.rng.choice((1, 1, 2, 4, None))
         await self.call("PUT", "/v1/queues/q", {"max_concurrency_per_key": self.limit})
 
+    async def step_clock_back(self) -> None:
+        await self.node.step_wall_clock(s=-10)
+
     async def wait(self) -> None:
         await self.node.advance(s=self.rng.choice((1, 5, 50)))
 
@@ -188,8 +191,17 @@ async def test_random_requests_keep_the_limit_and_the_order_and_lose_no_job(seed
     async with open_test_node(settings={"cluster": {"group_count": 2}}) as node:
         story = Story(node, seed)
         await story.set_limit()
-        steps = (story.create, story.claim, story.end, story.change, story.wait, story.set_limit, node.crash_and_restart)
-        for step in story.rng.choices(steps, (10, 25, 20, 5, 8, 3, 1), k=250):
+        steps = (
+            story.create,
+            story.claim,
+            story.end,
+            story.change,
+            story.wait,
+            story.set_limit,
+            story.step_clock_back,
+            node.crash_and_restart,
+        )
+        for step in story.rng.choices(steps, (10, 25, 20, 5, 8, 3, 1, 1), k=250):
             await step()
         await check(node)
         while await story.unfinished():
