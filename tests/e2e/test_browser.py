@@ -160,9 +160,11 @@ async def test_pause_a_queue_and_raise_a_cap(user: User, node: TestNode) -> None
     await user.sees("Paused thumbnails.")
     await user.follow("mail")
     await user.write("Running at once", "20")
+    await user.write("Attempts", "3")
     await user.press("Save settings")
     await user.sees("4 of 20")
     assert (await node.client.queues.get("thumbnails")).paused
+    assert (await node.client.queues.get("mail")).settings.retry == {"max_attempts": 3}
 
 
 async def test_run_the_dead_again_no_faster_than_the_target_stands(user: User, node: TestNode) -> None:

@@ -8,6 +8,7 @@ import os
 import re
 import subprocess
 import sys
+from collections import namedtuple
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -288,6 +289,7 @@ async def test_a_flow_task_reads_the_results_of_earlier_tasks():
 
 PROGRAM = """\
 from collections.abc import Callable
+from collections import namedtuple
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, assert_type
@@ -349,3 +351,8 @@ def test_mypy_rejects_a_wrong_payload_type_and_accepts_untyped_tasks(tmp_path):
 def test_the_sdk_does_not_import_pydantic():
     code = "import sys, wheelsched.worker; sys.exit('pydantic' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+def test_a_task_can_be_called_with_a_stand_in_for_the_job():
+    fake = namedtuple("FakeJob", "payload")(7)
+    assert App().task("mail")(lambda job: job.payload)(fake) == 7

@@ -121,14 +121,19 @@ class Task(Generic[R, P]):
             return super().__class_getitem__(arguments if isinstance(arguments, tuple) else (arguments, Any))
 
     def __call__(self, job: Job[Any]) -> R:
+        if isinstance(job, Job):  # a unit test may pass a stand-in
+            self._bind(job)
+        result = self.handler(job)
+        return _discard(result) if self.ignore_result else result
+
+    def _bind(self, job: Job[Any]) -> None:
+        """Give the job this task's client, and convert its payload. Raise `Fatal` if the payload has the wrong type."""
         job._producer = self._producer
         if (schema := self._types.payload) is not None:
             try:
                 job._payload = [schema.decode(job.payload_raw)]
             except ValueError as error:
                 raise Fatal({"type": "InvalidPayload", "message": self._mismatch(error)}) from None
-        result = self.handler(job)
-        return _discard(result) if self.ignore_result else result
 
     def __repr__(self) -> str:
         return f"<Task {self._title}: {self.handler!r}>"
