@@ -320,6 +320,16 @@ async def test_a_flow_shows_its_tasks_and_clears_them(node: TestNode, page: Page
     await user.sees("charge QUEUED", "ship BLOCKED")
 
 
+async def test_a_finished_job_is_discarded_from_its_page(node: TestNode, page: Page) -> None:
+    job = await node.client.jobs.create("orders")
+    await work(node, "orders", "succeeded")
+    user = await visit(page, node, f"jobs/{job.job_id}", "SUCCEEDED")
+    await user.press("Discard…")
+    await user.press("Discard 1 job")
+    await user.sees("Discarded: 1 job.")
+    assert await count(node, "orders", "SUCCEEDED") == 0
+
+
 async def test_a_payload_is_copied_and_downloaded_byte_for_byte(node: TestNode, page: Page) -> None:
     payload = '{"id":  9007199254740993,\n"x": 1.0, "ü": [' + '{"a": [[1e2]]},' * 4_360 + "0]}"
     made = await page.request.post(
