@@ -104,3 +104,10 @@ def test_a_timeout_given_for_the_job_wins_over_the_tasks(server: FakeServer, of_
     app.task("mail", timeout_s=of_task)(lambda job: job.remaining_s)
     with running(app):
         assert expected - 25 < server.wait_report(server.add("mail", timeout_s=of_job))["result"] <= expected
+
+
+def test_a_timeout_of_one_hour_given_through_the_task_is_not_taken_for_the_default(server: FakeServer) -> None:
+    app = app_of(server)
+    task = app.task("mail", timeout_s=30)(lambda job: job.remaining_s)
+    with running(app):
+        assert server.wait_report(server.add("mail", timeout_s=task.new(timeout_s=3600).body()["timeout_s"]))["result"] > 3500

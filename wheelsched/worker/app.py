@@ -142,8 +142,8 @@ class App:
         option, a handler that cannot be called with a job, a payload type that cannot be decoded, or a second handler with the same name.
 
         Job options such as `priority` apply only to jobs created through the task or its schedule, not to those from
-        `client.jobs.create`. The exception is `timeout_s`, which limits every attempt on this worker. On a timeout, a coroutine is
-        cancelled and a process is killed. A thread cannot be interrupted, so it must call `job.raise_if_stopped()` regularly.
+        `client.jobs.create`. The exception is `timeout_s`, which also limits any job that has none of its own. On a timeout, a coroutine
+        is cancelled and a process is killed. A thread cannot be interrupted, so it must call `job.raise_if_stopped()` regularly.
 
         Schedule options such as `cron` or `every_s` make the task periodic. A schedule named `QUEUE`, or `QUEUE.NAME`, is stored when the
         worker starts.

@@ -36,7 +36,7 @@ from wheelsched.worker.queue_settings import store_defaults, store_limits
 from wheelsched.worker.reporter import Answer, Reporter
 from wheelsched.worker.schedules import SchedulePolicy, keep_schedules
 from wheelsched.worker.scope import tracking
-from wheelsched.worker.task import Kind, Task
+from wheelsched.worker.task import SERVER_TIMEOUT_S, Kind, Task
 
 log = structlog.get_logger("wheelsched.worker")
 
@@ -56,8 +56,6 @@ SLOT_WAIT_S: Final = 0.5
 # How long a stopping worker waits for the response to a claim that the server should answer at once.
 RESPONSE_WAIT_S: Final = 1.0
 LIMITS_INTERVAL_S: Final = 1.0
-# The timeout that the server gives to a job that was created without one.
-_SERVER_TIMEOUT_S: Final = 3600
 
 
 class RestartNeeded(Exception):
@@ -168,7 +166,7 @@ def timeout_of(claimed: ClaimedJob, task: Task[Any]) -> float | None:
     """Return an attempt's time limit: the job's own, or the task's if the job has only the server's default."""
     if claimed.timeout_s is None or task.timeout_s is None:
         return task.timeout_s if claimed.timeout_s is None else claimed.timeout_s
-    return min(claimed.timeout_s, task.timeout_s) if claimed.timeout_s == _SERVER_TIMEOUT_S else claimed.timeout_s
+    return min(claimed.timeout_s, task.timeout_s) if claimed.timeout_s == SERVER_TIMEOUT_S else claimed.timeout_s
 
 
 class Runner:

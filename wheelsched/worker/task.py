@@ -11,7 +11,7 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Final, Generic, Unpack, overload
 
 from wheelsched.client import AsyncClient, ClaimedJob, JobOptions, NewJob, NewSchedule
-from wheelsched.client.durations import Seconds
+from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.transport import urls_of
 from wheelsched.core.errors import JobFinished, NotFound
 from wheelsched.worker.job import Job
@@ -40,6 +40,8 @@ __all__ = ["NAME_LABEL", "Kind", "Producer", "Task", "kind_of", "title_of"]
 # The label that chooses among the named handlers of a queue.
 NAME_LABEL: Final = "task"
 _NO_PAYLOAD: Final[Any] = None
+# The timeout that the server gives to a job that was created without one.
+SERVER_TIMEOUT_S: Final = 3600
 _MESSAGE_LENGTH_MAX: Final = 1_000
 # `wheelsched.django` sets this when Django starts. It takes a `NewJob` and the database's alias as `using`.
 add_to_transaction: Callable[..., None] | None = None
@@ -75,7 +77,7 @@ class Task(Generic[R, P]):
         queue: The queue that it handles.
         name: Its name among the handlers of that queue, or None.
         handler: The original function.
-        timeout_s: The time limit that this worker applies to every attempt.
+        timeout_s: The time limit for each attempt of a job that has none of its own.
         reserved_slots: How many slots only this queue may use.
         ignore_result: Whether the handler's return value is discarded.
         options: The default options for jobs created through this task.
@@ -163,6 +165,9 @@ class Task(Generic[R, P]):
         """
         check_names(self._title, options, JobOptions.__annotations__)
         merged: dict[str, Any] = {**self.options, **options}
+        if seconds(options.get("timeout_s")) == SERVER_TIMEOUT_S and (self.timeout_s or SERVER_TIMEOUT_S) < SERVER_TIMEOUT_S:
+            # The worker would take this value for the server's default, and apply the task's shorter timeout.
+            merged["timeout_s"] = SERVER_TIMEOUT_S + 0.001
         if self.name is not None:
             merged["labels"] = {**(merged.get("labels") or {}), NAME_LABEL: self.name}
         is_elsewhere = payload is None and (merged.get("payload_ref") or merged.get("tasks"))
