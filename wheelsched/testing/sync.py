@@ -110,7 +110,7 @@ class SyncTestNode:
 
         Args:
             app: The app. In a Django project, the default is the app that `manage.py wheelsched worker` runs.
-            schedules: First store the schedules of periodic tasks, as a starting worker does. They fire when the clock next advances.
+            schedules: First store the schedules and queue settings of the tasks, as a starting worker does.
         """
         app = _prepare(app)
         ended: list[Ended] = []
