@@ -39,7 +39,7 @@ def load_project() -> App:
     if not apps.ready:
         django.setup()
     app = _choose_app(_import_tasks())
-    app.hooks.around.insert(0, manage_connections)  # outermost, because other hooks may use the database
+    app._hooks.around.insert(0, manage_connections)  # outermost, because other hooks may use the database
     _register_backends(app)
     return app
 

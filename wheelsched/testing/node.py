@@ -292,7 +292,7 @@ async def work_off(client: AsyncClient, app: App, *, schedules: bool, done: int 
 async def _work_on(client: AsyncClient, app: App, claimed: ClaimedJob) -> Ended:
     token = claimed.lease_token
     try:
-        end = await run_attempt(app.tasks[claimed.queue], claimed, hooks=app.hooks)
+        end = await run_attempt(app.tasks[claimed.queue], claimed, hooks=app._hooks)
     except asyncio.CancelledError:
         await client.release(token)
         raise

@@ -206,11 +206,6 @@ class App:
         self._hooks.add("around", hook)
         return hook
 
-    @property
-    def hooks(self) -> Hooks:
-        """The registered hooks, as the lists `on_start`, `on_stop` and `around`."""
-        return self._hooks
-
     def _import_name(self) -> str | None:
         """Return the `MODULE:APP` under which a pool process can import this app, or None if there is none."""
         if self._loaded_as is not None:

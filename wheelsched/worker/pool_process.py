@@ -146,7 +146,7 @@ def _start(setup: Setup) -> Hooks:
             if not setup.application.startswith("__main__:"):
                 raise
         else:
-            registered = app.hooks
+            registered = app._hooks
             app._producer.turn_to(setup.base_urls, setup.access)  # the worker's options may override the app's own
     hooks = registered.matching(setup.hooks)
     logs.after_import()
