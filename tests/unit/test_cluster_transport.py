@@ -558,6 +558,16 @@ async def test_both_sides_prove_the_secret() -> None:
         assert await one.transport.request(2, "echo", b"x", 5_000) == b"x"
 
 
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
+async def test_a_byte_order_mark_is_part_of_the_secret_only_for_the_earlier_release(release: str) -> None:
+    secret, marked = b"s" * 16, b"\xef\xbb\xbf" + b"s" * 16
+    one = Node(1, release="0.2.0", secret=secret, earlier_secret=marked)
+    two = Node(2, release=release, secret=marked if release == "0.1.0" else secret)
+    async with running(one, two):
+        assert await one.transport.request(2, "echo", b"x", 5_000) == b"x"
+        assert await two.transport.request(1, "echo", b"x", 5_000) == b"x"
+
+
 @pytest.mark.parametrize(("here", "there"), [(b"a" * 16, b"b" * 16), (b"", b"b" * 16), (b"a" * 16, b"")])
 async def test_who_does_not_prove_the_secret_is_refused(here: bytes, there: bytes) -> None:
     one, two = Node(1, secret=here), Node(2, secret=there)

@@ -11,7 +11,6 @@ import pytest
 
 from tests.harness.commands import Call, ScriptedNode
 from tests.harness.serving import serving
-from wheelsched.core.settings import SettingsError
 from wheelsched.core.userfiles import MIB, InputError, read_text
 from wheelsched.core.yaml_documents import load_yaml
 from wheelsched.peers.setup import read_secret
@@ -206,8 +205,7 @@ def test_null_in_settings_is_no_value(file: Path, null: str) -> None:
 def test_data_under_a_name_that_used_to_be_literal_is_not_abandoned(file: Path, value: str, directory: str) -> None:
     Path(directory).mkdir()
     file.write_text(f"node:\n  data_dir: {value}\n")
-    with pytest.raises(SettingsError, match=f"input:2: .* but ./{directory} exists"):
-        load_settings(file, environment={})
+    assert data_dir(load_settings(file, environment={})).parts[0] == directory
 
 
 def test_settings_accept_durations_and_timestamps_as_commands_do(file: Path) -> None:

@@ -50,6 +50,12 @@ class Identity:
     settings: Mapping[str, str] = field(default_factory=dict)
     secret: bytes = field(default=b"", repr=False)
     versions: tuple[int, int] = (OLDEST_SERVED, NEWEST_FORMAT)
+    # The secret as release 0.1 reads it from the file, including any byte order mark. Empty if unknown.
+    earlier_secret: bytes = field(default=b"", repr=False)
+
+    def secret_for(self, peer_release: str) -> bytes:
+        """Return the secret as a peer of this release knows it, so that a rolling upgrade works with any secret file."""
+        return self.earlier_secret if self.earlier_secret and peer_release.startswith("0.1.") else self.secret
 
 
 def make_hello(identity: Identity, *, expects: int, nonce: bytes, bulk: bool) -> Hello:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from pathlib import Path
 from typing import Final
 
 from wheelsched import __version__
@@ -51,6 +52,7 @@ def make_transport(
         settings=shared_settings(settings),
         secret=read_secret(cluster.secret_file) if cluster.secret_file else b"",
         versions=formats,
+        earlier_secret=Path(cluster.secret_file).read_bytes().strip() if cluster.secret_file else b"",
     )
     peers = {ids[node.id]: PeerAddress(node.id, *split_address(node.peer)) for node in cluster.nodes if node.id != own.id}
     tls = read_tls(cluster.tls) if cluster.tls.cert_file else None

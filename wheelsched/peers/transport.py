@@ -632,7 +632,8 @@ class Transport:
         return make_hello(self.identity, expects=expects, nonce=nonce, bulk=bulk)
 
     def _proof(self, caller: Hello, listener: Hello, *, by_caller: bool) -> bytes:
-        return proof_of(self.identity.secret, caller=caller, listener=listener, by_caller=by_caller)
+        theirs = listener if caller.raft_id == self.identity.raft_id else caller
+        return proof_of(self.identity.secret_for(theirs.release), caller=caller, listener=listener, by_caller=by_caller)
 
     def _stranger(self, theirs: Hello) -> Refusal | None:
         peer = self._peers.get(theirs.raft_id)

@@ -303,7 +303,7 @@ def _items_below(node: yaml.Node, prefix: str, file: str, fault: _Fault) -> Iter
         elif not isinstance(pair.value, yaml.ScalarNode):
             fault(pair.value, f"{name} takes one value, not a {_shape(pair.value)}")
         elif name == "node.data_dir" and is_null(pair.value) and pair.value.value and Path(pair.value.value).is_dir():
-            fault(pair.value, f"{name} {pair.value.value} means no value, but ./{pair.value.value} exists; write that, or remove the line")
+            yield where, name, pair.value.value  # an earlier release took `null` or `~` as a name, and stored its data there
         elif not is_null(pair.value) or (not pair.value.value and key.default):
             # `null` is no value. A value that is simply missing is reported, unless the default is empty too.
             yield where, name, pair.value.value
@@ -491,15 +491,14 @@ def _read_path(key: SettingKey, text: str) -> str | _Refusal:
     """Expand `~`, and reject what looks like a variable, since it would become the name of a directory."""
     if not text.isprintable() and re.search("[\0\ud800-\udc7f\udd00-\udfff]", text):
         return _Refusal(f"{key.name} {text!a} contains a character that no path can have")
-    # Earlier versions took these names literally, so such a directory may exist and hold data.
-    is_there = os.path.exists(re.sub(r"(~[^/]*|\$[^/]*).*", r"\1", text))  # Path.exists raises for a long name
-    if not is_there and (found := re.search(r"\$\{[^}]*\}|^\$\w+", text)):
+    # Earlier releases took these names literally, so such a directory may exist and hold data. It then stays in use.
+    if os.path.exists(re.sub(r"(~[^/]*|\$[^/]*).*", r"\1", text)):  # Path.exists raises for a long name
+        return text
+    if found := re.search(r"\$\{[^}]*\}|^\$\w+", text):
         return _Refusal(f"{key.name} contains {found[0]}, but variables are not expanded; write the path out, or set {key.environment}")
     path = os.path.expanduser(text)  # unlike Path.expanduser, it leaves the rest as it is
     if path.startswith("~"):
         return _Refusal(f"{key.name} {text!r} starts with a home directory that is unknown; write the path out")
-    if path != text and is_there:
-        return _Refusal(f"{key.name} {text!r} means {path}, but ./{text.partition('/')[0]} exists too; write {path} or ./{text}")
     return path
 
 
