@@ -186,6 +186,33 @@ def test_an_unusable_handler_is_rejected_at_registration(handler, problem):
     assert not app.tasks
 
 
+def injected(session, job): ...
+def injected_and_annotated(session, work: Job): ...
+
+
+@pytest.mark.parametrize(
+    ("handler", "is_suspect"),
+    [
+        (celery_style, True),
+        (celery_style_with_one_argument, True),
+        (no_arguments, True),
+        (keyword_argument, False),
+        (injected, False),
+        (injected_and_annotated, False),
+        (lambda work: None, False),
+    ],
+)
+def test_celery_style_parameters_behind_a_decorator_get_a_warning(handler, is_suspect, caplog):
+    @functools.wraps(handler)
+    def wrapper(*args, **kwargs):
+        return handler(*args, **kwargs)
+
+    App().task("mail")(wrapper)
+    warnings = [record.getMessage() for record in caplog.records if record.name == "wheelsched.worker"]
+    assert len(warnings) == is_suspect
+    assert all(re.match("task 'mail': .*job.payload", warning) for warning in warnings)
+
+
 async def test_a_payload_type_that_is_never_defined_stops_the_worker_from_starting():
     app = App("http://127.0.0.1:1")
 

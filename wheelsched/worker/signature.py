@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections.abc
 import functools
 import inspect
+import logging
 import re
 import typing
 from collections.abc import Callable, Mapping
@@ -38,6 +39,29 @@ def check_callable(task: str, handler: Any) -> None:
         raise TypeError(
             f"task {task!r}: a handler with the parameters ({', '.join(signature.parameters)}) cannot be called: {error}; {_REMEDY}"
         ) from None
+    if any(parameter.kind is inspect.Parameter.VAR_POSITIONAL for parameter in signature.parameters.values()):
+        _check_wrapped(task, handler)
+
+
+def _check_wrapped(task: str, handler: Any) -> None:
+    """Warn if the function behind a `*args` decorator seems to take no job. This is no error, because the decorator may adapt the call."""
+    try:
+        signature = inspect.signature(handler)
+    except ValueError:
+        return
+    parameters = list(signature.parameters.values())
+    if any(re.search("job", f"{parameter.name} {parameter.annotation}", re.IGNORECASE) for parameter in parameters):
+        return
+    with suppress(TypeError):
+        signature.bind(None)
+        if parameters[0].annotation not in (*_DATA_TYPES, *(kind.__name__ for kind in _DATA_TYPES)):
+            return
+    logging.getLogger("wheelsched.worker").warning(
+        "task %r: the decorated function has the parameters (%s), so every job will fail unless its decorator supplies them; %s",
+        task,
+        ", ".join(signature.parameters),
+        _REMEDY,
+    )
 
 
 class HandlerTypes:
