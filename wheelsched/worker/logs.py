@@ -17,6 +17,7 @@ import structlog
 from structlog.typing import EventDict, WrappedLogger
 
 from wheelsched.logformat import LEVELS, configure_structlog, formatter, lasting
+from wheelsched.worker import scope
 from wheelsched.worker.job import Job
 
 # Holds "LEVEL:FORMAT", which is how pool processes learn the command's options. Without it, logging is left alone.
@@ -28,9 +29,21 @@ _RECORD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"messa
 
 def bind(job: Job) -> None:
     """Add the job's id, queue and attempt to what is logged from the current context. Call this wherever an attempt starts."""
-    fields = {"job_id": job.job_id, "queue": job.queue, "attempt": job.attempt}
+    fields = _fields_of(job)
     _FIELDS.set(fields)
     structlog.contextvars.bind_contextvars(**fields)
+
+
+def _fields_of(job: Job) -> dict[str, Any]:
+    return {"job_id": job.job_id, "queue": job.queue, "attempt": job.attempt}
+
+
+def _current_fields() -> dict[str, Any]:
+    """Return the fields of the calling code's job. A thread that a handler starts has no copy of its context, but is in its scope."""
+    fields = _FIELDS.get()
+    if fields is _NO_JOB and (attempt := scope.current()) is not None and attempt.job is not None:
+        return _fields_of(attempt.job)
+    return fields
 
 
 def choose(level: str | None, format: str) -> None:
@@ -105,7 +118,7 @@ def _add_job_to_records() -> None:
     @functools.wraps(make_record)
     def make_record_with_job(*args: Any, **kwargs: Any) -> logging.LogRecord:
         record = make_record(*args, **kwargs)
-        for name, value in _FIELDS.get().items():
+        for name, value in _current_fields().items():
             vars(record).setdefault(name, value)
         return record
 

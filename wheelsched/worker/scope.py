@@ -75,6 +75,7 @@ class Scope:
         self._shell_calls: dict[int, list[int]] = {}
         self._terminated: set[system.ProcessId] = set()
         self._prune_at = _PRUNE_AT
+        self._interrupted_on: asyncio.AbstractEventLoop | None = None
 
     def enter(self) -> None:
         """Make this the scope of the current context."""
@@ -121,6 +122,7 @@ class Scope:
         if self.main_task is not None:
             self.main_task.cancel()
         else:
+            self._interrupted_on = asyncio.get_running_loop()
             pids = self._live_programs()
             self.lost_programs |= bool(pids)
             self._terminate(pids)
@@ -187,6 +189,15 @@ class Scope:
         for thread, before in self._shell_calls.copy().items():
             pids += [pid for pid in system.children_of_thread(thread) if pid not in before]
         return pids
+
+    @contextmanager
+    def _starting_program(self) -> Iterator[None]:
+        """Repeat an interruption that came too early to find the new program. Programs that a handler starts later may be its cleanup."""
+        was_interrupted = self._interrupted_on is not None
+        yield
+        if not was_interrupted and self._interrupted_on is not None:
+            with suppress(RuntimeError):  # The loop is closed.
+                self._interrupted_on.call_soon_threadsafe(self.interrupt)
 
     def _add_program(self, handle: Any) -> None:
         self._programs[system.identify(handle.pid)] = weakref.ref(handle)
@@ -323,13 +334,15 @@ def install() -> None:
 
     @_wraps(subprocess.Popen, "__init__")
     def popen(scope: Scope, original: Any, program: Any, /, *args: Any, **kwargs: Any) -> None:
-        original(program, *args, **kwargs)
-        scope._add_program(program)
+        with scope._starting_program():
+            original(program, *args, **kwargs)
+            scope._add_program(program)
 
     @_wraps(multiprocessing.process.BaseProcess, "start")
     def start_process(scope: Scope, original: Any, process: Any) -> None:
-        original(process)
-        scope._add_program(process)
+        with scope._starting_program():
+            original(process)
+            scope._add_program(process)
 
     @_wraps(multiprocessing.pool.Pool, "__init__")
     def create_pool(scope: Scope, original: Any, pool: multiprocessing.pool.Pool, /, *args: Any, **kwargs: Any) -> None:
