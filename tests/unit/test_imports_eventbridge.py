@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from imports_reference import month_length, only, ours, refusal, the_settings, theirs
 
+from wheelsched.core import exact
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.imports import PlannedSchedule, read_eventbridge
 
@@ -130,7 +131,10 @@ def test_the_queue_is_the_targets_name(arn: str, queue: str) -> None:
         ("cron(0 8 1 * ? *)", "0 8 1 * *"),
         ("cron(0/15 * * * ? *)", "0/15 * * * *"),
         ("cron(0/5 8-17 ? * 2-6 *)", "0/5 8-17 * * MON-FRI"),
-        ("cron(0/30 20-2 ? * MON-FRI *)", None),
+        ("cron(0/30 20-2 ? * MON-FRI *)", "0/30 0-2,20-23 * * MON-FRI"),
+        ("cron(15 22-4 ? * MON-FRI *)", "15 0-4,22,23 * * MON-FRI"),
+        ("cron(50-10/7 22-4/3 30-2 NOV-FEB ? *)", "4,50,57 1,4,22 1,2,30,31 1,2,11,12 *"),
+        ("cron(0 9 ? * FRI-TUE/2 2028-2027)", "0 9 * * SUN,TUE,FRI"),
         ("cron(15 10 ? * 6L *)", "15 10 * * FRIL"),
         ("cron(0 9 ? * 2#1 *)", "0 9 * * MON#1"),
         ("cron(0 9 ? * tue#5 *)", "0 9 * * TUE#5"),
@@ -144,11 +148,8 @@ def test_the_queue_is_the_targets_name(arn: str, queue: str) -> None:
         (" cron( 0  9 * * ? * ) ", "0 9 * * *"),
     ],
 )
-def test_expressions(expression: str, cron: str | None) -> None:
-    if cron is None:
-        assert "runs backwards; write 20-23,0-2" in refused(expression)
-    else:
-        assert planned(expression).cron == cron
+def test_expressions(expression: str, cron: str) -> None:
+    assert planned(expression).cron == cron
 
 
 @pytest.mark.parametrize(
@@ -156,6 +157,10 @@ def test_expressions(expression: str, cron: str | None) -> None:
     [
         ("cron(0 8 1 * MON *)", "has no '?' in either day field"),
         ("cron(0 8 * * * *)", "has no '?' in either day field"),
+        ("cron(0 8 ? * ? *)", "has '?' in both day fields"),
+        ("cron(0 8 * * ? 2027,2031-2029)", "has gaps"),
+        ("cron(0 \u0663 * * ? *)", "U+0663"),
+        pytest.param(f"rate({'9' * 5000} days)", "EventBridge allows 256", id="long"),
         ("cron(0 8 * * ?)", "has 5 of six fields"),
         ("cron(0 24 * * ? *)", "hour '24': 24 is out of EventBridge's range 0-23"),
         ("cron(0 8 ? * 0 *)", "day of week '0': 0 is out of EventBridge's range 1-7"),
@@ -200,12 +205,45 @@ def test_what_eventbridge_fills_in_is_told() -> None:
     assert any("<aws.scheduler...>" in warning for warning in planned(Target=target).warnings)
 
 
-@pytest.mark.parametrize("text", ["NaN", '{"a": [1e999]}', "[" * 100_000 + "]" * 100_000])
+@pytest.mark.parametrize("text", ['{"a": 1, "a": 2}', "[" * 100_000 + "]" * 100_000], ids=["repeated key", "large"])
 def test_an_input_that_cannot_be_sent_is_a_problem_of_its_schedule(text: str) -> None:
     rules = [a_rule(Target={"Arn": LAMBDA, "Input": text}), a_rule(Name="other")]
     plan = read_eventbridge(json.dumps({"Rules": rules}), the_settings())
     assert [schedule.name for schedule in plan.schedules] == ["other"]
-    assert plan.problems[0].what.startswith(("the payload has a number that JSON cannot represent", "a value is nested too deeply"))
+    assert plan.problems[0].what.startswith(("the key 'a' appears twice", "the payload has 200"))
+    assert plan.problems[0].names == ("r",)
+
+
+def test_an_input_passes_exactly() -> None:
+    text = '{"price": 1.10, "id": 0.12345678901234567890123, "big": 1E+999}'
+    assert exact.write(planned(Target={"Arn": LAMBDA, "Input": text}).job_template["payload"]["input"]) == text
+    assert planned(Target={"Arn": LAMBDA, "Input": "NaN"}).job_template["payload"]["input"] == "NaN"
+    assert "passed as text" in planned(Target={"Arn": LAMBDA, "Input": '{"a": 1,}'}).warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("members", "cause", "names"),
+    [
+        ({"State": "ENABLED_NOT"}, "State is 'ENABLED_NOT'", ("r",)),
+        ({"StartDate": 1_793_869_200_000}, "not a time in seconds", ("r",)),
+        ({"FlexibleTimeWindow": {"Mode": "flexible", "MaximumWindowInMinutes": 5}}, "it must be OFF or FLEXIBLE", ("r",)),
+        ({"Targets": [{"Arn": LAMBDA, "InputTransformer": {"InputTemplate": "<t>"}}]}, "payload is constant", ("r",)),
+        ({"Target": {"Arn": LAMBDA, "input": "1"}}, "did you mean Input?", ("r",)),
+        ({"Target": {"Arn": LAMBDA, "RetryPolicy": {"MaximumRetryAttempt": 0}}}, "did you mean MaximumRetryAttempts?", ("r",)),
+        ({"ScheduleExpressionTimeZone": "Asia/Tokyo"}, "did you mean ScheduleExpressionTimezone?", ()),
+        ({"Target": {"Arn": LAMBDA}, "Targets": [{"Arn": LAMBDA}]}, "both Target and Targets", ()),
+    ],
+)
+def test_an_export_that_is_only_partly_understood_is_a_problem(members: dict[str, Any], cause: str, names: tuple[str, ...]) -> None:
+    plan = read_eventbridge(json.dumps(a_rule(**members)), the_settings())
+    assert cause in refusal(plan)
+    assert plan.problems[0].names == names
+
+
+def test_one_page_of_a_list_is_a_problem_that_stops_pruning() -> None:
+    rules = [a_rule(), a_rule("cron(0 24 * * ? *)", Name="s")]
+    plan = read_eventbridge(json.dumps({"Rules": rules, "NextToken": "x"}, indent="\t"), the_settings())
+    assert [(problem.place, problem.names) for problem in plan.problems] == [("line 9, Rules[1] (s)", ("s",)), ("line 16", ())]
 
 
 def test_years_become_bounds_of_the_zones_own_year() -> None:

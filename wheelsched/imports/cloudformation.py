@@ -1,0 +1,147 @@
+"""Find the schedules of a CloudFormation template, including the events that SAM expands into rules and schedules."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+from wheelsched.imports.cloudformation_functions import Evaluator
+from wheelsched.imports.documents import Members, shown
+from wheelsched.imports.eventbridge_rules import RULE_EXPORT, SCHEDULE_EXPORT, TIME_MEMBERS, Origin, add_rule
+from wheelsched.imports.plan import Collector, Rejected
+from wheelsched.imports.template_values import Unresolved, check_members, line_of, mentions_schedule, require_object, require_value
+
+DEPLOYED_EXPORT: Final = "import the deployed schedules, from `aws events list-rules` and `aws scheduler get-schedule`"
+
+_RULE: Final = "AWS::Events::Rule"
+_SCHEDULE: Final = "AWS::Scheduler::Schedule"
+_SAM_TARGETS: Final = ("AWS::Serverless::Function", "AWS::Serverless::StateMachine")
+_NESTED: Final = ("AWS::CloudFormation::Stack", "AWS::CloudFormation::StackSet", "AWS::Serverless::Application")
+_ATTRIBUTES: Final = ("Type", "Properties", "Condition", "DependsOn", "Metadata", "DeletionPolicy", "UpdateReplacePolicy")
+_KNOWN_TRANSFORMS: Final = ("AWS::Serverless-2016-10-31", "AWS::LanguageExtensions")
+_SAM_TARGET_MEMBERS: Final = ("Input", "RetryPolicy", "DeadLetterConfig")
+_SAM_MEMBERS: Final = {
+    "Schedule": ("Schedule", "Name", "State", "Enabled", "Description", "RuleName", "RoleArn", "Target"),
+    "ScheduleV2": (*TIME_MEMBERS, "Name", "GroupName", "Description", "KmsKeyArn", "OmitName", "PermissionsBoundary", "RoleArn"),
+}
+# SAM reads YAML 1.1, which has more words for true and false than JSON.
+_WORDS: Final = {"yes": True, "on": True, "no": False, "off": False}
+
+
+def is_cloudformation(document: Mapping[str, Any]) -> bool:
+    return bool(document.keys() & {"Resources", "AWSTemplateFormatVersion", "Transform"})
+
+
+def read_cloudformation(collector: Collector, template: Mapping[str, Any], line: int, *, export: str = "") -> None:
+    """Account for every resource that has a schedule. `export` replaces the advice for values that are only known at deploy time."""
+    evaluator = Evaluator(template)
+    transforms = template.get("Transform") or []
+    for transform in transforms if isinstance(transforms, list) else [transforms]:
+        if transform not in _KNOWN_TRANSFORMS:
+            place = f"line {line_of(template, 'Transform', line)}"
+            collector.note(place, f"the macro {shown(transform)} may add or change schedules", f"if it does, {DEPLOYED_EXPORT}")
+    for section, value in template.items():
+        if section not in ("Resources", "Parameters", "Mappings", "Conditions", "Metadata", "Outputs", "Rules") and mentions_schedule(
+            value
+        ):
+            place = f"line {line_of(template, section, line)} ({section})"
+            collector.problem(place, "it has a schedule, but is outside Resources", "check its spelling and indentation")
+    line = line_of(template, "Resources", line)
+    with collector.at(f"line {line}"):
+        resources = require_object(template.get("Resources"), "Resources", export or DEPLOYED_EXPORT).value
+        for logical_id, resource in resources.items():
+            _Resource(collector, evaluator, logical_id, line_of(resources, logical_id, line), export).read(resource)
+
+
+class _Resource:
+    """Read one resource of a template."""
+
+    def __init__(self, collector: Collector, evaluator: Evaluator, logical_id: str, line: int, export: str) -> None:
+        self._collector = collector
+        self._evaluator = evaluator
+        self._logical_id = logical_id
+        self._line = line
+        self._export = export
+        self._place = f"line {line} ({logical_id})"
+
+    def read(self, value: Any) -> None:
+        export = self._export or DEPLOYED_EXPORT
+        with self._collector.at(self._place):
+            if self._logical_id.startswith("Fn::"):
+                if self._logical_id == "Fn::Transform" or mentions_schedule(value):
+                    raise Rejected("its resources are generated at deploy time", DEPLOYED_EXPORT)
+                return
+            resource = require_object(value, "the resource", export)
+            kind = require_value(resource.get("Type"), "Type", export)
+            if kind in (_RULE, _SCHEDULE):
+                with self._collector.entry(self._place):
+                    check_members(resource, *_ATTRIBUTES)
+                    origin = Origin(self._place, kind == _RULE, self._logical_id, self._export)
+                    properties = require_object(self._evaluator.resolve(resource.get("Properties")), "Properties", origin.remedy)
+                    self._add(resource, properties, origin)
+            elif kind in _SAM_TARGETS:
+                self._read_events(resource, export)
+            elif kind in _NESTED:
+                self._collector.skip(self._place, "skipped: a nested stack may have schedules of its own", "import its template too")
+            elif mentions_schedule(resource.value):
+                raise Rejected(
+                    f"it has a schedule, but its Type is {shown(kind)}, not {_RULE} or {_SCHEDULE}",
+                    "correct the type, or create the schedule manually",
+                )
+
+    def _add(self, resource: Members, properties: Members, origin: Origin) -> None:
+        condition = resource.get("Condition")
+        holds = True if condition is None else self._evaluator.condition(condition)
+        if isinstance(holds, Unresolved):
+            origin = replace(origin, obstacle=holds.rejection("whether it exists", origin.remedy))
+        elif not holds:
+            self._collector.skip(origin.place, f"skipped: the condition {condition} is always false")
+            return
+        add_rule(self._collector, properties, origin)
+
+    def _read_events(self, resource: Members, export: str) -> None:
+        properties = require_object(self._evaluator.resolve(resource.get("Properties")), "Properties", export)
+        for part, read in ((resource, "Properties"), (properties, "Events")):
+            if mentions_schedule({key: value for key, value in part.value.items() if key != read}):
+                self._collector.problem(self._place, "it has a schedule outside Properties.Events", "check the spelling and indentation")
+        events = require_object(properties.get("Events"), "Events", export).value
+        for name, value in events.items():
+            place = f"line {line_of(events, name, self._line)} ({self._logical_id}.{name})"
+            with self._collector.at(place):
+                event = require_object(value, "the event", export)
+                kind = require_value(event.get("Type"), "Type", export)
+                if kind in ("Schedule", "ScheduleV2"):
+                    with self._collector.entry(place):
+                        self._add_event(resource, event, Origin(place, kind == "Schedule", self._logical_id + name, self._export))
+                elif mentions_schedule(event.value):
+                    raise Rejected(f"it has a schedule, but its Type is {shown(kind)}", "write Schedule or ScheduleV2")
+
+    def _add_event(self, resource: Members, event: Members, origin: Origin) -> None:
+        check_members(event, "Type", "Properties")
+        given = require_object(event.get("Properties"), "Properties", RULE_EXPORT if origin.is_rule else SCHEDULE_EXPORT)
+        check_members(given, *_SAM_MEMBERS[event.needed_text("Type")], *_SAM_TARGET_MEMBERS)
+        target = {"Arn": self._evaluator.arn_of(self._logical_id)} | {member: given.get(member) for member in _SAM_TARGET_MEMBERS}
+        if origin.is_rule:
+            rule = {"Name": given.get("Name"), "ScheduleExpression": given.get("Schedule"), "State": _state(given), "Targets": [target]}
+        else:
+            rule = {member: given.get(member) for member in (*TIME_MEMBERS, "Name", "GroupName")} | {"Target": target}
+        self._add(resource, Members(rule), origin)
+
+
+def _state(event: Members) -> Any:
+    enabled = event.get("Enabled")
+    if enabled is None:
+        return event.get("State")
+    if event.get("State") is not None:
+        return Unresolved("is given together with Enabled, which SAM rejects", "remove one")
+    return state_of(_WORDS.get(enabled.lower(), enabled) if isinstance(enabled, str) else enabled, "Enabled")
+
+
+def state_of(enabled: Any, member: str) -> str | Unresolved:
+    """Return the `State` that a framework derives from a boolean `member`."""
+    if isinstance(enabled, bool):
+        return "ENABLED" if enabled else "DISABLED"
+    if isinstance(enabled, Unresolved):
+        return replace(enabled, cause=f"comes from {member}, and that {enabled.cause}")
+    return Unresolved(f"comes from {member}, which is {shown(enabled)}", "write true or false, without quotes")

@@ -1,0 +1,165 @@
+"""Translate EventBridge's `cron(...)` and `rate(...)` expressions.
+
+Its cron has six fields, counts weekdays from Sunday = 1, and one of the two day fields is `?`. Its years become `start_at` and `end_at`.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Final
+
+from wheelsched.core.instants import format_instant
+from wheelsched.cron import Zone
+from wheelsched.imports.documents import shown
+from wheelsched.imports.fields import DAY, FIELDS, REWRITE, WEEKDAY, WEEKDAYS, FieldKind, Item, items_of, spread, written
+from wheelsched.imports.plan import Rejected
+from wheelsched.imports.times import parse_instant, year_start_ms
+
+_LENGTH_MAX: Final = 256  # EventBridge's own limit
+_EXPRESSION: Final = re.compile(r"\s*(?P<kind>cron|rate|at)\s*\((?P<inside>.*)\)\s*", re.DOTALL)
+_RATE: Final = re.compile(r"\s*(?P<count>\d+)\s+(?P<unit>minute|hour|day)s?\s*")
+_UNITS_S: Final = {"minute": 60, "hour": 3_600, "day": 86_400}
+_DAY_RULE: Final = re.compile(r"LW|L(?:-\d{1,2})?|\d{1,2}W", re.IGNORECASE)
+_WEEKDAY_RULE: Final = re.compile(r"(?P<day>[1-7]|[A-Za-z]{3})(?P<rule>L|#[1-5])", re.IGNORECASE)
+_YEARS: Final = range(1970, 2200)
+_YEAR: Final = FieldKind("year", _YEARS[0], _YEARS[-1], {})
+
+
+@dataclass(frozen=True, slots=True)
+class ExpressionTiming:
+    """What an expression says: `cron` or `every_s`, and the bounds that its years are."""
+
+    cron: str | None = None
+    every_s: int | None = None
+    start_ms: int | None = None
+    end_ms: int | None = None
+
+
+def read_expression(expression: str, zone: Zone, warnings: list[str]) -> ExpressionTiming:
+    """Return when an expression runs. Raise `Rejected` if it is invalid, runs only once, or has no exact equivalent."""
+    if len(expression) > _LENGTH_MAX:
+        raise Rejected(f"the expression has {len(expression)} characters, and EventBridge allows {_LENGTH_MAX}", REWRITE)
+    if foreign := re.search(r"[^\0-\x7f]", expression):
+        raise Rejected(f"the expression {shown(expression)} contains the character U+{ord(foreign[0]):04X}", "retype it in ASCII")
+    match = _EXPRESSION.fullmatch(expression)
+    if match is None:
+        raise Rejected(f"ScheduleExpression {shown(expression)} is not valid", "use cron(...), rate(...) or at(...)")
+    inside = match["inside"]
+    if match["kind"] == "at":
+        raise _once(inside.strip(), zone)
+    if match["kind"] == "rate":
+        rate = _RATE.fullmatch(inside)
+        if rate is None or int(rate["count"]) < 1:
+            raise Rejected(f"rate({inside}) is not a valid rate", "write a number of at least 1 and minutes, hours or days")
+        return ExpressionTiming(every_s=int(rate["count"]) * _UNITS_S[rate["unit"]])
+    cron, years = translate(inside, warnings)
+    start_ms, end_ms = _bounds(years, zone)
+    return ExpressionTiming(cron=cron, start_ms=start_ms, end_ms=end_ms)
+
+
+def _once(text: str, zone: Zone) -> Rejected:
+    try:
+        at = format_instant(parse_instant(text, zone))
+    except (ValueError, OverflowError):
+        return Rejected(f"at({text}) runs once, and its time is not valid", REWRITE)
+    return Rejected(f"at({text}) runs once", f"create a job: wheelsched jobs create QUEUE --at {at}")
+
+
+def translate(text: str, warnings: list[str]) -> tuple[str, str]:
+    """(our five fields, the year field) of what stands within `cron(...)`. Refused for what EventBridge refuses itself."""
+    parts = text.split()
+    if len(parts) != 6:
+        raise Rejected(f"cron({text}) has {len(parts)} of six fields", "write minute, hour, day, month, weekday and year")
+    *fields, year = parts
+    if "?" not in (fields[2], fields[4]):
+        raise Rejected(f"cron({text}) has no '?' in either day field", "EventBridge allows only one of them; write ? in the other")
+    if fields[2] == fields[4]:
+        raise Rejected(f"cron({text}) has '?' in both day fields, which EventBridge rejects", "write * in one of them")
+    return " ".join(_field(kind, field, warnings) for kind, field in zip(FIELDS, fields, strict=True)), year
+
+
+def _field(kind: FieldKind, text: str, warnings: list[str]) -> str:
+    if text in ("*", "?"):
+        # The other day field decides alone: in ours both must match if one begins with `*`.
+        if text == "?" and kind not in (DAY, WEEKDAY):
+            raise Rejected(f"{kind.name} is '?', which is allowed only in the day fields", "write *")
+        return "*"
+    return ",".join(_item(kind, item, warnings) for item in items_of_rules(kind, text))
+
+
+def items_of_rules(kind: FieldKind, text: str) -> list[Item]:
+    """The items of a field; a rule such as `L-3` or `6#2` is an item whose `first` is all of it."""
+    found = []
+    for part in text.split(","):
+        rules = _DAY_RULE if kind is DAY else _WEEKDAY_RULE if kind is WEEKDAY else None
+        is_rule = rules is not None and (part.upper() == "L" or rules.fullmatch(part))
+        found += [Item(part, part, None, None)] if is_rule else items_of(kind, part, "EventBridge")
+    return found
+
+
+def _item(kind: FieldKind, item: Item, warnings: list[str]) -> str:
+    text = item.text.upper()
+    if kind is DAY and _DAY_RULE.fullmatch(text):
+        if text.endswith("W") and text != "LW" and int(text[:-1]) > 28:
+            warnings.append(f"{text} does not run in shorter months; EventBridge's behaviour is not documented")
+        return text
+    if kind is WEEKDAY and text == "L":
+        warnings.append("day of week L is the last day of the week, Saturday")
+        return WEEKDAYS[6]
+    if kind is WEEKDAY and (rule := _WEEKDAY_RULE.fullmatch(text)):
+        return f"{WEEKDAYS[_number(kind, rule['day'], item)]}{rule['rule']}"
+    step = _step(kind, item)
+    suffix = f"/{item.step}" if item.step is not None else ""
+    if item.first == "*":
+        if item.last is not None:
+            raise Rejected(f"{kind.name} {item.text!r} is not a range", REWRITE)
+        return f"*{suffix}"
+    first = _number(kind, item.first, item)
+    if item.last is None:
+        return f"{kind.text(first)}{suffix}"
+    last = _number(kind, item.last, item)
+    if first <= last:
+        return f"{kind.text(first)}-{kind.text(last)}{suffix}"
+    return written(kind, spread(kind, first, last, step))
+
+
+def _number(kind: FieldKind, text: str, item: Item) -> int:
+    """A value in our numbering: EventBridge's Sunday is 1."""
+    if text.upper() in kind.names:
+        return kind.names[text.upper()]
+    shift = 1 if kind is WEEKDAY else 0
+    if not text.isdecimal():
+        raise Rejected(f"{kind.name} {item.text!r}: {text!r} is not a valid value", REWRITE)
+    value = int(text)
+    if not kind.low + shift <= value <= kind.high + shift:
+        raise Rejected(f"{kind.name} {item.text!r}: {value} is out of EventBridge's range {kind.low + shift}-{kind.high + shift}", REWRITE)
+    return value - shift
+
+
+def _step(kind: FieldKind, item: Item) -> int:
+    if item.step is None:
+        return 1
+    if not item.step.isdecimal() or int(item.step) < 1:
+        raise Rejected(f"{kind.name} {item.text!r}: the step {item.step!r} is not a number of at least 1", REWRITE)
+    return int(item.step)
+
+
+def _bounds(text: str, zone: Zone) -> tuple[int | None, int | None]:
+    """(start, end) of a year field: none for `*`, the year or the years without a gap; the end is exclusive."""
+    if text in ("*", "?"):
+        return None, None
+    years: set[int] = set()
+    for part in text.split(","):
+        match = re.fullmatch(r"(?P<first>\d{4}|\*)(?:-(?P<last>\d{4}))?(?:/(?P<step>\d+))?", part)
+        if match is None or (match["step"] is not None and int(match["step"]) < 1):
+            raise Rejected(f"year {text!r} is not valid", f"years are {_YEARS[0]} to {_YEARS[-1]}; write *")
+        first = _YEARS[0] if match["first"] == "*" else int(match["first"])
+        last = int(match["last"]) if match["last"] else _YEARS[-1] if match["first"] == "*" or match["step"] else first
+        if first not in _YEARS or last not in _YEARS:
+            raise Rejected(f"year {text!r} is not within {_YEARS[0]} to {_YEARS[-1]}", REWRITE)
+        years.update(spread(_YEAR, first, last, int(match["step"] or 1)))
+    if len(years) != max(years) - min(years) + 1:
+        raise Rejected(f"year {text!r} has gaps, and there is no year field", "create one schedule for each range of years")
+    start_ms = None if min(years) == _YEARS[0] else year_start_ms(zone, min(years))
+    return start_ms, None if max(years) == _YEARS[-1] else year_start_ms(zone, max(years) + 1)

@@ -1,0 +1,323 @@
+"""Plan one EventBridge rule or schedule, given in the shape that the AWS CLI and CloudFormation share.
+
+What is sent to a target becomes the payload: `{"target": ARN, "input": …}`, for a handler that does what the target did.
+"""
+
+from __future__ import annotations
+
+import difflib
+import re
+from dataclasses import dataclass
+from typing import Any, Final
+
+from wheelsched.core.documents import load_one_json, reject_repeated_keys
+from wheelsched.core.errors import InvalidSchedule
+from wheelsched.core.instants import format_instant
+from wheelsched.core.limits import TIMEOUT_S_MAX, WINDOW_S_MAX
+from wheelsched.core.userfiles import InputError
+from wheelsched.cron import Zone
+from wheelsched.imports.documents import Members, shown
+from wheelsched.imports.eventbridge_expressions import read_expression
+from wheelsched.imports.fields import REWRITE
+from wheelsched.imports.plan import Collector, PlannedSchedule, Rejected, capped_attempts, valid_name
+from wheelsched.imports.template_values import GAP, Unresolved, check_members, require_all, require_value
+from wheelsched.imports.times import parse_instant
+
+DEFAULT_QUEUE: Final = "eventbridge"
+RULE_EXPORT: Final = "import the output of `aws events describe-rule --name NAME`, with `list-targets-by-rule` as its Targets"
+SCHEDULE_EXPORT: Final = "import the output of `aws scheduler get-schedule --name NAME`"
+TIME_MEMBERS: Final = ("ScheduleExpression", "ScheduleExpressionTimezone", "StartDate", "EndDate", "State", "FlexibleTimeWindow")
+
+_COMMON: Final = ("Name", "Description", "ScheduleExpression", "State")
+_RULE_MEMBERS: Final = (*_COMMON, "EventBusName", "EventPattern", "RoleArn", "Tags", "Targets")
+_SCHEDULE_MEMBERS: Final = (*_COMMON, *TIME_MEMBERS, "ActionAfterCompletion", "GroupName", "KmsKeyArn", "Target")
+_EXPORT_MEMBERS: Final = (
+    *_RULE_MEMBERS,
+    *_SCHEDULE_MEMBERS,
+    "Arn",
+    "CreatedBy",
+    "CreationDate",
+    "LastModificationDate",
+    "ResponseMetadata",
+)
+_TARGET_MEMBERS: Final = ("Arn", "Id", "RoleArn", "Input", "InputPath", "InputTransformer", "RetryPolicy", "DeadLetterConfig")
+_STATES: Final = ("ENABLED", "DISABLED", "ENABLED_WITH_ALL_CLOUDTRAIL_MANAGEMENT_EVENTS")
+_EVENT_AGE_S_DEFAULT: Final = 86_400
+_EPOCH_S_MAX: Final = 253_402_300_800  # the year 10000
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """Where a rule or schedule is defined.
+
+    `default_name` stands in for a name that AWS assigns on deployment; an export has none. `export` says how to get the values that
+    the file does not settle. `obstacle` is a problem that the reader has found, to be raised once the schedules' names are known.
+    """
+
+    place: str
+    is_rule: bool
+    default_name: str | None = None
+    export: str = ""
+    obstacle: Rejected | None = None
+
+    @property
+    def is_template(self) -> bool:
+        return self.default_name is not None
+
+    @property
+    def remedy(self) -> str:
+        return self.export or (RULE_EXPORT if self.is_rule else SCHEDULE_EXPORT)
+
+
+def add_rule(collector: Collector, item: Members, origin: Origin) -> None:
+    """Plan a schedule for each target, or skip the rule. Call it inside `collector.entry`."""
+    if item.get("ManagedBy") is not None:
+        collector.skip(origin.place, f"skipped: the rule is managed by {item.text('ManagedBy')}")
+        return
+    warnings = _check_members(item, origin)
+    if item.get("ScheduleExpression") in (None, "") and item.get("EventPattern") is not None:
+        collector.skip(origin.place, "skipped: an event rule has no schedule")
+        return
+    group, name = _group_and_name(item, origin, warnings)
+    targets = _targets(item, origin)
+    names = [name] if len(targets) < 2 else [f"{name}.{_target_id(target) or number}" for number, target in enumerate(targets, 1)]
+    full_names = [collector.full_name(f"{group}.{one}" if group else one) for one in names]
+    collector.identify(*full_names)
+    if origin.obstacle is not None:
+        raise origin.obstacle
+    for member in TIME_MEMBERS:
+        require_all(item.get(member), member, origin.remedy)
+    _check_expression_is_given(item, origin, group, name)
+    for number, (one, full_name) in enumerate(zip(names, full_names, strict=True)):
+        with collector.entry(f"{origin.place}, target {number + 1}" if len(targets) > 1 else origin.place):
+            collector.identify(full_name)
+            own = list(warnings)
+            template = _job_template(collector, item, origin, one, targets[number] if targets else None, own)
+            collector.add(_planned(collector, item, origin, full_name, f"{group}/{one}" if group else one, template, own))
+
+
+def _check_members(item: Members, origin: Origin) -> list[str]:
+    """Reject a member that AWS would reject. Return a warning for one that a newer AWS CLI may have added to an export."""
+    if origin.is_template:
+        check_members(item, *(_RULE_MEMBERS if origin.is_rule else _SCHEDULE_MEMBERS))
+        return []
+    others = item.others(*_EXPORT_MEMBERS)
+    if any(difflib.get_close_matches(other[:60], _EXPORT_MEMBERS, 1, 0.8) for other in others):
+        check_members(item, *_EXPORT_MEMBERS)
+    return [f"not imported: {', '.join(others)}"] if others else []
+
+
+def _group_and_name(item: Members, origin: Origin, warnings: list[str]) -> tuple[str | None, str]:
+    group_member = "EventBusName" if origin.is_rule else "GroupName"
+    for member in ("Name", group_member):
+        value = item.get(member)
+        if isinstance(value, Unresolved) and not value.remedy and origin.default_name is not None:
+            warnings.append(f"{member} is only known at deploy time, so the schedule is named after its entry in the template")
+            return None, origin.default_name
+        require_value(value, member, origin.remedy)
+    group = item.text(group_member)
+    return None if group == "default" else group, item.text("Name") or origin.default_name or item.needed_text("Name")
+
+
+def _targets(item: Members, origin: Origin) -> list[Members]:
+    if item.get("Target") is not None:
+        if item.get("Targets") is not None:
+            raise Rejected("it has both Target and Targets", "remove one")
+        found = {"Target": item.get("Target")}
+    else:
+        require_value(item.get("Targets"), "Targets", origin.remedy)
+        found = {f"Targets[{number}]": target for number, target in enumerate(item.items("Targets"))}
+    return [Members.of(require_value(target, path, origin.remedy), path) for path, target in found.items()]
+
+
+def _target_id(target: Members) -> str | None:
+    value = target.get("Id")
+    if isinstance(value, Unresolved) and not value.remedy:
+        return None
+    require_value(value, target.where("Id"), "")
+    return str(value) if type(value) is int else target.text("Id")
+
+
+def _check_expression_is_given(item: Members, origin: Origin, group: str | None, name: str) -> None:
+    if item.text("ScheduleExpression"):
+        if item.get("EventPattern") is not None:
+            raise Rejected("it has both a schedule and an EventPattern", "migrate the events separately, and import only the schedule")
+    elif origin.is_template:
+        raise Rejected("the schedule's expression is missing", "add cron(...) or rate(...)")
+    else:
+        raise Rejected(
+            "ScheduleExpression is missing, because list-schedules omits it",
+            f"import the output of: aws scheduler get-schedule --name {name} --group-name {group or 'default'}",
+        )
+
+
+def _planned(
+    collector: Collector, item: Members, origin: Origin, name: str, source_name: str, template: dict[str, Any], warnings: list[str]
+) -> PlannedSchedule:
+    zone, expression = _zone(collector, item), item.needed_text("ScheduleExpression")
+    start_ms, end_ms = _instant(item, "StartDate"), _instant(item, "EndDate")
+    timing = read_expression(expression, zone, warnings)
+    if timing.start_ms is not None:
+        start_ms = max(timing.start_ms, start_ms if start_ms is not None else timing.start_ms)
+    if timing.end_ms is not None:
+        end_ms = min(timing.end_ms, end_ms if end_ms is not None else timing.end_ms)
+    anchor_ms = None
+    if timing.every_s is not None:
+        anchor_ms = start_ms if start_ms is not None else _instant(item, "CreationDate")
+        since = "from the import" if anchor_ms is None else f"from {format_instant(anchor_ms)}"
+        warnings.append(f"the interval counts {since}; AWS does not document when its own starts")
+    if item.get("ActionAfterCompletion") == "DELETE":
+        warnings.append("ActionAfterCompletion DELETE is not imported: a schedule that has ended is kept, and does nothing")
+    state = item.text("State") or "ENABLED"
+    if state not in _STATES:
+        raise Rejected(f"State is {shown(state)}", "it must be ENABLED or DISABLED")
+    return PlannedSchedule(
+        name=name,
+        place=origin.place,
+        source=expression,
+        source_name=source_name,
+        cron=timing.cron,
+        every_s=timing.every_s,
+        anchor_at_ms=anchor_ms,
+        time_zone=zone.name,
+        job_template=template,
+        paused=state == "DISABLED",
+        start_at_ms=start_ms,
+        end_at_ms=end_ms,
+        warnings=tuple(warnings),
+    )
+
+
+def _zone(collector: Collector, item: Members) -> Zone:
+    """Rules and schedules that name no zone are in UTC, whatever the user's default."""
+    named = item.text("ScheduleExpressionTimezone") or "UTC"
+    try:
+        return collector.settings.zones.zone(named)
+    except InvalidSchedule as error:
+        what, _, remedy = error.detail.partition("; ")
+        raise Rejected(f"ScheduleExpressionTimezone: {what}", remedy or REWRITE) from error
+
+
+def _instant(item: Members, name: str) -> int | None:
+    """An instant as the AWS CLI writes it: ISO 8601, or seconds since 1970 (version 1)."""
+    value = item.get(name)
+    if value is not None and not isinstance(value, str):
+        seconds = item.number(name) or 0
+        if not 0 <= seconds < _EPOCH_S_MAX:
+            raise Rejected(f"{name} is {shown(value)}, not a time in seconds since 1970", "write a timestamp such as 2027-01-05T09:00:00Z")
+        return round(seconds * 1000)
+    text = item.text(name)
+    if text is None:
+        return None
+    try:
+        return parse_instant(text)
+    except (ValueError, OverflowError):
+        raise Rejected(f"{name} is {shown(text)}, not a timestamp with an offset", "write one such as 2027-01-05T09:00:00Z") from None
+
+
+def _job_template(
+    collector: Collector, item: Members, origin: Origin, name: str, target: Members | None, warnings: list[str]
+) -> dict[str, Any]:
+    payload: dict[str, Any] = {"schedule": name}
+    queue = DEFAULT_QUEUE
+    # EventBridge starts a target and does not watch how long it runs.
+    template: dict[str, Any] = {"timeout_s": TIMEOUT_S_MAX}
+    if target is not None:
+        _check_target(target, origin, warnings)
+        address, queue = _address_and_queue(target, origin, warnings)
+        payload = {"target": address}
+        if (given := target.text("Input")) is not None:
+            payload["input"] = _input(given, warnings)
+        template |= _retry(target, warnings)
+    elif origin.is_template:
+        warnings.append("it has no targets, so the payload has only its name")
+    else:
+        warnings.append("list-rules omits the targets, so the payload has only the rule's name; get them with list-targets-by-rule")
+    template = {"queue": collector.queue_or(queue), "payload": payload, **template}
+    window = item.members("FlexibleTimeWindow")
+    check_members(window, "Mode", "MaximumWindowInMinutes")
+    if window.text("Mode") == "FLEXIBLE":
+        minutes = window.count("MaximumWindowInMinutes")
+        if not minutes or minutes * 60 > WINDOW_S_MAX:
+            raise Rejected(f"FlexibleTimeWindow.MaximumWindowInMinutes is {minutes}", f"it must be 1 to {WINDOW_S_MAX // 60}")
+        template["timing"] = {"class": "flexible", "window_s": minutes * 60}
+    elif window.value and window.text("Mode") != "OFF":
+        raise Rejected(f"FlexibleTimeWindow.Mode is {shown(window.get('Mode'))}", "it must be OFF or FLEXIBLE")
+    return template
+
+
+def _check_target(target: Members, origin: Origin, warnings: list[str]) -> None:
+    extras = [name for name in sorted(target.value) if name.endswith("Parameters")]
+    check_members(target, *_TARGET_MEMBERS, *extras)
+    for member in ("Input", "InputPath", "RetryPolicy"):
+        require_all(target.get(member), target.where(member), origin.remedy)
+    for member in ("InputPath", "InputTransformer"):
+        if target.get(member) not in (None, "", "$", {}):
+            raise Rejected(
+                f"{member} builds the input from each event, and a schedule's payload is constant",
+                "replace it with Input; a handler finds the time in the job's scheduled_for",
+            )
+    if target.get("DeadLetterConfig"):
+        warnings.append("DeadLetterConfig is not imported: wheelsched keeps dead letters itself, see wheelsched dead-letters list")
+    if used := [name for name in extras if target.get(name)]:
+        warnings.append(f"left out of the payload: {', '.join(used)}")
+
+
+def _address_and_queue(target: Members, origin: Origin, warnings: list[str]) -> tuple[str, str]:
+    """Return the target's ARN and its queue. A template rarely settles the ARN, so there the target's name stands in for it."""
+    arn = target.get("Arn")
+    if isinstance(arn, Unresolved):
+        has_resource = arn.pattern.startswith("arn:") and arn.pattern.count(":") >= 5
+        name = arn.resource or (target_name(arn.pattern) if has_resource else GAP)
+        if name and GAP not in name:
+            warnings.append("the target's ARN is only known at deploy time, so the payload has the target's name instead")
+            return name, valid_name(name)
+    require_value(arn, target.where("Arn"), origin.remedy)
+    text = target.needed_text("Arn")
+    return text, valid_name(target_name(text))
+
+
+def _input(text: str, warnings: list[str]) -> Any:
+    """Return JSON as JSON, with every number as it was written, and anything else as text."""
+    if "<aws.scheduler." in text:
+        warnings.append(
+            "EventBridge substitutes <aws.scheduler...> placeholders, but wheelsched passes them unchanged; "
+            "use the job's scheduled_for, attempt and idempotency_key instead"
+        )
+    try:
+        value = load_one_json(text, allow_repeats=True)
+    except InputError as error:
+        if text.lstrip().startswith(("{", "[")):
+            warnings.append(f"Input is {error.what}, so it is passed as text")
+        return text
+    reject_repeated_keys(value, None)
+    return value
+
+
+def target_name(arn: str) -> str:
+    """The queue for a target: the function's, queue's or state machine's own name; `sqs-sendMessage` for a universal target."""
+    parts = arn.split(":", 5)
+    if len(parts) < 6:
+        return DEFAULT_QUEUE
+    resource = parts[5]
+    if parts[2] == "scheduler" and resource.startswith("aws-sdk:"):
+        return resource.removeprefix("aws-sdk:").replace(":", "-")
+    pieces = re.split(r"[:/]", resource)
+    # A function's resource is `function:NAME:VERSION`; most others end with their name.
+    return pieces[1] if parts[2] == "lambda" and len(pieces) > 1 else pieces[-1]
+
+
+def _retry(target: Members, warnings: list[str]) -> dict[str, Any]:
+    policy = target.members("RetryPolicy")
+    check_members(policy, "MaximumRetryAttempts", "MaximumEventAgeInSeconds")
+    found: dict[str, Any] = {}
+    retries = policy.count("MaximumRetryAttempts")
+    if retries is not None:
+        attempts, told = capped_attempts(retries)
+        found["retry"] = {"max_attempts": attempts}
+        warnings += told
+    age_s = policy.count("MaximumEventAgeInSeconds")
+    if age_s is not None and age_s != _EVENT_AGE_S_DEFAULT:
+        found["start_deadline_s"] = age_s
+        warnings.append("MaximumEventAgeInSeconds limits all attempts, but start_deadline_s limits only the start of the first")
+    return found

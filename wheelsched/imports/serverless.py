@@ -1,0 +1,235 @@
+"""Find the schedules of a Serverless Framework service: `schedule` and `eventBridge` events, and its CloudFormation resources."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from wheelsched.core import exact
+from wheelsched.core.documents import ParsedObject, load_one_json
+from wheelsched.core.userfiles import InputError
+from wheelsched.imports.cloudformation import read_cloudformation, state_of
+from wheelsched.imports.cloudformation_functions import Evaluator
+from wheelsched.imports.documents import Members, shown
+from wheelsched.imports.eventbridge_rules import Origin, add_rule
+from wheelsched.imports.plan import Collector, Rejected
+from wheelsched.imports.serverless_variables import Variables
+from wheelsched.imports.template_values import (
+    Unresolved,
+    check_members,
+    line_of,
+    mentions_schedule,
+    require_all,
+    require_object,
+    require_value,
+    walk,
+)
+
+_EXPORT: Final = (
+    "import the output of `serverless print --stage STAGE`, or the deployed schedules from `aws events list-rules` "
+    "and `aws scheduler get-schedule`"
+)
+_COMMON: Final = ("name", "description", "enabled", "input", "inputPath", "inputTransformer")
+_MEMBERS: Final = {
+    "schedule": (*_COMMON, "rate", "method", "timezone", "roleArn", "role"),
+    "eventBridge": (*_COMMON, "schedule", "pattern", "eventBus", "retryPolicy", "deadLetterQueueArn"),
+}
+_READ_SECTIONS: Final = ("functions", "stepFunctions", "resources")
+_DATA_SECTIONS: Final = ("custom", "params", "stages", "provider")
+_SCHEDULING_PLUGIN: Final = re.compile(r"warm|cron|schedul")
+
+
+def is_serverless(document: Mapping[str, Any]) -> bool:
+    return bool(document.keys() & {"service", "provider", "functions"})
+
+
+def read_serverless(collector: Collector, service: Mapping[str, Any], line: int) -> None:
+    """Account for every scheduled event and resource of a service."""
+    with collector.at(f"line {line}"):
+        _Service(collector, service, line).read()
+
+
+@dataclass(frozen=True, slots=True)
+class _Target:
+    """A function or state machine. `name` is the default name of its first schedule."""
+
+    name: str
+    arn: Unresolved
+    obstacle: Rejected | None
+
+
+class _Service:
+    def __init__(self, collector: Collector, service: Mapping[str, Any], line: int) -> None:
+        self._collector = collector
+        self._service = service
+        self._line = line
+        self._variables = Variables(service)
+        self._template = self._merged("resources", service.get("resources"), depth=1)
+        self._evaluator = Evaluator(self._template)
+
+    def read(self) -> None:
+        self._check_provider()
+        self._check_other_sections()
+        functions = self._merged("functions", self._service.get("functions"))
+        machines = self._merged("stepFunctions", self._merged("stepFunctions", self._service.get("stepFunctions")).get("stateMachines"))
+        for targets in (functions, machines):
+            for key, value in targets.items():
+                line = line_of(targets, key, self._line)
+                with self._collector.at(f"line {line} ({key})"):
+                    self._read_events(key, require_object(value, "its definition", _EXPORT), line)
+        read_cloudformation(self._collector, self._template, line_of(self._service, "resources", self._line), export=_EXPORT)
+
+    def _place(self, section: str) -> str:
+        return f"line {line_of(self._service, section, self._line)} ({section})"
+
+    def _merged(self, section: str, value: Any, *, depth: int = 0) -> ParsedObject:
+        """Resolve a section, which may be a list of mappings to merge. With a `depth` of 1, their members are merged too."""
+        merged, resolved = ParsedObject(), self._variables.resolve(value)
+        for part in resolved if isinstance(resolved, list) else [resolved]:
+            with self._collector.at(self._place(section)):
+                _merge(merged, require_object(part, section, _EXPORT).value, depth)
+        return merged
+
+    def _check_provider(self) -> None:
+        provider = self._variables.resolve(self._service.get("provider"))
+        name, syntax = (provider.get("name"), provider.get("variableSyntax")) if isinstance(provider, dict) else (provider, None)
+        if isinstance(name, str) and name != "aws":
+            raise Rejected(f"the provider is {shown(name)}, not aws", "create its schedules manually", place=self._place("provider"))
+        if isinstance(syntax, str) and not syntax.startswith(("\\${(", "\\$\\{(")):
+            raise Rejected("variableSyntax changes how variables are written", _EXPORT, place=self._place("provider"))
+
+    def _check_other_sections(self) -> None:
+        for section, value in self._service.items():
+            if section not in (*_READ_SECTIONS, *_DATA_SECTIONS) and any(isinstance(one, dict) and "events" in one for one in walk(value)):
+                self._collector.problem(
+                    self._place(section), "it has events, but is outside functions", "check its spelling and indentation"
+                )
+        plugins = self._service.get("plugins")
+        for plugin in plugins if isinstance(plugins, list) else ():
+            if isinstance(plugin, str) and _SCHEDULING_PLUGIN.search(plugin) and "offline" not in plugin:
+                remedy = "if it does, import the CloudFormation template that `serverless package` writes"
+                self._collector.note(self._place("plugins"), f"the plugin {shown(plugin)} may add or change schedules", remedy)
+
+    def _read_events(self, key: str, function: Members, line: int) -> None:
+        if mentions_schedule({name: value for name, value in function.value.items() if name != "events"}):
+            self._collector.problem(f"line {line} ({key})", "it has a schedule outside events", "check the spelling and indentation")
+        require_value(function.get("events"), "events", _EXPORT)
+        target, count = self._target(key, function), 0
+        for value in function.items("events"):
+            if not _may_be_scheduled(value):
+                continue
+            count += 1
+            place = f"line {getattr(value, 'line', None) or line_of(function.value, 'events', line)} ({key})"
+            with self._collector.entry(place):
+                name = target.name if count == 1 else f"{target.name}.{count}"
+                self._read_event(require_object(value, "the event", _EXPORT), replace(target, name=name), place)
+
+    def _target(self, key: str, function: Members) -> _Target:
+        service, own_name = self._variables.resolve(self._service.get("service")), function.get("name")
+        service = service.get("name") if isinstance(service, dict) else service
+        arn = Unresolved.deployed(f"the function {key}", resource=own_name if isinstance(own_name, str) and own_name else key)
+        return _Target(f"{service}.{key}" if isinstance(service, str) else key, arn, self._obstacle(key, function))
+
+    def _obstacle(self, key: str, function: Members) -> Rejected | None:
+        """Return why the function's schedules may not be deployed as its events describe them."""
+        package = "import the CloudFormation template that `serverless package` writes"
+        if function.get("condition") is not None and self._evaluator.condition(function.get("condition")) is not True:
+            return Rejected("the function has a condition, so whether it exists is only known at deploy time", _EXPORT)
+        for member in ("enabled", "stages", "regions"):
+            if function.get(member) not in (None, True):
+                return Rejected(f"the function has `{member}`, with which a plugin decides whether it is deployed", package)
+        stem = key.replace("-", "Dash").replace("_", "Underscore")
+        generated = re.compile(
+            rf"{re.escape(stem)}(?:EventsRuleSchedule|SchedulerSchedule)[0-9]+|.*{re.escape(stem)}.*EventBridgeRule", re.I
+        )
+        for section in (self._template.get("Resources"), self._template.get("extensions")):
+            for logical_id in section if isinstance(section, dict) else ():
+                if generated.fullmatch(logical_id[:255]):
+                    return Rejected(f"the resource {logical_id} overrides a rule that is generated for this function", package)
+        return None
+
+    def _read_event(self, event: Members, target: _Target, place: str) -> None:
+        kind = "eventBridge" if "eventBridge" in event.value else "schedule"
+        check_members(event, kind)
+        value = event.get(kind)
+        given = Members({"rate": value}) if kind == "schedule" and isinstance(value, str) else require_object(value, kind, _EXPORT)
+        check_members(given, *_MEMBERS[kind])
+        method = require_value(given.get("method"), "method", _EXPORT)
+        if method not in (None, "eventBus", "scheduler"):
+            raise Rejected(f"method is {shown(method)}", "write eventBus or scheduler")
+        origin = Origin(place, method != "scheduler", target.name, _EXPORT, target.obstacle)
+        if origin.is_rule and given.get("timezone") is not None:
+            origin = replace(origin, obstacle=Rejected("timezone has no effect on a rule, which runs in UTC", "add `method: scheduler`"))
+        rates = self._evaluator.resolve(require_value(given.get("rate"), "rate", _EXPORT) if kind == "schedule" else given.get("schedule"))
+        rates = rates if isinstance(rates, list) and rates else [rates]
+        if len(rates) > 1 and given.get("name") is not None:
+            raise Rejected("it has a name and several rates, which the framework rejects", "remove the name")
+        rule = self._rule(given, target, kind, is_rule=origin.is_rule)
+        for number, rate in enumerate(rates, 1):
+            with self._collector.entry(place):
+                name = target.name if number == 1 else f"{target.name}.rate{number}"
+                add_rule(self._collector, Members(rule | {"ScheduleExpression": rate}), replace(origin, default_name=name))
+
+    def _rule(self, given: Members, target: _Target, kind: str, *, is_rule: bool) -> dict[str, Any]:
+        """Return what the framework generates for an event, without the expression."""
+        policy = require_object(given.get("retryPolicy"), "retryPolicy", _EXPORT)
+        check_members(policy, "maximumEventAge", "maximumRetryAttempts")
+        sent = {
+            "Arn": target.arn,
+            "Input": _input(given.get("input"), parses_body=kind == "schedule"),
+            "InputPath": given.get("inputPath"),
+            "InputTransformer": given.get("inputTransformer"),
+            "DeadLetterConfig": given.get("deadLetterQueueArn"),
+            "RetryPolicy": {
+                "MaximumEventAgeInSeconds": policy.get("maximumEventAge"),
+                "MaximumRetryAttempts": policy.get("maximumRetryAttempts"),
+            },
+        }
+        enabled = given.get("enabled")
+        rule = {"Name": given.get("name"), "State": None if enabled is None else state_of(enabled, "enabled")}
+        if not is_rule:
+            return rule | {"ScheduleExpressionTimezone": given.get("timezone"), "Target": sent}
+        bus = self._evaluator.resolve(given.get("eventBus"))
+        bus = bus.rpartition(":event-bus/")[2] if isinstance(bus, str) else bus
+        return rule | {"EventBusName": bus, "EventPattern": given.get("pattern"), "Targets": [sent]}
+
+
+def _may_be_scheduled(event: Any) -> bool:
+    """Return whether an event is a schedule, looks like a mistyped one, or cannot be seen."""
+    kinds = event if isinstance(event, dict) else ()
+    return (
+        isinstance(event, Unresolved)
+        or mentions_schedule(event)
+        or any(difflib.get_close_matches(kind[:60], _MEMBERS, 1, 0.8) for kind in kinds)
+    )
+
+
+def _merge(into: ParsedObject, part: Mapping[str, Any], depth: int) -> None:
+    for key, value in part.items():
+        line, old = line_of(part, key, 0) or None, into.get(key)
+        if depth and isinstance(old, ParsedObject) and isinstance(value, dict):
+            _merge(old, value, depth - 1)
+        elif old is None or old == value:
+            into.put(key, value, line)
+        elif value is not None:
+            into.put(key, Unresolved("is defined in two parts that the framework merges", line=line), line)
+
+
+def _input(value: Any, *, parses_body: bool) -> str | Unresolved | None:
+    """Return the text that the target receives."""
+    try:
+        require_all(value, "", "", allow_dates=False)
+    except Rejected as rejected:
+        return Unresolved(rejected.what.strip(), rejected.remedy)
+    if value is None or isinstance(value, str):
+        return value or None
+    # The framework parses a `body` that is a string, and sends the result in its place.
+    if parses_body and isinstance(value, dict) and isinstance(value.get("body"), str):
+        try:
+            value = value | {"body": load_one_json(value["body"])}
+        except InputError as error:
+            return Unresolved(f"has a body that cannot be read: {error.what}", "the framework requires JSON there")
+    return exact.write(value)

@@ -1,0 +1,180 @@
+"""Values that an AWS template does not settle.
+
+Resolving a template never fails on such a value. It becomes an `Unresolved`, which is a problem only if a schedule depends on it.
+"""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from wheelsched.core import exact
+from wheelsched.core.documents import ParsedObject
+from wheelsched.core.yaml_documents import json_scalar
+from wheelsched.imports.documents import Members, shown
+from wheelsched.imports.plan import Rejected
+
+GAP: Final = "\0"
+STEPS_MAX: Final = 1_000_000
+
+_OTHER_NUMBER: Final = re.compile(r"[+-]?(?:0[xXoObB][0-9a-fA-F_]+|[0-9][0-9_]*(?:(?::[0-5]?[0-9])+|\.[0-9_]*)?|\.[0-9]+|\.inf)|\.nan")
+_DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}(?:[Tt ][0-9]{1,2}:[0-9]{2}:[0-9]{2}.*)?")
+_SCHEDULE_KEYS: Final = ("Schedule", "ScheduleExpression", "Recurrence")
+_FREE_FORM_KEYS: Final = ("Environment", "environment", "Tags", "tags", "Metadata", "Definition", "definition", "DefinitionBody")
+
+
+@dataclass(frozen=True, slots=True)
+class Unresolved:
+    """A value that the file does not settle. `cause` continues a sentence that starts with the member's name.
+
+    `remedy` is set if the file itself is wrong; otherwise an export has the value. `pattern` is what is known of a string, with `GAP`
+    for each unknown part. `resource` is the name of the resource whose ARN the value is, if any.
+    """
+
+    cause: str
+    remedy: str = ""
+    line: int | None = None
+    pattern: str = GAP
+    resource: str | None = None
+
+    @classmethod
+    def deployed(cls, what: str, *, resource: str | None = None) -> Unresolved:
+        return cls(f"depends on {what}, which is only known at deploy time", resource=resource)
+
+    def rejection(self, path: str, export: str) -> Rejected:
+        return Rejected(f"{path}{f' (line {self.line})' if self.line else ''} {self.cause}", self.remedy or export)
+
+
+class AmbiguousNumber(str):
+    """An unquoted scalar such as `010` or `12:30`, which YAML parsers read in different ways."""
+
+
+class UnquotedDate(str):
+    """An unquoted date, which some YAML parsers rewrite as a full timestamp."""
+
+
+def template_scalar(text: str) -> Any:
+    value = json_scalar(text)
+    if isinstance(value, str) and _OTHER_NUMBER.fullmatch(text):
+        return AmbiguousNumber(text)
+    return UnquotedDate(text) if isinstance(value, str) and _DATE.fullmatch(text) else value
+
+
+class Budget:
+    """Bound the work of resolving a file, since references can multiply a value many times."""
+
+    def __init__(self) -> None:
+        self._left = STEPS_MAX
+
+    def spend(self, value: Any) -> None:
+        self._left -= 1 + (len(value) // 16 if isinstance(value, str) else 0)
+        if self._left < 0:
+            raise Rejected(f"the file's references expand to more than {STEPS_MAX:,} values", "use fewer of them")
+
+
+def walk(value: Any) -> Iterator[Any]:
+    """Yield a value and everything in it, outer values first."""
+    pending = [value]
+    for one in pending:
+        yield one
+        if isinstance(one, dict | list):
+            pending.extend(one.values() if isinstance(one, dict) else one)
+
+
+def mark_repeated_keys(document: Any) -> None:
+    """Replace the value of each key that appears twice with different values, so that it is a problem wherever it is used."""
+    for one in walk(document):
+        for repeated in one.repeated if isinstance(one, ParsedObject) else ():
+            if repeated.differs:
+                first = f", first on line {repeated.first_line}" if repeated.first_line else ""
+                one[repeated.key] = Unresolved(f"appears twice{first}", "remove or rename one", repeated.line)
+
+
+def line_of(parent: Any, key: str, default: int) -> int:
+    return parent.lines.get(key, default) if isinstance(parent, ParsedObject) else default
+
+
+def map_members(value: dict[str, Any], resolve: Callable[[Any], Any]) -> ParsedObject:
+    """Return an object with each member resolved, keeping the lines."""
+    found = ParsedObject(getattr(value, "line", None))
+    for key, member in value.items():
+        resolved, line = resolve(member), line_of(value, key, 0) or None
+        if isinstance(resolved, Unresolved) and not (resolved.remedy and resolved.line):
+            resolved = replace(resolved, line=line or resolved.line)
+        found.put(key, resolved, line)
+    return found
+
+
+def joined(parts: Sequence[Any]) -> str | Unresolved:
+    """Concatenate strings and numbers, some of which may be unresolved."""
+    texts, first = [], None
+    for part in parts:
+        if isinstance(part, Unresolved):
+            if part.remedy:
+                return part
+            first = first or part
+            texts.append(part.pattern)
+        elif part is None or isinstance(part, dict | list):
+            return Unresolved(f"puts {shown(part)} into a string", "use a string or a number there")
+        elif isinstance(part, AmbiguousNumber):
+            return _ambiguous(part)
+        else:
+            texts.append(part if isinstance(part, str) else exact.write(part))
+    text = "".join(texts)
+    return text if first is None else replace(first, pattern=text, resource=first.resource if text == GAP else None)
+
+
+def _ambiguous(text: str) -> Unresolved:
+    return Unresolved(f"has the unquoted value {text[:60]}, which YAML parsers read in different ways", "quote it, or write a plain number")
+
+
+def require_value(value: Any, path: str, export: str) -> Any:
+    """Return the value, or raise `Rejected` if it is unresolved. Its members may still be."""
+    if isinstance(value, Unresolved):
+        raise value.rejection(path, export)
+    return value
+
+
+def require_all(value: Any, path: str, export: str, *, allow_dates: bool = True) -> Any:
+    """Return the value, or raise `Rejected` if any part of it is unresolved or ambiguous."""
+    for one in walk(value):
+        is_ambiguous = isinstance(one, AmbiguousNumber) or (isinstance(one, UnquotedDate) and not allow_dates)
+        require_value(_ambiguous(one) if is_ambiguous else one, path, export)
+    return value
+
+
+def require_object(value: Any, path: str, export: str) -> Members:
+    """Return an object's members; a missing object has none."""
+    if not isinstance(require_value(value, path, export), dict | None):
+        raise Rejected(f"{path} is {shown(value)}, not a mapping", "check its indentation")
+    return Members({} if value is None else value)
+
+
+def check_members(item: Members, *known: str) -> None:
+    """Raise `Rejected` for a member that is not `known`, since ignoring a misspelt one would change the schedule."""
+    for name in item.others(*known):
+        spellings = {one.lower(): one for one in known}
+        close = difflib.get_close_matches(name[:60].lower(), spellings, 1, 0.8)
+        line = line_of(item.value, name, 0)
+        raise Rejected(
+            f"{item.where(name[:60])}{f' (line {line})' if line else ''} is not a known property here",
+            f"did you mean {spellings[close[0]]}?" if close else "check its spelling and indentation",
+        )
+
+
+def mentions_schedule(value: Any) -> bool:
+    """Return whether a value holds what looks like a schedule, apart from free-form data such as environment variables."""
+    pending = [value]
+    for one in pending:
+        if isinstance(one, dict):
+            if any(one.get(key) for key in _SCHEDULE_KEYS):
+                return True
+            pending.extend(member for key, member in one.items() if key not in _FREE_FORM_KEYS)
+        elif isinstance(one, list):
+            pending.extend(one)
+        elif isinstance(one, str) and re.fullmatch(r"(?:cron\(.* .*|rate\([0-9]+ \w+)\)", one[:300]):
+            return True
+    return False
