@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from wheelsched.api import older_leader
 from wheelsched.api.front import Front
 from wheelsched.api.request import Request, Response
 from wheelsched.api.routes import ROUTES, Route, find
@@ -72,7 +73,12 @@ class Passing:
             answered = REQUEST.decode_result(await node.leaders.request(leader, REQUEST.name, body, int(route.patience_s * 1_000)))
             return Response(answered.status, answered.body, answered.content_type, answered.headers, payload_ref=answered.payload_ref)
 
-        return await node.leaders.at_leader(group, lambda: self._do(route, request), there, is_safe=route.is_safe)
+        try:
+            return await node.leaders.at_leader(group, lambda: self._do(route, request), there, is_safe=route.is_safe)
+        except InvalidRequest:
+            if (body := await older_leader.body_to_resend(node, request, route.body)) is None:
+                raise
+        return await self._at_leader(group, route, msgspec.structs.replace(request, body=body))
 
     def _number(self) -> int:
         """By which a change is known that was sent again because its answer was lost."""

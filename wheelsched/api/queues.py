@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from typing import Any, Final
 
 import msgspec
-from msgspec import UnsetType
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from wheelsched.api import answers, cursors, privacy
@@ -28,7 +28,7 @@ from wheelsched.model.commands import Discard, KeepAnswer, Redrive
 from wheelsched.model.rows import QueueSettings, RetryDefault
 from wheelsched.model.states import Status
 from wheelsched.node import Node
-from wheelsched.work.views import JobFilter, JobRecord
+from wheelsched.work.views import JobFilter, JobRecord, QueueView
 
 _DEAD: Final = frozenset({Status.DEAD})
 # Dead letters are read and proposed in slices: one is one wait for the disk, and a client that hangs up stops after it.
@@ -41,6 +41,14 @@ _FORMAT_1_RATE_MIN: Final = 0.001
 def _queue(request: Request) -> str:
     shapes.check_name(request.name, "", "queue")
     return request.name
+
+
+def _shown(node: Node, view: QueueView) -> shapes.Queue:
+    """Leave out the settings of format 2 until the switch, because clients send settings back, possibly to an older node."""
+    queue = answers.queue(view)
+    if node.upgrade.format < 2 and view.settings.max_concurrency_per_key < 0 and view.settings.rate_burst <= 0:
+        queue.settings.max_concurrency_per_key = queue.settings.rate_burst = UNSET
+    return queue
 
 
 async def list_queues(node: Node, request: Request) -> Response:
@@ -56,7 +64,7 @@ async def list_queues(node: Node, request: Request) -> Response:
             places = [place for place in await _places(node, request, prefix, order) if place > after]
             views = await node.queues.views(tenant, [place.rpartition(" ")[2] for place in places[:limit]])
             last = places[limit - 1] if len(places) > limit else None
-        shown: list[Any] = [msgspec.Raw(encode(answers.queue(view))) async for some in in_slices(views, _VIEWS_AT_ONCE) for view in some]
+        shown: list[Any] = [msgspec.Raw(encode(_shown(node, view))) async for some in in_slices(views, _VIEWS_AT_ONCE) for view in some]
         return encode(shapes.QueuePage(queues=shown, next_cursor=seal.cursor(None if last is None else last.encode())))
 
     key = ("queues", request.caller.queues, prefix, after, limit)
@@ -77,21 +85,26 @@ async def get(node: Node, request: Request) -> Response:
     view = await node.queues.view(request.tenant, queue)
     if view is None:
         raise NotFound(f"queue {queue} not found; a queue is created by its first job, claim or settings update")
-    return ok(answers.queue(view))
+    return ok(_shown(node, view))
 
 
 async def put(node: Node, request: Request) -> Response:
     queue = _queue(request)
-    model = bodies.decode(shapes.QueuePut, request.body)
+    settings = checked_settings(node, bodies.decode(shapes.QueuePut, request.body))
+    view = await node.queues.put(request.tenant, queue, settings, author=request.author)
+    if settings.private or settings.max_concurrency_per_key >= 0 or settings.retry is not None:
+        await node.tenants.wait_known()
+    return ok(_shown(node, view))
+
+
+def checked_settings(node: Node, model: shapes.QueuePut) -> QueueSettings:
+    """Return the settings to store. Raise `Unavailable` if the cluster's format cannot store them yet."""
     settings = _with_burst(node, _settings(model), given(model.rate_burst, 0))
     if settings.max_concurrency_per_key >= 0:
         node.upgrade.require(2, "max_concurrency_per_key")
     if settings.retry is not None:
         node.upgrade.require(2, "a default retry policy")
-    view = await node.queues.put(request.tenant, queue, settings, author=request.author)
-    if settings.private or settings.max_concurrency_per_key >= 0 or settings.retry is not None:
-        await node.tenants.wait_known()
-    return ok(answers.queue(view))
+    return settings
 
 
 def _with_burst(node: Node, settings: QueueSettings, burst: int) -> QueueSettings:
@@ -135,7 +148,7 @@ async def resume(node: Node, request: Request) -> Response:
 
 async def _pause(node: Node, request: Request, paused: bool, note: str = "") -> Response:
     queue = _queue(request)
-    return ok(answers.queue(await node.queues.pause(request.tenant, queue, paused, author=request.author, note=note)))
+    return ok(_shown(node, await node.queues.pause(request.tenant, queue, paused, author=request.author, note=note)))
 
 
 # --- dead letters ---------------------------------------------------------------------------------------------------------------

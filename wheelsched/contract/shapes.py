@@ -792,9 +792,9 @@ class DefaultRetryInfo(Answer, kw_only=True):
 
 class QueueSettingsInfo(Answer, kw_only=True):
     max_concurrency: int | None
-    max_concurrency_per_key: int | None
+    max_concurrency_per_key: int | UnsetType | None = UNSET
     rate_per_s: float | None
-    rate_burst: int | None
+    rate_burst: int | UnsetType | None = UNSET
     lease_s: float
     retention_s: float
     weights: WeightsInfo

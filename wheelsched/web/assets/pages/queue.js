@@ -42,13 +42,15 @@ function Settings({ name, settings }) {
     const numbers = Object.fromEntries(Object.entries(texts).map(([key, text]) => [key, text === "" ? null : Number(text)]));
     const { critical, default: normal, bulk, max_attempts, initial_backoff_s, max_backoff_s, ...rest } = numbers;
     const retry = Object.entries({ max_attempts, initial_backoff_s, max_backoff_s }).filter(([, value]) => value !== null);
-    await send("PUT", `queues/${name}`, {
+    const wanted = {
       ...settings,
       ...rest,
       weights: { critical, default: normal, bulk },
       private: privacy === "true",
-      retry: Object.fromEntries(retry),
-    });
+      retry: retry.length ? Object.fromEntries(retry) : null,
+    };
+    // An omitted setting has its default. During a rolling upgrade, an older node would reject a new one even as null.
+    await send("PUT", `queues/${name}`, Object.fromEntries(Object.entries(wanted).filter(([, value]) => value !== null)));
     return `Saved the settings of ${name}.`;
   });
   const kept = duration(settings.retention_s);

@@ -53,7 +53,7 @@ async function load(get, name, query) {
     anchor_at,
     start_at,
     end_at,
-    skip_dates,
+    ...(skip_dates?.length && { skip_dates }),
     after,
     count: RUNS_SHOWN,
   });
@@ -61,7 +61,7 @@ async function load(get, name, query) {
 }
 
 /** Return the dates, or their number and range if there are many. The tooltip lists all of them. */
-function skippedDates(dates) {
+function skippedDates(dates = []) {
   const text = dates.length > 3 ? `${dates.length} from ${dates[0]} to ${dates.at(-1)}` : dates.join(", ");
   return text && html`<span title=${dates.join(", ")}>${text}</span>`;
 }

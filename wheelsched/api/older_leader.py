@@ -1,0 +1,65 @@
+"""Requests with fields of format 2 that were forwarded during a rolling upgrade.
+
+A leader of the previous release rejects such a field with 400. The client should get the same response whichever node leads: 503 for a
+feature that the cluster cannot store yet, and success if the new fields are only null or empty.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+from msgspec import UnsetType
+
+from wheelsched.api import content, queues
+from wheelsched.api.request import Request
+from wheelsched.contract import bodies, shapes
+from wheelsched.contract.problem import inside
+from wheelsched.node import Node
+
+_Schedule = shapes.ScheduleCreate | shapes.SchedulePut | shapes.SchedulePatch
+
+_NEW_FIELDS: Final[dict[type | None, frozenset[str]]] = {
+    shapes.QueuePut: frozenset({"max_concurrency_per_key", "rate_burst", "retry"}),
+    **dict.fromkeys((shapes.ScheduleCreate, shapes.SchedulePut, shapes.SchedulePatch), frozenset({"skip_dates"})),
+}
+
+
+async def body_to_resend(node: Node, request: Request, kind: type | None) -> bytes | None:
+    """Return the body of a request that its leader found invalid, without its unused new fields. Return None if it has none.
+
+    Raises `Unavailable` if the request uses a feature of format 2, and `InvalidRequest` if this release finds it invalid too.
+    """
+    if kind is None or kind not in _NEW_FIELDS or node.upgrade.format >= 2:
+        return None
+    model: Any = bodies.decode(kind, request.body)
+    if isinstance(model, shapes.QueuePut):
+        queues.checked_settings(node, model)
+    else:
+        await _check_schedule(node, request, model)
+    members = msgspec.json.decode(request.body, type=dict[str, msgspec.Raw])
+    kept = {name: value for name, value in members.items() if name not in _NEW_FIELDS[kind]}
+    return msgspec.json.encode(kept) if len(kept) < len(members) else None
+
+
+async def _check_schedule(node: Node, request: Request, model: _Schedule) -> None:
+    if model.skip_dates:
+        node.upgrade.require(2, "skip_dates")
+    stored = _Stored()
+    if isinstance(model, shapes.SchedulePatch):
+        stored = msgspec.json.decode((await request.front.ask(request, "GET", f"/v1/schedules/{request.name}")).body, type=_Stored)
+    tasks: object = stored.job_template.get("tasks")
+    if not isinstance(model.job_template, UnsetType):
+        with inside("/job_template"):
+            content.content_of(node, request.tenant, model.job_template, "", [])
+        tasks = model.job_template.tasks
+    limit = stored.max_concurrency if isinstance(model.max_concurrency, UnsetType) else model.max_concurrency
+    if tasks and limit is not None:
+        node.upgrade.require(2, "max_concurrency for a schedule of flows")
+
+
+class _Stored(msgspec.Struct):
+    """The fields of an existing schedule that a PATCH may combine with its own."""
+
+    max_concurrency: int | None = None
+    job_template: dict[str, msgspec.Raw] = {}
