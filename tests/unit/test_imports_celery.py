@@ -95,7 +95,8 @@ def test_the_ways_of_writing_it_in_python(text: str, when: str) -> None:
     ["f'{x}'", "print", "make()", "[x for x in y]", "lambda: 1", "A", "B", "1 if x else 2", "2 ** 99", "x.y", "'a' * 3", "5 / 0", "-x"],
 )
 def test_values_that_only_running_shows_are_problems_of_their_line(value: str) -> None:
-    text = f'A = 1\nA = 2\nB = B\nbeat_schedule = {{\n "a": {{"task": "t", "schedule": {value}}},\n "b": {{"task": "t", "schedule": 9}}}}\n'
+    text = "A = 1\nif x: A = 2\nB = B\n"
+    text += f'beat_schedule = {{\n "a": {{"task": "t", "schedule": {value}}},\n "b": {{"task": "t", "schedule": 9}}}}\n'
     plan = read_celery_beat(text, the_settings())
     assert [schedule.source_name for schedule in plan.schedules] == ["b"]
     assert plan.problems[0].place == "line 5" and plan.problems[0].remedy
@@ -193,7 +194,7 @@ def test_options_without_a_counterpart_are_told() -> None:
     schedule = planned(options={"queue": {"name": "low prio"}, "priority": 9, "routing_key": "x", "time_limit": 90_000, "expires": "x"})
     assert schedule.job_template["queue"].startswith("low-prio-") and schedule.job_template["timeout_s"] == 43_200
     told = " ".join(schedule.warnings)
-    assert all(text in told for text in ("'low prio' is not a valid queue name", "routing_key, priority", "90000 s becomes", "expires 'x'"))
+    assert all(text in told for text in ("'low prio' is not a valid queue name", "priority, routing_key", "90000 s becomes", "expires 'x'"))
     assert planned(options={"queue": "low prio"}).name == "a"
 
 

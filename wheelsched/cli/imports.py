@@ -157,7 +157,8 @@ def k8s_cronjob(session: Session, file: Path, wanted: _Wanted) -> int:
 def celery_beat(session: Session, file: Path, wanted: _Wanted) -> int:
     """Import a Celery beat schedule.
 
-    FILE is JSON, a django-celery-beat dump, or a Python module. A module is parsed, never run; computed values are reported as problems.
+    FILE is the Python module that sets beat_schedule, a django-celery-beat dump, or JSON. A module is read in order and never run. Entries
+    under a condition and values that are only known at run time are reported as problems.
 
     \b
     Example:
@@ -192,10 +193,12 @@ def eventbridge(session: Session, file: Path, wanted: _Wanted) -> int:
 def airflow(session: Session, file: Path, wanted: _Wanted) -> int:
     """Import the schedules of Airflow DAGs.
 
-    FILE holds one or more JSON documents from Airflow's REST API or command line.
+    FILE is a DAG file, which is read and never run, or JSON from Airflow's REST API or command line. An export lacks the DAG's own time
+    zone, so give --zone with it.
 
     \b
     Example:
+      wheelsched import airflow dags/nightly.py
       airflow dags details nightly -o json | wheelsched import airflow - --zone Europe/Berlin
       wheelsched import airflow dags.json --apply --shadow
     """

@@ -15,7 +15,7 @@ Decided: a plan keeps what its source did. Cron does not retry and does not catc
 own defaults do; each reader's docstring says what it sets and why, and `docs/migrating.md` tells the user.
 
 Read `plan.py` first (what a reader hands over, and how everything is checked), then `crontab.py`, the plainest reader. `fields.py` has
-what the cron dialects share; `manifests.py` finds Kubernetes objects; `celery_python.py` reads configuration files without running them;
+what the cron dialects share; `manifests.py` finds Kubernetes objects; `python_reader.py` reads Python files without running them;
 `logs.py` and `shadow.py` are the comparison with the past, `dialects.py` that with the coming year.
 """
 

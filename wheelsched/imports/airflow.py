@@ -1,89 +1,145 @@
-"""Timetables of Airflow DAGs: JSON of its REST API (`/dags/{id}/details`, `/dags`) or of `airflow dags details -o json`, version 2 or 3.
+"""Plan the timetables of Airflow DAGs, from a DAG file or from JSON of Airflow 2 or 3 (its REST API, or `airflow dags details -o json`).
 
-A DAG's tasks are code, and in no such export: each DAG becomes a schedule of one job, which `docs/flows.md` turns into a flow. What
-Airflow does is kept: a run is not repeated and has no time limit, `catchup` runs what was missed, `max_active_runs` 1 lets a run wait.
+A DAG's tasks are code, so each DAG becomes a schedule of one job, which `docs/flows.md` turns into a flow. What Airflow does is kept:
+a run is not repeated and has no time limit, `catchup` runs what was missed, and `max_active_runs` 1 lets a run wait.
 """
 
 from __future__ import annotations
 
 import re
-from typing import Final
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from typing import Any, Final
 
+from wheelsched.core.instants import format_instant
 from wheelsched.core.limits import TIMEOUT_S_MAX
-from wheelsched.imports.documents import Members, json_documents
+from wheelsched.core.userfiles import normalise
+from wheelsched.cron import translation
+from wheelsched.imports.airflow_python import EXPORT, SCHEDULE_ARGUMENTS, DagCall, read_dag_file
+from wheelsched.imports.documents import Members, json_documents, shown
 from wheelsched.imports.fields import DAY, REWRITE, WEEKDAY
-from wheelsched.imports.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, whole
+from wheelsched.imports.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, timing_of, whole
+from wheelsched.imports.python_values import Call, Moment, Unknown, ZoneName, first_unknown
 from wheelsched.imports.times import parse_instant
 
 DEFAULT_QUEUE: Final = "airflow"
 _PRESETS: Final = {"@quarterly": "0 0 1 */3 *"}  # the others are ours too
-_NO_TIME: Final = ("None", "@once", "@continuous", "Asset", "Dataset")
-_TIMEDELTA: Final = re.compile(r"(?:(\d{1,9}) days?, )?(\d\d?):(\d\d):(\d\d)")
+_NO_TIME: Final = ("None", "@once", "@continuous", "Asset", "Dataset", "Partitioned Asset")
+_TIMEDELTA: Final = re.compile(r"(?:(\d{1,9}) days?, )?(\d\d?):(\d\d):(\d\d(?:\.\d{1,6})?)")
+_ASSET_AND_TIME: Final = re.compile(r"(?:Asset|Dataset) (or|and) (.*)")
+_ASSETS: Final = re.compile(r"(Asset|Dataset)(Alias|All|Any)?")
+_JSON_START: Final = re.compile(r"\s*(\{|\[\s*(\{|\]|$))")
+_LOG_LINE: Final = re.compile(r"(\x1b\[[0-9;]*m|\[)*\d{4}-\d\d-\d\d[T ]\d\d:|(\x1b\[[0-9;]*m)*\S+\.py:\d+:? .*Warning")
+_MANUALLY: Final = "create the schedule manually"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Dag:
+    """A DAG's timing, from either kind of input. `timetable` is as Airflow 3 sums it up."""
+
+    name: str
+    place: str
+    timetable: str
+    zone: str
+    start_ms: int | None
+    end_ms: int | None
+    catches_up: bool
+    runs_alone: bool
+    paused: bool
+    next_run_ms: int | None = None
+    warnings: tuple[str, ...] = ()
 
 
 def read_airflow(text: str, settings: ImportSettings) -> Plan:
-    """The plan of all DAGs in one or many JSON documents. InvalidRequest if it is no JSON."""
+    """Return the plan of all DAGs in a DAG file or in JSON documents. Raise `InvalidRequest` if the text is neither."""
     collector = Collector("airflow", settings)
-    for line, document in json_documents(text):
-        dags = document.get("dags", document) if isinstance(document, dict) else document
-        for value in dags if isinstance(dags, list) else [dags]:
-            with collector.at(f"line {line}"):
-                dag = Members.of(value, "")
-                place = f"DAG {dag.needed_text('dag_id')}"
-                with collector.at(place):
-                    _add(collector, place, dag)
+    export = _without_log_lines(normalise(text))
+    if export is None:
+        _read_file(collector, text)
+    else:
+        _read_export(collector, export)
     return collector.plan()
 
 
-def _add(collector: Collector, place: str, dag: Members) -> None:
-    name, source = dag.needed_text("dag_id"), _timetable(dag)
-    if source in _NO_TIME:
-        collector.note(place, f"skipped: its schedule is {source}, which is not recurring", "create a job when it should run")
-        return
-    collector.note("all DAGs", "their tasks are code and are not imported", "add them with `wheelsched schedules set NAME --tasks @FILE`")
-    every_s, start_ms, end_ms = _every_s(source), _instant(dag, "start_date"), _instant(dag, "end_date")
-    # Airflow 2 writes `Timezone('Europe/Berlin')`; its command line writes all values as text.
-    zone = re.sub(r"Timezone\('(.*)'\)", r"\1", dag.text("timezone") or "") or None
-    catches_up = str(dag.get("catchup")) == "True"
-    template = {"payload": {"dag_id": name}, "retry": {"max_attempts": 1}, "timeout_s": TIMEOUT_S_MAX}
-    collector.add(
-        PlannedSchedule(
-            name=collector.full_name(name),
-            place=place,
-            source=source,
-            source_name=name,
-            cron=translate(source) if every_s is None else None,
-            every_s=every_s,
-            anchor_at_ms=None if every_s is None else start_ms,
-            time_zone=collector.zone_or_default(zone, "all DAGs", "UTC is assumed where the export has no timezone"),
-            job_template={"queue": collector.queue_or(DEFAULT_QUEUE), **template},
-            missed_runs={"policy": "run_all"} if catches_up else None,
-            overlap="buffer_one" if str(dag.get("max_active_runs")) == "1" else None,
-            paused=str(dag.get("is_paused")) == "True",
-            start_at_ms=start_ms,
-            end_at_ms=None if end_ms is None else end_ms + 1,
-            warnings=()
-            if every_s is None
-            else ("Airflow counts an interval from its last run; compare the next runs, and set anchor_at if they differ",),
-        )
+# Exports
+
+
+def _without_log_lines(text: str) -> str | None:
+    """Return JSON with blanks for the log lines and warnings that Airflow's command line prints. Return None for other text."""
+    lines = text.split("\n")
+    first = next((line for line in lines if line.strip()), "")
+    if not (_LOG_LINE.match(first) or first.lstrip()[:1] in ("{", "[", "")):
+        return None
+    in_log = False
+    for number, line in enumerate(lines):
+        # A log message may have several lines.
+        in_log = bool(_LOG_LINE.match(line)) or (in_log and not _JSON_START.match(line))
+        if in_log:
+            lines[number] = ""
+    export = "\n".join(lines)
+    return export if export.strip() else text
+
+
+def _read_export(collector: Collector, text: str) -> None:
+    listed = total = 0
+    for line, document in json_documents(text):
+        dags = document.get("dags", document) if isinstance(document, dict) else document
+        if isinstance(document, dict) and isinstance(dags, list) and isinstance(document.get("total_entries"), int):
+            listed, total = listed + len(dags), max(total, document["total_entries"])
+        for value in dags if isinstance(dags, list) else [dags]:
+            with collector.entry(f"line {line}"):
+                # The command line writes every value as text.
+                dag = Members({key: None if one in ("None", "") else one for key, one in Members.of(value, "").value.items()})
+                name = dag.needed_text("dag_id")
+                collector.identify(collector.full_name(name), place=f"DAG {name}")
+                timetable = _exported_timetable(dag)
+                if not _skipped(collector, f"DAG {name}", timetable):
+                    _add(collector, _exported(collector, name, timetable, dag))
+    if listed < total:
+        collector.problem("total_entries", f"the export lists {listed} of {total} DAGs", "append the other pages, fetched with ?offset=")
+
+
+def _exported(collector: Collector, name: str, timetable: str, dag: Members) -> _Dag:
+    next_run_ms = _instant(dag, "next_dagrun_run_after") or _instant(dag, "next_dagrun_create_after")
+    # Airflow 2 writes `Timezone('Europe/Berlin')`.
+    zone = collector.settings.zone or re.sub(r"Timezone\('(.*)'\)", r"\1", dag.text("timezone") or "")
+    is_doubtful = collector.settings.zone is None and zone in ("", "UTC") and _every_s(timetable) is None
+    if is_doubtful and not (zone and next_run_ms):
+        why = "an export has no timezone, or has the installation's default and not the DAG's, so UTC is assumed"
+        collector.note("all DAGs", why, "give --zone if that is wrong")
+    return _Dag(
+        name=name,
+        place=f"DAG {name}",
+        timetable=timetable,
+        zone=zone or "UTC",
+        start_ms=_instant(dag, "start_date"),
+        end_ms=_instant(dag, "end_date"),
+        catches_up=_flag(dag, "catchup"),
+        runs_alone=dag.count("max_active_runs") == 1,
+        paused=_flag(dag, "is_paused"),
+        next_run_ms=next_run_ms,
     )
 
 
-def _timetable(dag: Members) -> str:
-    """As Airflow 3 sums it up."""
+def _exported_timetable(dag: Members) -> str:
     if not dag.value.keys() & {"timetable_summary", "schedule_interval"}:
         raise Rejected("it has neither timetable_summary nor schedule_interval", "export it with `airflow dags details DAG -o json`")
     match dag.get("timetable_summary") or dag.get("schedule_interval") or "None":
         case str(text) | {"value": str(text)}:
             return text.strip()
-        case {"__type": "TimeDelta", "days": days, "seconds": seconds} if re.fullmatch(r"\d{1,5}", str(seconds)):
-            return f"{days} days, {int(seconds) // 3600}:{int(seconds) // 60 % 60:02}:{int(seconds) % 60:02}"
+        case {"__type": "TimeDelta"} as parts:
+            given = Members(parts, "schedule_interval")
+            try:
+                return str(timedelta(*(given.count(unit) or 0 for unit in ("days", "seconds", "microseconds"))))
+            except OverflowError:
+                raise Rejected("its interval is too long", REWRITE) from None
+        case {"__type": "RelativeDelta"}:
+            return "relativedelta(...)"
     raise Rejected("its schedule is neither a cron expression nor a timedelta", REWRITE)
 
 
-def _every_s(source: str) -> float | None:
-    found = _TIMEDELTA.fullmatch(source)
-    return found and whole(sum(int(part or 0) * unit_s for part, unit_s in zip(found.groups(), (86_400, 3_600, 60, 1), strict=True)))
+def _flag(dag: Members, name: str) -> bool:
+    return dag.get(name) == "True" if dag.get(name) in ("True", "False") else dag.flag(name)
 
 
 def _instant(dag: Members, name: str) -> int | None:
@@ -91,12 +147,214 @@ def _instant(dag: Members, name: str) -> int | None:
     try:
         return None if text is None else max(parse_instant(text), 0)
     except (ValueError, OverflowError):
-        raise Rejected(f"{name} is {text!r}, not a timestamp with an offset", "correct it at the source") from None
+        raise Rejected(f"{name} is {shown(text)}, not a timestamp with an offset", "correct it at the source") from None
 
 
-def translate(source: str) -> str:
-    """croniter runs on the days of either day field also where one begins with `*/`; ours does so only without the star."""
-    fields = _PRESETS.get(source, source).replace("?", "*").split()
+# DAG files
+
+
+def _read_file(collector: Collector, text: str) -> None:
+    file = read_dag_file(text)
+    for dag in file.dags:
+        place = f"line {dag.line}"
+        with collector.entry(place):
+            if isinstance(dag.dag_id, str):
+                place += f" (DAG {dag.dag_id})"
+                collector.identify(collector.full_name(dag.dag_id), place=place)
+            if dag.doubt:
+                raise Rejected(dag.doubt, EXPORT)
+            if not dag.is_created:
+                collector.skip(place, "skipped: the file never calls this @dag function, so Airflow does not load it")
+                continue
+            timetable, zone = _written_timetable(dag, file.version)
+            if not _skipped(collector, place, timetable):
+                _add(collector, _written(collector, place, dag, timetable, zone, file.version))
+
+
+def _known(name: str, value: Any, kinds: Any, told: str) -> Any:
+    """Return an argument that is None or of one of the `kinds`, and reject any other."""
+    if unknown := first_unknown(value):
+        raise Rejected(f"{name} is unknown (line {unknown.line}: {unknown.why})", EXPORT)
+    if value is not None and not isinstance(value, kinds):
+        raise Rejected(f"{name} is {shown(value)}, not {told}", EXPORT)
+    return value
+
+
+def _written_timetable(dag: DagCall, version: int | None) -> tuple[str, str | None]:
+    """Return the summary of a DAG's timetable, and the timetable's own zone if it has one."""
+    names = [name for name in SCHEDULE_ARGUMENTS if name in dag.arguments]
+    if len(names) > 1:
+        raise Rejected(f"it has both {names[0]} and {names[1]}", "keep one")
+    if not names:
+        if version is None:
+            raise Rejected("it has no schedule argument, which means daily in Airflow 2 and never in Airflow 3", f"add one, or {EXPORT}")
+        return (str(timedelta(days=1)) if version == 2 else "None"), None
+    value = dag.arguments[names[0]]
+    if isinstance(value, list | tuple) or (isinstance(value, Call) and _ASSETS.fullmatch(value.name)):
+        return "Asset", None
+    return _summary(names[0], value)
+
+
+def _summary(name: str, value: Any) -> tuple[str, str | None]:
+    if not isinstance(value, Call):
+        return str(_known(name, value, str | timedelta, "a cron expression, a timedelta or a timetable")).strip(), None
+    if value.name in ("CronTriggerTimetable", "CronDataIntervalTimetable"):
+        given = _known(name, value, Call, "").bound("cron", "timezone")
+        zone = _known("timezone", given.get("timezone"), str | ZoneName, "a time zone")
+        if not isinstance(given.get("cron"), str) or zone is None:
+            raise Rejected(f"{value!r} needs a cron expression and a timezone", "correct it at the source")
+        return given["cron"].strip(), zone.name if isinstance(zone, ZoneName) else zone
+    if value.name in ("DeltaTriggerTimetable", "DeltaDataIntervalTimetable"):
+        return _summary(name, value.bound("delta").get("delta", value.keywords))
+    if value.name == "MultipleCronTriggerTimetable" and all(isinstance(one, str) for one in value.args):
+        raise _several(", ".join(value.args))
+    if value.name.endswith("TimeSchedule"):
+        raise Rejected(f"{value!r} depends on assets as well as on times", "create a schedule for the times, and jobs for the assets")
+    if value.name == "relativedelta":
+        return repr(value), None
+    raise Rejected(f"its timetable {value!r} is code, and has no cron expression", _MANUALLY)
+
+
+def _written(collector: Collector, place: str, dag: DagCall, timetable: str, zone: str | None, version: int | None) -> _Dag:
+    name = _known("dag_id", dag.dag_id, str, "a string")
+    if not name:
+        raise Rejected("it has no dag_id", "add one")
+    given, warnings = dag.arguments, []
+    start, end = (_known(key, given.get(key) or dag.default_dates[key], Moment, "a datetime") for key in ("start_date", "end_date"))
+    if end is not None and end.local is None:
+        raise Rejected("end_date depends on when the file is read", EXPORT)
+    if zone is None and start is not None:
+        zone, other = start.zone, dag.default_dates["start_date"]
+        if zone is None and isinstance(other, Moment) and other.zone not in (None, "UTC"):
+            raise Rejected("only the start_date in default_args has a zone, which Airflow 2 and 3 treat differently", "give both the zone")
+    default_zone = collector.settings.zone or "UTC"
+    if zone is None and _every_s(timetable) is None:
+        zone = collector.zone_or_default(
+            None, "the file", "without a zone in start_date, Airflow's default_timezone applies; UTC is assumed"
+        )
+    start_ms, end_ms = (_moment_ms(collector, moment, default_zone) for moment in (start, end))
+    if start is not None and start.local is None:
+        warnings.append("start_date depends on when the file is read, so the schedule has no start_at")
+    if end_ms is not None or (start_ms or 0) > collector.settings.now_ms:
+        warnings.append("with data intervals, as in Airflow 2, the first and the last run are one interval after start_date and end_date")
+    catchup = _known("catchup", given.get("catchup"), bool, "True or False")
+    if catchup is None:
+        catchup = version == 2
+        warnings.append(f"catchup is not set, so catchup_by_default decides (true in Airflow 2, false in 3); {catchup} is assumed")
+    active_max = _known("max_active_runs", given.get("max_active_runs"), int, "a number")
+    if active_max not in (None, 1):
+        warnings.append(f"max_active_runs={active_max} is not imported; only 1 has an equivalent")
+    if given.get("dagrun_timeout") is not None:
+        warnings.append("dagrun_timeout is not imported; set timeout_s on the tasks of the flow")
+    paused = given.get("is_paused_upon_creation")
+    collector.note("the file", "a DAG file does not say which DAGs are paused now; only is_paused_upon_creation=True pauses a schedule")
+    if isinstance(paused, Unknown):
+        warnings.append(f"is_paused_upon_creation is not imported: {paused.why}")
+    return _Dag(
+        name=name,
+        place=place,
+        timetable=timetable,
+        zone=zone or default_zone,
+        start_ms=start_ms,
+        end_ms=end_ms,
+        catches_up=catchup,
+        runs_alone=active_max == 1,
+        paused=paused is True,
+        warnings=tuple(warnings),
+    )
+
+
+def _moment_ms(collector: Collector, moment: Moment | None, default_zone: str) -> int | None:
+    if moment is None or moment.local is None:
+        return None
+    zone = collector.settings.zones.zone(moment.zone or default_zone)
+    try:
+        return 0 if moment.local.year < 1970 else max(parse_instant(moment.local.isoformat(), zone), 0)
+    except (ValueError, OverflowError):
+        raise Rejected(f"the date {moment.local} is out of range", "correct it at the source") from None
+
+
+# A DAG becomes a schedule
+
+
+def _skipped(collector: Collector, place: str, timetable: str) -> bool:
+    if timetable in _NO_TIME:
+        collector.skip(place, f"skipped: its schedule is {timetable}, which is not recurring", "create a job when it should run")
+    return timetable in _NO_TIME
+
+
+def _add(collector: Collector, dag: _Dag) -> None:
+    every_s, warnings = _every_s(dag.timetable), list(dag.warnings)
+    cron = None
+    if every_s is None:
+        _check_is_cron(dag.timetable)
+        cron = translate(dag.timetable, warnings)
+    else:
+        warnings.append("Airflow counts an interval from its last run; compare the next runs, and set anchor_at if they differ")
+    template = {"payload": {"dag_id": dag.name}, "retry": {"max_attempts": 1}, "timeout_s": TIMEOUT_S_MAX}
+    schedule = PlannedSchedule(
+        name=collector.full_name(dag.name),
+        place=dag.place,
+        source=dag.timetable,
+        source_name=dag.name,
+        cron=cron,
+        every_s=every_s,
+        anchor_at_ms=None if every_s is None else dag.start_ms,
+        time_zone=dag.zone,
+        job_template={"queue": collector.queue_or(DEFAULT_QUEUE), **template},
+        missed_runs={"policy": "run_all"} if dag.catches_up else None,
+        overlap="buffer_one" if dag.runs_alone else None,
+        paused=dag.paused,
+        start_at_ms=dag.start_ms,
+        end_at_ms=None if dag.end_ms is None else dag.end_ms + 1,
+        warnings=tuple(warnings),
+    )
+    collector.add(schedule if dag.next_run_ms is None else _agreeing(collector, schedule, dag.next_run_ms))
+    collector.note("all DAGs", "their tasks are code and are not imported", "add them with `wheelsched schedules set NAME --tasks @FILE`")
+
+
+def _agreeing(collector: Collector, schedule: PlannedSchedule, run_ms: int) -> PlannedSchedule:
+    """Return a schedule that has Airflow's own next run. An interval is anchored there; a cron expression must match it."""
+    timing = timing_of(replace(schedule, start_at_ms=None, end_at_ms=None), collector.settings.zones, anchor_ms=run_ms)
+    if schedule.cron is None:
+        return schedule if schedule.anchor_at_ms and timing.next_after(run_ms - 1) == run_ms else replace(schedule, anchor_at_ms=run_ms)
+    if timing.next_after(run_ms - 1) != run_ms:
+        what = f"Airflow's next run is at {format_instant(run_ms)}, when {schedule.cron} in {schedule.time_zone} does not run"
+        raise Rejected(what, "the export lacks the DAG's own time zone, so give it with --zone, or import the DAG file")
+    return schedule
+
+
+def _check_is_cron(timetable: str) -> None:
+    if found := _ASSET_AND_TIME.fullmatch(timetable):
+        what = f"it runs on asset updates {found[1]} at {found[2]}, and a schedule has only times"
+        raise Rejected(what, "create a schedule for the times, and jobs for the assets")
+    if timetable.startswith("relativedelta("):
+        raise Rejected(f"{timetable} is a calendar interval, which depends on the last run", "write a cron expression, such as @monthly")
+    parts = timetable.split(", ")
+    if len(parts) > 1 and all(part.startswith("@") or len(part.split()) in (5, 6) for part in parts):
+        raise _several(timetable)
+    if timetable.startswith(("@every", "TZ=", "CRON_TZ=")):
+        raise Rejected(f"Airflow does not accept {shown(timetable)}", "use a timedelta for an interval, and start_date for the zone")
+    if not timetable.startswith("@") and not translation.looks_like_field(timetable.partition(" ")[0]):
+        raise Rejected(f"its timetable {shown(timetable)} is neither a cron expression nor a timedelta", _MANUALLY)
+
+
+def _several(expressions: str) -> Rejected:
+    return Rejected(f"it has several cron expressions ({expressions}), and a schedule has one", "create one schedule for each")
+
+
+def _every_s(source: str) -> float | None:
+    found = _TIMEDELTA.fullmatch(source)
+    return found and whole(sum(float(part or 0) * unit_s for part, unit_s in zip(found.groups(), (86_400, 3_600, 60, 1), strict=True)))
+
+
+def translate(source: str, warnings: list[str] | None = None) -> str:
+    """Return an expression of croniter in our syntax, and add what was rewritten to `warnings`."""
+    translated = translation.translate(_PRESETS.get(source, source), seconds="last")
+    if warnings is not None:
+        warnings += translated.changes
+    fields = (translated.cron or source).split()
+    # croniter runs on the days of either day field even if one begins with `*/`. Ours does so only without the star.
     if len(fields) == 5 and not {fields[2], fields[4]} & {"*", "*/1"}:
         for place, kind in ((2, DAY), (4, WEEKDAY)):
             fields[place] = fields[place].replace("*/", f"{kind.low}-{kind.high}/")

@@ -14,31 +14,52 @@ import json
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from datetime import timedelta
 from decimal import Decimal
 from typing import Any, Final
 
+from wheelsched.core.documents import load_one_json
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.limits import TIMEOUT_S_MAX
+from wheelsched.core.userfiles import InputError
 from wheelsched.cron import ZoneData
-from wheelsched.imports.celery_python import CrontabCall, IntervalCall, OtherCall, read_module
+from wheelsched.imports.celery_python import read_module
+from wheelsched.imports.celery_settings import CelerySettings, setting_name
 from wheelsched.imports.documents import Members, json_documents, shown
 from wheelsched.imports.fields import DAY, HOUR, MINUTE, MONTH, REWRITE, WEEKDAY, FieldKind, spread, written
 from wheelsched.imports.plan import NAME, Collector, ImportSettings, Plan, PlannedSchedule, Rejected, capped_timeout, valid_name, whole
+from wheelsched.imports.python_values import Call, contents, first_unknown
 from wheelsched.imports.times import parse_instant
 
-DEFAULT_QUEUE: Final = "celery"
+_LITERAL: Final = "use a literal value there, or export the schedule as JSON"
+_CRONTAB_ORDER: Final = ("minute", "hour", "day_of_week", "day_of_month", "month_of_year")
 _HOUSEKEEPING: Final = "celery.backend_cleanup"
 _FIELDS: Final = {"minute": MINUTE, "hour": HOUR, "day_of_month": DAY, "month_of_year": MONTH, "day_of_week": WEEKDAY}
 _PERIODS_S: Final = {"days": 86_400.0, "hours": 3_600.0, "minutes": 60.0, "seconds": 1.0, "microseconds": 1e-6}
 _MODELS: Final = ("crontabschedule", "intervalschedule", "solarschedule", "clockedschedule", "periodictask")
 _KINDS: Final = ("crontab", "interval", "solar", "clocked")
 _RANGE: Final = re.compile(r"(?P<first>\w+)(?:-(?P<last>\w+))?(?:/(?P<step>\w+))?", re.ASCII)
+_DIGITS: Final = re.compile(r"[0-9]{1,9}")
 _STAR: Final = re.compile(r"\*(?:/(?P<step>\w+))?", re.ASCII)
-# What `apply_async` may be told and jobs have no counterpart for.
-_ROUTING: Final = ("exchange", "routing_key", "headers", "priority", "countdown", "eta", "link", "serializer", "compression", "shadow")
+_OPTIONS: Final = ("queue", "time_limit", "soft_time_limit", "expires")
 _ENTRY_MEMBERS: Final = {"task", "schedule", "args", "kwargs", "options", "relative", "enabled", "timezone"}
 # The week days of a month by number: `MON#2` is the Monday among days 8 to 14.
 _WEEKS: Final = tuple(frozenset(range(7 * week + 1, min(7 * week + 7, 31) + 1)) for week in range(5))
+
+
+@dataclass(frozen=True, slots=True)
+class CrontabCall:
+    """`crontab(...)`: the fields that were given, by Celery's names."""
+
+    fields: Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class IntervalCall:
+    """Seconds, `timedelta(...)` or `schedule(...)`."""
+
+    every_s: float
+    relative: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,12 +91,23 @@ def read_celery_beat(text: str, settings: ImportSettings) -> Plan:
 
 def _read_python(collector: Collector, text: str) -> None:
     module = read_module(text)
-    for line, name, members in module.entries:
+    module.settings.add_notes(collector)
+    for name, value in module.entries.items():
+        line = module.entries.lines[name]
         place = f"line {line} ({name})"
-        with collector.at(place):
-            _add(collector, _entry(place, name, Members(members, ""), module.zone))
-    for line, refused in module.faults:
-        collector.problem(f"line {line}", re.sub(rf"^line {line}: ", "", refused.what), refused.remedy)
+        with collector.entry(place):
+            collector.identify(collector.full_name(name))
+            if unknown := first_unknown(value):
+                where = "" if unknown.line == line else f"line {unknown.line}: "
+                raise Rejected(f"entry {name!r}: {where}{unknown.why}", _LITERAL, place=f"line {line}")
+            if not isinstance(value, dict):
+                raise Rejected("the entry is not a dict", _LITERAL)
+            members = {key: list(one) if isinstance(one, tuple) else one for key, one in value.items()}
+            _add(collector, _entry(place, name, Members(members, "")), module.settings)
+    for problem in sorted(module.problems, key=lambda problem: problem.line):
+        collector.problem(f"line {problem.line}", problem.why, "write the entries as literals in beat_schedule, or export them as JSON")
+    for note in module.notes:
+        collector.note(f"line {note.line}", note.why)
 
 
 def _read_json(collector: Collector, text: str) -> None:
@@ -88,26 +120,25 @@ def _read_json(collector: Collector, text: str) -> None:
             continue
         if not isinstance(document, dict):
             raise InvalidRequest(f"line {line}: {shown(document)} is not a beat schedule; see docs/migrating.md for the supported formats")
-        zone, entries = _simple_form(document)
+        settings, entries = _simple_form(document)
+        settings.add_notes(collector)
         for name, value in entries.items():
             place = f"entry {name}"
-            with collector.at(place):
-                _add(collector, _entry(place, name, Members.of(value, ""), zone))
+            with collector.entry(place):
+                collector.identify(collector.full_name(name))
+                _add(collector, _entry(place, name, Members.of(value, "")), settings)
     if rows:
         _read_rows(collector, rows)
 
 
-def _simple_form(document: Mapping[str, Any]) -> tuple[str | None, Mapping[str, Any]]:
-    """(zone, entries) of `{"timezone", "beat_schedule": {...}}` or of the entries alone."""
-    lowered = {key.lower(): value for key, value in document.items()}
-    for key in ("beat_schedule", "celery_beat_schedule", "celerybeat_schedule"):
-        if isinstance(lowered.get(key), dict):
-            zone = lowered.get("timezone", lowered.get("celery_timezone"))
-            return (zone if isinstance(zone, str) else None), lowered[key]
-    return None, document
+def _simple_form(document: Mapping[str, Any]) -> tuple[CelerySettings, Mapping[str, Any]]:
+    """Return the settings and entries of `{"timezone": ..., "beat_schedule": {...}}`, or of the entries alone."""
+    settings = CelerySettings.of([{key if setting_name(key) else key.lower(): value for key, value in document.items()}])
+    entries = settings.values.get("beat_schedule")
+    return (settings, entries) if isinstance(entries, dict) else (CelerySettings(), document)
 
 
-def _entry(place: str, name: str, members: Members, zone: str | None) -> _Entry:
+def _entry(place: str, name: str, members: Members) -> _Entry:
     unknown = sorted(members.value.keys() - _ENTRY_MEMBERS)
     if unknown:
         raise Rejected(f"{', '.join(unknown)} is not a valid key of an entry", f"use one of {', '.join(sorted(_ENTRY_MEMBERS))}")
@@ -119,25 +150,39 @@ def _entry(place: str, name: str, members: Members, zone: str | None) -> _Entry:
         name=name,
         task=members.needed_text("task"),
         timing=timing,
-        zone=members.text("timezone") or zone,
+        zone=members.text("timezone"),
         args=members.items("args"),
         kwargs=members.members("kwargs").value,
         options=members.members("options").value,
-        paused=members.get("enabled") is False,
+        paused=_is_disabled(members),
     )
+
+
+def _is_disabled(members: Members) -> bool:
+    return members.get("enabled") is not None and not members.flag("enabled")
 
 
 def _timing(value: Any) -> CrontabCall | IntervalCall:
     """A schedule as JSON has it (seconds, `{"crontab": {...}}`, `{"every_s": 30}`) or as the Python reader found it."""
     match value:
-        case CrontabCall() | IntervalCall():
-            return value
+        case Call(name="crontab"):
+            fields = value.bound(*_CRONTAB_ORDER)
+            return CrontabCall({name: sorted(one) if isinstance(one, frozenset) else one for name, one in fields.items()})
+        case Call(name="schedule"):
+            given = Members(value.bound("run_every", "relative"), "schedule")
+            if given.others("run_every", "relative") or not isinstance(given.get("run_every"), int | float | timedelta):
+                raise Rejected("schedule(...) takes a number or a timedelta, and only `relative` beside it", _LITERAL)
+            inner = _timing(given.get("run_every"))
+            assert isinstance(inner, IntervalCall)
+            return IntervalCall(inner.every_s, relative=given.flag("relative"))
+        case Call(name=name):
+            raise _not_recurring(name)
+        case timedelta():
+            return IntervalCall(value.total_seconds())
         case bool() | None:
             pass
-        case int() | float():
-            return IntervalCall(value)
-        case Decimal():
-            return IntervalCall(float(value))
+        case int() | float() | Decimal():
+            return IntervalCall(Members({"schedule": value}).number("schedule") or 0)
         case {"crontab": dict(fields), **rest} if not rest:
             return CrontabCall(fields)
         case {"every_s": int() | float() | Decimal() as every_s, **rest} if not rest and not isinstance(every_s, bool):
@@ -145,8 +190,6 @@ def _timing(value: Any) -> CrontabCall | IntervalCall:
         case {"timedelta": dict(parts), **rest} if not rest and parts and parts.keys() <= _PERIODS_S.keys():
             given = Members(parts, "schedule.timedelta")
             return IntervalCall(sum((given.number(unit) or 0) * _PERIODS_S[unit] for unit in parts))
-        case OtherCall(name=name):
-            raise _not_recurring(name)
         case {"solar": _}:
             raise _not_recurring("solar")
         case {"clocked": _}:
@@ -182,7 +225,7 @@ def _read_rows(collector: Collector, rows: Iterable[tuple[str, Members]]) -> Non
             else:
                 tables[model][_key(row.get("pk"))] = row.members("fields")
     for place, task in tasks:
-        with collector.at(place):
+        with collector.entry(place):
             _add_row(collector, place, task, tables)
 
 
@@ -192,6 +235,7 @@ def _key(value: Any) -> str:
 
 def _add_row(collector: Collector, place: str, task: Members, tables: Mapping[str, Mapping[Any, Members]]) -> None:
     name = task.needed_text("name")
+    collector.identify(collector.full_name(name))
     kinds = [kind for kind in _KINDS if task.get(kind) is not None]
     if len(kinds) != 1:
         told = f"{', '.join(kinds)} are all set" if kinds else "none of crontab, interval, solar, clocked is set"
@@ -210,6 +254,10 @@ def _add_row(collector: Collector, place: str, task: Members, tables: Mapping[st
         options["headers"] = headers
     if task.get("expire_seconds") is not None:
         options["expires"] = task.number("expire_seconds")
+    if "queue" not in options and collector.settings.queue is None:
+        collector.note(
+            "the dump", "it does not have task_routes, so a task without a queue goes to celery", "give --queue if that is wrong"
+        )
     zones = collector.settings.zones
     _add(
         collector,
@@ -222,10 +270,11 @@ def _add_row(collector: Collector, place: str, task: Members, tables: Mapping[st
             args=_embedded(task, "args", "[]"),
             kwargs=_embedded(task, "kwargs", "{}"),
             options=options,
-            paused=task.get("enabled") is False,
+            paused=_is_disabled(task),
             start_at_ms=_instant(task, "start_time", zones),
             end_at_ms=_instant(task, "expires", zones),
         ),
+        CelerySettings(),
     )
 
 
@@ -242,9 +291,10 @@ def _embedded(task: Members, name: str, empty: str) -> Any:
     """The JSON within a text column."""
     text = task.text(name) or empty
     try:
-        value = json.loads(text)
-    except ValueError:
-        raise Rejected(f"{name} is {shown(text)}, not JSON", "correct it at the source") from None
+        value = load_one_json(text)
+    except InputError as error:
+        what = error.what if error.what.startswith("not JSON") else f"in which {error.what}"
+        raise Rejected(f"{name} is {shown(text)}, {what}", "correct it at the source") from None
     if not isinstance(value, list if empty == "[]" else dict):
         raise Rejected(f"{name} is {shown(text)}, not {'a list' if empty == '[]' else 'an object'}", "correct it at the source")
     return value
@@ -264,20 +314,19 @@ def _instant(task: Members, name: str, zones: ZoneData) -> int | None:
 # An entry becomes a schedule
 
 
-def _add(collector: Collector, entry: _Entry) -> None:
+def _add(collector: Collector, entry: _Entry, settings: CelerySettings) -> None:
     if entry.task == _HOUSEKEEPING:
-        collector.note(entry.place, f"skipped {_HOUSEKEEPING}: it only cleans up Celery's own results")
+        collector.skip(entry.place, f"skipped {_HOUSEKEEPING}: it only cleans up Celery's own results")
         return
     warnings: list[str] = []
-    template = _template(collector, entry, warnings)
+    template = _template(collector, entry, settings, warnings)
     cron: str | None = None
     every_s: float | None = None
     zone = "UTC"
     if isinstance(entry.timing, CrontabCall):
         cron = translate(entry.timing.fields)
         source = "crontab(" + ", ".join(f"{name}={value!r}" for name, value in entry.timing.fields.items()) + ")"
-        assumed = "no timezone is set, so UTC is assumed, as in Celery"
-        zone = collector.zone_or_default(entry.zone, "the file", assumed)
+        zone = entry.zone or settings.zone(collector)
     else:
         every_s = _seconds(entry.timing.every_s)
         source = f"every {every_s:g} s"
@@ -310,41 +359,52 @@ def _seconds(every_s: float) -> float:
     return whole(every_s)
 
 
-def _template(collector: Collector, entry: _Entry, warnings: list[str]) -> dict[str, Any]:
+def _template(collector: Collector, entry: _Entry, settings: CelerySettings, warnings: list[str]) -> dict[str, Any]:
     options = Members(entry.options, "options")
-    queue = _queue(options)
+    queue = collector.settings.queue or _queue(options) or settings.queue(collector, entry.task)
     named = valid_name(queue)
-    if not NAME.fullmatch(queue) and collector.settings.queue is None:
+    if not NAME.fullmatch(queue):
         warnings.append(f"{queue!r} is not a valid queue name, so it becomes {named}")
-    payload = {"task": entry.task, "args": entry.args, "kwargs": dict(entry.kwargs)}
+    for value in contents((entry.args, entry.kwargs)):
+        if not (value is None or isinstance(value, str | int | float | Decimal | list | tuple | dict)):
+            raise Rejected(f"the arguments contain {shown(value)}, which JSON cannot represent", "pass a string or a number instead")
+    payload = {"task": entry.task, "args": _plain(entry.args), "kwargs": _plain(entry.kwargs)}
     # Celery has no time limit of its own.
     limits = {"retry": {"max_attempts": 1}, "timeout_s": TIMEOUT_S_MAX}
-    template: dict[str, Any] = {"queue": collector.queue_or(named), "payload": payload, **limits}
-    limit_s = options.number("time_limit") or options.number("soft_time_limit")
+    template: dict[str, Any] = {"queue": named, "payload": payload, **limits}
+    limit_s = options.number("time_limit") or settings.limit_s(collector, "task_time_limit")
+    limit_s = limit_s or options.number("soft_time_limit") or settings.limit_s(collector, "task_soft_time_limit")
     if limit_s:
         template["timeout_s"], told = capped_timeout(limit_s)
         warnings += told
     expires = options.get("expires")
-    if isinstance(expires, IntervalCall):
-        template["start_deadline_s"] = whole(expires.every_s)
+    if isinstance(expires, timedelta):
+        template["start_deadline_s"] = whole(expires.total_seconds())
     elif isinstance(expires, int | float | Decimal) and not isinstance(expires, bool):
         template["start_deadline_s"] = whole(options.number("expires") or 0)
     elif expires is not None:
         warnings.append(f"options.expires {shown(expires)} is not imported; set start_deadline_s")
-    dropped = [name for name in _ROUTING if options.get(name) is not None]
+    dropped = sorted(options.others(*_OPTIONS))
     if dropped:
         warnings.append(f"options not imported: {', '.join(dropped)}")
     return template
 
 
-def _queue(options: Members) -> str:
+def _plain(value: Any) -> Any:
+    """Return a value with the lists and dicts that JSON would give."""
+    if isinstance(value, dict):
+        return {key: _plain(one) for key, one in value.items()}
+    return [_plain(one) for one in value] if isinstance(value, list | tuple) else value
+
+
+def _queue(options: Members) -> str | None:
     """`queue` may be a name or, in old configurations, a dict with one."""
     value = options.get("queue")
     if isinstance(value, dict):
         value = value.get("name")
     if value is not None and not isinstance(value, str):
         raise Rejected(f"options.queue is {shown(value)}, not a valid name", "give one with --queue")
-    return value or DEFAULT_QUEUE
+    return value
 
 
 # Times
@@ -437,14 +497,14 @@ def _part(kind: FieldKind, part: str, text: str) -> list[int]:
 def _step(kind: FieldKind, text: str | None, part: str) -> int:
     if text is None:
         return 1
-    if not text.isdecimal() or int(text) < 1:
+    if not _DIGITS.fullmatch(text) or int(text) < 1:
         raise Rejected(f"{kind.name} {part!r}: the step {text!r} is not a number of at least 1", REWRITE)
     return int(text)
 
 
 def _number(kind: FieldKind, value: Any) -> int:
     if isinstance(value, str):
-        if value.isdecimal():
+        if _DIGITS.fullmatch(value):
             value = int(value)
         elif value[:3].upper() in kind.names:
             value = kind.names[value[:3].upper()]  # Celery looks at three letters: `monday`
