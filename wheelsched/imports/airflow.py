@@ -19,7 +19,7 @@ from wheelsched.imports.airflow_python import EXPORT, SCHEDULE_ARGUMENTS, DagCal
 from wheelsched.imports.documents import Members, json_documents, shown
 from wheelsched.imports.fields import DAY, REWRITE, WEEKDAY
 from wheelsched.imports.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, timing_of, whole
-from wheelsched.imports.python_values import Call, Moment, Unknown, ZoneName, first_unknown
+from wheelsched.imports.python_values import LibraryCall, Moment, Unknown, ZoneName, first_unknown
 from wheelsched.imports.times import parse_instant
 
 DEFAULT_QUEUE: Final = "airflow"
@@ -190,16 +190,16 @@ def _written_timetable(dag: DagCall, version: int | None) -> tuple[str, str | No
             raise Rejected("it has no schedule argument, which means daily in Airflow 2 and never in Airflow 3", f"add one, or {EXPORT}")
         return (str(timedelta(days=1)) if version == 2 else "None"), None
     value = dag.arguments[names[0]]
-    if isinstance(value, list | tuple) or (isinstance(value, Call) and _ASSETS.fullmatch(value.name)):
+    if isinstance(value, list | tuple) or (isinstance(value, LibraryCall) and _ASSETS.fullmatch(value.name)):
         return "Asset", None
     return _summary(names[0], value)
 
 
 def _summary(name: str, value: Any) -> tuple[str, str | None]:
-    if not isinstance(value, Call):
+    if not isinstance(value, LibraryCall):
         return str(_known(name, value, str | timedelta, "a cron expression, a timedelta or a timetable")).strip(), None
     if value.name in ("CronTriggerTimetable", "CronDataIntervalTimetable"):
-        given = _known(name, value, Call, "").bound("cron", "timezone")
+        given = _known(name, value, LibraryCall, "").bound("cron", "timezone")
         zone = _known("timezone", given.get("timezone"), str | ZoneName, "a time zone")
         if not isinstance(given.get("cron"), str) or zone is None:
             raise Rejected(f"{value!r} needs a cron expression and a timezone", "correct it at the source")
@@ -212,7 +212,7 @@ def _summary(name: str, value: Any) -> tuple[str, str | None]:
         raise Rejected(f"{value!r} depends on assets as well as on times", "create a schedule for the times, and jobs for the assets")
     if value.name == "relativedelta":
         return repr(value), None
-    raise Rejected(f"its timetable {value!r} is code, and has no cron expression", _MANUALLY)
+    raise Rejected(f"its timetable {value!r} is not a plain cron or delta timetable", _MANUALLY)
 
 
 def _written(collector: Collector, place: str, dag: DagCall, timetable: str, zone: str | None, version: int | None) -> _Dag:

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.imports.python_reader import Function, ModuleReader, parse_module, source_of
-from wheelsched.imports.python_values import Call, Table, Unknown
+from wheelsched.imports.python_values import DictValue, LibraryCall, Unknown
 
 EXPORT: Final = "import the output of `airflow dags details DAG -o json`, or of the REST API's /dags/DAG/details, which has the value"
 SCHEDULE_ARGUMENTS: Final = ("schedule", "schedule_interval", "timetable")
@@ -82,10 +82,10 @@ class _DagReader(ModuleReader):
         self.decorators: dict[Unknown, DagCall] = {}
         self.called: set[Function] = set()
 
-    def on_call(self, name: str, args: list[Any], keywords: Table, node: ast.Call) -> Any:
+    def on_call(self, name: str, args: list[Any], keywords: DictValue, node: ast.Call) -> Any:
         last, line = name.rpartition(".")[2], node.lineno
         if _LIBRARY_VALUES.fullmatch(last):
-            return Call(last, args, keywords, line)
+            return LibraryCall(last, args, keywords, line)
         if last in ("DAG", "dag") and _is_airflows(name):
             dag = _dag_call(line, args, keywords)
             if last == "DAG":
@@ -123,12 +123,12 @@ class _DagReader(ModuleReader):
         return instance
 
 
-def _dag_call(line: int, args: list[Any], keywords: Table) -> DagCall:
+def _dag_call(line: int, args: list[Any], keywords: DictValue) -> DagCall:
     # Python rejects an argument that is given twice, so `**unknown` cannot replace one that is written out.
     given = dict(zip(_POSITIONAL, args, strict=False)) | keywords
     doubt = keywords.gaps[0].why if keywords.gaps else None
     if len(args) > len(_POSITIONAL) or any(isinstance(one, Unknown) and one.why.startswith("*") for one in args):
         doubt = "its positional arguments cannot be followed"
     defaults = given.get("default_args")
-    dates = {name: defaults.read(name) if isinstance(defaults, Table) else defaults for name in _DATES}
+    dates = {name: defaults.read(name) if isinstance(defaults, DictValue) else defaults for name in _DATES}
     return DagCall(line, given.get("dag_id"), {name: given[name] for name in _ARGUMENTS if name in given}, dates, doubt)

@@ -28,7 +28,7 @@ from wheelsched.imports.celery_settings import CelerySettings, setting_name
 from wheelsched.imports.documents import Members, json_documents, shown
 from wheelsched.imports.fields import DAY, HOUR, MINUTE, MONTH, REWRITE, WEEKDAY, FieldKind, spread, written
 from wheelsched.imports.plan import NAME, Collector, ImportSettings, Plan, PlannedSchedule, Rejected, capped_timeout, valid_name, whole
-from wheelsched.imports.python_values import Call, contents, first_unknown
+from wheelsched.imports.python_values import LibraryCall, contents, first_unknown
 from wheelsched.imports.times import parse_instant
 
 _LITERAL: Final = "use a literal value there, or export the schedule as JSON"
@@ -165,17 +165,17 @@ def _is_disabled(members: Members) -> bool:
 def _timing(value: Any) -> CrontabCall | IntervalCall:
     """A schedule as JSON has it (seconds, `{"crontab": {...}}`, `{"every_s": 30}`) or as the Python reader found it."""
     match value:
-        case Call(name="crontab"):
+        case LibraryCall(name="crontab"):
             fields = value.bound(*_CRONTAB_ORDER)
             return CrontabCall({name: sorted(one) if isinstance(one, frozenset) else one for name, one in fields.items()})
-        case Call(name="schedule"):
+        case LibraryCall(name="schedule"):
             given = Members(value.bound("run_every", "relative"), "schedule")
             if given.others("run_every", "relative") or not isinstance(given.get("run_every"), int | float | timedelta):
                 raise Rejected("schedule(...) takes a number or a timedelta, and only `relative` beside it", _LITERAL)
             inner = _timing(given.get("run_every"))
             assert isinstance(inner, IntervalCall)
             return IntervalCall(inner.every_s, relative=given.flag("relative"))
-        case Call(name=name):
+        case LibraryCall(name=name):
             raise _not_recurring(name)
         case timedelta():
             return IntervalCall(value.total_seconds())

@@ -12,7 +12,7 @@ from typing import Any, Final
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.imports.celery_settings import CelerySettings, setting_name
 from wheelsched.imports.python_reader import Function, ModuleReader, parse_module, source_of
-from wheelsched.imports.python_values import Call, Table, Unknown
+from wheelsched.imports.python_values import DictValue, LibraryCall, Unknown
 
 _SCHEDULE: Final = "beat_schedule"
 _TIMINGS: Final = {"crontab", "schedule", "solar", "clocked"}
@@ -25,7 +25,7 @@ _TASK_OPTIONS: Final = {"queue", "time_limit", "soft_time_limit"}
 class BeatModule:
     """`entries` are by name. `problems` are statements that may add entries, and `notes` may affect how entries run."""
 
-    entries: Table
+    entries: DictValue
     settings: CelerySettings
     problems: list[Unknown] = field(default_factory=list)
     notes: list[Unknown] = field(default_factory=list)
@@ -40,7 +40,7 @@ def read_module(text: str) -> BeatModule:
     settings = CelerySettings.of([*layers, *holders[:1], reader.prefixed_names()])
     gaps = [gap for table in (*layers, *holders[:1]) for gap in table.gaps]
     settings.elsewhere = [*reader.loaded, *gaps, *(() if _schedule_keys(reader.conf) else reader.star_imports)]
-    found = BeatModule(Table(), settings, list(reader.problems.values()), list(reader.notes.values()))
+    found = BeatModule(DictValue(), settings, list(reader.problems.values()), list(reader.notes.values()))
     if not holders:
         if not found.problems:
             raise InvalidRequest(_no_schedule(tree, settings))
@@ -54,12 +54,12 @@ def read_module(text: str) -> BeatModule:
         found.problems.append(Unknown(line, why))
     elif len(reader.app_lines) > 1:
         found.problems.append(Unknown(max(reader.app_lines), "the file creates several Celery apps, whose settings cannot be told apart"))
-    elif isinstance(schedule, Table):
+    elif isinstance(schedule, DictValue):
         found.entries = schedule
         found.problems += schedule.gaps
         for key in _schedule_keys(reader.module):
             unused = reader.module[key]
-            if isinstance(unused, Table) and not unused.keys() <= schedule.keys():
+            if isinstance(unused, DictValue) and not unused.keys() <= schedule.keys():
                 why = f"{key} has entries that are not in the schedule set on line {line}, so they are left out"
                 found.notes.append(Unknown(reader.module.lines[key], why))
     else:
@@ -79,7 +79,7 @@ def _no_schedule(tree: ast.Module, settings: CelerySettings) -> str:
     return f"no beat_schedule is assigned in the file{where}; {remedy}"
 
 
-def _schedule_keys(table: Table) -> list[str]:
+def _schedule_keys(table: DictValue) -> list[str]:
     """Return the keys of a table that hold the schedule. Beside `CELERY_BEAT_SCHEDULE`, a plain `BEAT_SCHEDULE` is only a variable."""
     keys = [key for key in table if setting_name(key) == _SCHEDULE]
     return [key for key in keys if key.lower().startswith("celery")] or keys
@@ -91,18 +91,18 @@ class _CeleryReader(ModuleReader):
     def __init__(self) -> None:
         super().__init__()
         self.conf = self.table(is_namespace=True)
-        self.objects: list[Table] = []
+        self.objects: list[DictValue] = []
         self.loaded: list[Unknown] = []
         self.app_lines: set[int] = set()
         self.problems: dict[int, Unknown] = {}
         self.notes: dict[int, Unknown] = {}
 
-    def layers(self) -> list[Table]:
+    def layers(self) -> list[DictValue]:
         """Return the tables that certainly configure the app, the strongest first."""
         tables = [self.conf, *reversed(self.objects)]
         return [one for table in tables for one in (table, *self._nested(table))]
 
-    def holders(self) -> list[Table]:
+    def holders(self) -> list[DictValue]:
         """Return the tables with a schedule that may be in force."""
         for table in self.layers():
             if _schedule_keys(table):
@@ -112,25 +112,25 @@ class _CeleryReader(ModuleReader):
         tables = [table for key in self.module for table in self._tables(self.module, key)]
         return [one for table in tables for one in (table, *self._nested(table)) if _schedule_keys(one)]
 
-    def prefixed_names(self) -> Table:
+    def prefixed_names(self) -> DictValue:
         """Return the module's names that are settings wherever the schedule is, such as `CELERY_TIMEZONE`."""
-        names = Table()
+        names = DictValue()
         for key, value in self.module.items():
             if key.startswith("CELERY") or key == "TIME_ZONE":
                 names[key], names.lines[key] = value, self.module.lines[key]
         return names
 
-    def _nested(self, table: Table) -> list[Table]:
+    def _nested(self, table: DictValue) -> list[DictValue]:
         return [one for key in table if key.upper() in ("CELERY", "CELERY_CONFIG") for one in self._tables(table, key)]
 
-    def _tables(self, table: Table, key: str) -> list[Table]:
+    def _tables(self, table: DictValue, key: str) -> list[DictValue]:
         """Return the table under a key. If the value is uncertain but may have a schedule, return one whose schedule is unknown."""
         value = table[key]
-        if isinstance(value, Unknown) and any(isinstance(one, Table) and _schedule_keys(one) for one in value.aliases):
-            uncertain = Table()
+        if isinstance(value, Unknown) and any(isinstance(one, DictValue) and _schedule_keys(one) for one in value.aliases):
+            uncertain = DictValue()
             uncertain[_SCHEDULE], uncertain.lines[_SCHEDULE] = value, value.line
             return [uncertain]
-        return [value] if isinstance(value, Table) else []
+        return [value] if isinstance(value, DictValue) else []
 
     def is_entry_point(self, function: Function) -> bool:
         """An application factory runs, or there would be no app."""
@@ -143,7 +143,7 @@ class _CeleryReader(ModuleReader):
     def on_load(self, owner: Any, key: str, value: Any, line: int) -> Any:
         if isinstance(owner, Unknown) and key in ("conf", "config"):
             return self.conf
-        if not (isinstance(owner, Table) and owner.is_namespace and setting_name(key) == _SCHEDULE):
+        if not (isinstance(owner, DictValue) and owner.is_namespace and setting_name(key) == _SCHEDULE):
             return value
         if key in owner and not (isinstance(owner[key], Unknown) and owner[key].name):
             return owner[key]
@@ -152,7 +152,7 @@ class _CeleryReader(ModuleReader):
                 for other in _schedule_keys(table):
                     return table[other]
         # The schedule starts elsewhere, so the file can only be adding to it.
-        schedule = Table()
+        schedule = DictValue()
         if key in owner:
             schedule.add_gap(value)
         for source in (*self.loaded, *owner.gaps) if owner is self.conf else self.star_imports:
@@ -160,10 +160,10 @@ class _CeleryReader(ModuleReader):
         owner[key], owner.lines[key] = schedule, line
         return schedule
 
-    def on_call(self, name: str, args: list[Any], keywords: Table, node: ast.Call) -> Any:
+    def on_call(self, name: str, args: list[Any], keywords: DictValue, node: ast.Call) -> Any:
         last, line = name.rpartition(".")[2], node.lineno
         if last in _TIMINGS:
-            return Call(last, args, keywords, line)
+            return LibraryCall(last, args, keywords, line)
         if last == "Celery":
             if not self.condition:
                 self.app_lines.add(line)
@@ -188,7 +188,7 @@ class _CeleryReader(ModuleReader):
     def _load_configuration(self, source: Any, node: ast.Call) -> None:
         if isinstance(source, Unknown) and source.name == "__name__":
             source = self.module
-        if not isinstance(source, Table):
+        if not isinstance(source, DictValue):
             self.loaded.append(Unknown(node.lineno, f"{source_of(node)} loads settings that are not read"))
         elif self.condition and source is not self.conf:
             self.merge(self.conf, source, node)

@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 from typing import Any, Final
 
 from wheelsched.imports.plan import Collector, Rejected
-from wheelsched.imports.python_values import Table, Unknown, ZoneName
+from wheelsched.imports.python_values import DictValue, Unknown, ZoneName
 
 DEFAULT_QUEUE: Final = "celery"
 _NAMES: Final = (
@@ -55,7 +55,7 @@ class CelerySettings:
                 is_variable = key == "timezone" and (is_import or {"TIME_ZONE", "CELERY_BEAT_SCHEDULE"} <= layer.keys())
                 if name is not None and name not in settings.values and not is_variable:
                     settings.values[name] = value
-                    settings.places[name] = f"line {layer.lines[key]}" if isinstance(layer, Table) else "the file"
+                    settings.places[name] = f"line {layer.lines[key]}" if isinstance(layer, DictValue) else "the file"
         return settings
 
     @property
@@ -100,7 +100,7 @@ class CelerySettings:
             route = _route(router, task)
             if route is None:
                 continue
-            queue = route.read("queue") if isinstance(route, Table) else route.get("queue") if isinstance(route, dict) else route
+            queue = route.read("queue") if isinstance(route, DictValue) else route.get("queue") if isinstance(route, dict) else route
             if isinstance(queue, str):
                 return queue
             self._not_applied(collector, "task_routes", queue.why if isinstance(queue, Unknown) else f"it names no queue for {task}")
@@ -130,7 +130,7 @@ def _route(router: Any, task: str) -> Any:
         router = {pair[0]: pair[1] for pair in router} if all(isinstance(pair[0], str) for pair in router) else None
     if not isinstance(router, dict):
         return router if isinstance(router, Unknown) else Unknown(0, "a router is code, or uses regular expressions")
-    if isinstance(router, Table) and (task in router or router.gaps):
+    if isinstance(router, DictValue) and (task in router or router.gaps):
         return router.read(task)
     if task in router:
         return router[task]

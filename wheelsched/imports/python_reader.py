@@ -20,7 +20,7 @@ from typing import Any, Final
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.userfiles import STRAY_BYTE, normalise
 from wheelsched.imports import python_values as values
-from wheelsched.imports.python_values import SIZE_MAX, Call, Table, Unknown
+from wheelsched.imports.python_values import SIZE_MAX, DictValue, LibraryCall, Unknown
 
 _STEPS_MAX: Final = 1_000_000
 _EXPRESSION_DEPTH_MAX: Final = 50
@@ -60,9 +60,9 @@ def source_of(node: ast.AST) -> str:
 
 
 @dataclass(eq=False)
-class Scope:
-    names: Table
-    parent: Scope | None = None
+class _Scope:
+    names: DictValue
+    parent: _Scope | None = None
     outer_names: set[str] = field(default_factory=set)  # declared `global` or `nonlocal`
     is_class: bool = False
     branch_depth: int = 0
@@ -74,7 +74,7 @@ class Function:
     """A function that the module defines. `defaults` and `decorators` are values."""
 
     node: _Definition
-    scope: Scope
+    scope: _Scope
     defaults: dict[str, Any]
     decorators: list[Any]
     was_read: bool = False
@@ -89,7 +89,7 @@ class _Branch:
 
     where: str
     serial: int
-    writes: list[tuple[Table, str, int, Any]] = field(default_factory=list)
+    writes: list[tuple[DictValue, str, int, Any]] = field(default_factory=list)
 
 
 class ModuleReader:
@@ -102,10 +102,10 @@ class ModuleReader:
         self.imports: set[str] = set()
         self.star_imports: list[Unknown] = []
         self.module = self.table(is_namespace=True)
-        self._scope = Scope(self.module)
+        self._scope = _Scope(self.module)
         self._line = 1
 
-    def on_call(self, name: str, args: list[Any], keywords: Table, node: ast.Call) -> Any:
+    def on_call(self, name: str, args: list[Any], keywords: DictValue, node: ast.Call) -> Any:
         """Return the result of calling something that the module does not define, or `NotImplemented`. `name` is dotted."""
         return NotImplemented
 
@@ -146,11 +146,11 @@ class ModuleReader:
 
     # Tables
 
-    def table(self, *, is_namespace: bool = False) -> Table:
+    def table(self, *, is_namespace: bool = False) -> DictValue:
         self._serial += 1
-        return Table(self._serial, is_namespace=is_namespace)
+        return DictValue(self._serial, is_namespace=is_namespace)
 
-    def put(self, table: Table, key: Any, value: Any, line: int) -> None:
+    def put(self, table: DictValue, key: Any, value: Any, line: int) -> None:
         if not isinstance(key, str):
             table.add_gap(key if isinstance(key, Unknown) else Unknown(line, "a key is not a string, as JSON requires"))
             return
@@ -158,9 +158,9 @@ class ModuleReader:
         table[key], table.lines[key] = value, line
         table.stale.pop(key, None)
 
-    def merge(self, table: Table, other: Any, node: ast.expr) -> None:
+    def merge(self, table: DictValue, other: Any, node: ast.expr) -> None:
         """Do what `table.update(other)` does."""
-        if not isinstance(other, Table):
+        if not isinstance(other, DictValue):
             table.add_gap(other if isinstance(other, Unknown) and not other.name else self._unknown(node, other))
         elif other is not table:
             self._spend(len(other))
@@ -170,12 +170,12 @@ class ModuleReader:
                 self.put(table, key, value, other.lines[key])
             table.stale.update(other.stale)
 
-    def _remove(self, table: Table, key: str, line: int) -> None:
+    def _remove(self, table: DictValue, key: str, line: int) -> None:
         if key in table:
             self._record(table, key, line)
             del table[key]
 
-    def _record(self, table: Table, key: str, line: int) -> None:
+    def _record(self, table: DictValue, key: str, line: int) -> None:
         if self._branches and table.serial <= self._branches[-1].serial:
             self._branches[-1].writes.append((table, key, line, table.get(key)))
 
@@ -189,7 +189,7 @@ class ModuleReader:
             self._spend(1)
             if isinstance(one, Unknown):
                 pending += one.aliases
-            elif isinstance(one, Table):
+            elif isinstance(one, DictValue):
                 one.add_gap(change)
                 if not one.is_namespace:
                     pending += one.values()
@@ -281,7 +281,7 @@ class ModuleReader:
 
     def _loop(self, node: ast.For) -> None:
         items = self._value(node.iter)
-        if isinstance(items, Table) and not items.gaps:
+        if isinstance(items, DictValue) and not items.gaps:
             items = tuple(items)
         has_exit = any(isinstance(one, ast.Break | ast.Continue | ast.Return) for one in _own_nodes(node.body))
         if isinstance(items, list | tuple) and not has_exit and not any(isinstance(item, Unknown) for item in items):
@@ -296,7 +296,7 @@ class ModuleReader:
 
     def _augment(self, node: ast.AugAssign) -> None:
         old, operand = self._value(node.target), self._value(node.value)
-        if isinstance(old, Table) and isinstance(node.op, ast.BitOr):
+        if isinstance(old, DictValue) and isinstance(node.op, ast.BitOr):
             self.merge(old, operand, node.value)
         elif isinstance(old, list) and isinstance(node.op, ast.Add):
             self._extend(old, operand, node.value)
@@ -346,18 +346,18 @@ class ModuleReader:
         foreign = [decorator for decorator in node.decorator_list if "dataclass" not in source_of(decorator)]
         for base in reversed(node.bases):
             value = self._value(base)
-            if isinstance(value, Table):
+            if isinstance(value, DictValue):
                 self.merge(names, value, base)
             elif source_of(base) != "object":
                 foreign.append(base)
-        self._scope = Scope(names, outer, is_class=True)
+        self._scope = _Scope(names, outer, is_class=True)
         self._block(node.body)
         self._scope = outer
         for one in foreign:
             names.add_gap(Unknown(node.lineno, f"the class {node.name} depends on {source_of(one)}, which is not read"))
         self._bind(node.name, names, node.lineno)
 
-    def _scope_of(self, name: str, scope: Scope) -> Scope:
+    def _scope_of(self, name: str, scope: _Scope) -> _Scope:
         while name not in scope.names and scope.parent is not None:
             scope = scope.parent
         return scope
@@ -381,9 +381,9 @@ class ModuleReader:
                     self._assign(one, item, delete=delete)
             case ast.Attribute() | ast.Subscript():
                 owner, key = self._member(target)
-                if isinstance(owner, Table) and not delete:
+                if isinstance(owner, DictValue) and not delete:
                     self.put(owner, key, value, line)
-                elif isinstance(owner, Table) and isinstance(key, str):
+                elif isinstance(owner, DictValue) and isinstance(key, str):
                     self._remove(owner, key, line)
                 else:
                     if isinstance(owner, Unknown) and isinstance(key, str):
@@ -457,7 +457,7 @@ class ModuleReader:
     def _opaque(self, node: ast.expr) -> Unknown:
         """Read the parts of an expression that is not followed, because they may change something."""
         outer = self._scope
-        self._scope = Scope(self.table(is_namespace=True), outer)
+        self._scope = _Scope(self.table(is_namespace=True), outer)
         with self._branch(f"in the expression on line {node.lineno}, which cannot be followed"):
             for loop in getattr(node, "generators", ()):
                 self._assign(loop.target, self._unknown(loop.iter, self._value(loop.iter)))
@@ -468,13 +468,18 @@ class ModuleReader:
 
     def _binary(self, node: ast.BinOp) -> Any:
         left, right = self._value(node.left), self._value(node.right)
-        if isinstance(node.op, ast.BitOr) and (isinstance(left, Table) or isinstance(right, Table)):
+        if isinstance(node.op, ast.BitOr) and (isinstance(left, DictValue) or isinstance(right, DictValue)):
             table = self.table()
             self.merge(table, left, node.left)
             self.merge(table, right, node.right)
             return table
-        if isinstance(node.op, ast.BitOr | ast.BitAnd) and isinstance(left, Call) and isinstance(right, Call) and left.name == right.name:
-            return Call(left.name, (left, right), self.table(), node.lineno)
+        if (
+            isinstance(node.op, ast.BitOr | ast.BitAnd)
+            and isinstance(left, LibraryCall)
+            and isinstance(right, LibraryCall)
+            and left.name == right.name
+        ):
+            return LibraryCall(left.name, (left, right), self.table(), node.lineno)
         result = values.combine(left, node.op, right)
         self._spend(len(result) if isinstance(result, list | tuple) else 0)
         return result
@@ -497,7 +502,7 @@ class ModuleReader:
 
     def _load(self, node: ast.Attribute | ast.Subscript, owner: Any, key: Any) -> Any:
         value: Any
-        if isinstance(owner, Table) and isinstance(key, str):
+        if isinstance(owner, DictValue) and isinstance(key, str):
             value = owner.read(key, NotImplemented)
             if isinstance(value, Unknown) and value is not owner.get(key):
                 value = Unknown(value.line, value.why, aliases=(owner.get(key),))
@@ -526,7 +531,7 @@ class ModuleReader:
         name = callee.name if isinstance(callee, Unknown) and callee.name else f".{method}"
         if isinstance(callee, Function):
             result = self._call_function(callee, args, keywords, node)
-        elif isinstance(callee, Table):
+        elif isinstance(callee, DictValue):
             if args or keywords or callee.gaps or callee.keys() & {"__init__", "__post_init__", "__new__"}:
                 result = self.on_call(f".{source_of(node.func)}", args, keywords, node)
             else:
@@ -545,9 +550,9 @@ class ModuleReader:
             self._invalidate(owner, node.lineno, f"{source_of(node)} cannot be followed")
         elif not _READ_ONLY.fullmatch(name.rpartition(".")[2]):
             self._invalidate((*args, *keywords.values()), node.lineno, f"{source_of(node)} may change its arguments")
-        return self._unknown(node, None if isinstance(owner, Table) and owner.is_namespace else owner, *args)
+        return self._unknown(node, None if isinstance(owner, DictValue) and owner.is_namespace else owner, *args)
 
-    def _call_builtin(self, name: str, args: list[Any], keywords: Table, node: ast.Call) -> Any:
+    def _call_builtin(self, name: str, args: list[Any], keywords: DictValue, node: ast.Call) -> Any:
         match name.rpartition(".")[2], args:
             case "dict" | "OrderedDict", [] | [_]:
                 return self._updated(self.table(), args, keywords, node)
@@ -555,10 +560,10 @@ class ModuleReader:
                 return self.module
             case "locals" | "vars", []:
                 return self._scope.names
-            case "setattr", [owner, str(key), value] if isinstance(owner := self.on_member(owner, key), Table):
+            case "setattr", [owner, str(key), value] if isinstance(owner := self.on_member(owner, key), DictValue):
                 self.put(owner, key, value, node.lineno)
                 return None
-            case "copy", [Table() as table]:
+            case "copy", [DictValue() as table]:
                 return self._updated(self.table(), [table], keywords, node)
             case "deepcopy", [value]:
                 return self._deep_copy(value, node)
@@ -570,26 +575,26 @@ class ModuleReader:
 
     def _deep_copy(self, value: Any, node: ast.Call) -> Any:
         self._spend(1)
-        if isinstance(value, Table):
+        if isinstance(value, DictValue):
             copy = self._updated(self.table(), [value], self.table(), node)
             copy.update({key: self._deep_copy(item, node) for key, item in value.items()})
             return copy
         return type(value)(self._deep_copy(item, node) for item in value) if isinstance(value, list | tuple) else value
 
-    def _updated(self, table: Table, args: list[Any], keywords: Table, node: ast.Call) -> Table:
+    def _updated(self, table: DictValue, args: list[Any], keywords: DictValue, node: ast.Call) -> DictValue:
         for other in args:
             self.merge(table, other, node.args[0] if node.args else node)
         self.merge(table, keywords, node)
         return table
 
-    def _call_method(self, owner: Any, method: str, args: list[Any], keywords: Table, node: ast.Call) -> Any:
+    def _call_method(self, owner: Any, method: str, args: list[Any], keywords: DictValue, node: ast.Call) -> Any:
         line = node.lineno
         match owner, method, args:
-            case Table(), "update", _:
+            case DictValue(), "update", _:
                 self._updated(owner, args, keywords, node)
-            case Table(), "copy", []:
+            case DictValue(), "copy", []:
                 return self._updated(self.table(), [owner], keywords, node)
-            case Table(), "get" | "pop" | "setdefault", [str(key), *rest]:
+            case DictValue(), "get" | "pop" | "setdefault", [str(key), *rest]:
                 holder = self.on_member(owner, key)
                 value = holder.read(key, rest[0] if rest else None)
                 if method == "pop":
@@ -599,10 +604,10 @@ class ModuleReader:
                 elif method == "get" and holder.is_namespace and key not in holder:
                     return NotImplemented
                 return Unknown(value.line, value.why, aliases=(value, holder.get(key))) if isinstance(value, Unknown) else value
-            case Table(), "clear", [] if not owner.gaps:
+            case DictValue(), "clear", [] if not owner.gaps:
                 for key in list(owner):
                     self._remove(owner, key, line)
-            case Table(), "items" | "keys" | "values", [] if not owner.gaps:
+            case DictValue(), "items" | "keys" | "values", [] if not owner.gaps:
                 self._spend(len(owner))
                 return tuple(getattr(owner, method)())
             case list(), "append", [item]:
@@ -613,7 +618,7 @@ class ModuleReader:
                 return NotImplemented if keywords.gaps else values.call_method(owner, method, args, keywords)
         return None
 
-    def _call_function(self, function: Function, args: list[Any], keywords: Table, node: ast.Call) -> Any:
+    def _call_function(self, function: Function, args: list[Any], keywords: DictValue, node: ast.Call) -> Any:
         if function.decorators:
             return self.on_function_call(function, node.lineno)
         parameters = function.node.args
@@ -641,7 +646,7 @@ class ModuleReader:
     def _run(self, function: Function, given: dict[str, Any]) -> Any:
         function.was_read = True
         outer, line = self._scope, function.node.lineno
-        scope = self._scope = Scope(self.table(is_namespace=True), function.scope, branch_depth=len(self._branches))
+        scope = self._scope = _Scope(self.table(is_namespace=True), function.scope, branch_depth=len(self._branches))
         for parameter in ast.iter_child_nodes(function.node.args):
             if isinstance(parameter, ast.arg):
                 missing = Unknown(line, f"the parameter {parameter.arg} of {function.node.name} is only known at run time")

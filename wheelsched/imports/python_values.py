@@ -47,7 +47,7 @@ class Unknown:
         return "<unknown>"
 
 
-class Table(dict[str, Any]):
+class DictValue(dict[str, Any]):
     """A dict or a namespace. `lines` has the line that set each key.
 
     `gaps` are the statements that may have set other keys, and `stale` has the keys that they may have overwritten.
@@ -74,12 +74,12 @@ class Table(dict[str, Any]):
 
 
 @dataclass(frozen=True, eq=False, repr=False)
-class Call:
+class LibraryCall:
     """A call of a library's function, such as `crontab(...)`, that an importer interprets itself."""
 
     name: str
     args: Sequence[Any]
-    keywords: Table
+    keywords: DictValue
     line: int
 
     def __repr__(self) -> str:
@@ -110,11 +110,11 @@ def contents(value: Any) -> Iterator[Any]:
     pending = [value]
     for one in pending:
         yield one
-        if isinstance(one, Table):
+        if isinstance(one, DictValue):
             pending += [*one.gaps, *one.values()]
         elif isinstance(one, list | tuple):
             pending += one
-        elif isinstance(one, Call):
+        elif isinstance(one, LibraryCall):
             pending += [*one.args, one.keywords]
         if len(pending) > SIZE_MAX:
             raise Rejected(f"it holds more than {SIZE_MAX:,} values, or contains itself", "pass a reference instead")
