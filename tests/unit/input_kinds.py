@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from aws_samples import CLOUDFORMATION_JSON, EXPORT, SAM, SERVERLESS
 from imports_reference import NOW_MS, ZONES, the_settings
 
 from wheelsched.cli.errors import CommandFailed
@@ -23,7 +24,16 @@ from wheelsched.core import exact
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.settings import SettingsError
 from wheelsched.core.tokens import tokens_of
-from wheelsched.imports import ImportSettings, Plan, read_airflow, read_celery_beat, read_crontab, read_kubernetes, read_log
+from wheelsched.imports import (
+    ImportSettings,
+    Plan,
+    read_airflow,
+    read_celery_beat,
+    read_crontab,
+    read_eventbridge,
+    read_kubernetes,
+    read_log,
+)
 from wheelsched.peers.setup import read_secret
 from wheelsched.runtime.config import load_settings
 
@@ -188,6 +198,18 @@ KINDS = [
     ),
     Kind("cronjob-yaml", CRONJOB, importer(read_kubernetes), times, ["5 4 * * 1-5 Europe/Berlin"]),
     Kind("cronjob-json", CRONJOB_JSON, importer(read_kubernetes), times, ["5 4 * * * UTC"]),
+    Kind("eventbridge-export", EXPORT, importer(read_eventbridge), times, ["15 0-4,22,23 * * MON-FRI Asia/Tokyo"], None),
+    Kind("cloudformation-json", CLOUDFORMATION_JSON, importer(read_eventbridge), times, ["5 3 * * * UTC"], None),
+    Kind(
+        "sam", SAM, importer(read_eventbridge), times, ["5 3 * * MON-FRI UTC", "every 7200 s UTC", "7 9 1 * * Asia/Tokyo", "9 4 * * * UTC"]
+    ),
+    Kind(
+        "serverless",
+        SERVERLESS,
+        importer(read_eventbridge),
+        times,
+        ["every 600 s UTC", "5 3 * * * Asia/Tokyo", "5 4 * * SUN Asia/Tokyo", "every 86400 s UTC", "7 1 * * * UTC", "9 2 * * * UTC"],
+    ),
     Kind(
         "celery-module",
         CELERY_MODULE,

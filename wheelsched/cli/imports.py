@@ -175,11 +175,14 @@ def celery_beat(session: Session, file: Path, wanted: _Wanted) -> int:
 def eventbridge(session: Session, file: Path, wanted: _Wanted) -> int:
     """Import AWS EventBridge schedules and rules.
 
-    FILE holds one or more JSON documents from the AWS CLI.
+    FILE is output of the AWS CLI, a CloudFormation or SAM template, or a serverless.yml, as JSON or YAML. A value that is only known at
+    deploy time, such as a parameter, is reported as a problem, with the command that exports it.
 
     \b
     Example:
       aws scheduler get-schedule --name nightly | wheelsched import eventbridge -
+      wheelsched import eventbridge template.yaml
+      serverless print --stage prod | wheelsched import eventbridge - --source shop
       aws events list-rules > rules.json
       wheelsched import eventbridge rules.json --prefix aws- --apply --shadow
     """
