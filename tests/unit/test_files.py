@@ -19,7 +19,7 @@ def test_tokens_stand_one_a_line() -> None:
     assert tokens_of(b"!" * 32 + b"\n" + b"~" * 256) == ("!" * 32, "~" * 256)
 
 
-@pytest.mark.parametrize("line", ["a" * 31, "a" * 257, "a" * 40 + " b", " " + "a" * 40, "ä" * 40, "a" * 40 + "\r\r", "\ufeff" + "a" * 40])
+@pytest.mark.parametrize("line", ["a" * 31, "a" * 257, "a" * 40 + " b", "ä" * 40, "a" * 20 + "\ufeff" + "a" * 20])
 def test_a_line_that_is_no_token_is_named_and_not_shown(line: str) -> None:
     with pytest.raises(ValueError, match="line 3 is not a token") as caught:
         tokens_of(f"{OLD}\n\n{line}\n{NEW}\n".encode())

@@ -762,7 +762,7 @@ async def test_a_straggler_that_was_claimed_after_all_is_given_back(monkeypatch:
 
 
 def test_jobs_too_large_for_one_message_are_split() -> None:
-    job = ClaimedJob(None, None, b"x" * 200_000)  # type: ignore[arg-type]
+    job = ClaimedJob(None, JobSpec(), b"x" * 200_000)  # type: ignore[arg-type]
     fitting, rest = split_to_fit([job] * 100)
     assert len(fitting) + len(rest) == 100 and 30 < len(fitting) < ANSWER_BYTES_MAX // 200_000
     assert split_to_fit([ClaimedJob(job.state, job.spec, b"x" * 65_536)] * 100)[1] == []

@@ -127,7 +127,8 @@ def _log_without_status(failure: _Failure) -> None:
 def _cause_of(error: object) -> str:
     if isinstance(error, Mapping) and "type" in error:
         error = f"{error['type']}: {error['message']}" if error.get("message") else error["type"]
-    return str(error)[:_CAUSE_LENGTH_MAX]
+    # Half a surrogate pair, as in a file name that is not UTF-8, would make a handler that writes UTF-8 drop the record.
+    return str(error)[:_CAUSE_LENGTH_MAX].encode(errors="backslashreplace").decode()
 
 
 def _write(claimed: ClaimedJob, cause: str, error: BaseException | None, *, dead: bool) -> None:
