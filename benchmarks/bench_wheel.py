@@ -19,7 +19,8 @@ from typing import Any
 
 import numpy
 
-from wheelsched.timers import NATIVE, TIMER, TimingWheel
+from wheelsched._native import NATIVE
+from wheelsched.timers import TIMER, TimingWheel
 
 Row = dict[str, Any]
 

@@ -21,9 +21,8 @@ from wheelsched.api.idempotency import digest
 from wheelsched.api.items import results_json
 from wheelsched.contract.bodies import encode
 from wheelsched.core.ids import keyed_job_id
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.commands import Create, Reply
-from wheelsched.model.rows import JobSpec, JobState
+from wheelsched.model.rows import ClaimedJob, JobSpec, JobState
 from wheelsched.model.schedules import Run
 from wheelsched.model.states import Status
 

@@ -19,7 +19,7 @@ from wheelsched._native import compiled
 from wheelsched.core.ids import group_of, order_at
 from wheelsched.dispatch import found as finding
 from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.dispatch.found import ClaimedJob, Found
+from wheelsched.dispatch.found import Found
 from wheelsched.engine import streaks
 from wheelsched.engine.book import Page
 from wheelsched.model import keys
@@ -29,6 +29,7 @@ from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import (
     KIND_JOB,
     TIMER,
+    ClaimedJob,
     JobSpec,
     JobState,
     decode_spec,

@@ -19,10 +19,9 @@ from wheelsched.contract.bodies import encode
 from wheelsched.contract.targets import StoredTarget, decode_target, origin_of
 from wheelsched.core.ids import group_of
 from wheelsched.dispatch.breaker import Endpoint
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.dispatch.targets import Target
 from wheelsched.model.commands import Create, Expire
-from wheelsched.model.rows import JobSpec, encode_spec
+from wheelsched.model.rows import ClaimedJob, JobSpec, encode_spec
 from wheelsched.model.states import Outcome, Priority
 from wheelsched.node import Node
 from wheelsched.node.build import open_alone

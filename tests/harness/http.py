@@ -14,9 +14,9 @@ from wheelsched.api.routes import Route
 from wheelsched.contract.problem import from_problem
 from wheelsched.core.errors import PayloadTooLarge
 from wheelsched.core.ids import format_job_id
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.dispatch.leases import HeartbeatReply
 from wheelsched.model.commands import Reply
+from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
 

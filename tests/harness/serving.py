@@ -23,8 +23,8 @@ import uvloop
 from tests.harness.node import DirectNode
 from wheelsched.api import Server, serve
 from wheelsched.core.errors import WheelschedError
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.commands import AnyCommand, Reply
+from wheelsched.model.rows import ClaimedJob
 from wheelsched.node import Node
 from wheelsched.node.status import node_status
 from wheelsched.work.views import Readiness

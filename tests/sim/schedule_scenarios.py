@@ -32,7 +32,7 @@ import msgspec
 
 from tests.harness.node import DirectNode
 from wheelsched.cron import Timing, ZoneData, parse
-from wheelsched.dispatch.found import ClaimedJob
+from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.schedules import REASONS, Cause
 from wheelsched.model.states import Status
 

@@ -63,12 +63,11 @@ from tests.sim.simulate_node import quiet_logs
 from wheelsched.core.errors import InvalidRequest, JobNotScheduled, NotFound, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.ids import format_job_id, group_of, keyed_job_id, parse_job_id
 from wheelsched.core.instants import format_instant, parse_instant
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.dispatch.timers import LANE_OF_RANK
 from wheelsched.model import keys
 from wheelsched.model.commands import Create, Release
 from wheelsched.model.effects import Effect, JobsChanged
-from wheelsched.model.rows import TIMER, JobSpec, JobState, decode_counts, decode_done, decode_state, encode_spec, split_job
+from wheelsched.model.rows import TIMER, ClaimedJob, JobSpec, JobState, decode_counts, decode_done, decode_state, encode_spec, split_job
 from wheelsched.model.schedules import Cause, Definition, Missed, Overlap, Phase
 from wheelsched.model.states import FINAL, LEASED, Lane, Outcome, Priority, Status, due_at_ms, status_of
 from wheelsched.node import Node

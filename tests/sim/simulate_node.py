@@ -28,9 +28,8 @@ from tests.harness.checks import all_rows, check_audit, check_depth, check_listi
 from tests.harness.node import DirectNode, make_settings
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.ids import group_of
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model import keys
-from wheelsched.model.rows import JobState
+from wheelsched.model.rows import ClaimedJob, JobState
 from wheelsched.model.states import FINAL, LEASED, Outcome, Status, due_at_ms
 from wheelsched.work.views import JobRecord
 

@@ -35,11 +35,10 @@ from tests.harness.zones import ZoneFiles
 from tests.sim.simulate_node import SeedFailed, main
 from wheelsched.core.errors import NotFound, OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.ids import occurrence_id
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.dispatch.occurrences import REST_MS
 from wheelsched.engine.context import placed
 from wheelsched.model import keys
-from wheelsched.model.rows import JobState, decode_state, is_final
+from wheelsched.model.rows import ClaimedJob, JobState, decode_state, is_final
 from wheelsched.model.schedules import REASONS, Cause, Course, Definition, Reason, SkipRow
 from wheelsched.model.states import LEASED, Status
 from wheelsched.store.errors import StoreFailed

@@ -26,14 +26,13 @@ from wheelsched.backup import directories as restoring
 from wheelsched.backup.directories import check_backup, fill_node, restore
 from wheelsched.cli import main
 from wheelsched.core.settings import NodeSettings, Settings
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.members.bootstrap import StartRefused
 from wheelsched.members.identity import LocalIdentity
 from wheelsched.members.placement import Founding
 from wheelsched.model.commands import Create
 from wheelsched.model.keys import META, META_GROUP
 from wheelsched.model.members import CLUSTER_KEY
-from wheelsched.model.rows import JobSpec, encode_spec
+from wheelsched.model.rows import ClaimedJob, JobSpec, encode_spec
 from wheelsched.node import Node, open_node
 from wheelsched.store import StoreError, StoreRefused
 from wheelsched.store.memory import MemoryStore

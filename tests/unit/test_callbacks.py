@@ -19,12 +19,11 @@ from wheelsched.contract.targets import Origin
 from wheelsched.core.errors import Unavailable
 from wheelsched.dispatch import breaker, targets
 from wheelsched.dispatch.breaker import BreakerState, Endpoint
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.dispatch.parked import Parked, Place
 from wheelsched.dispatch.queues import QueueMemory
 from wheelsched.model.access import TenantRow
 from wheelsched.model.commands import Cancel, Reply
-from wheelsched.model.rows import CALLBACK_SHELF, TIMER, QueueSettings
+from wheelsched.model.rows import CALLBACK_SHELF, TIMER, ClaimedJob, QueueSettings
 from wheelsched.model.states import Outcome, Status
 from wheelsched.replica import inboxes
 from wheelsched.runtime.clock import VirtualClock

@@ -34,10 +34,9 @@ from wheelsched import api
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.settings import Settings
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.leaders import leaders as node_leaders
 from wheelsched.model.commands import Create, Reply
-from wheelsched.model.rows import JobSpec, encode_spec
+from wheelsched.model.rows import ClaimedJob, JobSpec, encode_spec
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node, build
 from wheelsched.peers.peer import PeerAddress

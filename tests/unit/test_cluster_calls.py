@@ -11,9 +11,8 @@ import pytest
 from tests.harness.cluster import TestCluster, open_test_cluster
 from wheelsched import api
 from wheelsched.core.ids import format_job_id, format_token
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.commands import Create
-from wheelsched.model.rows import JobSpec, encode_spec
+from wheelsched.model.rows import ClaimedJob, JobSpec, encode_spec
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
 

@@ -16,10 +16,9 @@ from tests.harness.process import size
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.dispatch.breaker import Endpoint
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model import keys
 from wheelsched.model.commands import Create
-from wheelsched.model.rows import JobSpec, decode_counts, encode_spec
+from wheelsched.model.rows import ClaimedJob, JobSpec, decode_counts, encode_spec
 from wheelsched.model.schedules import Definition
 from wheelsched.model.states import Status
 from wheelsched.store import StoreFailed

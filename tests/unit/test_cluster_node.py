@@ -14,10 +14,9 @@ from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.http import beat, call, end, read
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.leaders.leaders import Leaders, nobody
 from wheelsched.model.commands import Create, Reply
-from wheelsched.model.rows import JobSpec, QueueSettings, encode_spec
+from wheelsched.model.rows import ClaimedJob, JobSpec, QueueSettings, encode_spec
 from wheelsched.model.schedules import Definition, Overlap
 from wheelsched.model.states import Status
 from wheelsched.node import Node

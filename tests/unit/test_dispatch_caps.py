@@ -10,8 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.harness.node import DirectNode, open_test_node
-from wheelsched.dispatch.found import ClaimedJob
-from wheelsched.model.rows import JobSpec, encode_spec
+from wheelsched.model.rows import ClaimedJob, JobSpec, encode_spec
 from wheelsched.model.schedules import Definition, Overlap
 
 HOUR_MS = 3_600_000

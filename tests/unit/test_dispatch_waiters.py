@@ -11,8 +11,8 @@ import pytest
 from tests.harness.checks import check_audit, check_depth
 from tests.harness.node import DirectNode, open_test_node
 from wheelsched.core.errors import Unavailable
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.commands import Cancel
+from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.states import Outcome, Status
 
 

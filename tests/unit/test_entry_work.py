@@ -8,7 +8,7 @@ import pytest
 from scheduling import scheduling
 
 from tests.harness.node import open_test_node
-from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.dispatch.fan_out import CONSTANT_WORK, WEIGHED, WORK_MAX
 from wheelsched.engine import schedules
 from wheelsched.model import keys

@@ -19,13 +19,12 @@ from tests.harness.http import end
 from tests.harness.node import START_MS, DirectNode, open_test_node
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.engine import Book
 from wheelsched.leaders.calls import split_to_fit
 from wheelsched.leaders.pages import ANSWER_BYTES_MAX
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Create
-from wheelsched.model.rows import JobSpec, JobState, encode_spec
+from wheelsched.model.rows import ClaimedJob, JobSpec, JobState, encode_spec
 from wheelsched.model.states import Outcome
 from wheelsched.peers.errors import NotConnected
 from wheelsched.replica.proposals import Batch

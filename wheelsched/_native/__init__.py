@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from importlib import import_module
 from types import ModuleType
+from typing import Final
 
 
 def compiled(name: str) -> ModuleType | None:
@@ -19,3 +20,7 @@ def compiled(name: str) -> ModuleType | None:
         return import_module(f"wheelsched._native.{name}")
     except ImportError:
         return None
+
+
+# Whether the timing wheel and the ready queues are the compiled ones.
+NATIVE: Final = compiled("wheel") is not None and compiled("ready") is not None

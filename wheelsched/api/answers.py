@@ -22,10 +22,9 @@ from wheelsched.core.instants import format_instant, to_seconds
 from wheelsched.core.limits import CACHED_TARGET_BYTES_MAX
 from wheelsched.cron.holidays import format_day
 from wheelsched.dispatch.activity import Quantiles
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.audit import Pause
 from wheelsched.model.flows import BLOCKED, NOT_NEEDED, UPSTREAM_FAILED, FlowTask, Graph, TaskState, decode_graph
-from wheelsched.model.rows import JobSpec, JobState, decode_spec, idempotency_instant_ms
+from wheelsched.model.rows import ClaimedJob, JobSpec, JobState, decode_spec, idempotency_instant_ms
 from wheelsched.model.schedules import REASONS, Cause, Definition, Missed, Overlap, Phase, SkipRow
 from wheelsched.model.states import Outcome, Status
 from wheelsched.work.trouble import trouble_of

@@ -18,8 +18,8 @@ from wheelsched.contract import shapes
 from wheelsched.contract.shapes import given, ms_of
 from wheelsched.core.errors import PayloadTooLarge, Unauthenticated, Unavailable, WheelschedError
 from wheelsched.core.limits import REQUEST_BYTES_MAX
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.leaders.reach import Standing
+from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
 

@@ -30,7 +30,7 @@ from wheelsched.contract.targets import StoredTarget, decode_target, origin_of
 from wheelsched.core import ids
 from wheelsched.core.errors import InvalidRequest, NotFound, WheelschedError
 from wheelsched.dispatch.breaker import Endpoint
-from wheelsched.dispatch.found import ClaimedJob
+from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.signing import SigningKey, host_secret
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node

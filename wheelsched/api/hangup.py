@@ -35,7 +35,7 @@ from typing import Final, Protocol
 import structlog
 
 from wheelsched.core.ids import format_job_id
-from wheelsched.dispatch.found import ClaimedJob
+from wheelsched.model.rows import ClaimedJob
 
 log = structlog.get_logger(__name__)
 

@@ -11,9 +11,9 @@ from wheelsched.api.front import Front
 from wheelsched.blobs.blobs import Download
 from wheelsched.contract.bodies import encode
 from wheelsched.core.errors import Forbidden
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.model.access import DEFAULT, covers
 from wheelsched.model.audit import NOBODY, Author
+from wheelsched.model.rows import ClaimedJob
 from wheelsched.tenancy.access import ANYBODY, Principal
 
 JSON: Final = b"application/json"

@@ -20,7 +20,7 @@ from wheelsched.api.executor import ExecutorApi
 from wheelsched.api.hangup import GivesBack, within_give_back_limit
 from wheelsched.callbacks.callbacks import CallbackService
 from wheelsched.core.errors import InvalidRequest, Unavailable
-from wheelsched.dispatch.found import ClaimedJob
+from wheelsched.model.rows import ClaimedJob
 from wheelsched.node import Node
 from wheelsched.runtime.tls import TlsDoor, client_port_context
 

@@ -22,7 +22,7 @@ from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import format_job_id, new_job_id
 from wheelsched.core.instants import format_instant
 from wheelsched.core.settings import Settings
-from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.dispatch.purging import Purging
 from wheelsched.model.access import SYSTEM
 from wheelsched.model.commands import Purge

@@ -12,9 +12,9 @@ from wheelsched.core.clock import Rng
 from wheelsched.core.errors import NotFound, StaleLease
 from wheelsched.dispatch.breaker import Endpoint
 from wheelsched.dispatch.callbacks import Callbacks
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.dispatch.leases import Beat, HeartbeatReply
 from wheelsched.model.commands import AnyCommand, Complete, Expire, Release, Reply
+from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.states import Outcome
 from wheelsched.runtime.metrics import Metrics
 

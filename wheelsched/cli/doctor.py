@@ -19,13 +19,13 @@ from typing import Any, Final, Literal
 
 import click
 
+from wheelsched._native import NATIVE
 from wheelsched.cli.errors import FAILURE, OK
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
 from wheelsched.core.settings import Settings
 from wheelsched.runtime.config import data_dir, load_settings
 from wheelsched.runtime.process import allow_open_files
-from wheelsched.timers import NATIVE
 
 _FSYNCS: Final = 30
 # A create waits for one fsync and a claim for another: above 10 ms the 5 ms goal for precise jobs is out of reach, above 100 ms

@@ -7,9 +7,9 @@ import platform
 import click
 
 import wheelsched
+from wheelsched._native import NATIVE
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
-from wheelsched.timers import NATIVE
 
 
 @click.command()

@@ -8,7 +8,3 @@ Promises: `never_early` (a job is readied only at or under its group's watermark
 once, new ready jobs meet demand at once), nothing in memory grows with what lies beyond the horizon or a ready queue's bound, and no
 group waits for another (`flights.py`): one may have lost its quorum.
 """
-
-from wheelsched.dispatch.dispatcher import Dispatcher
-
-__all__ = ["Dispatcher"]

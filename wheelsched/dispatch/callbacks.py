@@ -20,11 +20,11 @@ from typing import Final, NamedTuple, Protocol
 
 from wheelsched.contract.targets import decode_target, origin_of
 from wheelsched.dispatch.breaker import BreakerState, Endpoint
-from wheelsched.dispatch.found import ClaimedJob, Found
+from wheelsched.dispatch.found import Found
 from wheelsched.dispatch.parked import Place
 from wheelsched.dispatch.queues import PRIORITY_COUNT, QueueMemory, Taken, TakenCallbacks
 from wheelsched.dispatch.targets import PACE_MS, HeldPlace, Host, Target, Targets
-from wheelsched.model.rows import CALLBACK_SHELF, TIMER, TIMER_BYTES, JobState, decode_spec, shelf_of_word, split_job
+from wheelsched.model.rows import CALLBACK_SHELF, TIMER, TIMER_BYTES, ClaimedJob, JobState, decode_spec, shelf_of_word, split_job
 from wheelsched.model.states import Lane
 from wheelsched.timers import DeficitRoundRobin, PriorityShares
 

@@ -18,10 +18,10 @@ from msgspec.structs import replace
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.dispatch.caps import Cap, Caps
-from wheelsched.dispatch.found import ClaimedJob, Found, find, hand_over
+from wheelsched.dispatch.found import Found, find, hand_over
 from wheelsched.dispatch.queues import QueueMemory, Taken, TenantCap, Waiter
 from wheelsched.model.commands import AnyCommand, Claim, Release, Reply
-from wheelsched.model.rows import TIMER, JobState, decode_spec, shelf_of_word
+from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec, shelf_of_word
 from wheelsched.replica import Batch, RaftReplicas
 from wheelsched.store import Store
 

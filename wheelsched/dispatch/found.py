@@ -14,19 +14,11 @@ from wheelsched._native import compiled
 from wheelsched.core.ids import group_of_serial
 from wheelsched.engine.book import Book, Page
 from wheelsched.model import keys
-from wheelsched.model.rows import TIMER, JobSpec, JobState, split_job
+from wheelsched.model.rows import TIMER, ClaimedJob, JobSpec, JobState, split_job
 from wheelsched.store import Store
 
 if TYPE_CHECKING:
     from wheelsched.dispatch.caps import Cap
-
-
-class ClaimedJob(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A leased job on its way to a worker."""
-
-    state: JobState
-    spec: JobSpec
-    payload: bytes
 
 
 class Found(msgspec.Struct, frozen=True, gc=False):

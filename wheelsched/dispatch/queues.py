@@ -14,10 +14,9 @@ from typing import Final, Protocol, Self
 
 from wheelsched.core.clock import Clock
 from wheelsched.dispatch.activity import Activity, LastHour
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.dispatch.strict_rate import NEVER_STARTED, StrictBucket
 from wheelsched.model import keys
-from wheelsched.model.rows import CALLBACK_SHELF, TIMER_BYTES, QueueSettings
+from wheelsched.model.rows import CALLBACK_SHELF, TIMER_BYTES, ClaimedJob, QueueSettings
 from wheelsched.model.states import LANES, Status
 from wheelsched.timers import PriorityShares, ReadyQueue, without_partitions
 

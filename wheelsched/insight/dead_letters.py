@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.leaders.calls import Call
 from wheelsched.leaders.leaders import Leaders
 from wheelsched.leaders.pages import in_slices

@@ -14,8 +14,8 @@ import msgspec
 
 from wheelsched.contract.names import TroubleCode
 from wheelsched.core.clock import Clock
-from wheelsched.dispatch import Dispatcher
 from wheelsched.dispatch.activity import STEP_COUNT, STEP_MS, LastHour, Quantiles
+from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.leaders.calls import Call
 from wheelsched.leaders.leaders import Leaders
 from wheelsched.leaders.pages import in_slices

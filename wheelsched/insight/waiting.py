@@ -14,8 +14,8 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.core.instants import format_instant
-from wheelsched.dispatch import Dispatcher
 from wheelsched.dispatch.breaker import BreakerState
+from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.insight.overview import HELD
 from wheelsched.leaders.calls import Call
 from wheelsched.leaders.leaders import NO_LEADER, Leaders

@@ -12,8 +12,8 @@ import msgspec
 
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown
 from wheelsched.core.limits import CLAIM_JOBS_MAX, PAYLOAD_BYTES_DEFAULT
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.leaders.pages import ANSWER_BYTES_MAX
+from wheelsched.model.rows import ClaimedJob
 
 Result = TypeVar("Result")
 

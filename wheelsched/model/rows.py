@@ -117,6 +117,14 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True, gc=False):
     graph: bytes = b""  # of a flow: its tasks (model/flows.py)
 
 
+class ClaimedJob(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A leased job on its way to a worker."""
+
+    state: JobState
+    spec: JobSpec
+    payload: bytes
+
+
 class AttemptRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One transition that `state` and `done` do not tell: an attempt that failed or was released, an update, a cancel …"""
 

@@ -16,7 +16,7 @@ from wheelsched.callbacks.targets import TargetAdmin
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.settings import Settings
 from wheelsched.cron import ZoneData
-from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.feed.alerts import Alerts
 from wheelsched.feed.reading import Feed
 from wheelsched.feed.sinks import Sinks

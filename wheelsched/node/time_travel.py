@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import NotFound
 from wheelsched.core.invariants import invariant
-from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.model import keys
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.store import Store

@@ -21,7 +21,7 @@ import structlog
 
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import NotLeader
-from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.dispatch.queues import QueueMemory
 from wheelsched.leaders.calls import Call
 from wheelsched.leaders.leaders import Request

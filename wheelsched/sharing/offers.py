@@ -16,11 +16,10 @@ import structlog
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.dispatch.claims import Claims
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.dispatch.queues import QueueMemory, Queues, Taken
 from wheelsched.leaders.calls import Call, split_to_fit
 from wheelsched.leaders.leaders import Request
-from wheelsched.model.rows import TIMER_BYTES
+from wheelsched.model.rows import TIMER_BYTES, ClaimedJob
 
 RENEW_MS: Final = 1_000
 DEMAND_MS: Final = 3_000

@@ -25,11 +25,11 @@ import msgspec
 import structlog
 
 from wheelsched.core.clock import Clock, Rng
-from wheelsched.dispatch import Dispatcher
-from wheelsched.dispatch.found import ClaimedJob
+from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.dispatch.queues import QueueMemory, Waiter
 from wheelsched.leaders.calls import split_to_fit
 from wheelsched.leaders.leaders import Request
+from wheelsched.model.rows import ClaimedJob
 from wheelsched.sharing.offers import (
     CLAIM_NOW,
     DELIVER,

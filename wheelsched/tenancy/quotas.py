@@ -20,7 +20,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from wheelsched.core.errors import QuotaExceeded, WheelschedError
-from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.leaders.calls import Call
 from wheelsched.leaders.leaders import Leaders
 from wheelsched.model.access import TenantRow

@@ -18,11 +18,10 @@ import msgspec
 from wheelsched.core.errors import BY_CODE, NotFound, WheelschedError
 from wheelsched.core.ids import Orders, keyed_job_id
 from wheelsched.cron import ZoneData, jitter_of
-from wheelsched.dispatch.found import ClaimedJob
 from wheelsched.dispatch.leases import HeartbeatReply
 from wheelsched.model.audit import Author
 from wheelsched.model.commands import AnyCommand, Cancel, Create, Discard, Redrive, Release, Reply, RunNow, Update
-from wheelsched.model.rows import AttemptRow, JobSpec, JobState, QueueSettings, encode_spec
+from wheelsched.model.rows import AttemptRow, ClaimedJob, JobSpec, JobState, QueueSettings, encode_spec
 from wheelsched.model.schedules import Definition, Missed, Overlap, SkipRow
 from wheelsched.model.states import Outcome, Priority, Status
 from wheelsched.node import Node

@@ -36,17 +36,14 @@ compiled; `NATIVE` says which ones these are. `WHEELSCHED_PURE=1` in the environ
 
 from typing import TYPE_CHECKING
 
-from wheelsched._native import compiled
+from wheelsched._native import NATIVE
 from wheelsched.model.rows import TIMER
 from wheelsched.timers.shares import DeficitRoundRobin, PriorityShares
 
 if TYPE_CHECKING:
     from wheelsched.timers.ready_pure import ReadyQueue, split_by_queue, without_partitions
     from wheelsched.timers.wheel_pure import TimingWheel, WheelSet
-
-    NATIVE: bool
 else:
-    NATIVE = compiled("wheel") is not None and compiled("ready") is not None
     if NATIVE:
         from wheelsched._native.ready import ReadyQueue, split_by_queue, without_partitions
         from wheelsched._native.wheel import TimingWheel, WheelSet

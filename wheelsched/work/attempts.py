@@ -9,12 +9,12 @@ from typing import Final
 from wheelsched.core.clock import Rng
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.ids import format_job_id, group_of
-from wheelsched.dispatch import Dispatcher
-from wheelsched.dispatch.found import ClaimedJob
+from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.dispatch.leases import Beat, HeartbeatReply, Lease
 from wheelsched.leaders.calls import Call
 from wheelsched.leaders.leaders import AGAIN, NO_LEADER, Leaders
 from wheelsched.model.commands import AnyCommand, Complete, Extend, Release, Reply
+from wheelsched.model.rows import ClaimedJob
 from wheelsched.replica import RaftReplicas, propose_each
 from wheelsched.replica.batches import with_groups
 from wheelsched.runtime.metrics import Metrics

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from wheelsched.core.clock import Clock
 from wheelsched.core.ids import format_job_id, group_of, key_digest
 from wheelsched.core.invariants import invariant
-from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.leaders.calls import Call
 from wheelsched.leaders.leaders import Leaders
 from wheelsched.leaders.pages import Room, merged

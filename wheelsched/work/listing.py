@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from wheelsched.core.ids import group_of, key_digest
-from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.dispatch.queues import QueueMemory
 from wheelsched.leaders.pages import in_slices
 from wheelsched.model import job_keys, keys

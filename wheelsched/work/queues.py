@@ -10,8 +10,8 @@ from typing import Any, Final, TypeVar
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import NotFound, QuotaExceeded
 from wheelsched.core.ids import group_of
-from wheelsched.dispatch import Dispatcher
 from wheelsched.dispatch.activity import Quantiles
+from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.dispatch.queues import QueueMemory
 from wheelsched.leaders.calls import Call
 from wheelsched.leaders.leaders import Leaders

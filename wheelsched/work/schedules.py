@@ -20,7 +20,7 @@ from wheelsched.core.errors import InvalidRequest, InvalidSchedule, NotFound, Ou
 from wheelsched.core.ids import group_of, keyed_run_id, new_run_id, new_schedule_id
 from wheelsched.cron import Timing
 from wheelsched.cron.words import in_words
-from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.engine.schedules import OCCURRENCE_DUE, OUTDATED, backfill_room
 from wheelsched.leaders.calls import Call
 from wheelsched.leaders.leaders import Leaders

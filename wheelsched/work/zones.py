@@ -14,7 +14,7 @@ import structlog
 
 from wheelsched.core.errors import InvalidSchedule, OutcomeUnknown, Unavailable
 from wheelsched.cron import ZoneData
-from wheelsched.dispatch import Dispatcher
+from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.leaders.calls import Call
 from wheelsched.leaders.leaders import Leaders
 from wheelsched.model import keys
