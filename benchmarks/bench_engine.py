@@ -39,8 +39,8 @@ from wheelsched.model.states import Outcome, Priority
 from wheelsched.node import Node
 from wheelsched.node.build import open_alone
 from wheelsched.runtime.logs import setup_logs
+from wheelsched.scheduler.structures import ReadyQueue
 from wheelsched.store.rocks import RocksStore
-from wheelsched.timers import ReadyQueue
 
 SIZES: Final = {"small": (2_000,), "large": (200_000,), "scaling": (10_000, 50_000, 200_000)}
 ENTRY_COMMANDS: Final = 100
@@ -106,7 +106,7 @@ class Rows:
 
 
 class Group:
-    """One group, driven as `replica/` drives it; `cpu_ns` counts reading, applying and encoding the rows."""
+    """One group, driven as `cluster/replication/` drives it; `cpu_ns` counts reading, applying and encoding the rows."""
 
     def __init__(self, store: RocksStore) -> None:
         self.rows = Rows()

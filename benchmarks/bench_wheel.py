@@ -20,7 +20,7 @@ from typing import Any
 import numpy
 
 from wheelsched._native import NATIVE
-from wheelsched.timers import TIMER, TimingWheel
+from wheelsched.scheduler.structures import TIMER, TimingWheel
 
 Row = dict[str, Any]
 

@@ -18,8 +18,8 @@ from pathlib import Path
 from benchmarks.client import run_loop
 from benchmarks.common import BenchmarkFailed, Figure, Node, report, running_node, temporary_directory
 from benchmarks.load_lateness import felt
-from wheelsched.blobs.blobs import UPLOADS_MAX
 from wheelsched.core.limits import BLOB_BYTES_MAX
+from wheelsched.services.blobs.service import UPLOADS_MAX
 
 
 async def upload(node: Node, file: Path, rate: str, stop: asyncio.Event) -> None:

@@ -31,7 +31,7 @@ BATCH, ROUNDS = 100, 50
 
 async def cpu_us(port: int, jobs: int, *, has_feed: bool) -> float:
     """Of one job: created, claimed and completed."""
-    with nullcontext() if has_feed else patch("wheelsched.engine.feed.write_events", lambda _context: None):
+    with nullcontext() if has_feed else patch("wheelsched.engine.events.write_events", lambda _context: None):
         async with connections(port, 8) as lines:
             began_s = time.process_time()
             await pump(lines, repeated([same_batch("q", size=BATCH, delay_s=0)], jobs // BATCH), seconds_max=120)

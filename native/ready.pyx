@@ -1,6 +1,6 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
 # Bounds checks are off because indexes stay below `count`; lengths and counts from outside are checked in the `def`s.
-"""Ready queues: packed QUEUED jobs in claim order, with a bound; the plain-Python twin is `wheelsched/timers/ready_pure.py`.
+"""Ready queues: packed QUEUED jobs in claim order, with a bound; the plain-Python twin is `wheelsched/scheduler/structures/ready_queue.py`.
 
 A binary heap of records by value. Timers fire in ascending order, and an ascending push does not move up, so pushing costs
 a copy and one comparison.

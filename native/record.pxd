@@ -1,4 +1,4 @@
-"""The 24-byte timer record, shared by the native modules: `<qQII` of `wheelsched.timers.TIMER`. Leaves: nothing of ours is imported.
+"""The 24-byte timer record, shared by the native modules: `<qQII` of `wheelsched.scheduler.structures.TIMER`. Leaves: nothing of ours is imported.
 
 The four fields are naturally aligned, so on a little-endian machine (`setup.py` builds nothing elsewhere) the packed bytes
 are the C struct and one memcpy is the whole codec.

@@ -1,5 +1,5 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, initializedcheck=False
-"""Rows and keys of many jobs in one pass: what `wheelsched/engine/` and `wheelsched/dispatch/` do one by one.
+"""Rows and keys of many jobs in one pass: what `wheelsched/engine/` and `wheelsched/scheduler/` do one by one.
 
 Types and functions of ours come in as arguments. Keys are big-endian, rows are made of the same bytes as in `model/rows.py` and
 `model/keys.py`; `tests/contract/test_native_rows.py` holds them to it.
@@ -249,7 +249,7 @@ cdef bytes done_row(bytes state_row, bytes job, bytes result):
 @cython.final
 cdef class Streaks:
     """Each method applies what stands at `start` and behind it, up to the first with which anything is unusual, and does all that the rule
-    would: rows, book, counts, effects. `context`: as the handlers get it; see `engine/streaks.py` for the arguments."""
+    would: rows, book, counts, effects. `context`: as the handlers get it; see `engine/fast_path.py` for the arguments."""
 
     cdef object page_kind, create_kind, complete_kind, reply_kind, effect_kind, blank, copy
     cdef object encode_body, decode_spec, queue_prefix, spread_hash

@@ -1,7 +1,7 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
 # Bounds checks are off because every index below is masked to its level or bounded by a chunk's own `used`; what comes
 # from outside (lengths, times, counts) is checked once, in the `def`s at the boundary.
-"""Hierarchical timing wheel over packed 24-byte records; the plain-Python twin is `wheelsched/timers/wheel_pure.py`.
+"""Hierarchical timing wheel over packed 24-byte records; the plain-Python twin is `wheelsched/scheduler/structures/timing_wheel.py`.
 
 Varghese & Lauck 1987, scheme 7 (hierarchical wheels with overflow lists), laid out as a log: a slot is an append-only list of
 1 KiB chunks that hold records by value, so adding is an append, firing is a memcpy, and cascading reads memory in order

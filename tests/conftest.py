@@ -34,8 +34,8 @@ START_MS = 1_767_413_106_007
 
 # name -> (native module, plain-Python module); a test that asks for `<name>_twin` runs once with each.
 TWINS = {
-    "wheel": ("wheelsched._native.wheel", "wheelsched.timers.wheel_pure"),
-    "ready": ("wheelsched._native.ready", "wheelsched.timers.ready_pure"),
+    "wheel": ("wheelsched._native.wheel", "wheelsched.scheduler.structures.timing_wheel"),
+    "ready": ("wheelsched._native.ready", "wheelsched.scheduler.structures.ready_queue"),
 }
 
 

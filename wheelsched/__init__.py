@@ -1,3 +1,3 @@
-"""wheelsched, a distributed job scheduler. The way in: README, `cli/`, `node/`, `replica/raft_replicas.py`, `engine/machine.py`."""
+"""wheelsched, a distributed job scheduler. The way in: README, `cli/`, `node/`, `cluster/replication/multi_raft.py`, `engine/machine.py`."""
 
 __version__ = "0.2.0"

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 OWN = ("__init__", "client", "django", "logformat", "outbox", "tracing", "webhooks", "worker")
-SHARED = ("contract", "core")
+SHARED = ("core", "schemas")
 
 
 def sdk_files(root: Path) -> list[Path]:

@@ -12,15 +12,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from wheelsched.api import answers, attempts, creating
-from wheelsched.api import canonical as forms
-from wheelsched.api.batches import BATCHES
-from wheelsched.api.content import shown
-from wheelsched.api.creating import Draft
-from wheelsched.api.idempotency import digest
-from wheelsched.api.items import results_json
-from wheelsched.contract.bodies import encode
+from wheelsched.api.codec import canonical as forms
+from wheelsched.api.codec import responses
+from wheelsched.api.codec.batch_items import results_json
+from wheelsched.api.codec.fast_path import BATCHES
+from wheelsched.api.codec.idempotency import digest
+from wheelsched.api.codec.job_spec import shown
+from wheelsched.api.handlers import attempts, create_jobs
+from wheelsched.api.handlers.create_jobs import Draft
 from wheelsched.core.ids import keyed_job_id
+from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.rows import ClaimedJob, JobSpec, JobState
 from wheelsched.model.schedules import Run
@@ -70,7 +71,7 @@ def states(draw: st.DrawFn, *statuses: int) -> JobState:
 
 async def written_one_by_one(drafts: list[Draft], replies: list[Reply]) -> list[bytes]:
     nobody: Any = None  # neither node nor request is asked about a job just made
-    return [encode(await creating._result(nobody, nobody, draft, reply)) for draft, reply in zip(drafts, replies, strict=True)]
+    return [encode(await create_jobs._result(nobody, nobody, draft, reply)) for draft, reply in zip(drafts, replies, strict=True)]
 
 
 @SETTINGS
@@ -97,7 +98,7 @@ def test_answers_to_creates(made: list[JobState], data: st.DataObject) -> None:
 @given(made=st.lists(states(2, 4), max_size=6), data=st.data())
 def test_answers_to_claims(made: list[JobState], data: st.DataObject) -> None:
     claimed = [ClaimedJob(state, data.draw(st.sampled_from(SPECS)), data.draw(PAYLOADS)) for state in made]
-    assert answers.claimed(claimed) == b'{"jobs":[' + b",".join(map(answers._claimed_job, claimed)) + b"]}"
+    assert responses.claimed(claimed) == b'{"jobs":[' + b",".join(map(responses._claimed_job, claimed)) + b"]}"
 
 
 def ended(reply: Reply) -> bytes:
@@ -109,7 +110,7 @@ def ended(reply: Reply) -> bytes:
 def test_answers_to_completions(made: list[JobState], data: st.DataObject) -> None:
     replies = [data.draw(st.sampled_from([Reply(state=state), Reply("stale-lease"), ValueError()])) for state in made]
     told = [ended(reply) if isinstance(reply, Reply) and reply.state else b"other" for reply in replies]
-    assert native.ended_json(replies, lambda _: b"other", answers.STATUS_NAMES, int(Status.RETRYING)) == results_json(told)
+    assert native.ended_json(replies, lambda _: b"other", responses.STATUS_NAMES, int(Status.RETRYING)) == results_json(told)
 
 
 def test_drafts_with_keys_and_without() -> None:
@@ -172,4 +173,4 @@ def test_what_is_no_json_has_no_canonical_form(body: bytes) -> None:
 @given(ms=st.one_of(st.integers(0, 253_402_300_799_999), st.sampled_from([0, 999, 951_782_399_999, 951_782_400_000, 4_107_542_400_000])))
 def test_instants_are_written_as_everywhere(ms: int) -> None:
     state = JobState(bytes(16), 3, 1, "t", "q", 0, 1, 0, 0, 0, next_attempt_at_ms=ms)
-    assert native.ended_json([Reply(state=state)], None, answers.STATUS_NAMES, 3) == results_json([ended(Reply(state=state))])
+    assert native.ended_json([Reply(state=state)], None, responses.STATUS_NAMES, 3) == results_json([ended(Reply(state=state))])

@@ -16,12 +16,12 @@ from msgspec.structs import replace
 from tests.harness.checks import check_audit
 from tests.harness.node import open_test_node
 from wheelsched._native import compiled
+from wheelsched.cluster.replication.apply import Applier, Member, ToApply
+from wheelsched.cluster.replication.fast_path import by_group
+from wheelsched.cluster.replication.proposals import command_bytes, may_be_due
 from wheelsched.core.ids import group_of, order_at
-from wheelsched.dispatch import found as finding
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.dispatch.found import Found
-from wheelsched.engine import streaks
-from wheelsched.engine.book import Page
+from wheelsched.engine import fast_path
+from wheelsched.engine.job_cache import Page
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Cancel, Claim, Complete, Create, EntryPayload, Fire, Release, Reply, encode_entry
 from wheelsched.model.effects import Effect, JobsChanged
@@ -42,9 +42,9 @@ from wheelsched.model.rows import (
 from wheelsched.model.schedules import Run
 from wheelsched.model.states import LEASED, Outcome
 from wheelsched.raft import EntryKind, HardState, make_entry
-from wheelsched.replica.applying import Applier, Member, ToApply
-from wheelsched.replica.batches import by_group
-from wheelsched.replica.proposals import command_bytes, may_be_due
+from wheelsched.scheduler import claim_lookup as finding
+from wheelsched.scheduler.claim_lookup import Found
+from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog
 
@@ -150,7 +150,7 @@ class Group:
         self.store.write(puts)
         with pytest.MonkeyPatch.context() as patch:
             if self._one_by_one:
-                patch.setattr(streaks, "STREAKS", None)
+                patch.setattr(fast_path, "STREAKS", None)
             self.applier.apply(ToApply(self.member, index, 1, entry, (told,)))
         assert before == {job_id: encode_row(state) for job_id, state in states.items()}, "a state that others hold was written to"
         book.check(self.store, lambda _job_id: GROUP)
@@ -262,7 +262,7 @@ async def memories(batches: list[list[Create]], *, one_by_one: bool) -> Any:
         seen = []
         with pytest.MonkeyPatch.context() as patch:
             if one_by_one:
-                patch.setattr("wheelsched.dispatch.dispatcher._ROWS", None)
+                patch.setattr("wheelsched.scheduler.dispatcher._ROWS", None)
             for batch in batches:
                 replies = await node.node.propose_many(batch)
                 assert not any(reply.refusal for reply in replies)

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import FAMILIES, INDEX, JOBS, STATE
 from wheelsched.store import StoreFailed
-from wheelsched.store.failure import Failure
+from wheelsched.store.fail_stop import Failure
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.rocks import RocksStore
 

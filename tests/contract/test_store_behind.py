@@ -8,7 +8,7 @@ import pytest
 from test_store import AnyStore, everything, make_store, store  # noqa: F401
 
 from wheelsched.model.keys import JOBS, RAFT_LOG, RAFT_META, STATE, group_prefix, log_key
-from wheelsched.store import behind
+from wheelsched.store import write_buffer
 from wheelsched.store.memory import MemoryStore
 
 GROUPS = (0, 1, 256)
@@ -48,7 +48,7 @@ def an_entry(to: MemoryStore, group: int, index: int, row: bytes = b"") -> None:
     to.write_behind(group, {JOBS: {log_key(group, index): row}, RAFT_META: {b"A" + group_prefix(group): b"%d" % index}})
 
 
-@pytest.mark.parametrize(("row", "lost_max"), [(b"", behind.ENTRIES_MAX), (bytes(256 * 1024), 5)], ids=["small", "large"])
+@pytest.mark.parametrize(("row", "lost_max"), [(b"", write_buffer.ENTRIES_MAX), (bytes(256 * 1024), 5)], ids=["small", "large"])
 def test_a_crash_loses_the_last_few_entries_whole(row: bytes, lost_max: int) -> None:
     before = MemoryStore()
     for index in range(1, 103):

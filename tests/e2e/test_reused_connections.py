@@ -9,11 +9,11 @@ from contextlib import closing, suppress
 import pytest
 
 from tests.harness.process import size
-from wheelsched.contract.targets import OutgoingCall, StoredTarget
+from wheelsched.core.schemas.callbacks import OutgoingCall, StoredTarget
 from wheelsched.executor.addresses import networks
 from wheelsched.executor.caller import Caller
-from wheelsched.executor.hosts import Hosts
-from wheelsched.executor.names import Names
+from wheelsched.executor.dns import Names
+from wheelsched.executor.host_secrets import Hosts
 from wheelsched.executor.outcomes import HttpAnswer
 
 CALLS = size("E2E_REUSED_CALLS", 200)

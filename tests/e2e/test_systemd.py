@@ -20,10 +20,10 @@ from http_calls import Http
 
 from tests.harness.links import free_ports
 from tests.harness.process import MakeNode
-from wheelsched.cli.systemd import Systemd
 from wheelsched.node.build import open_alone
+from wheelsched.node.systemd import Systemd
 from wheelsched.runtime.config import load_settings
-from wheelsched.work.views import Readiness
+from wheelsched.services.views import Readiness
 
 pytestmark = pytest.mark.linux
 UNITS = sorted((Path(__file__).parents[2] / "conf/systemd").iterdir())

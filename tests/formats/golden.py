@@ -16,19 +16,19 @@ from zlib import crc32
 
 import msgspec
 
+from wheelsched.cluster.replication.checksums import fold
 from wheelsched.core.ids import keyed_job_id
 from wheelsched.engine import Book, GroupMachine, Transaction
 from wheelsched.model import commands as c
 from wheelsched.model import keys
-from wheelsched.model.access import TenantRow
 from wheelsched.model.audit import Author
-from wheelsched.model.feed import EventFilter, SinkProgress, SinkRow, TroubleRow
+from wheelsched.model.cluster import GroupRow, MemberRow
+from wheelsched.model.events import EventFilter, SinkProgress, SinkRow, TroubleRow
 from wheelsched.model.flows import FlowTask, encode_graph
-from wheelsched.model.members import GroupRow, MemberRow
 from wheelsched.model.rows import GroupState, JobSpec, JobState, QueueSettings, decode_course, decode_state, encode_row, encode_spec
 from wheelsched.model.schedules import Course, Definition, NextRun, Successor
 from wheelsched.model.states import Outcome, Status, status_of
-from wheelsched.replica.digests import fold
+from wheelsched.model.tenants import TenantRow
 from wheelsched.store.memory import MemoryStore
 
 FOLDER: Final = Path(__file__).parent

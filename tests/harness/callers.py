@@ -14,7 +14,7 @@ from multidict import CIMultiDict
 from tests.harness.http import Body
 from tests.harness.node import DirectNode
 from wheelsched.api import Api
-from wheelsched.api.request import Response
+from wheelsched.api.context.request import Response
 
 ADMIN = "an-admin-token-of-the-file-of-this-node"
 SCOPES = ("produce", "work", "read", "operate", "admin")

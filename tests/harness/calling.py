@@ -14,19 +14,19 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from tests.harness.node import make_settings
 from tests.harness.virtual_loop import LoopClock, VirtualLoop
-from wheelsched.callbacks.callbacks import CallbackService, CallEnd
-from wheelsched.contract.bodies import encode
-from wheelsched.contract.targets import StoredTarget, decode_target, origin_of
 from wheelsched.core.ids import group_of
-from wheelsched.dispatch.breaker import Endpoint
-from wheelsched.dispatch.targets import Target
+from wheelsched.core.schemas.callbacks import StoredTarget, decode_target, origin_of
+from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.commands import Create, Expire
 from wheelsched.model.rows import ClaimedJob, JobSpec, encode_spec
 from wheelsched.model.states import Outcome, Priority
 from wheelsched.node import Node
 from wheelsched.node.build import open_alone
+from wheelsched.scheduler.callback_targets import Target
+from wheelsched.scheduler.circuit_breaker import Endpoint
+from wheelsched.services.callbacks.service import CallbackService, CallEnd
+from wheelsched.services.views import JobRecord
 from wheelsched.store.memory import MemoryStore
-from wheelsched.work.views import JobRecord
 
 T = TypeVar("T")
 TENANT: Final = "default"

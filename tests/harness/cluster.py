@@ -16,11 +16,11 @@ from tests.harness.node import make_settings
 from tests.harness.virtual_cluster import VirtualCluster
 from tests.harness.virtual_loop import running_loop
 from tests.harness.world import Weather
+from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.transport.inbound_rpc import check_answer
 from wheelsched.cron import ZoneData
 from wheelsched.node.node import Node
-from wheelsched.peers.calls import check_answer
 from wheelsched.raft import RaftConfig
-from wheelsched.replica.raft_settings import ReplicaSettings
 
 # An election takes some 300 ms.
 TICK_MS = 20

@@ -11,14 +11,14 @@ from multidict import CIMultiDict
 
 from wheelsched.api import Api
 from wheelsched.api.routes import Route
-from wheelsched.contract.problem import from_problem
 from wheelsched.core.errors import PayloadTooLarge
 from wheelsched.core.ids import format_job_id
-from wheelsched.dispatch.leases import HeartbeatReply
+from wheelsched.core.schemas.problem import from_problem
 from wheelsched.model.commands import Reply
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
+from wheelsched.scheduler.leases import HeartbeatReply
 
 _apis: WeakKeyDictionary[Node, Api] = WeakKeyDictionary()
 

@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from wheelsched.peers.frames import FrameError, FrameKind, FrameReader, Hello, decode_body
+from wheelsched.cluster.transport.frames import FrameError, FrameKind, FrameReader, Hello, decode_body
 
 READ_BYTES: Final = 256 * 1024
 HELLO_BYTES_MAX: Final = 64 * 1024

@@ -8,12 +8,12 @@ import random
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
+from wheelsched.cluster.membership.bootstrap import BootstrapAnswers, bootstrap
+from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.transport import Handlers, PeerAddress, Transport, TransportOptions
+from wheelsched.cluster.transport.handshake import Identity
 from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, Settings, raft_ids
-from wheelsched.members.bootstrap import BootstrapAnswers, bootstrap
-from wheelsched.members.identity import LocalIdentity
-from wheelsched.model.members import MemberRow
-from wheelsched.peers import Handlers, PeerAddress, Transport, TransportOptions
-from wheelsched.peers.handshake import Identity
+from wheelsched.model.cluster import MemberRow
 from wheelsched.runtime.clock import RealClock
 from wheelsched.store.memory import MemoryStore
 

@@ -6,11 +6,11 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from tests.sim.cluster_sim import Profile, SimNode, Simulation
+from wheelsched.cluster.replication import snapshots as snapshots_module
+from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.rows import JobSpec, encode_spec
-from wheelsched.replica import snapshots as snapshots_module
-from wheelsched.replica.raft_replicas import RaftReplicas
-from wheelsched.replica.raft_settings import ReplicaSettings
 from wheelsched.store.memory import MemoryStore
 
 GROUP = 0

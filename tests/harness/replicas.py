@@ -5,11 +5,11 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 
+from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.replication.apply import EffectSink
+from wheelsched.cluster.replication.peers import Nobody
 from wheelsched.core.clock import Clock
 from wheelsched.raft import make_configuration
-from wheelsched.replica import RaftReplicas
-from wheelsched.replica.applying import EffectSink
-from wheelsched.replica.peers import Nobody
 from wheelsched.store import Store
 from wheelsched.store.raftlog import RaftLog
 

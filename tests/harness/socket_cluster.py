@@ -13,10 +13,10 @@ import pytest
 from tests.harness.http import call, open_api
 from tests.harness.links import free_ports
 from tests.harness.virtual_loop import LoopClock
+from wheelsched.cluster.membership.admin import ClusterView, MemberView
 from wheelsched.core.errors import NotFound, Unavailable
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.settings import AuthSettings, ClusterSettings, NodeAddress, NodeSettings, SchedulerSettings, Settings, StoreSettings
-from wheelsched.members.admin import ClusterView, MemberView
 from wheelsched.model.commands import Create
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.node import Node, build, open_node

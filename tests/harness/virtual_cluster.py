@@ -21,10 +21,17 @@ from tests.harness.http import open_api
 from tests.harness.virtual_loop import START_MS, VirtualLoop
 from tests.harness.world import ClusterBroken, Machine, Network, Weather, World, ensure
 from tests.harness.zones import ZoneFiles
-from wheelsched.contract.problem import from_problem
+from wheelsched.cluster.replication.apply import Member, ToApply
+from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.transport import ClockOffsets
+from wheelsched.cluster.transport.errors import NotConnected
+from wheelsched.cluster.transport.frames import BODY_BYTES_MAX
+from wheelsched.cluster.transport.inbound_rpc import check_request
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, WheelschedError
 from wheelsched.core.ids import group_of
+from wheelsched.core.schemas.problem import from_problem
 from wheelsched.core.settings import Settings
 from wheelsched.cron import ZoneData
 from wheelsched.model import keys
@@ -32,17 +39,10 @@ from wheelsched.model.commands import EntryPayload
 from wheelsched.model.effects import Effect
 from wheelsched.model.rows import JobState, decode_state
 from wheelsched.node.clock_guard import ClockGuard
+from wheelsched.node.components import Network as NodeNetwork
+from wheelsched.node.components import Parts
 from wheelsched.node.node import Node
-from wheelsched.node.parts import Network as NodeNetwork
-from wheelsched.node.parts import Parts
-from wheelsched.peers import ClockOffsets
-from wheelsched.peers.calls import check_request
-from wheelsched.peers.errors import NotConnected
-from wheelsched.peers.frames import BODY_BYTES_MAX
 from wheelsched.raft import AnyMessage, Configuration, make_configuration
-from wheelsched.replica.applying import Member, ToApply
-from wheelsched.replica.raft_replicas import RaftReplicas
-from wheelsched.replica.raft_settings import ReplicaSettings
 from wheelsched.runtime.clock import GuardedClock
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.store import StoreFailed

@@ -15,10 +15,10 @@ from typing import Any, Generic, TypeVar
 from zlib import crc32
 
 from tests.harness.virtual_loop import OWNER, LoopClock, VirtualLoop
+from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.replica import RaftMember
 from wheelsched.model import keys
 from wheelsched.raft import AnyMessage, decode_message, encode_message
-from wheelsched.replica.raft_member import RaftMember
-from wheelsched.replica.raft_replicas import RaftReplicas
 from wheelsched.store import StoreFailed
 from wheelsched.store.memory import MemoryStore, SortedRows, _apply
 

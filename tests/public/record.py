@@ -402,7 +402,7 @@ def describe_metrics(text: str) -> dict[str, str]:
     for name, pairs in re.findall(r"^(wheelsched_\w+)\{(.*)\}", text, re.MULTILINE):
         labels[name if name in kinds else name.rpartition("_")[0]] |= set(re.findall(r'(\w+)="', pairs)) - {"le"}
     with contextlib.suppress(ImportError):
-        from wheelsched.runtime.families import PREFIX, SECTIONS
+        from wheelsched.runtime.metric_families import PREFIX, SECTIONS
 
         for family in (family for section in SECTIONS.values() for family in section):
             labels.get(PREFIX + family.name, set()).update(family.labels)

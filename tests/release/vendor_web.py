@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
 
-VENDOR = Path(__file__).resolve().parents[2] / "wheelsched/web/assets/vendor"
+VENDOR = Path(__file__).resolve().parents[2] / "wheelsched/api/console/assets/vendor"
 # Package, version, and our name of each of its files.
 PACKAGES = (
     ("preact", "11.3.0", {"preact.js": "dist/preact.mjs", "hooks.js": "hooks/dist/hooks.mjs", "preact-LICENSE.txt": "LICENSE"}),

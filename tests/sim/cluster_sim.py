@@ -30,6 +30,10 @@ from typing import Any, Final
 from tests.harness.virtual_loop import VirtualLoop, running_loop
 from tests.harness.world import ClusterBroken, Machine, Network, Weather, World, ensure
 from tests.sim.simulate_node import quiet_logs
+from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.proposals import Batch
+from wheelsched.cluster.replication.replica import RaftMember
+from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.core.errors import InvalidRequest, NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, Fire, Reply
@@ -37,10 +41,6 @@ from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.rows import JobSpec, decode_state, encode_spec
 from wheelsched.model.states import FINAL, Outcome, Status
 from wheelsched.raft import AnyMessage, AppendResponse, Configuration, RaftConfig, VoteRequest, VoteResponse, make_configuration
-from wheelsched.replica.proposals import Batch
-from wheelsched.replica.raft_member import RaftMember
-from wheelsched.replica.raft_replicas import RaftReplicas
-from wheelsched.replica.raft_settings import ReplicaSettings
 from wheelsched.store.raftlog import RaftLog
 
 GROUPS: Final = (0, 1)

@@ -25,12 +25,12 @@ from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.world import ensure
 from tests.sim.cluster_sim import QUEUE, TENANT, Job, SeedFailed, SimNode, Simulation
 from tests.sim.simulate_node import quiet_logs
+from wheelsched.cluster.replication.replica import RaftMember
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Complete, CreateWithKey, Reply
 from wheelsched.model.job_keys import OnConflict
 from wheelsched.model.rows import JobSpec, JobState, decode_state, encode_spec
 from wheelsched.model.states import LEASED, Outcome, Status
-from wheelsched.replica.raft_member import RaftMember
 
 CLIENT_COUNT: Final = 32
 GROUP: Final = 0

@@ -21,11 +21,11 @@ from typing import Any, Final
 
 import msgspec
 
+import wheelsched.cluster.replication.multi_raft as replicas_module
+import wheelsched.cluster.replication.replica as raft_member_module
 import wheelsched.engine.attempts as attempts_module
 import wheelsched.engine.schedules as schedules_module
 import wheelsched.raft.raft as raft_module
-import wheelsched.replica.raft_member as raft_member_module
-import wheelsched.replica.raft_replicas as replicas_module
 from tests.harness.virtual_loop import OWNER
 from tests.harness.world import Machine
 from tests.sim import cluster_sim, raft_mutants, simulate, simulate_plans, simulate_schedules
@@ -33,32 +33,32 @@ from tests.sim.raft_plans import run_plan
 from tests.sim.raft_scenarios import load_scenarios, run_scenario
 from tests.sim.raft_sim import run_seed as run_raft_seed
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.api.passing import Passing
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.dispatch.flights import Flights
-from wheelsched.dispatch.loader import Loader
-from wheelsched.dispatch.occurrences import Occurrences
-from wheelsched.dispatch.queues import QueueMemory
-from wheelsched.dispatch.timers import Timers
-from wheelsched.dispatch.timetable import Timetable
-from wheelsched.engine import streaks
+from wheelsched.api.forwarding import Passing
+from wheelsched.cluster.replication.apply import Applier
+from wheelsched.cluster.replication.leadership import Leaderships
+from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.engine import fast_path
 from wheelsched.engine.context import Context
 from wheelsched.model import keys
 from wheelsched.model.rows import TIMER_BYTES, JobState, decode_state, encode_row
 from wheelsched.model.schedules import Course, Definition
 from wheelsched.model.states import LEASED
 from wheelsched.raft import Configuration, Entry, PreVoteRequest, Raft
-from wheelsched.replica.applying import Applier
-from wheelsched.replica.leaderships import Leaderships
-from wheelsched.replica.raft_replicas import RaftReplicas
-from wheelsched.sharing.coordinator import _Ledger
-from wheelsched.sharing.remote_claims import RemoteClaims
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.scheduler.inflight import Flights
+from wheelsched.scheduler.loader import Loader
+from wheelsched.scheduler.occurrences import Occurrences
+from wheelsched.scheduler.queues import QueueMemory
+from wheelsched.scheduler.remote.claims import RemoteClaims
+from wheelsched.scheduler.remote.coordinator import _Ledger
+from wheelsched.scheduler.structures import split_by_queue
+from wheelsched.scheduler.timers import Timers
+from wheelsched.scheduler.timetable import Timetable
+from wheelsched.services.attempts import Attempts
+from wheelsched.services.time_zones import Zones
+from wheelsched.services.views import ZonesReloaded
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog, _meta_key
-from wheelsched.timers import split_by_queue
-from wheelsched.work.attempts import Attempts
-from wheelsched.work.views import ZonesReloaded
-from wheelsched.work.zones import Zones
 
 VECTORS: Final = Path(__file__).parents[2] / "tests" / "vectors" / "raft"
 
@@ -294,7 +294,7 @@ def _raft(name: str) -> tuple[Patch, ...]:
 
 
 # Compiled code has a copy of some rules, in which no bug can be planted.
-_BY_HANDLERS: Final = (streaks, "STREAKS", None)
+_BY_HANDLERS: Final = (fast_path, "STREAKS", None)
 
 BUGS: Final = (
     Bug("acknowledge before fsync", ((RaftReplicas, "_await_durable", acknowledges_before_fsync),), (("cluster_sim", 5), ("simulate", 20))),

@@ -52,7 +52,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
-import wheelsched.dispatch.loader as loader_module
+import wheelsched.scheduler.loader as loader_module
 from tests.harness.http import call
 from tests.harness.node import make_settings
 from tests.harness.virtual_cluster import Down, Gone, VirtualCluster, VirtualNode, Watcher
@@ -60,10 +60,11 @@ from tests.harness.virtual_loop import START_MS, VirtualLoop
 from tests.harness.world import ClusterBroken, Weather, ensure
 from tests.sim.cluster_sim import _cause
 from tests.sim.simulate_node import quiet_logs
+from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.core.errors import InvalidRequest, JobNotScheduled, NotFound, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.ids import format_job_id, group_of, keyed_job_id, parse_job_id
 from wheelsched.core.instants import format_instant, parse_instant
-from wheelsched.dispatch.timers import LANE_OF_RANK
 from wheelsched.model import keys
 from wheelsched.model.commands import Create, Release
 from wheelsched.model.effects import Effect, JobsChanged
@@ -72,9 +73,8 @@ from wheelsched.model.schedules import Cause, Definition, Missed, Overlap, Phase
 from wheelsched.model.states import FINAL, LEASED, Lane, Outcome, Priority, Status, due_at_ms, status_of
 from wheelsched.node import Node
 from wheelsched.raft import Configuration, RaftConfig
-from wheelsched.replica.raft_replicas import RaftReplicas
-from wheelsched.replica.raft_settings import ReplicaSettings
-from wheelsched.work.views import JobFilter
+from wheelsched.scheduler.timers import LANE_OF_RANK
+from wheelsched.services.views import JobFilter
 
 STEPS_DEFAULT: Final = 100
 NODES: Final = (1, 2, 3)

@@ -32,9 +32,9 @@ from tests.sim.simulate_node import quiet_logs
 from wheelsched.api.server import Server, serve
 from wheelsched.client import AsyncClient, Backoff, ClaimedJob, Completion, Heartbeat
 from wheelsched.client.pooled import PooledTransport
+from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.raft import make_configuration
-from wheelsched.replica.raft_settings import ReplicaSettings
 
 # Each fault involves the clients' node. "link", "no_way_out" and "no_way_in" concern one other node, the next three all others.
 FAULTS: Final = ("link", "no_way_out", "no_way_in", "isolated", "mute", "deaf", "frozen", "black_hole")

@@ -28,21 +28,21 @@ from typing import Any, Final
 
 import msgspec
 
-import wheelsched.dispatch.loader as loader_module
+import wheelsched.scheduler.loader as loader_module
 from tests.harness.checks import all_rows, check_audit, check_rows, check_schedules
 from tests.harness.node import DirectNode, make_settings
 from tests.harness.zones import ZoneFiles
 from tests.sim.simulate_node import SeedFailed, main
 from wheelsched.core.errors import NotFound, OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.ids import occurrence_id
-from wheelsched.dispatch.occurrences import REST_MS
 from wheelsched.engine.context import placed
 from wheelsched.model import keys
 from wheelsched.model.rows import ClaimedJob, JobState, decode_state, is_final
 from wheelsched.model.schedules import REASONS, Cause, Course, Definition, Reason, SkipRow
 from wheelsched.model.states import LEASED, Status
+from wheelsched.scheduler.occurrences import REST_MS
+from wheelsched.services.views import JobRecord
 from wheelsched.store.errors import StoreFailed
-from wheelsched.work.views import JobRecord
 
 STEPS_DEFAULT: Final = 60
 QUEUE: Final = "runs"

@@ -19,12 +19,12 @@ from msgspec.structs import replace
 from tests.harness.world import ClusterBroken
 from tests.sim.cluster_sim import Profile, SeedFailed, Simulation, run_seed, run_seeds
 from tests.sim.simulate_node import quiet_logs
+from wheelsched.cluster.replication.leadership import Leaderships
+from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.replica import RaftMember, ReadRound
+from wheelsched.cluster.replication.snapshot_transfer import SnapshotTraffic
 from wheelsched.model.keys import RAFT_META
 from wheelsched.raft import Ready
-from wheelsched.replica.leaderships import Leaderships
-from wheelsched.replica.raft_member import RaftMember, ReadRound
-from wheelsched.replica.raft_replicas import RaftReplicas
-from wheelsched.replica.snapshot_traffic import SnapshotTraffic
 from wheelsched.store import Store
 
 STEPS = 60

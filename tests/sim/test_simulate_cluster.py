@@ -19,8 +19,8 @@ from tests.harness.world import ClusterBroken
 from tests.sim import mutants
 from tests.sim.simulate import Known, Profile, SeedFailed, Simulation, Walls, run_seed
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.dispatch.audit import Audit
 from wheelsched.model.rows import JobState
+from wheelsched.scheduler.consistency_check import Audit
 
 STEPS = 40
 # Between them: crashes, cuts, pauses, transfers, clocks that are set, schedules.

@@ -8,7 +8,7 @@ from tests.sim.simulate import SeedFailed
 from tests.sim.simulate_failover import FAULTS, run_seed
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.client.pooled import PooledTransport
-from wheelsched.leaders.reach import Reach
+from wheelsched.cluster.routing.reachability import Reach
 
 
 @pytest.fixture(autouse=True)

@@ -10,8 +10,8 @@ from typing import Any
 
 from tests.harness.cluster import TestCluster
 from tests.harness.node import START_MS, DirectNode, make_settings
-from wheelsched.backup import Manifest, fill_group
-from wheelsched.backup.directories import check_backup, fill_node
+from wheelsched.services.backup import Manifest, fill_group
+from wheelsched.services.backup.data_dirs import check_backup, fill_node
 from wheelsched.store.memory import MemoryStore
 
 

@@ -10,7 +10,8 @@ import pytest
 from imports_reference import NOW_MS
 
 from tests.harness.commands import Call, ScriptedNode
-from wheelsched.cli import import_common, remote
+from wheelsched.cli import remote
+from wheelsched.cli.importing import common
 from wheelsched.cli.main import main
 from wheelsched.client import Backoff
 
@@ -49,5 +50,5 @@ def call(no_pauses: None, capsys: pytest.CaptureFixture[str], monkeypatch: pytes
 @pytest.fixture
 def call_import(call: Call, monkeypatch: pytest.MonkeyPatch) -> Call:
     """The same for `import`, on 2026-11-05."""
-    monkeypatch.setattr(import_common, "now_ms", lambda: NOW_MS)
+    monkeypatch.setattr(common, "now_ms", lambda: NOW_MS)
     return partial(call, "import")

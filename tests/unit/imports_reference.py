@@ -9,7 +9,7 @@ from datetime import UTC, date, datetime, timedelta
 from tests.harness.node import DirectNode
 from wheelsched.client import AsyncClient
 from wheelsched.cron import ZoneData, between, parse
-from wheelsched.imports import ImportSettings, Plan, PlannedSchedule
+from wheelsched.cron.importers import ImportSettings, Plan, PlannedSchedule
 
 ZONES = ZoneData.of_package()
 # 2026-11-05T09:00:00Z, a Thursday.

@@ -17,14 +17,15 @@ from imports_reference import NOW_MS, ZONES, the_settings
 
 from wheelsched.cli.errors import CommandFailed
 from wheelsched.cli.flows import _tasks_of, _YamlValue
-from wheelsched.cli.import_common import read_file
+from wheelsched.cli.importing.common import read_file
 from wheelsched.cli.many import lines_of
 from wheelsched.cli.options import JSON
+from wheelsched.cluster.transport.setup import read_secret
 from wheelsched.core import exact
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.settings import SettingsError
 from wheelsched.core.tokens import tokens_of
-from wheelsched.imports import (
+from wheelsched.cron.importers import (
     ImportSettings,
     Plan,
     read_airflow,
@@ -34,7 +35,6 @@ from wheelsched.imports import (
     read_kubernetes,
     read_log,
 )
-from wheelsched.peers.setup import read_secret
 from wheelsched.runtime.config import load_settings
 
 

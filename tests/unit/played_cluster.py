@@ -10,20 +10,20 @@ from typing import Any
 import msgspec
 from builders import EngineGroup
 
+from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.membership.planner import CHANGES_MAX
+from wheelsched.cluster.membership.reconciler import Membership, Removed
+from wheelsched.cluster.membership.reports import ORDER, REPORT, GroupReport, NodeReport, Order, OrderKind, ReplicaReport
+from wheelsched.cluster.membership.table import MemberChanges, MemberTable
+from wheelsched.cluster.replication.conf_change import check_change
+from wheelsched.cluster.transport import NotConnected
 from wheelsched.core.errors import NotLeader, Unavailable
 from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, Settings
-from wheelsched.members.identity import LocalIdentity
-from wheelsched.members.members import MemberChanges, MemberTable
-from wheelsched.members.membership import Membership, Removed
-from wheelsched.members.planning import CHANGES_MAX
-from wheelsched.members.reports import ORDER, REPORT, GroupReport, NodeReport, Order, OrderKind, ReplicaReport
+from wheelsched.model.cluster import MemberState
 from wheelsched.model.commands import ChangeMembers, Reply
 from wheelsched.model.keys import META, META_GROUP
-from wheelsched.model.members import MemberState
-from wheelsched.peers import NotConnected
 from wheelsched.raft import Change, ChangeKind, Configuration, Mode
 from wheelsched.raft.configuration import leave_joint, plan
-from wheelsched.replica.membership import check_change
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.store.memory import MemoryStore
 
@@ -199,7 +199,7 @@ class PlayedCluster:
         return self
 
     def _founding(self) -> Any:
-        from wheelsched.members.placement import Founding
+        from wheelsched.cluster.membership.placement import Founding
 
         return Founding.of(settings_of(self.names, self.names[0], factor=self.factor))
 

@@ -13,8 +13,8 @@ from typing import Any, Self
 import msgspec
 from aiohttp import web
 
-from wheelsched.contract.shapes import SecretHeader
-from wheelsched.contract.targets import StoredTarget
+from wheelsched.core.schemas.callbacks import StoredTarget
+from wheelsched.core.schemas.jobs import SecretHeader
 from wheelsched.executor.protocol import ClaimedCallback
 
 SECRET = "whsec_c2VjcmV0IG9mIHRoZSBob3N0"

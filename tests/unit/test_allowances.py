@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from wheelsched.sharing.coordinator import (
+from wheelsched.scheduler.remote.coordinator import (
     ASK_AGAIN_MS,
     DONE,
     LATE,

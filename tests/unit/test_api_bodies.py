@@ -10,11 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import UNSET, Raw, UnsetType
 
-from wheelsched.api.idempotency import fingerprint
-from wheelsched.contract import bodies, shapes
+from wheelsched.api.codec.idempotency import fingerprint
 from wheelsched.core import instants
 from wheelsched.core.depth import is_deeper
 from wheelsched.core.errors import InvalidRequest
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import strict_json
 
 
 class Model(msgspec.Struct, forbid_unknown_fields=True):
@@ -27,7 +28,7 @@ KIND = Model
 
 
 def payload_of(body: bytes) -> bytes:
-    model = bodies.decode(KIND, body)
+    model = strict_json.decode(KIND, body)
     assert isinstance(model.payload, Raw)
     return bytes(model.payload)
 
@@ -139,7 +140,7 @@ def test_depth_is_bounded_inclusively() -> None:
     assert payload_of(b'{"payload":%b}' % wide) == wide
     for body in (b'{"payload":%b}' % (b"[" * 128 + b"]" * 128), b"[" * 20_000, b'{"a":' * 5_000 + b"1" + b"}" * 5_000):
         with pytest.raises(InvalidRequest, match="deeper than 128"):
-            bodies.decode(KIND, body)
+            strict_json.decode(KIND, body)
 
 
 @pytest.mark.parametrize(
@@ -155,7 +156,7 @@ def test_depth_is_bounded_inclusively() -> None:
 )
 def test_duplicate_members_of_the_envelope_are_refused(body: bytes) -> None:
     with pytest.raises(InvalidRequest, match="more than once"):
-        bodies.decode(KIND, body)
+        strict_json.decode(KIND, body)
 
 
 @pytest.mark.parametrize(
@@ -163,13 +164,13 @@ def test_duplicate_members_of_the_envelope_are_refused(body: bytes) -> None:
     [b'{"payload":{"a":{"b":1,"b":2},"a":1}}', b'{"labels":{"a:b":"c:d"},"queue":"x:y"}', b'{"payload":"\\u003a","queue":"\\u003a"}'],
 )
 def test_colons_and_inner_duplicates_are_no_duplicates(body: bytes) -> None:
-    bodies.decode(KIND, body)
+    strict_json.decode(KIND, body)
 
 
 def test_half_a_surrogate_pair_in_the_envelope_is_refused() -> None:
     for body in (b'{"queue":"\\ud800"}', b'{"labels":{"a":"\\udfff"},"payload":"\\ud800"}'):
         with pytest.raises(InvalidRequest):
-            bodies.decode(KIND, body)
+            strict_json.decode(KIND, body)
 
 
 def test_canonical_form_ignores_order_and_space_but_not_how_numbers_are_written() -> None:
@@ -291,5 +292,5 @@ def test_no_request_model_has_a_default_but_unset() -> None:
 )
 def test_an_unknown_field_is_rejected_with_the_nearest_field_allowed_in_its_place(fields: dict, detail: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
-        bodies.decode(shapes.JobCreate, json.dumps({"queue": "mail", **fields}).encode())
+        strict_json.decode(shapes.JobCreate, json.dumps({"queue": "mail", **fields}).encode())
     assert caught.value.detail == detail

@@ -16,10 +16,10 @@ from structlog.testing import capture_logs
 
 from tests.harness.serving import Serving, serving
 from wheelsched.api.server import serve_executor
-from wheelsched.callbacks import callbacks as node_callbacks
-from wheelsched.callbacks.callbacks import CallbackService
-from wheelsched.contract.targets import StoredTarget, decode_target
+from wheelsched.core.schemas.callbacks import StoredTarget, decode_target
 from wheelsched.model.commands import Expire
+from wheelsched.services.callbacks import service as node_callbacks
+from wheelsched.services.callbacks.service import CallbackService
 from wheelsched.webhooks import signed, verify
 
 URL = "https://api.example.com/paid?x=%2F"
@@ -274,7 +274,7 @@ async def test_a_callback_that_cannot_be_encoded_uses_an_attempt_and_the_others_
             raise ValueError("a bad value")
         return decode_target(row)
 
-    monkeypatch.setattr("wheelsched.api.executor.decode_target", fail_for_one)
+    monkeypatch.setattr("wheelsched.api.executor_api.decode_target", fail_for_one)
     expired: list[Expire] = []
     async with serving() as api, executor(api, expired.append) as socket:
         bad = await create(api, target={"url": "https://api.example.com/bad"})

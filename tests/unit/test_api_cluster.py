@@ -15,10 +15,10 @@ from played_cluster import GROUPS, PlayedCluster, PlayedNode
 from tests.harness.commands import Call, ScriptedNode
 from tests.harness.serving import Serving, serving
 from wheelsched.cli.cluster import _has_come
-from wheelsched.contract import shapes
+from wheelsched.cluster.membership.admin import ClusterAdmin
+from wheelsched.cluster.membership.table import raft_id_of_generation
+from wheelsched.core.schemas import jobs as shapes
 from wheelsched.core.settings import raft_id_of
-from wheelsched.members.admin import ClusterAdmin
-from wheelsched.members.members import raft_id_of_generation
 
 
 def admin_of(node: PlayedNode) -> ClusterAdmin:

@@ -9,11 +9,13 @@ import msgspec
 import pytest
 
 from tests.harness.serving import serving
-from wheelsched.api import answers, openapi
-from wheelsched.contract import names, shapes
-from wheelsched.contract.bodies import encode
+from wheelsched.api import openapi
+from wheelsched.api.codec import responses
 from wheelsched.core import limits
 from wheelsched.core.limits import REQUEST_BYTES_MAX
+from wheelsched.core.schemas import enums
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.schedules import Cause, Missed, Overlap
 
 
@@ -92,11 +94,11 @@ def test_the_document_says_that_a_call_which_makes_a_queue_may_meet_the_quota() 
 
 def test_the_names_of_the_contract_are_those_of_the_model() -> None:
     """Answers take them from the enums; the models list them for the document and for readers."""
-    assert (*get_args(names.StatusName), "DISCARDED") == answers.STATUS_NAMES
-    assert ("none", *get_args(names.OutcomeShown)) == answers.OUTCOME_NAMES
-    assert [cause.name.lower() for cause in Cause] == list(get_args(names.TriggerName))
-    assert {missed.name.lower() for missed in Missed} == set(get_args(names.MissedPolicy))
-    assert {overlap.name.lower() for overlap in Overlap} == set(get_args(names.OverlapPolicy))
+    assert (*get_args(enums.StatusName), "DISCARDED") == responses.STATUS_NAMES
+    assert ("none", *get_args(enums.OutcomeShown)) == responses.OUTCOME_NAMES
+    assert [cause.name.lower() for cause in Cause] == list(get_args(enums.TriggerName))
+    assert {missed.name.lower() for missed in Missed} == set(get_args(enums.MissedPolicy))
+    assert {overlap.name.lower() for overlap in Overlap} == set(get_args(enums.OverlapPolicy))
 
 
 async def test_what_is_written_by_hand_is_what_the_models_would_write() -> None:

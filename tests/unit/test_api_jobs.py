@@ -14,13 +14,13 @@ import pytest
 from tests.harness.node import open_test_node
 from tests.harness.serving import NOW_MS, ServedNode, serving
 from wheelsched.api.app import Api
-from wheelsched.api.creating import create_batch
-from wheelsched.api.request import Request
-from wheelsched.contract import shapes
+from wheelsched.api.context.request import Request
+from wheelsched.api.handlers.create_jobs import create_batch
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import BATCH_BYTES_MAX
+from wheelsched.core.schemas import jobs as shapes
 from wheelsched.model.commands import Create
 from wheelsched.model.rows import JobSpec, encode_spec
 

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from tests.harness.serving import NOW_MS, Serving, serving
-from wheelsched.contract import shapes
 from wheelsched.core.errors import OutcomeUnknown
+from wheelsched.core.schemas import jobs as shapes
 from wheelsched.model.commands import KeepAnswer
 
 DEFAULTS = {

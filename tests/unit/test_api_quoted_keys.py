@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.harness.serving import serving
-from wheelsched.api import idempotency
+from wheelsched.api.codec import idempotency
 
 TEMPLATE = {"every_s": 600, "job_template": {"queue": "mail"}}
 CREATES = {"/v1/jobs": {"queue": "mail"}, "/v1/schedules": {"name": "new", **TEMPLATE}, "/v1/schedules/old/runs": {}}

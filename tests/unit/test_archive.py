@@ -16,8 +16,8 @@ from tests.harness.cluster import open_test_cluster
 from tests.harness.node import DirectNode, open_test_node
 from tests.harness.objects import archived, names_in, out_of_reach
 from wheelsched.client import Completion, NewJob
-from wheelsched.contract.names import OutcomeName
 from wheelsched.core.ids import format_job_id
+from wheelsched.core.schemas.enums import OutcomeName
 from wheelsched.model.rows import JobState
 from wheelsched.store.objects import ObjectStore
 
@@ -60,8 +60,8 @@ async def test_a_line_is_what_get_gave_under_the_day_on_which_the_job_ended(node
 
 
 async def test_each_job_is_written_once_whatever_the_slices_and_files(node: DirectNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.dispatch.purging.SLICE_JOBS", 3)
-    monkeypatch.setattr("wheelsched.blobs.archive.FILE_BYTES_MAX", 10_000)
+    monkeypatch.setattr("wheelsched.scheduler.retention.SLICE_JOBS", 3)
+    monkeypatch.setattr("wheelsched.services.blobs.archive.FILE_BYTES_MAX", 10_000)
     await node.client.queues.put("q", retention_s=1)  # their keys keep them, so that they are looked at in vain first
     ids = await finish(node, 100)
     for _ in range(3):
@@ -117,7 +117,7 @@ async def test_a_low_disk_does_not_wait_for_a_store_that_is_down(node: DirectNod
 @pytest.mark.virtual_time
 async def test_the_next_leader_archives_what_a_dead_one_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("wheelsched.store.objects.DaemonThreadPool", lambda *_: None)  # a virtual loop has no threads
-    monkeypatch.setattr("wheelsched.blobs.archive.AGAIN_MS", 5_000)
+    monkeypatch.setattr("wheelsched.services.blobs.archive.AGAIN_MS", 5_000)
     async with open_test_cluster(archive={"url": tmp_path.as_uri()}) as cluster:
         await cluster.call(1, "PUT", "/v1/queues/q", {"retention_s": 1})
         ids = [(await cluster.call(1, "POST", "/v1/jobs", {"queue": "q"}))["job_id"] for _ in range(20)]

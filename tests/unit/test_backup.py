@@ -15,14 +15,14 @@ import pytest
 from backups import back_up, restored_node, state_rows
 
 from tests.harness.node import START_MS, DirectNode, make_settings, open_test_node
-from wheelsched.backup import BackupUnusable, Slice, Views, taking, verify
-from wheelsched.backup.backups import Backups
-from wheelsched.backup.directories import check_backup, fill_node
-from wheelsched.backup.files import MANIFEST, file_name, read_manifest
 from wheelsched.core.errors import InvalidRequest, NotLeader, StaleLease, Unavailable
-from wheelsched.model.access import Scope, TenantRow
 from wheelsched.model.keys import META_GROUP, STATE_FAMILIES
 from wheelsched.model.states import Outcome
+from wheelsched.model.tenants import Scope, TenantRow
+from wheelsched.services.backup import BackupUnusable, Slice, Views, capture, verify
+from wheelsched.services.backup.data_dirs import check_backup, fill_node
+from wheelsched.services.backup.format import MANIFEST, file_name, read_manifest
+from wheelsched.services.backup.service import Backups
 from wheelsched.store.raftlog import FIRST_INDEX, FIRST_TERM, read_group_state
 
 GROUPS = (0, 1, 2, 3, META_GROUP)
@@ -466,7 +466,7 @@ async def test_a_tenant_deleted_during_a_backup_is_wiped_after_a_restore(
             await node.node.tenants.put(node.tenant, TenantRow())
             await node.create()
             await node.put_schedule()
-        take_group = taking._take_group
+        take_group = capture._take_group
 
         async def delete_before_the_meta_group(folder: Path, group: int, *others: Any) -> Any:
             if group == META_GROUP:
@@ -477,7 +477,7 @@ async def test_a_tenant_deleted_during_a_backup_is_wiped_after_a_restore(
                     await node.node.tenants.put("acme", TenantRow())
             return await take_group(folder, group, *others)
 
-        monkeypatch.setattr(taking, "_take_group", delete_before_the_meta_group)
+        monkeypatch.setattr(capture, "_take_group", delete_before_the_meta_group)
         await back_up(node, tmp_path)
 
     async with restored_node(tmp_path, now_ms=START_MS + 60_000) as node:

@@ -21,23 +21,23 @@ from tests.harness.cluster import TestCluster, open_test_cluster
 from tests.harness.http import end
 from tests.harness.meeting import NAMES, FakeTable, MeetingNode, founded, network, settings_of
 from tests.harness.node import open_test_node
-from wheelsched.backup import BackupUnusable, verify
-from wheelsched.backup import directories as restoring
-from wheelsched.backup.directories import check_backup, fill_node, restore
 from wheelsched.cli import main
+from wheelsched.cluster.membership.bootstrap import StartRefused
+from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.membership.placement import Founding
 from wheelsched.core.settings import NodeSettings, Settings
-from wheelsched.members.bootstrap import StartRefused
-from wheelsched.members.identity import LocalIdentity
-from wheelsched.members.placement import Founding
+from wheelsched.model.cluster import CLUSTER_KEY
 from wheelsched.model.commands import Create
 from wheelsched.model.keys import META, META_GROUP
-from wheelsched.model.members import CLUSTER_KEY
 from wheelsched.model.rows import ClaimedJob, JobSpec, encode_spec
 from wheelsched.node import Node, open_node
+from wheelsched.services.backup import BackupUnusable, verify
+from wheelsched.services.backup import data_dirs as restoring
+from wheelsched.services.backup.data_dirs import check_backup, fill_node, restore
+from wheelsched.services.views import JobFilter
 from wheelsched.store import StoreError, StoreRefused
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog, read_group_state
-from wheelsched.work.views import JobFilter
 
 pytestmark = pytest.mark.virtual_time
 

@@ -8,17 +8,17 @@ import pytest
 from builders import GROUP, NOW_MS, a_create, an_id
 from engine_model import merged, random_stories
 
+from wheelsched.cluster.replication.apply import Applier, Member, ToApply
 from wheelsched.core.ids import group_of
 from wheelsched.core.invariants import InvariantBroken
-from wheelsched.dispatch.found import find
-from wheelsched.engine import book
+from wheelsched.engine import job_cache
 from wheelsched.model import keys
 from wheelsched.model.commands import Claim, Complete, EntryPayload, Fire, decode_entry, encode_entry
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import TIMER
 from wheelsched.model.states import Outcome
 from wheelsched.raft import EntryKind, HardState, make_entry
-from wheelsched.replica.applying import Applier, Member, ToApply
+from wheelsched.scheduler.claim_lookup import find
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog
 
@@ -81,10 +81,10 @@ def test_the_check_finds_what_does_not_agree() -> None:
 
 def test_it_keeps_its_bounds_and_makes_room_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"ROOM_BYTES": 10_000, "BYTES_MAX": 20_000, "AGED_PAGES": 2}.items():
-        monkeypatch.setattr(book, name, value)
+        monkeypatch.setattr(job_cache, name, value)
     group = Group()
     pages = group.applier.book.pages
-    group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [a_create("far", delay_ms=book.NEAR_MS + 1)]))
+    group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [a_create("far", delay_ms=job_cache.NEAR_MS + 1)]))
     assert not pages
     creates = [a_create(str(number)) for number in range(100)]
     group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [*creates, Fire(NOW_MS)]))
@@ -101,9 +101,9 @@ def test_it_keeps_its_bounds_where_jobs_are_found_and_never_claimed(monkeypatch:
     group = Group()
     creates = [create for number in range(400) if group_of((create := a_create(str(number))).job_id, 4) == GROUP]
     group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, creates))
-    monkeypatch.setattr(book, "BYTES_MAX", 10_000)
+    monkeypatch.setattr(job_cache, "BYTES_MAX", 10_000)
     assert len(creates) > 50
-    cold = book.Book()
+    cold = job_cache.Book()
     for serial in group.applier.book.by_serial:
         found, _, stale = find(group.store, cold, [(0, TIMER.pack(NOW_MS, serial, 1, 0))], 4)
         assert found and not stale and len(cold.pages) < 13

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from wheelsched.dispatch.breaker import Breaker, BreakerState, Endpoint
+from wheelsched.scheduler.circuit_breaker import Breaker, BreakerState, Endpoint
 
 SUCCESS, ALIVE, FAILURE, UNKNOWN = Endpoint.SUCCESS, Endpoint.ALIVE, Endpoint.FAILURE, Endpoint.UNKNOWN
 HOUR_MS = 3_600_000

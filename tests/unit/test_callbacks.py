@@ -14,19 +14,19 @@ from tests.harness.calling import FAILS, GONE, HANGS, OK, Answer, on_virtual_loo
 from tests.harness.http import call as ask
 from tests.harness.http import open_api
 from tests.harness.process import size
-from wheelsched.callbacks.callbacks import CallEnd
-from wheelsched.contract.targets import Origin
+from wheelsched.cluster.replication import proposal_queue
 from wheelsched.core.errors import Unavailable
-from wheelsched.dispatch import breaker, targets
-from wheelsched.dispatch.breaker import BreakerState, Endpoint
-from wheelsched.dispatch.parked import Parked, Place
-from wheelsched.dispatch.queues import QueueMemory
-from wheelsched.model.access import TenantRow
+from wheelsched.core.schemas.callbacks import Origin
 from wheelsched.model.commands import Cancel, Reply
 from wheelsched.model.rows import CALLBACK_SHELF, TIMER, ClaimedJob, QueueSettings
 from wheelsched.model.states import Outcome, Status
-from wheelsched.replica import inboxes
+from wheelsched.model.tenants import TenantRow
 from wheelsched.runtime.clock import VirtualClock
+from wheelsched.scheduler import callback_targets, circuit_breaker
+from wheelsched.scheduler.circuit_breaker import BreakerState, Endpoint
+from wheelsched.scheduler.parked import Parked, Place
+from wheelsched.scheduler.queues import QueueMemory
+from wheelsched.services.callbacks.service import CallEnd
 
 
 def test_callbacks_are_called_and_tasks_are_left_to_workers() -> None:
@@ -131,8 +131,8 @@ def test_an_endpoint_that_hangs_until_the_deadline_kills_no_job_either() -> None
 
 
 def test_after_a_day_of_failures_every_job_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    day_s = MINUTE_S if HASTE > 1 else breaker.FAILING_AFTER_MS // 1_000
-    monkeypatch.setattr(breaker, "FAILING_AFTER_MS", day_s * 1_000)
+    day_s = MINUTE_S if HASTE > 1 else circuit_breaker.FAILING_AFTER_MS // 1_000
+    monkeypatch.setattr(circuit_breaker, "FAILING_AFTER_MS", day_s * 1_000)
 
     async def story() -> None:
         async with open_calling(lambda host, job, now: FAILS) as calling:
@@ -190,7 +190,7 @@ def test_an_executor_that_dies_while_the_log_is_full_holds_no_place_and_its_jobs
             jobs = await calling.create(count=10, initial_backoff_ms=100)
             await asyncio.sleep(1)
             with monkeypatch.context() as patch:
-                patch.setattr(inboxes, "INBOX_COMMANDS_MAX", 0)
+                patch.setattr(proposal_queue, "INBOX_COMMANDS_MAX", 0)
                 assert calling.service.end_all() == 10
             assert calling.node.dispatcher.callbacks.targets.in_flight == 0
             await asyncio.sleep(10)
@@ -471,9 +471,9 @@ def test_tenants_share_places_by_weight() -> None:
 
 
 def test_targets_that_nobody_calls_any_more_are_forgotten_well_or_not(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(targets, "KNOWN_MAX", 5)
+    monkeypatch.setattr(callback_targets, "KNOWN_MAX", 5)
     now_ms = 0
-    known = targets.Targets(4_000, lambda: now_ms)
+    known = callback_targets.Targets(4_000, lambda: now_ms)
 
     def call(number: int, endpoint: Endpoint) -> None:
         held = known.begin("a", Origin(f"http://{number}.example:80", f"{number}.example"))
@@ -482,14 +482,14 @@ def test_targets_that_nobody_calls_any_more_are_forgotten_well_or_not(monkeypatc
 
     for number in range(10):
         call(number, Endpoint.SUCCESS)
-    for _ in range(breaker.FAILURES_MAX):
+    for _ in range(circuit_breaker.FAILURES_MAX):
         call(10, Endpoint.FAILURE)
     known.sweep()
     assert [target.name for target in known] == [f"http://{number}.example:80" for number in range(6, 11)]
-    now_ms = targets.KNOWN_MS
+    now_ms = callback_targets.KNOWN_MS
     known.sweep()
     assert [target.breaker.state for target in known] == [BreakerState.OPEN]
-    now_ms = breaker.FAILING_AFTER_MS
+    now_ms = circuit_breaker.FAILING_AFTER_MS
     known.sweep()
     assert not list(known)
 
@@ -505,9 +505,9 @@ def test_jobs_that_wait_for_thousands_of_hosts_are_not_all_looked_at_at_once(mon
         looks += 1
         return first(parked, place)
 
-    known = targets.Targets(0, lambda: 0)
+    known = callback_targets.Targets(0, lambda: 0)
     queue = QueueMemory("a", "q", 0, VirtualClock(0), 100, {})
-    for number in range(3 * targets.SWEPT):
+    for number in range(3 * callback_targets.SWEPT):
         origin = Origin(f"http://{number}.example:80", f"{number}.example")
         assert known.begin("a", origin) is None
         known.park("a", origin, Place(queue, 0, CALLBACK_SHELF), TIMER.pack(10_000 - number, number, 1, 0))
@@ -516,13 +516,13 @@ def test_jobs_that_wait_for_thousands_of_hosts_are_not_all_looked_at_at_once(mon
         looks = 0
         known.sweep()
         known.let_back()
-        assert looks <= targets.SWEPT
-    assert known.oldest_parked(queue, lambda lane, at: at[0]) == (10_001 - 3 * targets.SWEPT, 0)
+        assert looks <= callback_targets.SWEPT
+    assert known.oldest_parked(queue, lambda lane, at: at[0]) == (10_001 - 3 * callback_targets.SWEPT, 0)
     looks = 0
     assert known.oldest_parked(queue, lambda lane, at: None) is None
-    assert looks <= targets.DROPPED
+    assert looks <= callback_targets.DROPPED
     assert known.has_parked(queue)
-    assert known.statistics()[0] == 3 * targets.SWEPT - 1
+    assert known.statistics()[0] == 3 * callback_targets.SWEPT - 1
     known.forget_parked()
     assert not known.has_parked(queue)
     assert known.statistics()[0] == 0
@@ -620,7 +620,7 @@ def test_a_host_that_is_down_is_spared_however_many_urls_it_has(path: Callable[[
             jobs = [job for number in range(100) for job in await calling.create(path=f"/{path(number)}", delay_s=1)]
             await asyncio.sleep(2 * MINUTE_S - 1)
             assert 10 < len(calling.calls) <= 22 + 2
-            assert len(list(calling.node.dispatcher.callbacks.targets)) <= targets.ROUTES_MAX + 1
+            assert len(list(calling.node.dispatcher.callbacks.targets)) <= callback_targets.ROUTES_MAX + 1
             await asyncio.sleep(MINUTE_S)
             assert await calling.statuses(jobs) == {"SUCCEEDED": 100}
 

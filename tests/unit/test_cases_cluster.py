@@ -31,19 +31,19 @@ from tests.harness.virtual_loop import LoopClock, VirtualLoop
 from tests.harness.world import SlowStore, Weather
 from tests.sim.simulate_node import quiet_logs
 from wheelsched import api
+from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.routing import router as node_leaders
+from wheelsched.cluster.transport.peer import PeerAddress
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.settings import Settings
-from wheelsched.leaders import leaders as node_leaders
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.rows import ClaimedJob, JobSpec, encode_spec
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node, build
-from wheelsched.peers.peer import PeerAddress
 from wheelsched.raft import Append, EntryKind, make_entry
-from wheelsched.replica.raft_settings import ReplicaSettings
+from wheelsched.services.views import JobFilter
 from wheelsched.store.memory import MemoryStore
-from wheelsched.work.views import JobFilter
 
 pytestmark = pytest.mark.virtual_time
 

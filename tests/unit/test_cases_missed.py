@@ -24,7 +24,7 @@ from wheelsched.cron import ZoneData
 from wheelsched.model.schedules import Reason
 from wheelsched.model.states import Status
 from wheelsched.node.status import node_status
-from wheelsched.work.views import JobRecord
+from wheelsched.services.views import JobRecord
 
 MINUTE_MS = 60_000
 HOUR_MS = 3_600_000

@@ -6,14 +6,15 @@ from typing import get_args
 
 import pytest
 
-from wheelsched.contract import bodies, shapes
-from wheelsched.contract.flows import FlowTask
-from wheelsched.contract.names import OnConflictName, WhenName
 from wheelsched.core.errors import InvalidRequest
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.enums import OnConflictName, WhenName
+from wheelsched.core.schemas.flows import FlowTask
 
 
 @pytest.mark.parametrize(("model", "field", "names"), [(shapes.JobCreate, "on_conflict", OnConflictName), (FlowTask, "when", WhenName)])
 def test_every_allowed_value_is_listed(model, field, names):
     with pytest.raises(InvalidRequest) as raised:
-        bodies.decode(model, f'{{"queue": "mail", "{field}": "never"}}'.encode())
+        strict_json.decode(model, f'{{"queue": "mail", "{field}": "never"}}'.encode())
     assert str(raised.value).endswith("expected one of " + ", ".join(get_args(names)))

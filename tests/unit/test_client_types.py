@@ -9,15 +9,16 @@ from msgspec.inspect import StructType, type_info
 
 from wheelsched.client import insight as insight_types
 from wheelsched.client import types
-from wheelsched.contract import access, insight, shapes
+from wheelsched.core.schemas import diagnostics, tenants
+from wheelsched.core.schemas import jobs as shapes
 
 PAIRS = [
-    (insight_types.Overview, insight.Overview),
-    (insight_types.Trouble, insight.TroubleInfo),
-    (insight_types.History, insight.HistoryInfo),
-    (insight_types.Waiting, insight.Waiting),
-    (insight_types.DeadLetterGroup, insight.DeadLetterGroup),
-    (insight_types.BulkResult, insight.BulkResult),
+    (insight_types.Overview, diagnostics.Overview),
+    (insight_types.Trouble, diagnostics.TroubleInfo),
+    (insight_types.History, diagnostics.HistoryInfo),
+    (insight_types.Waiting, diagnostics.Waiting),
+    (insight_types.DeadLetterGroup, diagnostics.DeadLetterGroup),
+    (insight_types.BulkResult, diagnostics.BulkResult),
     (types.Job, shapes.Job),
     (types.DataInterval, shapes.IntervalInfo),
     (types.FlowTask, shapes.FlowTaskInfo),
@@ -40,9 +41,9 @@ PAIRS = [
     (types.MinuteForecast, shapes.MinuteDue),
     (types.Forecast, shapes.Forecast),
     (types.Runs, shapes.RunPage),
-    (types.Token, access.TokenInfo),
-    (types.MadeToken, access.TokenMade),
-    (types.Tenant, access.TenantInfo),
+    (types.Token, tenants.TokenInfo),
+    (types.MadeToken, tenants.TokenMade),
+    (types.Tenant, tenants.TenantInfo),
 ]
 
 

@@ -11,15 +11,15 @@ import pytest
 import structlog
 
 from tests.harness.meeting import NAMES, FakeTable, MeetingNode, founded, network, settings_of
+from wheelsched.cluster.membership.bootstrap import BootstrapAnswer, Question, StartRefused
+from wheelsched.cluster.membership.identity import LocalIdentity, check_alone
+from wheelsched.cluster.membership.placement import Founding
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.core.settings import Settings, raft_ids
-from wheelsched.members.bootstrap import BootstrapAnswer, Question, StartRefused
-from wheelsched.members.identity import LocalIdentity, check_alone
-from wheelsched.members.placement import Founding
+from wheelsched.model.cluster import MemberRow
 from wheelsched.model.keys import META_GROUP, RAFT_META
-from wheelsched.model.members import MemberRow
 from wheelsched.node.build import open_alone
-from wheelsched.node.gate import Gate
+from wheelsched.node.peer_handler import Gate
 from wheelsched.raft import Configuration
 from wheelsched.runtime.clock import RealClock
 from wheelsched.store import StoreRefused

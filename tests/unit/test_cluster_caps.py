@@ -15,12 +15,12 @@ from tests.harness.http import call, end
 from tests.harness.process import size
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
-from wheelsched.dispatch.breaker import Endpoint
 from wheelsched.model import keys
 from wheelsched.model.commands import Create
 from wheelsched.model.rows import ClaimedJob, JobSpec, decode_counts, encode_spec
 from wheelsched.model.schedules import Definition
 from wheelsched.model.states import Status
+from wheelsched.scheduler.circuit_breaker import Endpoint
 from wheelsched.store import StoreFailed
 
 TENANT = "default"

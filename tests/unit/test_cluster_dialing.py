@@ -9,8 +9,8 @@ import pytest
 import uvloop
 
 from tests.harness.meeting import MeetingNode
-from wheelsched.peers.peer import PeerAddress
-from wheelsched.peers.wire import Wire
+from wheelsched.cluster.transport.connection import Wire
+from wheelsched.cluster.transport.peer import PeerAddress
 
 
 def test_a_dial_that_is_cancelled_as_it_connects_does_not_hold_up_the_end(monkeypatch: pytest.MonkeyPatch) -> None:

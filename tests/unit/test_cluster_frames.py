@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from wheelsched.peers import frames
-from wheelsched.peers.frames import (
+from wheelsched.cluster.transport import frames
+from wheelsched.cluster.transport.frames import (
     BODY_BYTES_MAX,
     HEADER_BYTES,
     Chunk,

@@ -15,13 +15,13 @@ from structlog.testing import capture_logs
 from tests.harness.process import size
 from tests.harness.socket_cluster import GROUPS, Disks, SocketCluster, all_there, cluster_of, create, in_memory, is_settled, member
 from tests.harness.virtual_loop import LoopClock
+from wheelsched.cluster.membership import planner, reconciler
+from wheelsched.cluster.transport import Transport
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.settings import ClusterSettings
-from wheelsched.members import membership, planning
 from wheelsched.model.commands import PutQueue
 from wheelsched.model.keys import META_GROUP
 from wheelsched.node.build import open_alone
-from wheelsched.peers import Transport
 from wheelsched.raft.messages import AnyMessage
 
 pytestmark = pytest.mark.virtual_time
@@ -188,8 +188,8 @@ async def test_whoever_has_a_disk_that_hangs_lets_others_lead(monkeypatch: pytes
 
 async def test_whoever_is_behind_a_slow_link_lets_others_lead(monkeypatch: pytest.MonkeyPatch) -> None:
     """With 200 ms each way it is heard, so nobody else is elected; but each leader lease is over when it is confirmed."""
-    monkeypatch.setattr(planning, "YOUNG_MS", 0)
-    monkeypatch.setattr(membership, "UNEVEN_MS", 1_000)
+    monkeypatch.setattr(planner, "YOUNG_MS", 0)
+    monkeypatch.setattr(reconciler, "UNEVEN_MS", 1_000)
     async with cluster_of("n1", "n2", "n3") as cluster:
         slow = max(cluster.nodes.values(), key=lambda node: len(node.dispatcher.led))
         others = [node for node in cluster.nodes.values() if node is not slow]

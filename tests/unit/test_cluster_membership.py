@@ -8,13 +8,13 @@ import pytest
 from played_cluster import GROUPS, PlayedCluster
 
 from tests.harness.process import share
+from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.membership.planner import YOUNG_MS
+from wheelsched.cluster.membership.table import raft_id_of_generation
 from wheelsched.core.errors import InvalidRequest, NameTaken, NotFound, Unavailable
 from wheelsched.core.settings import raft_id_of
-from wheelsched.members.identity import LocalIdentity
-from wheelsched.members.members import raft_id_of_generation
-from wheelsched.members.planning import YOUNG_MS
+from wheelsched.model.cluster import MemberState
 from wheelsched.model.keys import META_GROUP
-from wheelsched.model.members import MemberState
 
 TICKS_A_SECOND = 4
 

@@ -12,17 +12,17 @@ import pytest
 
 from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.http import beat, call, end, read
+from wheelsched.cluster.replication import Proposer, propose_each
+from wheelsched.cluster.routing.router import Leaders, nobody
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
-from wheelsched.leaders.leaders import Leaders, nobody
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.rows import ClaimedJob, JobSpec, QueueSettings, encode_spec
 from wheelsched.model.schedules import Definition, Overlap
 from wheelsched.model.states import Status
 from wheelsched.node import Node
-from wheelsched.replica import Proposer, propose_each
-from wheelsched.work import attempts
-from wheelsched.work.views import JobFilter, JobRecord
+from wheelsched.services import attempts
+from wheelsched.services.views import JobFilter, JobRecord
 
 pytestmark = pytest.mark.virtual_time
 

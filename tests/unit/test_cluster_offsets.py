@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from hypothesis import given
 from hypothesis import strategies as st
 
-from wheelsched.peers.offsets import AGE_MS_MAX, ClockOffsets
+from wheelsched.cluster.transport.clock_offsets import AGE_MS_MAX, ClockOffsets
 
 WALL = 1_767_413_106_007
 

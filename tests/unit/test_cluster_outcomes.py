@@ -10,11 +10,11 @@ import pytest
 from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.http import call, end, read
 from tests.harness.socket_cluster import cluster_of, in_memory
-from wheelsched.api.passing import REQUEST
+from wheelsched.api.forwarding import REQUEST
+from wheelsched.cluster.routing import router as leaders_module
+from wheelsched.cluster.routing.router import PROPOSE
 from wheelsched.core.errors import NotFound, NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import format_job_id, group_of, keyed_job_id
-from wheelsched.leaders import leaders as leaders_module
-from wheelsched.leaders.leaders import PROPOSE
 from wheelsched.model.commands import Create
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.states import Outcome

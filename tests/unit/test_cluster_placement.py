@@ -6,8 +6,8 @@ from collections import Counter
 
 import pytest
 
+from wheelsched.cluster.membership.placement import Founding
 from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, Settings
-from wheelsched.members.placement import Founding
 from wheelsched.model.keys import META_GROUP
 
 

@@ -8,12 +8,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from wheelsched.cluster.membership.planner import Picture, next_step, plan_changes, plan_handovers, plan_transfer
+from wheelsched.cluster.membership.reports import GroupReport, Health, NodeReport, Order, OrderKind, ReplicaReport
+from wheelsched.cluster.replication.conf_change import check_change
 from wheelsched.core.errors import Unavailable
-from wheelsched.members.planning import Picture, next_step, plan_changes, plan_handovers, plan_transfer
-from wheelsched.members.reports import GroupReport, Health, NodeReport, Order, OrderKind, ReplicaReport
-from wheelsched.model.members import GroupChange, GroupRow, MemberRow, MemberState
+from wheelsched.model.cluster import GroupChange, GroupRow, MemberRow, MemberState
 from wheelsched.raft import Change, ChangeKind, Configuration
-from wheelsched.replica.membership import check_change
 
 
 def a_picture(

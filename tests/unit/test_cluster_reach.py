@@ -12,9 +12,9 @@ import pytest
 from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.cluster_process import key_in_group
 from tests.harness.virtual_loop import running_loop
+from wheelsched.cluster.routing.reachability import CUT_OFF_AFTER_S, SILENT_AFTER_S, Leads
+from wheelsched.cluster.routing.router import LEADS
 from wheelsched.core.errors import Unavailable
-from wheelsched.leaders.leaders import LEADS
-from wheelsched.leaders.reach import CUT_OFF_AFTER_S, SILENT_AFTER_S, Leads
 from wheelsched.node import Node
 from wheelsched.raft import make_configuration
 

@@ -17,14 +17,10 @@ import pytest
 import structlog
 
 from tests.harness.certificates import Authority
-from wheelsched.core.clock import Clock
-from wheelsched.core.errors import NotFound, OutcomeUnknown, PayloadTooLarge, Unavailable, WheelschedError
-from wheelsched.core.invariants import InvariantBroken, invariant
-from wheelsched.core.settings import NodeAddress, Settings, TlsSettings, raft_id_of
-from wheelsched.peers import Busy, Handlers, Identity, NotConnected, PeerAddress, Tls, Transport, TransportOptions
-from wheelsched.peers import peer as peer_module
-from wheelsched.peers.calls import REQUEST_BODY_BYTES_MAX
-from wheelsched.peers.frames import (
+from wheelsched.cluster.replication.peers import Peers
+from wheelsched.cluster.transport import Busy, Handlers, Identity, NotConnected, PeerAddress, Tls, Transport, TransportOptions
+from wheelsched.cluster.transport import peer as peer_module
+from wheelsched.cluster.transport.frames import (
     BODY_BYTES_MAX,
     Abandon,
     CancelFrame,
@@ -42,12 +38,16 @@ from wheelsched.peers.frames import (
     encode_frame,
     encode_raft_batch,
 )
-from wheelsched.peers.handshake import find_refusal, make_hello, proof_of
-from wheelsched.peers.peer import Peer, PendingCall, message_bytes
-from wheelsched.peers.setup import follow_tls, make_transport, read_secret, read_tls
-from wheelsched.peers.snapshots import RECEIVER_PATIENCE_MS, SENDER_PATIENCE_MS, WINDOW, Throttle
+from wheelsched.cluster.transport.handshake import find_refusal, make_hello, proof_of
+from wheelsched.cluster.transport.inbound_rpc import REQUEST_BODY_BYTES_MAX
+from wheelsched.cluster.transport.peer import Peer, PendingCall, message_bytes
+from wheelsched.cluster.transport.setup import follow_tls, make_transport, read_secret, read_tls
+from wheelsched.cluster.transport.snapshot_stream import RECEIVER_PATIENCE_MS, SENDER_PATIENCE_MS, WINDOW, Throttle
+from wheelsched.core.clock import Clock
+from wheelsched.core.errors import NotFound, OutcomeUnknown, PayloadTooLarge, Unavailable, WheelschedError
+from wheelsched.core.invariants import InvariantBroken, invariant
+from wheelsched.core.settings import NodeAddress, Settings, TlsSettings, raft_id_of
 from wheelsched.raft import AnyMessage, Append, Entry, EntryKind, Heartbeat, make_entry
-from wheelsched.replica.peers import Peers
 from wheelsched.runtime.clock import RealClock, VirtualClock
 from wheelsched.runtime.files import Files
 

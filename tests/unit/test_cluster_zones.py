@@ -15,7 +15,7 @@ from wheelsched.cron import ZoneData
 from wheelsched.model.commands import AnyCommand, Reply, Rezone
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.schedules import Definition
-from wheelsched.work import zones
+from wheelsched.services import time_zones
 
 pytestmark = pytest.mark.virtual_time
 
@@ -26,7 +26,7 @@ SOON = {"zone_check_interval_s": 0.05}
 
 @pytest.fixture(autouse=True)
 def installed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(zones, "SETTLE_S", 0.01)
+    monkeypatch.setattr(time_zones, "SETTLE_S", 0.01)
 
 
 async def put_schedules(cluster: TestCluster, count: int = 12) -> None:

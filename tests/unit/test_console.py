@@ -11,7 +11,7 @@ import pytest
 
 from tests.harness.callers import ADMIN, open_callers
 from tests.harness.serving import serving
-from wheelsched import web
+from wheelsched.api import console
 
 
 async def test_files_come_with_their_policy_and_are_not_sent_twice() -> None:
@@ -58,12 +58,12 @@ async def test_the_cookie_stands_for_its_token_until_that_is_revoked(tmp_path: P
 
 
 def test_vendored_files_are_as_they_were_copied() -> None:
-    listing = web.ASSETS / "vendor/vendored.json"
+    listing = console.ASSETS / "vendor/vendored.json"
     found = {path.name: sha256(path.read_bytes()).hexdigest() for path in listing.parent.iterdir() if path != listing}
     assert found == {row["file"]: row["sha256"] for row in json.loads(listing.read_text())}
 
 
 def test_the_console_is_small_and_never_makes_markup_of_text() -> None:
-    assert sum(len(asset.body) for asset in web.files().values()) < 200_000
-    for name, asset in web.files().items():
+    assert sum(len(asset.body) for asset in console.files().values()) < 200_000
+    for name, asset in console.files().items():
         assert name.startswith("/vendor/") or not re.search(rb"(?i)(inner|outer|adjacent)html", asset.body), name

@@ -19,9 +19,9 @@ from msgspec.structs import replace
 
 from tests.harness.http import call, open_api
 from wheelsched._native import compiled
+from wheelsched.cluster.replication.multi_raft import RaftReplicas
 from wheelsched.core.limits import RETRY_KEY_PREFIX
-from wheelsched.engine import machine, streaks
-from wheelsched.replica.raft_replicas import RaftReplicas
+from wheelsched.engine import fast_path, machine
 from wheelsched.testing import open_test_node
 
 BATCH: Final = 100
@@ -115,7 +115,7 @@ def review_all(replicas: RaftReplicas, _member: object) -> None:
 
 @pytest.mark.parametrize(
     ("owner", "name", "waste"),
-    [(streaks, "STREAKS", None), (RaftReplicas, "_review", review_all), (machine, "_unread", one_more_object)],
+    [(fast_path, "STREAKS", None), (RaftReplicas, "_review", review_all), (machine, "_unread", one_more_object)],
     ids=["each job by itself", "all groups reviewed for each entry", "one more object a job"],
 )
 async def test_a_waste_breaks_the_bound(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, waste: object) -> None:

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 import pytest
 
+from wheelsched.cluster.replication import Batch
 from wheelsched.core.errors import NotLeader, OutcomeUnknown
-from wheelsched.dispatch.flights import Flights
 from wheelsched.model.commands import AnyCommand, Fire, Reply
-from wheelsched.replica import Batch
+from wheelsched.scheduler.inflight import Flights
 
 HELD_BACK, QUICK, ELSEWHERE = range(3)
 FIRE = Fire(1)

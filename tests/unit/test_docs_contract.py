@@ -10,8 +10,8 @@ from typing import Any
 from wheelsched.api import openapi
 from wheelsched.api.routes import ROUTES
 from wheelsched.core.errors import BY_CODE
-from wheelsched.model.access import scope_name
-from wheelsched.tenancy.access import Level
+from wheelsched.model.tenants import scope_name
+from wheelsched.services.tenants.auth import Level
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs/api.md").read_text(encoding="utf-8")
 DOCUMENT: dict[str, Any] = json.loads(openapi.document())

@@ -8,10 +8,10 @@ import msgspec
 import pytest
 from builders import EngineGroup
 
-from wheelsched.model import keys, members
+from wheelsched.model import cluster, keys
 from wheelsched.model.audit import Author
+from wheelsched.model.cluster import ClusterRow, GroupChange, GroupRow, MemberRow, MemberState
 from wheelsched.model.commands import ChangeMembers, EntryPayload, Reply, decode_entry, encode_entry
-from wheelsched.model.members import ClusterRow, GroupChange, GroupRow, MemberRow, MemberState
 
 CLUSTER_ID = b"c" * 16
 
@@ -36,11 +36,11 @@ def change(meta: EngineGroup, *rows: MemberRow, groups: tuple[GroupRow, ...] = (
 
 
 def cluster_of(meta: EngineGroup) -> ClusterRow:
-    return members.decode_cluster(meta.reader.families[keys.META][members.CLUSTER_KEY])
+    return cluster.decode_cluster(meta.reader.families[keys.META][cluster.CLUSTER_KEY])
 
 
 def member_of(meta: EngineGroup, number: int) -> MemberRow:
-    return members.decode_member(meta.reader.families[keys.META][members.member_key(number)])
+    return cluster.decode_member(meta.reader.families[keys.META][cluster.member_key(number)])
 
 
 def test_the_first_rows_are_written_once(meta: EngineGroup) -> None:

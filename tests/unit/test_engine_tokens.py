@@ -8,10 +8,10 @@ import pytest
 from builders import NOW_MS, EngineGroup
 
 from wheelsched.core.limits import TOKENS_MAX
-from wheelsched.model import access, keys
-from wheelsched.model.access import Scope, TokenRow
+from wheelsched.model import keys, tenants
 from wheelsched.model.commands import CreateToken, NoteTokensUsed, PutTenant, RevokeToken, RotateToken
 from wheelsched.model.effects import TenantChanged, TokenChanged
+from wheelsched.model.tenants import Scope, TokenRow
 
 DAY_MS = 86_400_000
 READ = int(Scope.READ)
@@ -29,8 +29,8 @@ def group() -> EngineGroup:
 
 
 def token(group: EngineGroup, name: str, tenant: str = "acme") -> TokenRow | None:
-    row = group.reader.families[keys.META].get(access.token_key(tenant, digest(name)))
-    return None if row is None else access.decode_token(row)
+    row = group.reader.families[keys.META].get(tenants.token_key(tenant, digest(name)))
+    return None if row is None else tenants.decode_token(row)
 
 
 def create(group: EngineGroup, name: str, tenant: str = "acme", *, expires_at_ms: int = 0) -> str:

@@ -8,13 +8,13 @@ import pytest
 from scheduling import scheduling
 
 from tests.harness.node import open_test_node
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.dispatch.fan_out import CONSTANT_WORK, WEIGHED, WORK_MAX
 from wheelsched.engine import schedules
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim
 from wheelsched.model.effects import JobsChanged
 from wheelsched.model.rows import decode_course
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.scheduler.entry_budget import CONSTANT_WORK, WEIGHED, WORK_MAX
 
 ONE_GROUP = {"cluster": {"group_count": 1}}
 

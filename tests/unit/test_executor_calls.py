@@ -26,8 +26,8 @@ from tests.harness.process import size
 from wheelsched.executor import caller as caller_module
 from wheelsched.executor.addresses import networks
 from wheelsched.executor.caller import Caller
-from wheelsched.executor.hosts import Hosts
-from wheelsched.executor.names import Addresses, Names
+from wheelsched.executor.dns import Addresses, Names
+from wheelsched.executor.host_secrets import Hosts
 from wheelsched.executor.outcomes import BODY_BYTES_MAX, CallReport, HttpAnswer, NoAnswer, end_of
 from wheelsched.executor.protocol import ClaimedCallback
 from wheelsched.webhooks import verify
@@ -450,7 +450,7 @@ async def test_what_the_operator_allows_is_called_however_it_is_spelled(caller: 
 
 async def test_a_name_that_becomes_another_address_is_refused_when_it_does(monkeypatch: pytest.MonkeyPatch) -> None:
     """The answer of each lookup is looked at, not the first one: 127.0.0.2 stands for a public address."""
-    monkeypatch.setattr("wheelsched.executor.names.FRESH_S", 0)
+    monkeypatch.setattr("wheelsched.executor.dns.FRESH_S", 0)
     names = {"shop.example": ["127.0.0.1", "169.254.169.254", "127.0.0.2"]}
     async with Receiver([answer(200, Connection="close")]) as receiver, a_caller(["127.0.0.1/32"], names=names) as caller:
         job = a_callback(f"http://shop.example:{receiver.port}/")

@@ -22,16 +22,16 @@ from structlog.testing import capture_logs
 
 from tests.harness.node import make_settings
 from wheelsched.api import Executors
-from wheelsched.callbacks.process import SILENT_CHECKS_MAX, ExecutorProcess
 from wheelsched.client import AsyncClient
 from wheelsched.core.instants import format_instant
 from wheelsched.executor.addresses import networks
 from wheelsched.executor.caller import Caller
-from wheelsched.executor.hosts import Hosts
-from wheelsched.executor.names import Names
+from wheelsched.executor.dns import Names
+from wheelsched.executor.host_secrets import Hosts
 from wheelsched.executor.protocol import ClaimedCallback, ExecutorSettings, NodeTransport
 from wheelsched.executor.runner import Executor
 from wheelsched.node.build import open_alone
+from wheelsched.services.callbacks.supervisor import SILENT_CHECKS_MAX, ExecutorProcess
 from wheelsched.store.memory import MemoryStore
 
 
@@ -275,7 +275,7 @@ async def test_a_process_that_was_just_being_started_when_the_node_stops_ends_to
 
 
 async def test_a_frozen_process_is_replaced_and_a_responsive_one_is_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.callbacks.process.CHECK_S", 0.001)
+    monkeypatch.setattr("wheelsched.services.callbacks.supervisor.CHECK_S", 0.001)
     ended, checks = asyncio.Event(), 0
     responsive_checks = 3 * SILENT_CHECKS_MAX
 

@@ -12,7 +12,7 @@ import pytest
 
 from wheelsched.core.limits import BACKOFF_S_MAX, ERROR_BYTES_MAX
 from wheelsched.executor.addresses import may_be_called, networks
-from wheelsched.executor.names import Addresses, Names
+from wheelsched.executor.dns import Addresses, Names
 from wheelsched.executor.outcomes import KEPT_BYTES_MAX, HttpAnswer, NoAnswer, end_of, retry_after
 
 REFUSED_V4 = [
@@ -212,7 +212,7 @@ async def test_a_tenant_whose_names_hang_leaves_room_for_others(hanging: Hanging
 async def test_a_name_that_answered_before_does_not_wait_behind_those_that_may_never(
     hanging: HangingNames, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("wheelsched.executor.names.FRESH_S", 0)
+    monkeypatch.setattr("wheelsched.executor.dns.FRESH_S", 0)
     good = asyncio.ensure_future(hanging.names.addresses("a", "good"))
     hanging.gates[await hanging.begun.get()].set()
     await good

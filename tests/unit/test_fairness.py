@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.harness.process import share
-from wheelsched.timers import DeficitRoundRobin, PriorityShares
+from wheelsched.scheduler.structures import DeficitRoundRobin, PriorityShares
 
 WEIGHTS = (70, 25, 5)
 PLENTY = (10**6, 10**6, 10**6)

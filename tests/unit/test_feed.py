@@ -12,7 +12,7 @@ from backups import back_up, restored_node
 from feeds import as_history, history_of
 
 from tests.harness.callers import Callers, open_callers
-from wheelsched.api import events as api_events
+from wheelsched.api.handlers import events as api_events
 from wheelsched.core.instants import format_instant
 from wheelsched.model import keys
 from wheelsched.model.commands import Create

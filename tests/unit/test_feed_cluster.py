@@ -21,11 +21,12 @@ from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.http import call, open_api
 from tests.harness.node import open_test_node
 from tests.harness.process import size
-from wheelsched.contract.targets import OutgoingCall
 from wheelsched.core.errors import Unavailable, WheelschedError
-from wheelsched.feed.outbox import SendResult
-from wheelsched.model import feed, keys
+from wheelsched.core.schemas.callbacks import OutgoingCall
+from wheelsched.model import events as feed
+from wheelsched.model import keys
 from wheelsched.node import Node
+from wheelsched.services.events.outbox import SendResult
 
 pytestmark = pytest.mark.virtual_time
 

@@ -17,7 +17,8 @@ from tests.harness.callers import Callers, open_callers
 from tests.harness.checks import check_audit, check_depth, check_listing, check_rows, check_schedules
 from tests.harness.node import DirectNode
 from wheelsched.core.errors import WheelschedError
-from wheelsched.model import feed, keys
+from wheelsched.model import events as feed
+from wheelsched.model import keys
 
 BILLING = {
     "rollup": {},

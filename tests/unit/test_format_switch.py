@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from tests.harness.cluster import open_test_cluster
 from tests.harness.socket_cluster import SocketCluster, all_there, create, in_memory, is_settled, member
 from tests.unit.builders import EngineGroup
+from wheelsched.cluster.transport.handshake import Identity, find_refusal, make_hello
 from wheelsched.model import keys
 from wheelsched.model.commands import ChangeMembers, RaiseFormat
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.node.upgrade import OFFERED
-from wheelsched.peers.handshake import Identity, find_refusal, make_hello
 from wheelsched.store.format import directory_format
 
 pytestmark = pytest.mark.virtual_time

@@ -8,7 +8,7 @@ import pytest
 
 from tests.harness.http import call
 from tests.harness.socket_cluster import cluster_of, in_memory
-from wheelsched.dispatch.firing import GIVE_WAY_CROWDED_MS, GIVE_WAY_MS, SLICE_MS, WAY_MS
+from wheelsched.scheduler.firing import GIVE_WAY_CROWDED_MS, GIVE_WAY_MS, SLICE_MS, WAY_MS
 
 pytestmark = pytest.mark.virtual_time
 

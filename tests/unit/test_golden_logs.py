@@ -8,7 +8,7 @@ import msgpack
 import pytest
 
 from tests.formats.golden import Replica, read_golden
-from wheelsched.engine import context, streaks
+from wheelsched.engine import context, fast_path
 from wheelsched.model import keys, rows
 from wheelsched.model.commands import AnyCommand, PutTenant, decode_entry, encode_entry
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
@@ -44,7 +44,7 @@ def first_difference(format_version):
 @pytest.mark.parametrize("engine", ["compiled", "plain"])
 def test_each_entry_writes_the_recorded_bytes(format_version, engine, monkeypatch):
     if engine == "plain":
-        monkeypatch.setattr(streaks, "STREAKS", None)
+        monkeypatch.setattr(fast_path, "STREAKS", None)
     assert first_difference(format_version) is None, ADVICE
 
 

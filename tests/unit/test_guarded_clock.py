@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from wheelsched.cluster.transport import ClockOffsets
 from wheelsched.node.clock_guard import ClockGuard
-from wheelsched.peers import ClockOffsets
 from wheelsched.runtime.clock import GuardedClock, OffsetClock, VirtualClock
 from wheelsched.testing.clock import SteppedClock
 

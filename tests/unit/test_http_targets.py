@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from msgspec import UNSET
 
-from wheelsched.contract.bodies import decode, encode
-from wheelsched.contract.problem import Fault
-from wheelsched.contract.shapes import HttpTarget
-from wheelsched.contract.targets import decode_target, origin_of, store_target
 from wheelsched.core.errors import InvalidRequest
+from wheelsched.core.schemas.callbacks import decode_target, origin_of, store_target
+from wheelsched.core.schemas.jobs import HttpTarget
+from wheelsched.core.schemas.problem import Fault
+from wheelsched.core.schemas.strict_json import decode, encode
 
 
 def faults_of(*, job_timeout_s: float | None = None, **members: Any) -> list[Fault]:

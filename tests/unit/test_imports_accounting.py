@@ -12,8 +12,8 @@ from imports_reference import NOW_MS, ZONES, only, refusal, the_settings
 
 from tests.harness.commands import Call
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.imports import Plan, PlannedSchedule, read_crontab, read_kubernetes, read_log
-from wheelsched.imports.plan import Collector, Rejected
+from wheelsched.cron.importers import Plan, PlannedSchedule, read_crontab, read_kubernetes, read_log
+from wheelsched.cron.importers.plan import Collector, Rejected
 
 # The collector
 

@@ -9,7 +9,7 @@ import pytest
 from imports_reference import only, refusal, the_settings
 
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.imports import Plan, read_airflow
+from wheelsched.cron.importers import Plan, read_airflow
 
 TOKYO = 'pendulum.datetime(2026, 1, 1, tz="Asia/Tokyo")'
 

@@ -12,7 +12,7 @@ from imports_reference import only, refusal, the_settings
 from tests.harness.commands import Call
 from wheelsched.core import exact
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.imports import Plan, read_eventbridge
+from wheelsched.cron.importers import Plan, read_eventbridge
 
 
 def read(text: str) -> Plan:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from imports_reference import only, ours, refusal, sunday_0, the_settings, theirs
 
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.imports import Plan, PlannedSchedule, read_celery_beat
+from wheelsched.cron.importers import Plan, PlannedSchedule, read_celery_beat
 
 MODULE = """\
 import os

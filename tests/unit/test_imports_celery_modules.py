@@ -10,7 +10,7 @@ import pytest
 from imports_reference import only, refusal, the_settings
 
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.imports import Plan, read_celery_beat
+from wheelsched.cron.importers import Plan, read_celery_beat
 
 REPORT = '{"report": {"task": "shop.report", "schedule": crontab(hour=7, minute=30)}}'
 TWO = 'beat_schedule = {"a": {"task": "t", "schedule": 10}, "b": {"task": "t", "schedule": 20}}\n'

@@ -12,9 +12,9 @@ import pytest
 
 from tests.harness.commands import Call, ScriptedNode, problem
 from wheelsched.cli import remote
-from wheelsched.cli.imports import next_runs_text
+from wheelsched.cli.importing.commands import next_runs_text
 from wheelsched.client import Backoff
-from wheelsched.imports.times import parse_instant
+from wheelsched.cron.importers.times import parse_instant
 
 CRONTAB = """\
 CRON_TZ=UTC

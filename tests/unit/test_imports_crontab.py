@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from imports_reference import NOW_MS, only, ours, put, refusal, sunday_0, the_settings, theirs
 
 from tests.harness.node import open_test_node
-from wheelsched.imports import read_crontab
-from wheelsched.imports.crontab import command_slug, split_percent
+from wheelsched.cron.importers import read_crontab
+from wheelsched.cron.importers.crontab import command_slug, split_percent
 
 DEBIAN = """\
 # /etc/crontab: system-wide crontab

@@ -14,9 +14,9 @@ from croniter import croniter
 from imports_reference import NOW_MS, ZONES, only, the_settings
 
 from tests.harness.commands import Call
-from wheelsched.imports import PlannedSchedule, read_airflow, read_crontab
-from wheelsched.imports.dialects import DIALECTS, YEAR_MS, divergence
-from wheelsched.imports.plan import timing_of
+from wheelsched.cron.importers import PlannedSchedule, read_airflow, read_crontab
+from wheelsched.cron.importers.dialects import DIALECTS, YEAR_MS, divergence
+from wheelsched.cron.importers.plan import timing_of
 
 BERLIN = "Europe/Berlin"
 

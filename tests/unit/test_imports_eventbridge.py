@@ -13,7 +13,7 @@ from imports_reference import month_length, only, ours, refusal, the_settings, t
 
 from wheelsched.core import exact
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.imports import PlannedSchedule, read_eventbridge
+from wheelsched.cron.importers import PlannedSchedule, read_eventbridge
 
 LAMBDA = "arn:aws:lambda:eu-central-1:123456789012:function:nightly-report:live"
 SCHEDULE = {

@@ -13,7 +13,7 @@ from imports_reference import NOW_MS, only, ours, put, refusal, sunday_0, the_se
 
 from tests.harness.node import open_test_node
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.imports import PlannedSchedule, read_kubernetes
+from wheelsched.cron.importers import PlannedSchedule, read_kubernetes
 
 TWO = """\
 apiVersion: batch/v1

@@ -13,7 +13,7 @@ from imports_reference import NOW_MS, ZONES, the_settings
 
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import format_instant
-from wheelsched.imports import (
+from wheelsched.cron.importers import (
     Comparison,
     ImportSettings,
     LoggedRun,
@@ -26,7 +26,7 @@ from wheelsched.imports import (
     read_log,
     read_plan,
 )
-from wheelsched.imports.times import instants_of_reading, parse_instant
+from wheelsched.cron.importers.times import instants_of_reading, parse_instant
 
 UTC_ZONE, BERLIN = ZONES.zone("UTC"), ZONES.zone("Europe/Berlin")
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000

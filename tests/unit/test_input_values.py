@@ -11,9 +11,9 @@ import pytest
 
 from tests.harness.commands import Call, ScriptedNode
 from tests.harness.serving import serving
+from wheelsched.cluster.transport.setup import read_secret
 from wheelsched.core.userfiles import MIB, InputError, read_text
 from wheelsched.core.yaml_documents import load_yaml
-from wheelsched.peers.setup import read_secret
 from wheelsched.runtime.config import data_dir, load_settings
 
 JOB = {"job_id": "job_1", "queue": "q", "status": "QUEUED", "fire_at": "2026-01-01T00:00:00Z", "version": 1}

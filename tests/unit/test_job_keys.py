@@ -14,11 +14,11 @@ from tests.harness.callers import Callers, open_callers
 from tests.harness.checks import all_rows, check_audit, check_depth, check_listing, check_rows, check_schedules
 from tests.harness.key_checks import KEY_LETTERS
 from tests.harness.node import open_test_node
-from wheelsched.backup.verifying import verify
 from wheelsched.client import AsyncClient, NewJob
 from wheelsched.core import limits
 from wheelsched.model import keys
-from wheelsched.tenancy.quotas import Quotas
+from wheelsched.services.backup.verify import verify
+from wheelsched.services.tenants.quotas import Quotas
 
 JOB = {"queue": "q", "job_key": "k"}
 

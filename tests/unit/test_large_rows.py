@@ -12,15 +12,16 @@ from tests.harness.cluster import open_test_cluster
 from tests.harness.http import call
 from tests.harness.socket_cluster import SocketCluster, in_memory, is_settled, member
 from tests.unit.builders import EngineGroup, a_create
-from wheelsched.backup import verify
-from wheelsched.backup.taking import SLICE_BYTES
+from wheelsched.cluster.replication.snapshots import SENT_BYTES_MAX
+from wheelsched.cluster.transport.frames import CHUNK_BYTES_MAX
 from wheelsched.core import limits
 from wheelsched.core.settings import LimitSettings
-from wheelsched.model import feed, keys
+from wheelsched.model import events as feed
+from wheelsched.model import keys
 from wheelsched.model.commands import Cancel
 from wheelsched.model.formats import NEWEST_FORMAT
-from wheelsched.peers.frames import CHUNK_BYTES_MAX
-from wheelsched.replica.snapshots import SENT_BYTES_MAX
+from wheelsched.services.backup import verify
+from wheelsched.services.backup.capture import SLICE_BYTES
 
 LONG = "n" * limits.NAME_LENGTH_MAX
 

@@ -20,7 +20,7 @@ from tests.harness.node import open_test_node
 from tests.harness.serving import serving
 from tests.harness.socket_cluster import GROUPS, cluster_of, in_memory
 from wheelsched.node import Node, gauges
-from wheelsched.runtime.families import FAMILIES, PREFIX
+from wheelsched.runtime.metric_families import FAMILIES, PREFIX
 
 ROOT = Path(__file__).resolve().parents[2]
 ALERTS = ROOT / "conf/prometheus/alerts.yaml"

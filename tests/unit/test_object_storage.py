@@ -16,12 +16,12 @@ from structlog.testing import capture_logs
 
 from tests.harness.node import open_test_node
 from tests.harness.objects import MockBucket, S3Request, S3Response, archived, mock_bucket, names_in, s3_error
-from wheelsched.backup import verify
-from wheelsched.backup.buckets import fetch
 from wheelsched.cli import main
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.core.invariants import InvariantBroken
 from wheelsched.runtime.containment import Contained
+from wheelsched.services.backup import verify
+from wheelsched.services.backup.object_store import fetch
 from wheelsched.store import objects
 from wheelsched.store.object_errors import describe
 from wheelsched.store.objects import PIECE_BYTES, ObjectStore

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 
 from tests.harness.node import open_test_node
 from wheelsched.api.app import Api
-from wheelsched.api.queues import list_queues
-from wheelsched.api.request import Request
+from wheelsched.api.context.request import Request
+from wheelsched.api.handlers.queues import list_queues
 
 T = TypeVar("T")
 

@@ -16,14 +16,14 @@ from tests.harness import process
 from tests.harness.callers import open_callers
 from tests.harness.http import call, end
 from tests.harness.socket_cluster import SocketCluster, cluster_of, in_memory
-from wheelsched.contract import problem
 from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded
-from wheelsched.dispatch import claims as claiming
-from wheelsched.model.access import TenantRow
+from wheelsched.core.schemas import problem
 from wheelsched.model.keys import META_GROUP
 from wheelsched.model.rows import TIMER_BYTES
+from wheelsched.model.tenants import TenantRow
 from wheelsched.node import Node
-from wheelsched.tenancy.quotas import Quotas
+from wheelsched.scheduler import claims as claiming
+from wheelsched.services.tenants.quotas import Quotas
 
 pytestmark = pytest.mark.virtual_time
 

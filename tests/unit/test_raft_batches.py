@@ -9,13 +9,13 @@ import pytest
 from tests.harness.replica_cluster import GROUP, ReplicaCluster, a_create, jobs_of
 from tests.sim.simulate_node import quiet_logs
 from wheelsched._native import compiled
+from wheelsched.cluster.replication import multi_raft as replicas_module
+from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, Batch, ProposalRun
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX, INBOX_COMMANDS_MAX
 from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, Fire, Reply
 from wheelsched.model.states import Outcome, Status
-from wheelsched.replica import raft_replicas as replicas_module
-from wheelsched.replica.proposals import RUN_COMMANDS_MIN, Batch, ProposalRun
-from wheelsched.replica.raft_replicas import RaftReplicas
 
 pytestmark = pytest.mark.virtual_time
 

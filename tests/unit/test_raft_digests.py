@@ -13,7 +13,10 @@ from msgspec.structs import replace
 from tests.harness.replica_cluster import GROUP, ReplicaCluster, a_create, jobs_of
 from tests.sim.cluster_sim import SimNode
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.backup.restoring import restored_state
+from wheelsched.cluster.replication.apply import Applier, Member, ToApply
+from wheelsched.cluster.replication.checksums import Note, ReplicasDiffer, compare, end_window, fold, note_of, read_note
+from wheelsched.cluster.replication.replica import RaftMember
+from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Cancel, Claim, Complete, DropSchedule, EntryPayload, Fire, Purge, encode_entry
@@ -21,10 +24,7 @@ from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import GroupState, decode_group, decode_state, encode_row
 from wheelsched.model.states import Outcome, Status
 from wheelsched.raft import EntryKind, HardState, RaftConfig, make_entry
-from wheelsched.replica.applying import Applier, Member, ToApply
-from wheelsched.replica.digests import Note, ReplicasDiffer, compare, end_window, fold, note_of, read_note
-from wheelsched.replica.raft_member import RaftMember
-from wheelsched.replica.raft_settings import ReplicaSettings
+from wheelsched.services.backup.restore import restored_state
 from wheelsched.store import Store
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog

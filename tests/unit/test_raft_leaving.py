@@ -16,6 +16,11 @@ from tests.harness.replica_cluster import GROUP, ReplicaCluster, a_create, jobs_
 from tests.harness.world import SlowStore
 from tests.sim.cluster_sim import SimNode
 from tests.sim.simulate_node import quiet_logs
+from wheelsched.cluster.replication.recovery import load_member
+from wheelsched.cluster.replication.removal import ASK_MS, is_farewell
+from wheelsched.cluster.replication.replica import Left
+from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.snapshots import state_ranges
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
 from wheelsched.model.rows import GroupState
@@ -34,11 +39,6 @@ from wheelsched.raft import (
     VoteResponse,
     make_configuration,
 )
-from wheelsched.replica.leaving import ASK_MS, is_farewell
-from wheelsched.replica.loading import load_member
-from wheelsched.replica.raft_member import Left
-from wheelsched.replica.raft_settings import ReplicaSettings
-from wheelsched.replica.snapshots import state_ranges
 from wheelsched.store import Store
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import Puts, RaftLog, Ranges

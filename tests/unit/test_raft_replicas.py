@@ -18,6 +18,12 @@ import pytest
 from tests.harness.replica_cluster import GROUP, SMALL, ReplicaCluster, a_create, jobs_of, staged_rows
 from tests.harness.world import SlowStore
 from tests.sim.simulate_node import quiet_logs
+from wheelsched.cluster.replication import snapshots as snapshots_module
+from wheelsched.cluster.replication.conf_change import CAUGHT_UP_ENTRIES, check_change
+from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.replica import BandedTimeouts
+from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.snapshots import IncomingSnapshot, SnapshotRefused, SnapshotView
 from wheelsched.core.errors import InvalidRequest, NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
@@ -38,12 +44,6 @@ from wheelsched.raft import (
     make_configuration,
     make_entry,
 )
-from wheelsched.replica import snapshots as snapshots_module
-from wheelsched.replica.membership import CAUGHT_UP_ENTRIES, check_change
-from wheelsched.replica.raft_member import BandedTimeouts
-from wheelsched.replica.raft_replicas import RaftReplicas
-from wheelsched.replica.raft_settings import ReplicaSettings
-from wheelsched.replica.snapshots import IncomingSnapshot, SnapshotRefused, SnapshotView
 from wheelsched.runtime.clock import RealClock
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.memory import _apply as apply_batch

@@ -23,7 +23,9 @@ def ready(request: pytest.FixtureRequest) -> Any:
     """The module with the queue. A missing native one fails, unless the twin was asked for."""
     if request.param == "native" and os.environ.get("WHEELSCHED_PURE") == "1":
         pytest.skip("WHEELSCHED_PURE=1")
-    return importlib.import_module("wheelsched._native.ready" if request.param == "native" else "wheelsched.timers.ready_pure")
+    return importlib.import_module(
+        "wheelsched._native.ready" if request.param == "native" else "wheelsched.scheduler.structures.ready_queue"
+    )
 
 
 def pack(records: list[Record]) -> bytes:

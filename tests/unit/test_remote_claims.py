@@ -17,20 +17,20 @@ from tests.harness.checks import check_audit
 from tests.harness.cluster import open_test_cluster
 from tests.harness.http import end
 from tests.harness.node import START_MS, DirectNode, open_test_node
+from wheelsched.cluster.replication.proposals import Batch
+from wheelsched.cluster.routing.paging import ANSWER_BYTES_MAX
+from wheelsched.cluster.routing.rpc import split_to_fit
+from wheelsched.cluster.transport.errors import NotConnected
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.engine import Book
-from wheelsched.leaders.calls import split_to_fit
-from wheelsched.leaders.pages import ANSWER_BYTES_MAX
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Create
 from wheelsched.model.rows import ClaimedJob, JobSpec, JobState, encode_spec
 from wheelsched.model.states import Outcome
-from wheelsched.peers.errors import NotConnected
-from wheelsched.replica.proposals import Batch
 from wheelsched.runtime.clock import VirtualClock
-from wheelsched.sharing.offers import CLAIM_NOW, DELIVER_TRIES_MS, DEMAND_MS, OFFER_MS, RENEW_MS, STARVED_MS
-from wheelsched.sharing.remote_claims import INTEREST_MS, PROMISE_MS, RemoteClaims
+from wheelsched.scheduler.remote.claims import INTEREST_MS, PROMISE_MS, RemoteClaims
+from wheelsched.scheduler.remote.offers import CLAIM_NOW, DELIVER_TRIES_MS, DEMAND_MS, OFFER_MS, RENEW_MS, STARVED_MS
 
 pytestmark = pytest.mark.virtual_time
 
@@ -736,7 +736,7 @@ async def test_a_claim_whose_groups_all_moved_goes_on_waiting() -> None:
 
 
 async def test_a_group_without_a_quorum_does_not_hold_up_the_jobs_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.dispatch.claims.STRAGGLERS_S", 0.0)
+    monkeypatch.setattr("wheelsched.scheduler.claims.STRAGGLERS_S", 0.0)
     async with open_moving() as (node, moving):
         moving.held[1] = (Batch(1, asyncio.get_running_loop()), [])
         claimed = await node.claim(jobs_max=40)
@@ -747,7 +747,7 @@ async def test_a_group_without_a_quorum_does_not_hold_up_the_jobs_of_others(monk
 
 
 async def test_a_straggler_that_was_claimed_after_all_is_given_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.dispatch.claims.STRAGGLERS_S", 0.0)
+    monkeypatch.setattr("wheelsched.scheduler.claims.STRAGGLERS_S", 0.0)
     async with open_moving() as (node, moving):
         moving.held[1] = (Batch(1, asyncio.get_running_loop()), [])
         claimed = await node.claim(jobs_max=40)

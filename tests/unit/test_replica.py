@@ -11,13 +11,13 @@ from tests.harness.checks import check_rows
 from tests.harness.node import START_MS, DirectNode, open_test_node
 from tests.harness.replicas import replicas_alone
 from tests.harness.stores import GatedStore
+from wheelsched.cluster.replication import RaftReplicas
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX, INBOX_COMMANDS_MAX
 from wheelsched.model import keys
 from wheelsched.model.commands import Create, Fire
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.rows import JobSpec, encode_spec
-from wheelsched.replica import RaftReplicas
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.store.memory import MemoryStore
 from wheelsched.testing.clock import SteppedClock

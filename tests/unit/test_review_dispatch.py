@@ -11,17 +11,17 @@ from tests.harness.node import START_MS, make_settings, open_test_node
 from tests.harness.replicas import replicas_alone
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import group_of
-from wheelsched.dispatch import leases, purging
-from wheelsched.dispatch.activity import LATENESS_WINDOW_MS
-from wheelsched.dispatch.queues import QueueMemory
-from wheelsched.dispatch.timers import Due, Special, Timers
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand
 from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, timer_word
 from wheelsched.node.status import node_status
 from wheelsched.runtime.clock import VirtualClock
-from wheelsched.store.heads import RangeHeads
+from wheelsched.scheduler import leases, retention
+from wheelsched.scheduler.queue_stats import LATENESS_WINDOW_MS
+from wheelsched.scheduler.queues import QueueMemory
+from wheelsched.scheduler.timers import Due, Special, Timers
 from wheelsched.store.memory import MemoryStore
+from wheelsched.store.scan_bounds import RangeHeads
 
 
 async def test_a_waiter_is_served_at_the_new_rate_once_a_slow_one_is_raised() -> None:
@@ -53,7 +53,7 @@ async def test_only_queues_with_jobs_on_disk_alone_are_looked_at_for_a_refill() 
 
 async def test_a_sweep_for_history_lets_others_have_their_turn_where_nothing_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
     """Jobs kept for their Idempotency-Key lie before the end of a retention of no time at all, and the first sweep reads them."""
-    monkeypatch.setattr(purging, "SLICE_JOBS", 5)
+    monkeypatch.setattr(retention, "SLICE_JOBS", 5)
     async with open_test_node() as node:
         await node.put_queue(retention_ms=0)
         await node.create_many([{"key": f"key-{number}"} for number in range(200)])

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from wheelsched.core.errors import IdempotencyKeyReused
-from wheelsched.engine import streaks
+from wheelsched.engine import fast_path
 from wheelsched.testing import open_test_node
 from wheelsched.testing.node import settings_of
 
@@ -26,8 +26,8 @@ async def payloads(client):
 @pytest.mark.parametrize("engine", ["compiled", "plain"])
 async def test_only_generated_keys_give_way_to_the_retention(engine, monkeypatch):
     if engine == "plain":
-        monkeypatch.setattr(streaks, "STREAKS", None)
-        monkeypatch.setattr("wheelsched.api.creating.BATCHES", None)
+        monkeypatch.setattr(fast_path, "STREAKS", None)
+        monkeypatch.setattr("wheelsched.api.handlers.create_jobs.BATCHES", None)
     async with open_test_node() as node:
         client = node.client
         await client.queues.put("q", retention_s=60)

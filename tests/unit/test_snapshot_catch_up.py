@@ -10,8 +10,8 @@ import pytest
 
 from tests.harness.replica_cluster import SMALL, ReplicaCluster, jobs_of
 from tests.sim.simulate_node import quiet_logs
+from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.raft import PeerState
-from wheelsched.replica.raft_settings import ReplicaSettings
 from wheelsched.store.raftlog import RaftLog
 
 pytestmark = pytest.mark.virtual_time

@@ -8,10 +8,10 @@ import pytest
 import rocksdict
 
 from tests.harness.node import DirectNode
+from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
 from wheelsched.node import build
-from wheelsched.replica.raft_settings import ReplicaSettings
 from wheelsched.store import rocks, tombstones
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.rocks import RocksStore

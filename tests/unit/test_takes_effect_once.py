@@ -1,4 +1,4 @@
-"""The rule of `api/outcomes.py`, over the route table: a request takes effect once, and 503 means that nothing happened."""
+"""The rule of `api/context/outcomes.py`, over the route table: a request takes effect once, and 503 means that nothing happened."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from tests.harness.cluster import TestCluster, open_test_cluster
 from tests.harness.http import call, open_api
 from tests.harness.node import open_test_node
-from wheelsched.api.request import Request
+from wheelsched.api.context.request import Request
 from wheelsched.api.routes import ROUTES, find
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, WheelschedError
 from wheelsched.model.commands import AnyCommand
@@ -154,7 +154,7 @@ async def a_follower(cluster: TestCluster, group_of: Any, method: str, path: str
 @pytest.mark.parametrize("route", SAMPLES)
 async def test_a_request_that_changed_something_is_never_answered_503(route: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node can neither propose nor read from the moment that the request's first change is applied."""
-    monkeypatch.setattr("wheelsched.work.schedules._BACKFILL_SLICE", 2)
+    monkeypatch.setattr("wheelsched.services.schedules._BACKFILL_SLICE", 2)
     async with open_test_node() as direct:
         node = direct.node
         open_api(node)

@@ -10,7 +10,7 @@ from typing import Any
 from tests.harness.callers import Callers, open_callers
 from wheelsched.api import openapi
 from wheelsched.api.routes import ROUTES, Route
-from wheelsched.contract.targets import origin_of
+from wheelsched.core.schemas.callbacks import origin_of
 
 # Alike in length, so that nothing but the name differs.
 THEIRS, NOBODYS = "mail", "liam"

@@ -6,10 +6,10 @@ from pathlib import Path
 
 from tests.harness.callers import Callers, open_callers
 from tests.harness.checks import check_audit
-from wheelsched.contract.targets import origin_of
-from wheelsched.dispatch.breaker import Endpoint
+from wheelsched.core.schemas.callbacks import origin_of
 from wheelsched.model import keys
-from wheelsched.tenancy.tenants import PASSES_ALONE, UNDER_WAY_MS, WIPED_AT_ONCE
+from wheelsched.scheduler.circuit_breaker import Endpoint
+from wheelsched.services.tenants.service import PASSES_ALONE, UNDER_WAY_MS, WIPED_AT_ONCE
 
 JOBS = 6 * WIPED_AT_ONCE  # more than goes at once, in each of the four groups
 

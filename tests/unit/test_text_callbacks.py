@@ -13,8 +13,8 @@ from test_api_callbacks import executor
 from tests.harness.callers import open_callers
 from tests.harness.serving import serving
 from wheelsched.cli.callback_options import callback_options
-from wheelsched.contract.bodies import encode
-from wheelsched.contract.targets import StoredTarget
+from wheelsched.core.schemas.callbacks import StoredTarget
+from wheelsched.core.schemas.strict_json import encode
 
 TEXT = 'a=1&b="ü"\r\n\\ confidential'
 TARGET = {"type": "http", "url": "http://127.0.0.1:9/form", "body": TEXT}

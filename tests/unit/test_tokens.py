@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.harness.callers import ADMIN, Callers, open_callers
-from wheelsched.api.turns import ITEMS_MAX
+from wheelsched.api.context.fair_queue import ITEMS_MAX
 from wheelsched.core.errors import Unavailable
 from wheelsched.model import keys
 from wheelsched.node.status import node_status
@@ -126,7 +126,7 @@ async def test_a_token_with_queues_is_kept_to_them(tmp_path: Path) -> None:
 
 
 async def test_a_tenant_that_has_too_many_queues_takes_none_from_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.work.queues.QUEUES_OF_TENANT_MAX", 3)
+    monkeypatch.setattr("wheelsched.services.queues.QUEUES_OF_TENANT_MAX", 3)
     async with open_callers(tmp_path) as callers:
         for tenant in ("acme", "bolt"):
             for number in range(3):

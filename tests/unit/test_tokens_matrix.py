@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from tests.harness.callers import ADMIN, SCOPES, Callers, open_callers
-from wheelsched.api import keeping
+from wheelsched.api import queue_scope
 from wheelsched.api.routes import ROUTES, Route
-from wheelsched.model.access import scope_name
-from wheelsched.tenancy.access import Level
+from wheelsched.model.tenants import scope_name
+from wheelsched.services.tenants.auth import Level
 
 # What each name in a path is filled with: nothing that exists, so that a call that is let in does no harm.
 NAMES = {
@@ -95,7 +95,7 @@ async def by_one_with_queues(callers: Callers, wrong: list[str]) -> int:
     token = await callers.token("produce", "work", "read", "operate", queues=["nowhere"])
     for route in ROUTES:
         called = await callers.call(route.method, path_of(route), None if route.body is None else b"[]", token=token)
-        is_let_in = route.scope is None or (route.keeps not in (None, keeping.query) and scope_name(route.scope) != "admin")
+        is_let_in = route.scope is None or (route.keeps not in (None, queue_scope.query) and scope_name(route.scope) != "admin")
         if called.status != 403 if not is_let_in else called.status in REFUSED:
             wrong.append(f"{id_of(route)} by one with queues: {called}")
     return len(ROUTES)

@@ -14,9 +14,9 @@ from tests.harness.callers import Callers, open_callers
 from tests.harness.cluster import TestCluster, open_test_cluster
 from tests.harness.http import call
 from tests.harness.socket_cluster import cluster_of, in_memory
-from wheelsched.api.cache import AnswerCache
+from wheelsched.api.context.cache import AnswerCache
 from wheelsched.core.instants import format_instant
-from wheelsched.work.failures import error_pattern, error_summary
+from wheelsched.services.error_summary import error_pattern, error_summary
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ from collections import Counter
 
 import pytest
 
+from wheelsched.api.context.fair_queue import ALONE_AFTER_S, Turns
 from wheelsched.api.routes import ROUTES
-from wheelsched.api.turns import ALONE_AFTER_S, Turns
 
 pytestmark = pytest.mark.virtual_time
 

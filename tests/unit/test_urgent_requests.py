@@ -15,9 +15,9 @@ from tests.harness.http import Body, call, open_api
 from tests.harness.node import DirectNode
 from tests.harness.serving import NOW_MS, ServedNode, serving
 from wheelsched.api import app, server
+from wheelsched.api.context.fair_queue import HOLD_S_MAX, ITEMS_MAX, RequestLane
 from wheelsched.api.routes import ROUTES
-from wheelsched.api.turns import HOLD_S_MAX, ITEMS_MAX, RequestLane
-from wheelsched.leaders.leaders import CALL_MS
+from wheelsched.cluster.routing.router import CALL_MS
 
 # Chosen by what a route is for, and not by its `lane`, which is what the tests check.
 URGENT = [route for route in ROUTES if route.tag == "attempts" or (route.tag == "node" and route.path != "/openapi.json")]

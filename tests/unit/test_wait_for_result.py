@@ -9,7 +9,7 @@ import pytest
 
 from tests.harness.cluster import GROUP_COUNT, open_test_cluster
 from tests.harness.http import open_api
-from wheelsched.api.turns import ITEMS_MAX
+from wheelsched.api.context.fair_queue import ITEMS_MAX
 from wheelsched.client import Client, JobFailed
 from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable
 from wheelsched.core.ids import group_of, parse_job_id

@@ -17,8 +17,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from wheelsched.timers import TIMER
-from wheelsched.timers.wheel_pure import CASCADE_MAX, OVERDUE_MAX
+from wheelsched.scheduler.structures import TIMER
+from wheelsched.scheduler.structures.timing_wheel import CASCADE_MAX, OVERDUE_MAX
 
 Record = tuple[int, int, int, int]
 
@@ -32,7 +32,7 @@ def twin(name: str) -> Any:
     """The module that implements the wheel. A missing native one fails, unless the twin was asked for."""
     if name == "native" and os.environ.get("WHEELSCHED_PURE") == "1":
         pytest.skip("WHEELSCHED_PURE=1")
-    return importlib.import_module("wheelsched._native.wheel" if name == "native" else "wheelsched.timers.wheel_pure")
+    return importlib.import_module("wheelsched._native.wheel" if name == "native" else "wheelsched.scheduler.structures.timing_wheel")
 
 
 @pytest.fixture(scope="session", params=["native", "pure"])
@@ -455,7 +455,7 @@ def test_twins_offer_the_same_names(native: Any) -> None:
 
 @pytest.mark.parametrize("pure", ["0", "1"])
 def test_environment_chooses_the_twin(native: Any, pure: str) -> None:
-    code = "import wheelsched.timers as w, wheelsched.timers as f; print(w.NATIVE, f.NATIVE)"
+    code = "import wheelsched.scheduler.structures as w, wheelsched.scheduler.structures as f; print(w.NATIVE, f.NATIVE)"
     environment = {**os.environ, "WHEELSCHED_PURE": pure}
     shown = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=True)
     assert shown.stdout.split() == [str(pure == "0")] * 2

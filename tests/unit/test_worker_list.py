@@ -52,7 +52,7 @@ async def test_an_idle_worker_is_forgotten_after_ten_minutes_and_a_busy_one_is_s
 
 
 async def test_the_workers_that_were_seen_longest_ago_make_room(monkeypatch):
-    monkeypatch.setattr("wheelsched.work.workers.PAIRS_MAX", 2)
+    monkeypatch.setattr("wheelsched.services.workers.PAIRS_MAX", 2)
     async with open_test_node() as node:
         for name in "abac":
             await node.client.claim("q", worker=name)

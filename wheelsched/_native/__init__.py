@@ -1,7 +1,7 @@
 """Compiled modules (`native/*.pyx`), and the one place that says whether there are any.
 
 What they do, Python does as well: a module is an addition, never a condition. Wheels and ready queues have plain twins
-(`wheelsched.timers`); what is done with many jobs at once is done one by one without it.
+(`wheelsched.scheduler.structures`); what is done with many jobs at once is done one by one without it.
 """
 
 from __future__ import annotations

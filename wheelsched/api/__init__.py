@@ -5,7 +5,7 @@ pass through as the bytes they came in.
 
 Read `routes.py` first: every call is one row there, and `/openapi.json` is made of the same rows and models. Then `app.py` (what happens
 to any request), `sites.py` (whom a browser may call for), and one of `creating.py`, `jobs.py`, `queues.py`, `claims.py`: a
-handler gets the node and the request. What a body may hold and what JSON is stands in `contract/`; `answers.py` makes the contract's
+handler gets the node and the request. What a body may hold and what JSON is stands in `core/schemas/`; `answers.py` makes the contract's
 answers of what the node knows. `connection.py` speaks HTTP/1.1 with aiohttp's parser and hides it from all the others; `hangup.py` says
 when the answer to a claim did not reach its worker. HTTP callbacks have a side door:
 `executor.py` is what it answers, `calling.py` starts who uses it.
@@ -16,7 +16,7 @@ its router, and a request costs a third of what it does through Application, tas
 """
 
 from wheelsched.api.app import Api
-from wheelsched.api.calling import Executors
+from wheelsched.api.executor_pool import Executors
 from wheelsched.api.server import Server, serve
 
 __all__ = ["Api", "Executors", "Server", "serve"]

@@ -16,21 +16,23 @@ import structlog
 from msgspec import Raw
 from multidict import CIMultiDict, MultiMapping, istr
 
-from wheelsched import tracing, web
-from wheelsched.api import admin, archive, blobs, openapi, preconditions
-from wheelsched.api.audit import author_of
-from wheelsched.api.counters import Counters
-from wheelsched.api.front import Front
-from wheelsched.api.passing import Passing
-from wheelsched.api.request import PROBLEM, Request, Response
+from wheelsched import tracing
+from wheelsched.api import console, openapi
+from wheelsched.api.codec import archive, preconditions
+from wheelsched.api.context.fair_queue import RequestLane
+from wheelsched.api.context.metrics import Counters
+from wheelsched.api.context.request import PROBLEM, Request, Response
+from wheelsched.api.context.shared_state import Front
+from wheelsched.api.forwarding import Passing
+from wheelsched.api.handlers import admin, blobs
+from wheelsched.api.handlers.audit import author_of
+from wheelsched.api.origins import Sites
 from wheelsched.api.routes import ROUTES, Route, find
-from wheelsched.api.sites import Sites
-from wheelsched.api.turns import RequestLane
-from wheelsched.contract import problem
-from wheelsched.contract.bodies import decode, encode, shown
-from wheelsched.contract.problem import invalid
-from wheelsched.contract.shapes import Nothing
 from wheelsched.core.errors import InvalidRequest, MethodNotAllowed, NotAcceptable, NotFound, UnsupportedMediaType, WheelschedError
+from wheelsched.core.schemas import problem
+from wheelsched.core.schemas.jobs import Nothing
+from wheelsched.core.schemas.problem import invalid
+from wheelsched.core.schemas.strict_json import decode, encode, shown
 from wheelsched.node import Node
 
 log = structlog.get_logger(__name__)
@@ -81,7 +83,7 @@ class Api:
         if node.archive is not None:
             node.archive.line_of = partial(archive.line_of, node)
         if node.settings.http.console:
-            web.files()  # read now, so that no call waits for the disk
+            console.files()  # read now, so that no call waits for the disk
 
     async def handle(self, method: str, target: str, headers: MultiMapping[str], body: Body) -> tuple[Response, str]:
         """(the answer, its request id). Never raises but to be cancelled."""

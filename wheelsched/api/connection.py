@@ -30,11 +30,11 @@ from aiohttp.streams import EMPTY_PAYLOAD, StreamReader
 from multidict import CIMultiDict, MultiMapping
 
 from wheelsched._native import compiled
-from wheelsched.api.hangup import JUDGE_AFTER_S, HandedOut, came_through_proxy, probe_while_silent, was_reset
-from wheelsched.api.request import Response
-from wheelsched.contract.bodies import shown
+from wheelsched.api.context.request import Response
+from wheelsched.api.disconnects import JUDGE_AFTER_S, HandedOut, came_through_proxy, probe_while_silent, was_reset
 from wheelsched.core import limits
 from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unavailable, UnsupportedTransferCoding, WheelschedError
+from wheelsched.core.schemas.strict_json import shown
 
 if TYPE_CHECKING:
     from wheelsched.api.routes import Route

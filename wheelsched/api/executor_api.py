@@ -16,25 +16,27 @@ import structlog
 from msgspec import UNSET, Raw, UnsetType
 from multidict import MultiMapping
 
-from wheelsched.api import answers, attempts, blobs
 from wheelsched.api.app import Body
-from wheelsched.api.counters import Counters
-from wheelsched.api.request import PROBLEM, Response, ok
+from wheelsched.api.codec import responses
+from wheelsched.api.context.metrics import Counters
+from wheelsched.api.context.request import PROBLEM, Response, ok
+from wheelsched.api.handlers import attempts, blobs
 from wheelsched.api.routes import ROUTES, find
-from wheelsched.callbacks.callbacks import CallbackService, CallEnd
-from wheelsched.contract import problem, shapes
-from wheelsched.contract.bodies import encode
-from wheelsched.contract.problem import problem_of
-from wheelsched.contract.shapes import ms_of
-from wheelsched.contract.targets import StoredTarget, decode_target, origin_of
 from wheelsched.core import ids
 from wheelsched.core.errors import InvalidRequest, NotFound, WheelschedError
-from wheelsched.dispatch.breaker import Endpoint
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import problem
+from wheelsched.core.schemas.callbacks import StoredTarget, decode_target, origin_of
+from wheelsched.core.schemas.jobs import ms_of
+from wheelsched.core.schemas.problem import problem_of
+from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.signing import SigningKey, host_secret
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
 from wheelsched.runtime.containment import Contained
+from wheelsched.scheduler.circuit_breaker import Endpoint
+from wheelsched.services.callbacks.service import CallbackService, CallEnd
 
 log = structlog.get_logger(__name__)
 
@@ -218,7 +220,7 @@ def _shown(job: ClaimedJob, signing: Sequence[SigningKey]) -> CallbackInfo:
         tenant=job.state.tenant,
         target=target,
         signing_secrets=[host_secret(key.key, host) for key in signing],
-        **answers.claimed_members(job),
+        **responses.claimed_members(job),
     )
 
 

@@ -12,11 +12,11 @@ import structlog
 
 import wheelsched
 from wheelsched.api.server import Server, serve_executor
-from wheelsched.callbacks.callbacks import CallbackService
-from wheelsched.callbacks.process import END_S, ExecutorProcess
 from wheelsched.core.ids import group_of
 from wheelsched.model.commands import Expire
 from wheelsched.node import Node
+from wheelsched.services.callbacks.service import CallbackService
+from wheelsched.services.callbacks.supervisor import END_S, ExecutorProcess
 
 # Of a Unix socket's address, with the byte that ends it (unix(7)).
 _PATH_BYTES_MAX: Final = 103  # of macOS; Linux has 107

@@ -8,14 +8,14 @@ from typing import Final
 import msgspec
 
 from wheelsched.api import older_leader
-from wheelsched.api.front import Front
-from wheelsched.api.request import Request, Response
+from wheelsched.api.context.request import Request, Response
+from wheelsched.api.context.shared_state import Front
 from wheelsched.api.routes import ROUTES, Route, find
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.leaders.calls import Call
 from wheelsched.model.audit import Author
 from wheelsched.node import Node
-from wheelsched.tenancy.access import Principal
+from wheelsched.services.tenants.auth import Principal
 
 
 class PassedOn(msgspec.Struct, array_like=True, frozen=True):

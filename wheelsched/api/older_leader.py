@@ -11,10 +11,12 @@ from typing import Any, Final
 import msgspec
 from msgspec import UnsetType
 
-from wheelsched.api import content, queues
-from wheelsched.api.request import Request
-from wheelsched.contract import bodies, shapes
-from wheelsched.contract.problem import inside
+from wheelsched.api.codec import job_spec
+from wheelsched.api.context.request import Request
+from wheelsched.api.handlers import queues
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.problem import inside
 from wheelsched.node import Node
 
 _Schedule = shapes.ScheduleCreate | shapes.SchedulePut | shapes.SchedulePatch
@@ -32,7 +34,7 @@ async def body_to_resend(node: Node, request: Request, kind: type | None) -> byt
     """
     if kind is None or kind not in _NEW_FIELDS or node.upgrade.format >= 2:
         return None
-    model: Any = bodies.decode(kind, request.body)
+    model: Any = strict_json.decode(kind, request.body)
     if isinstance(model, shapes.QueuePut):
         queues.checked_settings(node, model)
     else:
@@ -51,7 +53,7 @@ async def _check_schedule(node: Node, request: Request, model: _Schedule) -> Non
     tasks: object = stored.job_template.get("tasks")
     if not isinstance(model.job_template, UnsetType):
         with inside("/job_template"):
-            content.content_of(node, request.tenant, model.job_template, "", [])
+            job_spec.content_of(node, request.tenant, model.job_template, "", [])
         tasks = model.job_template.tasks
     limit = stored.max_concurrency if isinstance(model.max_concurrency, UnsetType) else model.max_concurrency
     if tasks and limit is not None:

@@ -11,13 +11,13 @@ from typing import Any, Final
 import msgspec
 
 from wheelsched.api.routes import ROUTES, Param, Route
-from wheelsched.contract import shapes
-from wheelsched.contract.bodies import encode
-from wheelsched.contract.events import EVENT_DATA
-from wheelsched.contract.flows import FlowTask
-from wheelsched.contract.problem import Problem
 from wheelsched.core.errors import BY_CODE
-from wheelsched.model.access import scope_name
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas.events import EVENT_DATA
+from wheelsched.core.schemas.flows import FlowTask
+from wheelsched.core.schemas.problem import Problem
+from wheelsched.core.schemas.strict_json import encode
+from wheelsched.model.tenants import scope_name
 
 _REF: Final = "#/components/schemas/{name}"
 _JOB_ID: Final = "job_01h455vb4pex5vsknk084sn02q"

@@ -20,9 +20,9 @@ from typing import Final
 
 from multidict import MultiMapping, istr
 
-from wheelsched.api.request import Response
-from wheelsched.contract.bodies import shown
+from wheelsched.api.context.request import Response
 from wheelsched.core.errors import Forbidden
+from wheelsched.core.schemas.strict_json import shown
 from wheelsched.core.settings import HttpSettings
 
 # Looked up in every call; a plain `str` takes twice as long.

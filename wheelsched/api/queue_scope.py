@@ -5,8 +5,8 @@ What is named and not the token's is refused, 403; what would have to be looked 
 
 from __future__ import annotations
 
-from wheelsched.api import jobs, schedules
-from wheelsched.api.request import Request
+from wheelsched.api.context.request import Request
+from wheelsched.api.handlers import jobs, schedules
 from wheelsched.core.errors import Forbidden, NotFound
 from wheelsched.core.ids import format_job_id
 from wheelsched.node import Node

@@ -15,14 +15,14 @@ import structlog
 
 from wheelsched.api.app import Api, is_urgent
 from wheelsched.api.connection import IDLE_BEHIND_PROXY_S, IDLE_S, LINGER_S, REFUSED_S, Connection, check_aiohttp, http_date
-from wheelsched.api.counters import Statistics
-from wheelsched.api.executor import ExecutorApi
-from wheelsched.api.hangup import GivesBack, within_give_back_limit
-from wheelsched.callbacks.callbacks import CallbackService
+from wheelsched.api.context.metrics import Statistics
+from wheelsched.api.disconnects import GivesBack, within_give_back_limit
+from wheelsched.api.executor_api import ExecutorApi
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.node import Node
 from wheelsched.runtime.tls import TlsDoor, client_port_context
+from wheelsched.services.callbacks.service import CallbackService
 
 log = structlog.get_logger(__name__)
 

@@ -24,7 +24,7 @@ from wheelsched.runtime.config import Value, load_settings
 if TYPE_CHECKING:
     from rich.progress import Progress
 
-    from wheelsched.backup import Manifest
+    from wheelsched.services.backup import Manifest
 
 _LOOK_S: Final = 0.2
 # The call is answered when the backup is done, and one of terabytes takes as long as it takes.
@@ -100,8 +100,8 @@ def _running(remote: Remote, path: str) -> dict[str, Any] | None:
 
 def _folder_of(ctx: click.Context, _param: click.Parameter, path: str | None) -> Path | None:
     """A backup in a bucket is copied to a temporary folder, for as long as the command runs."""
-    from wheelsched.backup.buckets import fetch, is_url
     from wheelsched.runtime.logs import setup_logs
+    from wheelsched.services.backup.object_store import fetch, is_url
     from wheelsched.store.objects import ObjectStore
 
     if path is None:
@@ -132,8 +132,8 @@ def verify(output: Output, path: Path) -> int:
     Example:
       wheelsched verify /var/backups/wheelsched/2026-11-05
     """
-    from wheelsched.backup import BackupUnusable
-    from wheelsched.backup import verify as verify_backup
+    from wheelsched.services.backup import BackupUnusable
+    from wheelsched.services.backup import verify as verify_backup
 
     faults: list[str] = []
     manifest: Manifest | None = None
@@ -198,9 +198,9 @@ def _nodes(settings: Settings, node_id: str | None) -> list[str]:
 
 
 def _restore(output: Output, path: Path, settings: Settings, nodes: Sequence[str], *, hold: bool) -> int:
-    from wheelsched.backup import BackupUnusable
-    from wheelsched.backup.directories import check_backup
-    from wheelsched.backup.directories import restore as restore_backup
+    from wheelsched.services.backup import BackupUnusable
+    from wheelsched.services.backup.data_dirs import check_backup
+    from wheelsched.services.backup.data_dirs import restore as restore_backup
     from wheelsched.store.errors import StoreError
 
     if settings.store.kind != "rocksdb":

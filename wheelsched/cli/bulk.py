@@ -11,7 +11,7 @@ import msgspec
 from wheelsched.cli.errors import FAILURE, OK
 from wheelsched.cli.options import TIME, Session, be_sure, labels_of
 from wheelsched.client.insight import BulkResult
-from wheelsched.contract.names import BulkVerb, StatusName
+from wheelsched.core.schemas.enums import BulkVerb, StatusName
 
 
 def filter_options(command: Any) -> Any:

@@ -8,7 +8,7 @@ import click
 
 from wheelsched.cli.options import DURATION, Session, remote_options
 from wheelsched.cli.output import short
-from wheelsched.contract.names import TargetStateName
+from wheelsched.core.schemas.enums import TargetStateName
 
 _COLUMNS: Final = ("TARGET", "STATE", ">IN FLIGHT", ">WAITING", ">FAILURES", "NEXT PROBE", "~LAST ERROR")
 

@@ -49,8 +49,8 @@ def check(output: Output, file: Path) -> None:
 
 def _unusable_files(settings: Settings) -> Iterator[tuple[str, str]]:
     """Yield (key, message) for each path that passes as a setting, but would stop the node while it starts."""
+    from wheelsched.cluster.transport.setup import read_secret, read_tls  # slow to import
     from wheelsched.cron import ZoneData
-    from wheelsched.peers.setup import read_secret, read_tls  # slow to import
 
     cluster = settings.cluster
     if cluster.nodes and cluster.secret_file:

@@ -91,7 +91,7 @@ def examine(settings: Settings) -> list[Finding]:
 
 def _check_peer_certificate(settings: Settings) -> Finding:
     """Check the certificate as the other nodes will: with a TLS handshake, here in memory, and then for the node's id."""
-    from wheelsched.peers.setup import read_tls  # slow to import, and the other commands do not need it
+    from wheelsched.cluster.transport.setup import read_tls  # slow to import, and the other commands do not need it
 
     node, advice = settings.node.id, f"set cluster.tls to a certificate with DNS:{settings.node.id}, signed by the cluster's CA"
     to_listener, to_caller = ssl.MemoryBIO(), ssl.MemoryBIO()

@@ -9,8 +9,8 @@ import click
 from wheelsched.cli.options import Session, Timestamp, remote_options
 from wheelsched.cli.output import printable, short
 from wheelsched.client.events import FOLLOW_WAIT_S
-from wheelsched.contract.names import EventTypeName
 from wheelsched.core.limits import PAGE_MAX
+from wheelsched.core.schemas.enums import EventTypeName
 
 _COLUMNS: Final = ("NAME", "~URL", "TYPES", ">LAG S", "MISSED UNTIL", "~LAST ERROR")
 _types: Final = click.option(

@@ -11,9 +11,9 @@ from typing import Any, Final
 import click
 
 from wheelsched.cli.options import JsonValue, Session, be_sure, remote_options
-from wheelsched.contract.names import FINAL
 from wheelsched.core import exact
 from wheelsched.core.documents import load_one_json, reject_repeated_keys
+from wheelsched.core.schemas.enums import FINAL
 from wheelsched.core.userfiles import InputError
 
 Tasks = Mapping[str, Mapping[str, Any]]  # as a flow's answer has them

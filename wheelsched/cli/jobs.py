@@ -18,7 +18,7 @@ from wheelsched.cli.many import each, lines_of, once, send, tell_lines
 from wheelsched.cli.options import DURATION, KEY, TIME, Session, remote_options, said, work_options
 from wheelsched.cli.output import short
 from wheelsched.client import JobFailed
-from wheelsched.contract.names import BulkVerb, OnConflictName
+from wheelsched.core.schemas.enums import BulkVerb, OnConflictName
 
 COLUMNS: Final = ("JOB", "QUEUE", "STATUS", "FIRE AT", ">ATTEMPT", "PRIORITY", "~LAST ERROR")
 

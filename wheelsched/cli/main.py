@@ -24,7 +24,7 @@ from wheelsched.cli.output import Output
 COMMANDS: Final = {
     "dev": ("serve", "dev", "Run a single node for development."),
     "serve": ("serve", "serve", "Run a node from a configuration file."),
-    "demo": ("demo", "demo", "Run jobs, kill the node midway, and check that none is lost."),
+    "demo": ("demo.runner", "demo", "Run jobs, kill the node midway, and check that none is lost."),
     "top": ("top", "top", "Show queues and their problems, live."),
     "jobs": ("jobs", "jobs", "Create, inspect and change jobs."),
     "blobs": ("blobs", "blobs", "Upload and download large payloads."),
@@ -44,7 +44,7 @@ COMMANDS: Final = {
     "backup": ("backup", "backup", "Back up a running node or cluster."),
     "verify": ("backup", "verify", "Verify a backup, offline."),
     "restore": ("backup", "restore", "Restore a backup into a new cluster."),
-    "import": ("imports", "imports", "Import schedules from another scheduler."),
+    "import": ("importing.commands", "imports", "Import schedules from another scheduler."),
     "worker": ("worker", "worker", "Run an application's handlers."),
     "config": ("config", "config", "Check a configuration file, or list all settings."),
     "doctor": ("doctor", "doctor", "Check that this machine is ready to run a node."),

@@ -24,10 +24,10 @@ from wheelsched import tracing
 from wheelsched.cli.errors import FAILURE, INTERRUPTED, OK, CommandFailed
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
-from wheelsched.cli.reload import Reload
-from wheelsched.cli.systemd import Systemd
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.settings import Settings, own_address
+from wheelsched.node.reload import Reload
+from wheelsched.node.systemd import Systemd
 from wheelsched.runtime.config import Row, Value, data_dir, load_settings
 from wheelsched.runtime.logs import setup_logs
 from wheelsched.runtime.process import allow_open_files

@@ -8,7 +8,7 @@ import click
 
 from wheelsched.cli.options import DURATION, TIME, Session, json_option, remote_options
 from wheelsched.cli.output import Output
-from wheelsched.contract.names import ScopeName
+from wheelsched.core.schemas.enums import ScopeName
 from wheelsched.core.tokens import new_token
 
 _LISTS: Final = ("scopes", "queues")

@@ -27,9 +27,9 @@ from wheelsched.client.tenancy import Audit, Tenants, Tokens
 from wheelsched.client.transport import Backoff, Repeat, Transport, urls_of
 from wheelsched.client.types import ClaimedJob, Completed, Forecast, Lease, ZonesReloaded
 from wheelsched.client.workers import Workers
-from wheelsched.contract.names import EventTypeName, OutcomeName
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX
+from wheelsched.core.schemas.enums import EventTypeName, OutcomeName
 
 R = TypeVar("R")
 

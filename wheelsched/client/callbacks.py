@@ -9,7 +9,7 @@ from wheelsched.client.durations import Seconds
 from wheelsched.client.encoding import encode_object
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Page, SigningSecret, Target
-from wheelsched.contract.names import TargetStateName
+from wheelsched.core.schemas.enums import TargetStateName
 
 
 class _TargetPage(msgspec.Struct):

@@ -11,9 +11,9 @@ import msgspec
 from wheelsched.client.durations import in_seconds
 from wheelsched.client.encoding import decode, header_value
 from wheelsched.client.transport import Repeat, Transport, is_repeatable
-from wheelsched.contract.problem import from_problem
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.limits import BATCH_BYTES_MAX, BATCH_ITEMS_MAX, IDEMPOTENCY_KEY_LENGTH_MAX, RETRY_KEY_PREFIX
+from wheelsched.core.schemas.problem import from_problem
 
 T = TypeVar("T")
 R = TypeVar("R")

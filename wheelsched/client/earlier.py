@@ -18,9 +18,9 @@ from wheelsched.client.encoding import decode_json, encode_json, encode_object, 
 from wheelsched.client.facade import Blocking, blocking, blocking_iterator
 from wheelsched.client.jobs import Jobs, Listed, NewJob, RetryPolicy
 from wheelsched.client.types import Attempt, Backfilled, Event, Job, Page, Queue, Runs
-from wheelsched.contract.names import PriorityName
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.limits import PAGE_MAX
+from wheelsched.core.schemas.enums import PriorityName
 
 if TYPE_CHECKING:
     from wheelsched.client.queues import DeadLetters, Queues

@@ -13,7 +13,7 @@ from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.earlier import CallableEvents
 from wheelsched.client.encoding import decode_json, encode_object, format_instant, path_segment
 from wheelsched.client.types import Page
-from wheelsched.contract.names import EventTypeName
+from wheelsched.core.schemas.enums import EventTypeName
 
 # Less than proxies let a connection be silent.
 FOLLOW_WAIT_S: Final = 20.0

@@ -18,9 +18,9 @@ from wheelsched.client.encoding import encode_json, encode_object, format_instan
 from wheelsched.client.insight import BulkResult, Waiting
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Attempt, Event, Job, Page
-from wheelsched.contract.names import BulkVerb, OnConflictName, PriorityName
 from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX, PAGE_MAX
+from wheelsched.core.schemas.enums import BulkVerb, OnConflictName, PriorityName
 
 
 class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):

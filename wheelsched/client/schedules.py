@@ -16,8 +16,8 @@ from wheelsched.client.encoding import encode_json, encode_object, format_instan
 from wheelsched.client.jobs import WORK, Work, WorkOptions, payload_of, time_of, work_of
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Backfilled, Job, Page, Preview, Runs, Schedule
-from wheelsched.contract.names import MissedPolicy, OverlapPolicy
 from wheelsched.core.errors import NotFound, OutcomeUnknown, VersionMismatch, WheelschedError
+from wheelsched.core.schemas.enums import MissedPolicy, OverlapPolicy
 
 
 class Timetable(TypedDict, total=False):

@@ -13,8 +13,8 @@ from wheelsched.client.durations import Seconds
 from wheelsched.client.encoding import encode_object, format_instant, path_segment
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import AuditEntry, MadeToken, Page, Tenant, Token
-from wheelsched.contract.names import ScopeName
 from wheelsched.core.errors import NotFound
+from wheelsched.core.schemas.enums import ScopeName
 
 
 class _TokenPage(msgspec.Struct):

@@ -4,7 +4,7 @@ How a call gets to the node is another's to say: `aiohttp` beside an event loop 
 
 A client with several addresses starts at a random one, and moves to the next when a node is unreachable, answers 503 or 504, or is silent.
 A long poll is silent on purpose, so a request that has waited `QUIET_S` is not given up: the node is sent a `PROBE` on another connection,
-and counts as silent only if that times out too. The nodes' half of this rule is in `leaders/reach.py`.
+and counts as silent only if that times out too. The nodes' half of this rule is in `cluster/routing/reachability.py`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,6 @@ import msgspec
 from wheelsched import tracing
 from wheelsched.client.access import Access
 from wheelsched.client.durations import Seconds, seconds
-from wheelsched.contract.problem import from_problem
 from wheelsched.core.addresses import DEFAULT_URL, URL_VARIABLE, Address, parse_addresses, split_addresses
 from wheelsched.core.errors import (
     BY_CODE,
@@ -41,6 +40,7 @@ from wheelsched.core.errors import (
     Unavailable,
     WheelschedError,
 )
+from wheelsched.core.schemas.problem import from_problem
 
 # A wait the server asks for beyond this is the caller's to plan: the error says how long (`retry_after_s`).
 RETRY_AFTER_S_MAX: Final = 30.0

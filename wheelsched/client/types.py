@@ -14,7 +14,7 @@ import msgspec
 from msgspec import field
 
 from wheelsched.client.encoding import decode_json
-from wheelsched.contract.names import FINAL
+from wheelsched.core.schemas.enums import FINAL
 
 T = TypeVar("T")
 

@@ -269,7 +269,7 @@ class Settings(_Section, frozen=True):
     auth: AuthSettings = AuthSettings()
 
 
-# What is compared when two nodes meet (peers/handshake.py). Files are each node's own.
+# What is compared when two nodes meet (cluster/transport/handshake.py). Files are each node's own.
 _SHARED = ("cluster.", "blobs.", "archive.", "feed.", "limits.", "scheduler.")
 _OWN = ("cluster.format_max", "cluster.secret_file", "cluster.tls.")
 

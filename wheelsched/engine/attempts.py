@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from wheelsched.core.ids import format_job_id
 from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, RETRYING, RUNNING, SCHEDULED, SKIPPED, SUCCEEDED, Context
-from wheelsched.engine.streaks import claim_streak
+from wheelsched.engine.fast_path import claim_streak
 from wheelsched.model import keys
 from wheelsched.model.commands import Claim, Complete, Expire, Extend, Release, Reply
 from wheelsched.model.rates import encode_last_start, last_start_key

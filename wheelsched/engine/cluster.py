@@ -10,17 +10,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from wheelsched.engine.context import Context
-from wheelsched.model import keys, members
+from wheelsched.model import cluster, keys
+from wheelsched.model.cluster import ClusterRow, GroupRow, MemberRow, MemberState
 from wheelsched.model.commands import ChangeMembers, Reply
-from wheelsched.model.members import ClusterRow, GroupRow, MemberRow, MemberState
 
 _GROUPS_MAX = 256  # 128 data groups, and the meta group
 
 
 def change_members(context: Context, command: ChangeMembers) -> Reply:
     txn = context.txn
-    data = txn.get(keys.META, members.CLUSTER_KEY)
-    before = None if data is None else members.decode_cluster(data)
+    data = txn.get(keys.META, cluster.CLUSTER_KEY)
+    before = None if data is None else cluster.decode_cluster(data)
     if before is None:
         if command.if_version != 0:
             return Reply(refusal="version-mismatch", detail="the cluster has not recorded its members yet; retry shortly")
@@ -37,11 +37,11 @@ def change_members(context: Context, command: ChangeMembers) -> Reply:
         after = ClusterRow(before.version + 1, before.cluster_id, before.replication_factor)
     if fault := _find_fault(context, command.members, command.groups):
         return Reply(refusal="invalid-request", detail=fault)
-    txn.put(keys.META, members.CLUSTER_KEY, members.encode(after))
+    txn.put(keys.META, cluster.CLUSTER_KEY, cluster.encode(after))
     for member in command.members:
-        txn.put(keys.META, members.member_key(member.raft_id), members.encode(member))
+        txn.put(keys.META, cluster.member_key(member.raft_id), cluster.encode(member))
     for group in command.groups:
-        txn.put(keys.META, members.group_key(group.group), members.encode(group))
+        txn.put(keys.META, cluster.group_key(group.group), cluster.encode(group))
     if command.members:
         context.note(command.author, "", command.members[-1].name)
     return Reply(count=after.version)
@@ -49,18 +49,18 @@ def change_members(context: Context, command: ChangeMembers) -> Reply:
 
 def _find_fault(context: Context, changed: Sequence[MemberRow], groups: Sequence[GroupRow]) -> str:
     for after in changed:
-        data = context.txn.get(keys.META, members.member_key(after.raft_id))
-        before = None if data is None else members.decode_member(data)
+        data = context.txn.get(keys.META, cluster.member_key(after.raft_id))
+        before = None if data is None else cluster.decode_member(data)
         if before is None:
             continue
         if after.name != before.name or (before.incarnation and after.incarnation != before.incarnation):
             return f"raft id {after.raft_id} belongs to {before.name} and its data directory; a new node needs a different id"
-        if after.state != before.state and MemberState(after.state) not in members.MOVES[MemberState(before.state)]:
+        if after.state != before.state and MemberState(after.state) not in cluster.MOVES[MemberState(before.state)]:
             return f"{before.name} is {MemberState(before.state).name} and cannot become {MemberState(after.state).name}"
     removed = {member.raft_id: member.name for member in changed if member.state == MemberState.REMOVED}
     if removed:
-        rows = context.txn.scan(keys.META, members.GROUPS_PREFIX, members.GROUPS_END, _GROUPS_MAX)
-        held = {row.group: row for row in (members.decode_group_row(data) for _, data in rows)}
+        rows = context.txn.scan(keys.META, cluster.GROUPS_PREFIX, cluster.GROUPS_END, _GROUPS_MAX)
+        held = {row.group: row for row in (cluster.decode_group_row(data) for _, data in rows)}
         held.update((row.group, row) for row in groups)
         for row in held.values():
             counted = {*row.voters, *row.learners, row.change.enter if row.change is not None else 0}

@@ -11,11 +11,23 @@ import msgspec
 
 from wheelsched.engine.context import Context
 from wheelsched.model import keys
-from wheelsched.model.access import SYSTEM
 from wheelsched.model.commands import NameFeed, Reply, TellTrouble, TrimFeed
 from wheelsched.model.effects import JobsChanged, TroubleTold
-from wheelsched.model.feed import EVENTS, FEED_ID_KEY, POSITION, PROGRESS, ROW_BYTES_MAX, TRIMMED, TROUBLE, FeedRow, decode, encode, key_of
+from wheelsched.model.events import (
+    EVENTS,
+    FEED_ID_KEY,
+    POSITION,
+    PROGRESS,
+    ROW_BYTES_MAX,
+    TRIMMED,
+    TROUBLE,
+    FeedRow,
+    decode,
+    encode,
+    key_of,
+)
 from wheelsched.model.rows import AttemptRow, JobState
+from wheelsched.model.tenants import SYSTEM
 
 _tenant_of: Final = attrgetter("tenant")
 _key_of: Final = lru_cache(maxsize=4_096)(key_of)

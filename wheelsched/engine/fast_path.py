@@ -13,8 +13,8 @@ from typing import Final
 from wheelsched._native import compiled
 from wheelsched.core.ids import spread_hash
 from wheelsched.core.limits import KEEP_KEYED_MS
-from wheelsched.engine.book import NEAR_MS, PAGE_BYTES, Page
 from wheelsched.engine.context import Context
+from wheelsched.engine.job_cache import NEAR_MS, PAGE_BYTES, Page
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, Reply
 from wheelsched.model.effects import JobsChanged

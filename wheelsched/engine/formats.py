@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from wheelsched.engine.context import Context
-from wheelsched.model import keys, members
+from wheelsched.model import cluster, keys
 from wheelsched.model.commands import RaiseFormat, Reply
 from wheelsched.model.effects import FormatRaised
 
@@ -14,8 +14,8 @@ def raise_format(context: Context, command: RaiseFormat) -> Reply:
     if command.format <= state.format:
         return Reply(replayed=True)
     if context.group == keys.META_GROUP:
-        row = context.txn.get(keys.META, members.CLUSTER_KEY)
-        if command.if_version != (0 if row is None else members.decode_cluster(row).version):
+        row = context.txn.get(keys.META, cluster.CLUSTER_KEY)
+        if command.if_version != (0 if row is None else cluster.decode_cluster(row).version):
             return Reply(refusal="version-mismatch", detail="the cluster's members changed after they were asked for their formats")
         context.effects.append(FormatRaised())
     state.format = command.format

@@ -5,7 +5,7 @@ page may be dropped at any time between entries.
 
 `book_agrees`: a page is what the store holds. `Transaction` keeps it so: a new state goes onto the page, and whoever writes a job's row
 drops it; `Streaks` in `native/rows.pyx` does the same by itself. Where rows are replaced behind its back, as by a snapshot, the book is
-cleared. A leader also reads pages in between entries: `dispatch/loader.py` ahead of time, `dispatch/found.py` for a claim.
+cleared. A leader also reads pages in between entries: `scheduler/loader.py` ahead of time, `scheduler/claim_lookup.py` for a claim.
 """
 
 from __future__ import annotations

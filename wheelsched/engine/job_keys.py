@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id, key_digest
 from wheelsched.engine import jobs
-from wheelsched.engine.answers import keep_answer
 from wheelsched.engine.blobs import refuse_old_blobs
 from wheelsched.engine.context import DISCARDED, Context, created_again
+from wheelsched.engine.idempotency import keep_answer
 from wheelsched.model.commands import CreateWithKey, KeepAnswer, Reply
 from wheelsched.model.flows import is_flow
 from wheelsched.model.idempotency import is_same_request

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id, spread_hash
-from wheelsched.engine import clearing, flows, schedules
+from wheelsched.engine import flow_rerun, flows, schedules
 from wheelsched.engine.blobs import free_blobs, refuse_old_blobs
 from wheelsched.engine.context import (
     CANCEL_REQUESTED,
@@ -23,8 +23,8 @@ from wheelsched.engine.context import (
     not_found,
     placed,
 )
-from wheelsched.engine.minutes import count_due, minute_of
 from wheelsched.engine.purge import drop_attempts
+from wheelsched.engine.quotas import count_due, minute_of
 from wheelsched.model import keys
 from wheelsched.model.commands import Cancel, Clear, Create, CreateFlow, Discard, Fire, Redrive, Reply, RunNow, Update
 from wheelsched.model.effects import Fired, JobsChanged
@@ -278,12 +278,12 @@ def redrive(context: Context, command: Redrive) -> Reply:
     if before.status != DEAD:
         return finished(before, "redriven")
     if is_flow(before):
-        return clearing.clear(context, Clear(before.job_id, before.tenant, author=command.author, number=command.number))
+        return flow_rerun.clear(context, Clear(before.job_id, before.tenant, author=command.author, number=command.number))
     after = replace(context.waiting_again(before, context.stamp_ms + command.delay_ms), change=command.number)
     if before.run is not None and not before.job_key:
         if not before.run.flow_run:
             after = schedules.redriven(context, after)
-        elif (refusal := clearing.task_redriven(context, before, command.author.name)) is not None:
+        elif (refusal := flow_rerun.task_redriven(context, before, command.author.name)) is not None:
             return refusal
     context.revive(before, after, actor=command.author.name)
     context.note(command.author, before.tenant, format_job_id(before.job_id))

@@ -7,23 +7,23 @@ from typing import Any, Final
 
 from wheelsched.core.invariants import invariant
 from wheelsched.engine import (
-    answers,
     attempts,
-    clearing,
-    feed,
+    cluster,
+    events,
+    fast_path,
+    flow_rerun,
     flows,
     formats,
+    idempotency,
     job_keys,
     jobs,
-    meta,
-    meta_access,
-    meta_members,
-    meta_signing,
     purge,
+    queues,
     schedules,
+    signing,
     sinks,
-    streaks,
-    wiping,
+    tenant_wipe,
+    tenants,
 )
 from wheelsched.engine.context import Context
 from wheelsched.engine.fencing import FENCING_GAP, follow_clock
@@ -38,7 +38,7 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[Context, Any], Reply]]] = {
     c.Create: jobs.create,
     c.CreateFlow: jobs.create_flow,
     c.CreateWithKey: job_keys.create_with_key,
-    c.Clear: clearing.clear,
+    c.Clear: flow_rerun.clear,
     c.Update: jobs.update,
     c.Cancel: jobs.cancel,
     c.Fire: jobs.fire,
@@ -50,10 +50,10 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[Context, Any], Reply]]] = {
     c.Redrive: jobs.redrive,
     c.Discard: jobs.discard,
     c.RunNow: jobs.run_now,
-    c.KeepAnswer: answers.keep_answer,
+    c.KeepAnswer: idempotency.keep_answer,
     c.Purge: purge.purge,
-    c.PutQueue: meta.put_queue,
-    c.PauseQueue: meta.pause_queue,
+    c.PutQueue: queues.put_queue,
+    c.PauseQueue: queues.pause_queue,
     c.PutSchedule: schedules.put_schedule,
     c.DropSchedule: schedules.drop_schedule,
     c.PauseSchedule: schedules.pause_schedule,
@@ -61,23 +61,23 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[Context, Any], Reply]]] = {
     c.Rezone: schedules.rezone,
     c.StartRun: schedules.start_run,
     c.Backfill: schedules.backfill,
-    c.ChangeMembers: meta_members.change_members,
-    c.ReleaseHold: meta.release_hold,
-    c.PutSigningKey: meta_signing.put_signing_key,
-    c.TrimFeed: feed.trim_feed,
-    c.NameFeed: feed.name_feed,
-    c.TellTrouble: feed.tell_trouble,
+    c.ChangeMembers: cluster.change_members,
+    c.ReleaseHold: queues.release_hold,
+    c.PutSigningKey: signing.put_signing_key,
+    c.TrimFeed: events.trim_feed,
+    c.NameFeed: events.name_feed,
+    c.TellTrouble: events.tell_trouble,
     c.PutSink: sinks.put_sink,
     c.DropSink: sinks.drop_sink,
     c.NoteSinkProgress: sinks.note_progress,
-    c.PutTenant: meta_access.put_tenant,
-    c.DropTenant: meta_access.drop_tenant,
-    c.WipeTenant: wiping.wipe_tenant,
-    c.CreateToken: meta_access.create_token,
-    c.RotateToken: meta_access.rotate_token,
-    c.RevokeToken: meta_access.revoke_token,
-    c.NoteTokensUsed: meta_access.note_tokens_used,
-    c.RecordChange: meta.record_change,
+    c.PutTenant: tenants.put_tenant,
+    c.DropTenant: tenants.drop_tenant,
+    c.WipeTenant: tenant_wipe.wipe_tenant,
+    c.CreateToken: tenants.create_token,
+    c.RotateToken: tenants.rotate_token,
+    c.RevokeToken: tenants.revoke_token,
+    c.NoteTokensUsed: tenants.note_tokens_used,
+    c.RecordChange: queues.record_change,
     c.RaiseFormat: formats.raise_format,
 }
 # Commands with one job id whose state row they read.
@@ -106,7 +106,7 @@ class GroupMachine:
         replies: list[Reply] = []
         is_read = False
         while (start := len(replies)) < len(commands):
-            if made := streaks.apply_streak(context, commands, start):
+            if made := fast_path.apply_streak(context, commands, start):
                 replies += made
             elif not is_read:  # the book has all that most entries need
                 is_read = True
@@ -118,7 +118,7 @@ class GroupMachine:
             jobs.fire(context, c.Fire(entry.stamp_ms))
         if context.touched_keys is not None:
             context.touched_keys.finish()
-        feed.write_events(context)
+        events.write_events(context)
         return replies, context.effects
 
 

@@ -22,8 +22,8 @@ from wheelsched.engine import flows
 from wheelsched.engine.blobs import free_blobs, keep_blobs, refuse_old_blobs
 from wheelsched.engine.context import CANCEL_REQUESTED, SCHEDULED, SKIPPED, Context, created_again, placed
 from wheelsched.engine.flow_slots import FlowSlots, slots_of
-from wheelsched.engine.minutes import count_due
 from wheelsched.engine.purge import drop_attempts
+from wheelsched.engine.quotas import count_due
 from wheelsched.model import keys
 from wheelsched.model.audit import Pause
 from wheelsched.model.commands import (

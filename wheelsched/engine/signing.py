@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from wheelsched.engine.context import Context
-from wheelsched.engine.meta_access import has_tenant
+from wheelsched.engine.tenants import has_tenant
 from wheelsched.model import keys
 from wheelsched.model.commands import PutSigningKey, Reply
 from wheelsched.model.signing import SigningKey, SigningRow, decode_signing, encode_signing, live_keys, signing_row_key

@@ -9,7 +9,7 @@ from wheelsched.engine.context import Context
 from wheelsched.model import keys
 from wheelsched.model.commands import DropSink, NoteSinkProgress, PutSink, Reply
 from wheelsched.model.effects import SinkChanged
-from wheelsched.model.feed import PROGRESS, SINKS, decode_sink, encode, key_of, name_in
+from wheelsched.model.events import PROGRESS, SINKS, decode_sink, encode, key_of, name_in
 
 
 def put_sink(context: Context, command: PutSink) -> Reply:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from wheelsched.engine.context import Context
-from wheelsched.engine.feed import wipe_feed
-from wheelsched.engine.minutes import wipe_minutes
+from wheelsched.engine.events import wipe_feed
 from wheelsched.engine.purge import forget_finished
+from wheelsched.engine.quotas import wipe_minutes
 from wheelsched.engine.schedules import forget_schedule, withdraw
 from wheelsched.engine.sinks import drop_sinks_of
-from wheelsched.model import access, keys
+from wheelsched.model import keys, tenants
 from wheelsched.model.commands import Reply, WipeTenant
 from wheelsched.model.effects import QueueChanged, TenantChanged, TokenChanged
 from wheelsched.model.rates import last_starts_prefix
@@ -73,15 +73,15 @@ def _wipe_settings(context: Context, tenant: str, limit: int) -> int:
     for key, _ in queues:
         txn.delete(keys.META, key)
         context.effects.append(QueueChanged(tenant, key[len(prefix) :].decode()))
-    prefix = access.tokens_prefix(tenant)
+    prefix = tenants.tokens_prefix(tenant)
     tokens = txn.scan(keys.META, prefix, keys.prefix_end(prefix), limit - len(queues)) if len(queues) < limit else []
     for key, _ in tokens:
         txn.delete(keys.META, key)
-        context.effects.append(TokenChanged(*access.parse_token_key(key)))
+        context.effects.append(TokenChanged(*tenants.parse_token_key(key)))
     count = len(queues) + len(tokens)
     if count < limit:
         drop_sinks_of(context, tenant)  # one that was on its way
         txn.delete(keys.META, signing_row_key(tenant))
-        txn.delete(keys.META, access.tenant_key(tenant))
+        txn.delete(keys.META, tenants.tenant_key(tenant))
         context.effects.append(TenantChanged(tenant))
     return count

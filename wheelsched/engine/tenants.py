@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from wheelsched.core.limits import TOKENS_MAX
 from wheelsched.engine.context import Context
 from wheelsched.engine.sinks import drop_sinks_of
-from wheelsched.model import access, keys
-from wheelsched.model.access import TenantRow, TokenRow, has_expired, token_key
+from wheelsched.model import keys, tenants
 from wheelsched.model.commands import CreateToken, DropTenant, NoteTokensUsed, PutTenant, Reply, RevokeToken, RotateToken
 from wheelsched.model.effects import TenantChanged, TokenChanged
+from wheelsched.model.tenants import TenantRow, TokenRow, has_expired, token_key
 
 
 def put_tenant(context: Context, command: PutTenant) -> Reply:
@@ -22,7 +22,7 @@ def put_tenant(context: Context, command: PutTenant) -> Reply:
     existing = _tenant(context, tenant)
     if existing is not None and existing.deleted_at_ms:
         return Reply("name-taken", f"tenant {tenant} is being deleted; create it again once the deletion has finished")
-    if existing is None and tenant == access.DEFAULT:
+    if existing is None and tenant == tenants.DEFAULT:
         existing = TenantRow()
     row = replace(command.settings, created_at_ms=context.time_ms if existing is None else existing.created_at_ms)
     if row == existing:
@@ -34,7 +34,7 @@ def put_tenant(context: Context, command: PutTenant) -> Reply:
 
 def drop_tenant(context: Context, command: DropTenant) -> Reply:
     """Once more: the same answer, for as long as something is left of it."""
-    assert command.tenant != access.DEFAULT
+    assert command.tenant != tenants.DEFAULT
     existing = _tenant(context, command.tenant)
     if existing is None:
         return Reply("not-found", f"tenant {command.tenant} not found")
@@ -46,7 +46,7 @@ def drop_tenant(context: Context, command: DropTenant) -> Reply:
 
 
 def _put_tenant(context: Context, tenant: str, row: TenantRow) -> None:
-    context.txn.put(keys.META, access.tenant_key(tenant), access.encode(row))
+    context.txn.put(keys.META, tenants.tenant_key(tenant), tenants.encode(row))
     context.effects.append(TenantChanged(tenant))
 
 
@@ -62,7 +62,7 @@ def create_token(context: Context, command: CreateToken) -> Reply:
     lifetime_ms = command.expires_at_ms - now_ms if command.expires_at_ms else 0
     row = TokenRow(command.name, command.scopes, command.queues, now_ms, command.expires_at_ms, lifetime_ms)
     _put(context, tenant, command.digest, row)
-    context.note(command.author, tenant, access.format_token_id(command.digest))
+    context.note(command.author, tenant, tenants.format_token_id(command.digest))
     return Reply()
 
 
@@ -88,7 +88,7 @@ def rotate_token(context: Context, command: RotateToken) -> Reply:
         _drop(context, tenant, command.old)
     elif not old.expires_at_ms or ends_at_ms < old.expires_at_ms:
         _put(context, tenant, command.old, replace(old, expires_at_ms=ends_at_ms))
-    context.note(command.author, tenant, access.format_token_id(command.old))
+    context.note(command.author, tenant, tenants.format_token_id(command.old))
     return Reply()
 
 
@@ -96,7 +96,7 @@ def revoke_token(context: Context, command: RevokeToken) -> Reply:
     if _token(context, command.tenant, command.digest) is None:
         return _no_token(command.digest)
     _drop(context, command.tenant, command.digest)
-    context.note(command.author, command.tenant, access.format_token_id(command.digest))
+    context.note(command.author, command.tenant, tenants.format_token_id(command.digest))
     return Reply()
 
 
@@ -112,32 +112,32 @@ def note_tokens_used(context: Context, command: NoteTokensUsed) -> Reply:
 def has_tenant(context: Context, tenant: str) -> bool:
     """Whether it is there, and not being deleted."""
     row = _tenant(context, tenant)
-    return tenant == access.DEFAULT if row is None else not row.deleted_at_ms
+    return tenant == tenants.DEFAULT if row is None else not row.deleted_at_ms
 
 
 def _tenant(context: Context, tenant: str) -> TenantRow | None:
-    row = context.txn.get(keys.META, access.tenant_key(tenant))
-    return None if row is None else access.decode_tenant(row)
+    row = context.txn.get(keys.META, tenants.tenant_key(tenant))
+    return None if row is None else tenants.decode_tenant(row)
 
 
 def _token(context: Context, tenant: str, digest: bytes) -> TokenRow | None:
     """The token, unless it has expired."""
     data = context.txn.get(keys.META, token_key(tenant, digest))
-    row = None if data is None else access.decode_token(data)
+    row = None if data is None else tenants.decode_token(data)
     return None if row is None or has_expired(row, context.stamp_ms) else row
 
 
 def _no_token(digest: bytes) -> Reply:
-    return Reply("not-found", f"token {access.format_token_id(digest)} not found")
+    return Reply("not-found", f"token {tenants.format_token_id(digest)} not found")
 
 
 def _make_room(context: Context, tenant: str) -> Reply | None:
     """Forget the tenant's expired tokens; the refusal of one more, where it has as many as it may."""
-    prefix = access.tokens_prefix(tenant)
+    prefix = tenants.tokens_prefix(tenant)
     rows = context.txn.scan(keys.META, prefix, keys.prefix_end(prefix), 2 * TOKENS_MAX)
-    expired = [key for key, row in rows if has_expired(access.decode_token(row), context.stamp_ms)]
+    expired = [key for key, row in rows if has_expired(tenants.decode_token(row), context.stamp_ms)]
     for key in expired:
-        _drop(context, *access.parse_token_key(key))
+        _drop(context, *tenants.parse_token_key(key))
     if len(rows) - len(expired) < TOKENS_MAX:
         return None
     whose = f"tenant {tenant} has" if tenant else "there are"
@@ -145,7 +145,7 @@ def _make_room(context: Context, tenant: str) -> Reply | None:
 
 
 def _put(context: Context, tenant: str, digest: bytes, row: TokenRow) -> None:
-    context.txn.put(keys.META, token_key(tenant, digest), access.encode(row))
+    context.txn.put(keys.META, token_key(tenant, digest), tenants.encode(row))
     context.effects.append(TokenChanged(tenant, digest))
 
 

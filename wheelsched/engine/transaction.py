@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final, Protocol
 
 from wheelsched.core.ids import ID_BYTES
-from wheelsched.engine.book import NEAR_MS, Book, RowReader
+from wheelsched.engine.job_cache import NEAR_MS, Book, RowReader
 from wheelsched.model import keys
 from wheelsched.model.rows import JobState, QueueCounts, decode_counts, decode_course, decode_state, encode_row, job_key_of
 from wheelsched.model.schedules import Course

@@ -12,8 +12,8 @@ import msgspec
 from wheelsched.client import AsyncClient
 from wheelsched.client.encoding import decode, encode_json
 from wheelsched.client.transport import Repeat
-from wheelsched.contract.targets import OutgoingCall
 from wheelsched.core.errors import WheelschedError
+from wheelsched.core.schemas.callbacks import OutgoingCall
 from wheelsched.executor.caller import Caller
 from wheelsched.executor.outcomes import INTERNAL_ERROR, HttpAnswer, NoAnswer, requested_wait_s
 from wheelsched.runtime.containment import Contained

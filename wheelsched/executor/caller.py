@@ -21,14 +21,14 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from wheelsched import tracing
-from wheelsched.contract.shapes import SecretHeader
-from wheelsched.contract.targets import METHODS_WITHOUT_BODY, OutgoingCall, origin_of
 from wheelsched.core.instants import format_instant, to_ms
+from wheelsched.core.schemas.callbacks import METHODS_WITHOUT_BODY, OutgoingCall, origin_of
+from wheelsched.core.schemas.jobs import SecretHeader
 from wheelsched.executor.addresses import Network, is_address, may_be_called, plain_host
 from wheelsched.executor.blobs import BlobBody, BlobSource, BlobUnavailable
 from wheelsched.executor.connections import HEADER_BYTES_MAX, BoundedConnector
-from wheelsched.executor.hosts import Hosts, HostSecrets, SecretMissing, system_tls
-from wheelsched.executor.names import Names
+from wheelsched.executor.dns import Names
+from wheelsched.executor.host_secrets import Hosts, HostSecrets, SecretMissing, system_tls
 from wheelsched.executor.outcomes import BODY_BYTES_MAX, HttpAnswer, NoAnswer, Trouble
 from wheelsched.executor.protocol import ClaimedCallback
 from wheelsched.webhooks import Signer

@@ -18,8 +18,8 @@ from wheelsched.client import AsyncClient
 from wheelsched.executor.addresses import networks
 from wheelsched.executor.blobs import BlobSource
 from wheelsched.executor.caller import Caller
-from wheelsched.executor.hosts import Hosts
-from wheelsched.executor.names import Names
+from wheelsched.executor.dns import Names
+from wheelsched.executor.host_secrets import Hosts
 from wheelsched.executor.protocol import ExecutorSettings, NodeTransport
 from wheelsched.executor.runner import Executor
 from wheelsched.runtime.logs import setup_logs

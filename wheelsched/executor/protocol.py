@@ -16,8 +16,8 @@ from wheelsched.client.calls import decoded
 from wheelsched.client.encoding import encode_json
 from wheelsched.client.pooled import PooledTransport
 from wheelsched.client.transport import Repeat
-from wheelsched.contract.targets import OutgoingCall
 from wheelsched.core.errors import WheelschedError
+from wheelsched.core.schemas.callbacks import OutgoingCall
 from wheelsched.runtime.containment import Contained
 
 # A claim that waits is not broken off when the executor stops, so that no job is on its way to nobody.

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import msgspec
 
-from wheelsched.model.access import TenantRow
 from wheelsched.model.audit import NOBODY, Author
-from wheelsched.model.feed import SinkProgress, SinkRow, TroubleRow
-from wheelsched.model.members import GroupRow, MemberRow
+from wheelsched.model.cluster import GroupRow, MemberRow
+from wheelsched.model.events import SinkProgress, SinkRow, TroubleRow
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import NextRun, Successor
+from wheelsched.model.tenants import TenantRow
 
 
 class Command(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -113,7 +113,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True, gc=False):
     labels: dict[str, str] = {}
     payload_ref: str = ""
     traceparent: str = ""
-    target: bytes = b""  # JSON of an HTTP target (contract/targets.py); empty: a task
+    target: bytes = b""  # JSON of an HTTP target (core/schemas/callbacks.py); empty: a task
     graph: bytes = b""  # of a flow: its tasks (model/flows.py)
 
 
@@ -180,7 +180,7 @@ class GroupState(msgspec.Struct, array_like=True, gc=False):
     watermark_ms: int = 0  # up to here the group has fired
     fencing: int = 0  # the last token minted
     # Checksum of what the entries behind `digest_from` wrote (-1: of some of them, for a release that kept none applied the others). At
-    # every window's end it is put aside, for the leader to tell and the others to compare (replica/digests.py).
+    # every window's end it is put aside, for the leader to tell and the others to compare (cluster/replication/checksums.py).
     digest: int = 0
     digest_from: int = -1
     checked_index: int = 0  # 0: the last window was not whole
@@ -211,7 +211,7 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def strict_burst(self) -> float:
-        """How many jobs may start at once under a strict rate (`dispatch/strict_rate.py`), or 0 if the queue has none."""
+        """How many jobs may start at once under a strict rate (`scheduler/strict_rate.py`), or 0 if the queue has none."""
         if self.rate_burst < 0 or self.rate_per_s <= 0:
             return 0
         return self.rate_burst or max(self.rate_per_s, 1.0)

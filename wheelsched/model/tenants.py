@@ -47,7 +47,7 @@ def scope_name(scope: Scope) -> str:
 
 class TenantRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """`deleted_at_ms` not 0: nobody knows it any more, and what it has goes. `weight`: its part of what tenants share while it is short.
-    The others are limits, -1 for none: see `tenancy/quotas.py`."""
+    The others are limits, -1 for none: see `services/tenants/quotas.py`."""
 
     deleted_at_ms: int = 0
     weight: int = 1
@@ -57,7 +57,7 @@ class TenantRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     max_stored_bytes: int = -1
     max_due_per_minute: int = -1
     created_at_ms: int = 0  # what is on record from before is another's, which had this name
-    reject_credentials: bool = False  # see `api/credentials.py`
+    reject_credentials: bool = False  # see `api/codec/credentials.py`
 
 
 class TokenRow(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -13,33 +13,34 @@ from typing import Any, Final
 import msgspec
 import structlog
 
-from wheelsched import __version__, format0
+from wheelsched import __version__
+from wheelsched.cluster.membership.bootstrap import BootstrapAnswers, bootstrap
+from wheelsched.cluster.membership.identity import LocalIdentity, check_alone
+from wheelsched.cluster.membership.placement import Founding
+from wheelsched.cluster.membership.service import MembershipParts, use_members
+from wheelsched.cluster.membership.table import MemberTable
+from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.peers import Nobody
+from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.transport import Handlers, Transport, follow_tls, make_transport
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.invariants import InvariantBroken
 from wheelsched.core.settings import Settings
 from wheelsched.cron import ZoneData
-from wheelsched.members.bootstrap import BootstrapAnswers, bootstrap
-from wheelsched.members.identity import LocalIdentity, check_alone
-from wheelsched.members.members import MemberTable
-from wheelsched.members.parts import MembershipParts, use_members
-from wheelsched.members.placement import Founding
 from wheelsched.model import keys
 from wheelsched.model.formats import offered_format
 from wheelsched.node.canaries import Canaries
 from wheelsched.node.clock_guard import ClockGuard
-from wheelsched.node.gate import Gate
+from wheelsched.node.components import Network, Parts
 from wheelsched.node.gauges import Gauges
 from wheelsched.node.node import Node
-from wheelsched.node.parts import Network, Parts
-from wheelsched.node.time_travel import CLOCK_KEY
-from wheelsched.peers import Handlers, Transport, follow_tls, make_transport
+from wheelsched.node.peer_handler import Gate
+from wheelsched.node.virtual_time import CLOCK_KEY
 from wheelsched.raft import make_configuration
-from wheelsched.replica.peers import Nobody
-from wheelsched.replica.raft_replicas import RaftReplicas
-from wheelsched.replica.raft_settings import ReplicaSettings
 from wheelsched.runtime.clock import GuardedClock, OffsetClock, RealClock, VirtualClock
 from wheelsched.runtime.metrics import Metrics
+from wheelsched.services import format0
 from wheelsched.store import Store, StoreCorrupt, StoreRefused
 from wheelsched.store.directory import DirectoryIdentity
 from wheelsched.store.format import directory_format

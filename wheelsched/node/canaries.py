@@ -12,10 +12,10 @@ from typing import Final
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.ids import group_of, moved_to_group
 from wheelsched.model import keys
-from wheelsched.model.access import SYSTEM
 from wheelsched.model.commands import Create, PutQueue
 from wheelsched.model.rows import JobSpec, QueueSettings, encode_row, encode_spec
 from wheelsched.model.states import Outcome, Priority
+from wheelsched.model.tenants import SYSTEM
 from wheelsched.node.node import Node
 from wheelsched.runtime.metrics import LATENESS_BOUNDS_S, Histogram, Samples
 

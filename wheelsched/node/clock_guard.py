@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import structlog
 
-from wheelsched.peers import ClockOffsets
+from wheelsched.cluster.transport import ClockOffsets
 from wheelsched.runtime.clock import GuardedClock
 
 # Pings go out as soon as a peer is connected; a node that is down is not waited for.

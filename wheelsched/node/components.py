@@ -8,54 +8,54 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from wheelsched.backup.backups import Backups, read_at_leaders
-from wheelsched.blobs.archive import Archive
-from wheelsched.blobs.blobs import Blobs
-from wheelsched.callbacks.signing import Signing
-from wheelsched.callbacks.targets import TargetAdmin
+from wheelsched.cluster.membership.service import MembershipParts
+from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.routing.router import Leaders, Request, nobody
+from wheelsched.cluster.transport.transport import PeerStatistics
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.settings import Settings
 from wheelsched.cron import ZoneData
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.feed.alerts import Alerts
-from wheelsched.feed.reading import Feed
-from wheelsched.feed.sinks import Sinks
-from wheelsched.feed.upkeep import FeedUpkeep
-from wheelsched.insight.bulk import Selections
-from wheelsched.insight.dead_letters import DeadLetterGroups
-from wheelsched.insight.overview import Overviews
-from wheelsched.insight.waiting import Waits
-from wheelsched.leaders.leaders import Leaders, Request, nobody
-from wheelsched.members.parts import MembershipParts
 from wheelsched.model import keys
 from wheelsched.model.effects import Effect
 from wheelsched.model.formats import offered_format
 from wheelsched.node.clock_guard import ClockGuard
-from wheelsched.node.time_travel import Timed, TimeTravel
 from wheelsched.node.upgrade import FormatUpgrade
-from wheelsched.peers.transport import PeerStatistics
-from wheelsched.replica import RaftReplicas
+from wheelsched.node.virtual_time import Timed, TimeTravel
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.files import Files
 from wheelsched.runtime.lag import LoopLag
 from wheelsched.runtime.metrics import Metrics
-from wheelsched.sharing.allowances import Allowances
-from wheelsched.sharing.offers import CLAIM_NOW
-from wheelsched.sharing.remote_claims import RemoteClaims
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.scheduler.remote.allowances import Allowances
+from wheelsched.scheduler.remote.claims import RemoteClaims
+from wheelsched.scheduler.remote.offers import CLAIM_NOW
+from wheelsched.services.attempts import Attempts
+from wheelsched.services.backup.service import Backups, read_at_leaders
+from wheelsched.services.blobs.archive import Archive
+from wheelsched.services.blobs.service import Blobs
+from wheelsched.services.callbacks.signing import Signing
+from wheelsched.services.callbacks.targets import TargetAdmin
+from wheelsched.services.diagnostics.dead_letters import DeadLetterGroups
+from wheelsched.services.diagnostics.overview import Overviews
+from wheelsched.services.diagnostics.wait_reasons import Waits
+from wheelsched.services.events.alerts import Alerts
+from wheelsched.services.events.reader import Feed
+from wheelsched.services.events.retention import FeedUpkeep
+from wheelsched.services.events.sinks import Sinks
+from wheelsched.services.forecast import Forecasts
+from wheelsched.services.job_selection import Selections
+from wheelsched.services.jobs import Jobs
+from wheelsched.services.queues import QueueAdmin
+from wheelsched.services.results import Results
+from wheelsched.services.schedules import Schedules
+from wheelsched.services.tenants.audit import AuditLog
+from wheelsched.services.tenants.auth import Access
+from wheelsched.services.tenants.quotas import Quotas
+from wheelsched.services.tenants.service import Tenants
+from wheelsched.services.time_zones import Zones
+from wheelsched.services.workers import Workers
 from wheelsched.store import Store
-from wheelsched.store.heads import RangeHeads
-from wheelsched.tenancy.access import Access
-from wheelsched.tenancy.audit import AuditLog
-from wheelsched.tenancy.quotas import Quotas
-from wheelsched.tenancy.tenants import Tenants
-from wheelsched.work.attempts import Attempts
-from wheelsched.work.forecast import Forecasts
-from wheelsched.work.jobs import Jobs
-from wheelsched.work.queues import QueueAdmin
-from wheelsched.work.results import Results
-from wheelsched.work.schedules import Schedules
-from wheelsched.work.workers import Workers
-from wheelsched.work.zones import Zones
+from wheelsched.store.scan_bounds import RangeHeads
 
 
 @dataclass(frozen=True, slots=True)

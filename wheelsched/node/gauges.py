@@ -7,15 +7,15 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Final
 
-from wheelsched.dispatch.queues import QueueMemory
+from wheelsched.cluster.transport.transport import PeerStatistics
 from wheelsched.model import keys
-from wheelsched.model.access import SYSTEM
 from wheelsched.model.rows import decode_definition
 from wheelsched.model.states import Status
+from wheelsched.model.tenants import SYSTEM
 from wheelsched.node.node import Node
-from wheelsched.peers.transport import PeerStatistics
 from wheelsched.runtime.metrics import OTHER, Labels, Samples
 from wheelsched.runtime.tls import certificate_end_s
+from wheelsched.scheduler.queues import QueueMemory
 from wheelsched.store.scanning import scan_slices
 
 _UNFINISHED: Final = ("SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "CANCEL_REQUESTED")

@@ -12,28 +12,28 @@ import structlog
 from msgspec.structs import replace
 
 from wheelsched import __version__
+from wheelsched.cluster.membership.admin import ClusterAdmin
+from wheelsched.cluster.membership.reconciler import Removed
+from wheelsched.cluster.membership.reports import Health
+from wheelsched.cluster.membership.service import MembershipParts
+from wheelsched.cluster.membership.single_node import ClusterOfOne
+from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.replication.fast_path import with_groups
+from wheelsched.cluster.routing.router import LOOK_AGAIN_S
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import Neighbours, new_job_id
 from wheelsched.core.settings import LimitSettings, Settings
 from wheelsched.cron import ZoneData
-from wheelsched.insight.overview import HELD
-from wheelsched.leaders.leaders import LOOK_AGAIN_S
-from wheelsched.members.admin import ClusterAdmin
-from wheelsched.members.alone import ClusterOfOne
-from wheelsched.members.membership import Removed
-from wheelsched.members.parts import MembershipParts
-from wheelsched.members.reports import Health
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, ReleaseHold, Reply
-from wheelsched.node.fitness import release_workers, stay_fit, watch_disk
-from wheelsched.node.parts import Network, Parts
-from wheelsched.replica import RaftReplicas
-from wheelsched.replica.batches import with_groups
+from wheelsched.node.components import Network, Parts
+from wheelsched.node.self_check import release_workers, stay_fit, watch_disk
 from wheelsched.runtime.metrics import Metrics
+from wheelsched.services.diagnostics.overview import HELD
+from wheelsched.services.views import Readiness
 from wheelsched.store import Store
-from wheelsched.work.views import Readiness
 
 # A dispatcher that has not swept its wheels for this long is stuck, whatever the API can still answer.
 STUCK_MS: Final = 5_000
@@ -222,7 +222,7 @@ class Node(Parts):
         return not self.clock_is_virtual and self.clock.mono_ms() - self.dispatcher.firing.swept_at_mono_ms > STUCK_MS
 
     def readiness(self) -> Readiness:
-        """Return whether this node can serve requests as well as any other could (see `leaders/reach.py`), and if not, why."""
+        """Return whether this node can serve requests as well as any other could (see `cluster/routing/reachability.py`), and if not, why."""
         reasons = []
         if self._draining:
             reasons.append("the node is shutting down")

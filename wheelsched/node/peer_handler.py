@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
+from wheelsched.cluster.membership.bootstrap import BootstrapAnswers
+from wheelsched.cluster.replication.multi_raft import RaftReplicas
 from wheelsched.core.errors import Unavailable
-from wheelsched.members.bootstrap import BootstrapAnswers
 from wheelsched.node.node import Node
 from wheelsched.raft import AnyMessage
-from wheelsched.replica.raft_replicas import RaftReplicas
 
 # Pieces of a snapshot that wait for the replica; the sender has four on their way.
 PIECES_MAX: Final = 4

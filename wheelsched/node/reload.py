@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final
 import structlog
 from msgspec.structs import replace
 
-from wheelsched.cli.systemd import Systemd
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.settings import Settings, SettingsError, changed_settings
+from wheelsched.node.systemd import Systemd
 from wheelsched.runtime.logs import setup_logs
 
 if TYPE_CHECKING:

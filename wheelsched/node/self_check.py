@@ -8,9 +8,9 @@ from typing import Final
 
 import structlog
 
-from wheelsched.leaders.reach import Standing
-from wheelsched.node.parts import Parts
-from wheelsched.store.failure import exit_now
+from wheelsched.cluster.routing.reachability import Standing
+from wheelsched.node.components import Parts
+from wheelsched.store.fail_stop import exit_now
 
 UPKEEP_INTERVAL_S: Final = 0.25
 # Heads looked up a time, about 2 ms each; a prefix comes due after some 10,000 ends.

@@ -6,8 +6,8 @@ import time
 from typing import Any
 
 from wheelsched import __version__
+from wheelsched.cluster.transport.transport import PeerStatistics
 from wheelsched.node.node import Node
-from wheelsched.peers.transport import PeerStatistics
 
 
 def node_status(node: Node) -> dict[str, Any]:

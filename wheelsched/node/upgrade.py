@@ -14,15 +14,15 @@ from typing import Final
 
 import structlog
 
+from wheelsched.cluster.membership.table import MemberTable
+from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import Leaders
-from wheelsched.members.members import MemberTable
 from wheelsched.model.commands import RaiseFormat
 from wheelsched.model.effects import Effect, FormatRaised
 from wheelsched.model.formats import OLDEST_SERVED
 from wheelsched.model.keys import META_GROUP
-from wheelsched.replica import RaftReplicas
 from wheelsched.store import Store
 
 log = structlog.get_logger()

@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import NotFound
 from wheelsched.core.invariants import invariant
-from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.model import keys
 from wheelsched.runtime.clock import VirtualClock
+from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.store import Store
 
 CLOCK_KEY: Final = b"C"  # raft_meta: last instant of a virtual clock

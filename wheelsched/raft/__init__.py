@@ -28,7 +28,7 @@ from wheelsched.raft.configuration import (
     encode_change,
     make_configuration,
 )
-from wheelsched.raft.faults import RaftFault
+from wheelsched.raft.errors import RaftFault
 from wheelsched.raft.log import LogReader
 from wheelsched.raft.messages import (
     AnyMessage,

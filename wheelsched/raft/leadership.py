@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from wheelsched.raft.config import ReadMode
 from wheelsched.raft.configuration import LEAVE_JOINT, Change, ChangeRefused, ConfChange, Mode, encode_change, plan
-from wheelsched.raft.faults import fault
+from wheelsched.raft.errors import fault
 from wheelsched.raft.messages import (
     COMMANDS,
     Append,

@@ -13,7 +13,7 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from wheelsched.raft.faults import fault
+from wheelsched.raft.errors import fault
 from wheelsched.raft.messages import Entry
 
 # (first index, last index) -> those entries, from the store.

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 from wheelsched.raft.config import RaftConfig, TimeoutSource
 from wheelsched.raft.configuration import Change, ChangeRefused, ConfChange, Configuration, Mode
-from wheelsched.raft.faults import fault
+from wheelsched.raft.errors import fault
 from wheelsched.raft.leadership import Leadership
 from wheelsched.raft.log import Log, LogReader
 from wheelsched.raft.messages import (

@@ -20,10 +20,10 @@ from typing import Final
 from prometheus_client import ProcessCollector, generate_latest
 
 from wheelsched._native import NATIVE
-from wheelsched.model.access import SYSTEM
 from wheelsched.model.schedules import REASONS, Reason
 from wheelsched.model.states import Lane, Outcome, Status
-from wheelsched.runtime.families import FAMILIES, PREFIX
+from wheelsched.model.tenants import SYSTEM
+from wheelsched.runtime.metric_families import FAMILIES, PREFIX
 
 CONTENT_TYPE: Final = b"text/plain; version=0.0.4; charset=utf-8"
 QUEUE_LABELS_MAX: Final = 1_000

@@ -9,12 +9,12 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 
 from wheelsched.core.ids import group_of
-from wheelsched.dispatch.leases import Leases
-from wheelsched.dispatch.loader import Loader
-from wheelsched.dispatch.timers import Timers
 from wheelsched.model import keys
 from wheelsched.model.rows import place_of
 from wheelsched.model.states import LEASED, Status
+from wheelsched.scheduler.leases import Leases
+from wheelsched.scheduler.loader import Loader
+from wheelsched.scheduler.timers import Timers
 
 # Looked at before others get their turn: about a millisecond.
 _AT_ONCE = 2_000

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from typing import Final
 
 from wheelsched.core.ids import group_of_serial
-from wheelsched.dispatch.queues import QueueMemory
-from wheelsched.dispatch.targets import Targets
 from wheelsched.model import keys
 from wheelsched.model.rows import CALLBACK_SHELF, TIMER, JobState, decode_state, shelf_of
 from wheelsched.model.states import Status, due_at_ms, status_of
+from wheelsched.scheduler.callback_targets import Targets
+from wheelsched.scheduler.queues import QueueMemory
 from wheelsched.store import Store
 
 _READS_AT_ONCE: Final = 100

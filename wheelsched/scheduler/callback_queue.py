@@ -18,15 +18,15 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final, NamedTuple, Protocol
 
-from wheelsched.contract.targets import decode_target, origin_of
-from wheelsched.dispatch.breaker import BreakerState, Endpoint
-from wheelsched.dispatch.found import Found
-from wheelsched.dispatch.parked import Place
-from wheelsched.dispatch.queues import PRIORITY_COUNT, QueueMemory, Taken, TakenCallbacks
-from wheelsched.dispatch.targets import PACE_MS, HeldPlace, Host, Target, Targets
+from wheelsched.core.schemas.callbacks import decode_target, origin_of
 from wheelsched.model.rows import CALLBACK_SHELF, TIMER, TIMER_BYTES, ClaimedJob, JobState, decode_spec, shelf_of_word, split_job
 from wheelsched.model.states import Lane
-from wheelsched.timers import DeficitRoundRobin, PriorityShares
+from wheelsched.scheduler.callback_targets import PACE_MS, HeldPlace, Host, Target, Targets
+from wheelsched.scheduler.circuit_breaker import BreakerState, Endpoint
+from wheelsched.scheduler.claim_lookup import Found
+from wheelsched.scheduler.parked import Place
+from wheelsched.scheduler.queues import PRIORITY_COUNT, QueueMemory, Taken, TakenCallbacks
+from wheelsched.scheduler.structures import DeficitRoundRobin, PriorityShares
 
 # Queues that one claim looks at, in turn: a few hundred microseconds.
 QUEUES_LOOKED_AT: Final = 256

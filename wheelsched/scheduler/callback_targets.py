@@ -24,14 +24,14 @@ from copy import copy
 from itertools import islice
 from typing import Final
 
-from wheelsched.contract.targets import Origin
 from wheelsched.core.ids import PARTITION_COUNT
-from wheelsched.dispatch.breaker import FAILING_AFTER_MS, FAILURES_MAX, Breaker, BreakerState, Endpoint
-from wheelsched.dispatch.parked import Parked, Place
-from wheelsched.dispatch.queues import PRIORITY_COUNT, QueueMemory
+from wheelsched.core.schemas.callbacks import Origin
 from wheelsched.model.rows import CALLBACK_SHELF, TIMER_BYTES
 from wheelsched.model.states import Lane
-from wheelsched.timers import PriorityShares
+from wheelsched.scheduler.circuit_breaker import FAILING_AFTER_MS, FAILURES_MAX, Breaker, BreakerState, Endpoint
+from wheelsched.scheduler.parked import Parked, Place
+from wheelsched.scheduler.queues import PRIORITY_COUNT, QueueMemory
+from wheelsched.scheduler.structures import PriorityShares
 
 # A target is known for so long after its last call. One that failed then is for as long as that would keep jobs waiting.
 KNOWN_MS: Final = 600_000

@@ -12,13 +12,13 @@ import msgspec
 
 from wheelsched._native import compiled
 from wheelsched.core.ids import group_of_serial
-from wheelsched.engine.book import Book, Page
+from wheelsched.engine.job_cache import Book, Page
 from wheelsched.model import keys
 from wheelsched.model.rows import TIMER, ClaimedJob, JobSpec, JobState, split_job
 from wheelsched.store import Store
 
 if TYPE_CHECKING:
-    from wheelsched.dispatch.caps import Cap
+    from wheelsched.scheduler.schedule_limits import Cap
 
 
 class Found(msgspec.Struct, frozen=True, gc=False):

@@ -15,14 +15,14 @@ from typing import Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
+from wheelsched.cluster.replication import Batch, RaftReplicas
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
-from wheelsched.dispatch.caps import Cap, Caps
-from wheelsched.dispatch.found import Found, find, hand_over
-from wheelsched.dispatch.queues import QueueMemory, Taken, TenantCap, Waiter
 from wheelsched.model.commands import AnyCommand, Claim, Release, Reply
 from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec, shelf_of_word
-from wheelsched.replica import Batch, RaftReplicas
+from wheelsched.scheduler.claim_lookup import Found, find, hand_over
+from wheelsched.scheduler.queues import QueueMemory, Taken, TenantCap, Waiter
+from wheelsched.scheduler.schedule_limits import Cap, Caps
 from wheelsched.store import Store
 
 # One group without a quorum does not hold up the jobs that came out of the others: they are handed over this long after they were

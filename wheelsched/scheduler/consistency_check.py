@@ -12,23 +12,23 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
 
+from wheelsched.cluster.replication import RaftReplicas
 from wheelsched.core.ids import format_job_id
-from wheelsched.dispatch.caps import Caps
-from wheelsched.dispatch.key_caps import LargeKeys
-from wheelsched.dispatch.leases import Leases
-from wheelsched.dispatch.loader import Loader
-from wheelsched.dispatch.occurrences import Occurrences
-from wheelsched.dispatch.queues import Queues
-from wheelsched.dispatch.targets import Targets
-from wheelsched.dispatch.timers import Timers
 from wheelsched.model import keys
 from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import JobState, decode_state, shelf_of
 from wheelsched.model.schedules import Phase
 from wheelsched.model.states import LEASED, Lane, Status, due_at_ms, status_of
-from wheelsched.replica import RaftReplicas
+from wheelsched.scheduler.callback_targets import Targets
+from wheelsched.scheduler.key_limits import LargeKeys
+from wheelsched.scheduler.leases import Leases
+from wheelsched.scheduler.loader import Loader
+from wheelsched.scheduler.occurrences import Occurrences
+from wheelsched.scheduler.queues import Queues
+from wheelsched.scheduler.schedule_limits import Caps
+from wheelsched.scheduler.timers import Timers
 from wheelsched.store import Store
-from wheelsched.store.heads import RangeHeads
+from wheelsched.store.scan_bounds import RangeHeads
 
 SLICE_ROWS = 200
 # The sweep pauses between slices so that it takes a few percent of a core at most.

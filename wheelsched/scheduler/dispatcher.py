@@ -11,31 +11,13 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from wheelsched._native import compiled
+from wheelsched.cluster.replication import RaftReplicas
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import PARTITION_COUNT, group_of, schedule_partition
 from wheelsched.core.settings import SchedulerSettings
 from wheelsched.cron import ZoneData
-from wheelsched.dispatch import head_start
-from wheelsched.dispatch.audit import Audit
-from wheelsched.dispatch.backlog import Backlog
-from wheelsched.dispatch.callbacks import Callbacks
-from wheelsched.dispatch.caps import Caps
-from wheelsched.dispatch.claims import Claims
-from wheelsched.dispatch.fan_out import FanOut
-from wheelsched.dispatch.firing import Firing
-from wheelsched.dispatch.key_caps import KeyReader, LargeKeys
-from wheelsched.dispatch.leases import Lease, Leases
-from wheelsched.dispatch.loader import Loader
-from wheelsched.dispatch.occurrences import Occurrences
-from wheelsched.dispatch.places import Places
-from wheelsched.dispatch.purging import Purging
-from wheelsched.dispatch.queues import QueueMemory, Queues
-from wheelsched.dispatch.suspended import SuspendedLeases
-from wheelsched.dispatch.timers import Due, Special, Timers, pack
-from wheelsched.dispatch.timetable import Timetable
 from wheelsched.model import keys
-from wheelsched.model.access import SYSTEM, tenant_key
 from wheelsched.model.commands import AnyCommand
 from wheelsched.model.effects import (
     CancelLeft,
@@ -67,13 +49,31 @@ from wheelsched.model.rows import (
     shelf_of_word,
 )
 from wheelsched.model.states import LANES, Lane, Outcome, Status, due_at_ms, status_of
-from wheelsched.replica import RaftReplicas
+from wheelsched.model.tenants import SYSTEM, tenant_key
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics
+from wheelsched.scheduler import early_claim
+from wheelsched.scheduler.active_jobs import Places
+from wheelsched.scheduler.backlog import Backlog
+from wheelsched.scheduler.callback_queue import Callbacks
+from wheelsched.scheduler.claims import Claims
+from wheelsched.scheduler.consistency_check import Audit
+from wheelsched.scheduler.entry_budget import FanOut
+from wheelsched.scheduler.firing import Firing
+from wheelsched.scheduler.key_limits import KeyReader, LargeKeys
+from wheelsched.scheduler.leases import Lease, Leases
+from wheelsched.scheduler.loader import Loader
+from wheelsched.scheduler.occurrences import Occurrences
+from wheelsched.scheduler.queues import QueueMemory, Queues
+from wheelsched.scheduler.retention import Purging
+from wheelsched.scheduler.schedule_limits import Caps
+from wheelsched.scheduler.structures import split_by_queue
+from wheelsched.scheduler.suspended_leases import SuspendedLeases
+from wheelsched.scheduler.timers import Due, Special, Timers, pack
+from wheelsched.scheduler.timetable import Timetable
 from wheelsched.store import Store
-from wheelsched.store.heads import RangeHeads
+from wheelsched.store.scan_bounds import RangeHeads
 from wheelsched.store.scanning import scan_rows
-from wheelsched.timers import split_by_queue
 
 T = TypeVar("T")
 Ready = tuple[list[tuple[JobState, QueueMemory]], list[tuple[JobState, QueueMemory]]]  # by lane
@@ -555,7 +555,7 @@ class Dispatcher:
             queue = self.queues.by_number(key >> 2 & QUEUE_NUMBER_MAX)
             if queue is None:
                 continue
-            waiting = head_start.still_waiting(batch, self._replicas.book) if is_fired else batch
+            waiting = early_claim.still_waiting(batch, self._replicas.book) if is_fired else batch
             if is_fired and queue.settings.max_concurrency_per_key >= 0:
                 waiting = self._large_keys.without_large_keys(queue, lane, shelf_of_word(key << 3), waiting)
             queue.make_ready(group, lane, shelf_of_word(key << 3), waiting, len(batch) // TIMER_BYTES)
@@ -568,7 +568,7 @@ class Dispatcher:
 
     def _on_swept(self, swept: Sequence[Due]) -> None:
         if self.claims.waiter_count and self.claims.is_open:
-            for queue in head_start.lay_out(swept, self._replicas.book, self.queues):
+            for queue in early_claim.lay_out(swept, self._replicas.book, self.queues):
                 self.claims.serve(queue)
 
     def _on_fired(self, group: int, lane: int, records: bytes) -> None:

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from wheelsched.dispatch.queues import UNLIMITED, QueueMemory, Queues
-from wheelsched.dispatch.timers import Due
 from wheelsched.engine import Book
 from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, shelf_of
+from wheelsched.scheduler.queues import UNLIMITED, QueueMemory, Queues
+from wheelsched.scheduler.timers import Due
 
 # Records are looked at one by one here. Where more are due at once, the second wait is the least of what they wait for.
 _BYTES_MAX: Final = 16 * TIMER_BYTES

@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from wheelsched.cluster.replication.proposals import Proposal, ProposalRun
 from wheelsched.core.ids import key_digest
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX, FLOW_TASKS_MAX, REPLACED_JOBS_MAX
-from wheelsched.dispatch.flows import RunningFlows
 from wheelsched.engine import Book
 from wheelsched.model import commands as c
 from wheelsched.model import keys
@@ -22,7 +22,7 @@ from wheelsched.model.flows import task_queues
 from wheelsched.model.job_keys import FRESH, OnConflict, decode_key_row, key_row_key
 from wheelsched.model.rows import decode_course, decode_definition, decode_state
 from wheelsched.model.schedules import Definition, Overlap
-from wheelsched.replica.proposals import Proposal, ProposalRun
+from wheelsched.scheduler.running_flows import RunningFlows
 from wheelsched.store import Store
 
 WORK_MAX: Final = FLOW_TASKS_MAX

@@ -7,17 +7,17 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
+from wheelsched.cluster.replication import RaftReplicas
 from wheelsched.core.clock import Clock
 from wheelsched.core.limits import FLOW_TASKS_MAX
-from wheelsched.dispatch.flights import PATIENCE_S, Flights
-from wheelsched.dispatch.occurrences import OUTAGE_MS, Occurrences
-from wheelsched.dispatch.timers import Due, Special, Timers
-from wheelsched.dispatch.waking import Waking
 from wheelsched.model.commands import Fire
 from wheelsched.model.rows import TIMER_BYTES, TIMER_KEY
-from wheelsched.replica import RaftReplicas
 from wheelsched.runtime.alarm import alarm
 from wheelsched.runtime.clock import VirtualClock
+from wheelsched.scheduler.inflight import PATIENCE_S, Flights
+from wheelsched.scheduler.occurrences import OUTAGE_MS, Occurrences
+from wheelsched.scheduler.timers import Due, Special, Timers
+from wheelsched.scheduler.wakeup import Waking
 
 HELD_MAX = 100  # held jobs named by one command
 IDLE_MS = 1_000

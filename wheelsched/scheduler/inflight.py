@@ -11,9 +11,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, Generic, NamedTuple, TypeVar
 
+from wheelsched.cluster.replication import Proposer
 from wheelsched.core.errors import Unavailable
 from wheelsched.model.commands import AnyCommand, Reply
-from wheelsched.replica import Proposer
 
 Cargo = TypeVar("Cargo")
 

@@ -12,16 +12,16 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from wheelsched.core.ids import PARTITION_COUNT, group_of, group_of_serial, key_digest
-from wheelsched.dispatch.caps import Cap, Caps, cap_name
-from wheelsched.dispatch.queues import QueueMemory
-from wheelsched.dispatch.timers import pack
 from wheelsched.engine import Book
 from wheelsched.model import job_keys, keys
 from wheelsched.model.job_keys import FRESH, RETRIES, KeyRow
 from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, decode_state, place_of, shelf_of
 from wheelsched.model.states import Priority
+from wheelsched.scheduler.queues import QueueMemory
+from wheelsched.scheduler.schedule_limits import Cap, Caps, cap_name
+from wheelsched.scheduler.structures import without_partitions
+from wheelsched.scheduler.timers import pack
 from wheelsched.store import Store
-from wheelsched.timers import without_partitions
 
 # The jobs of a key with more unfinished jobs than this are parked as they become due, so that other keys never queue behind them.
 LARGE_KEY_JOBS: Final = 256

@@ -14,11 +14,11 @@ import msgspec
 
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import BY_CODE, OutcomeUnknown, Unavailable
-from wheelsched.dispatch.suspended import SuspendedLeases
-from wheelsched.dispatch.waking import Waking
 from wheelsched.model.commands import AnyCommand, Expire
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import Outcome, Status
+from wheelsched.scheduler.suspended_leases import SuspendedLeases
+from wheelsched.scheduler.wakeup import Waking
 
 # Waking up this late means that the process stood still: heartbeats sent meanwhile are still in the sockets, so read them first.
 STALL_MS = 250

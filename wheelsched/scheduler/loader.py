@@ -11,10 +11,6 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from wheelsched.core.clock import Clock
-from wheelsched.dispatch.leases import Lease, Leases
-from wheelsched.dispatch.queues import QueueMemory, Queues
-from wheelsched.dispatch.timers import Timers, pack
-from wheelsched.dispatch.waking import Waking
 from wheelsched.engine import Book
 from wheelsched.model import keys
 from wheelsched.model.rows import (
@@ -31,8 +27,12 @@ from wheelsched.model.rows import (
     timer_word,
 )
 from wheelsched.model.states import LEASED, Lane, Status, due_at_ms, status_of
+from wheelsched.scheduler.leases import Lease, Leases
+from wheelsched.scheduler.queues import QueueMemory, Queues
+from wheelsched.scheduler.timers import Timers, pack
+from wheelsched.scheduler.wakeup import Waking
 from wheelsched.store import Rows, Store
-from wheelsched.store.heads import RangeHeads
+from wheelsched.store.scan_bounds import RangeHeads
 
 SLICE_ROWS = 500
 # Rows carry payloads: with large ones a slice is fewer rows, so that no turn reads much more than this.

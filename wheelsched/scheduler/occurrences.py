@@ -16,18 +16,18 @@ from typing import Final
 import msgspec
 import structlog
 
+from wheelsched.cluster.replication import RaftReplicas
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import Unavailable
-from wheelsched.dispatch.flights import PATIENCE_S, Flights
-from wheelsched.dispatch.timers import Special, Timers
-from wheelsched.dispatch.timetable import Timetable
-from wheelsched.dispatch.waking import Waking
 from wheelsched.engine.schedules import OUTDATED
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Cancel
 from wheelsched.model.rows import TIMER, JobState, decode_course, decode_definition, decode_state
 from wheelsched.model.schedules import Course, Definition, Overlap, Phase
-from wheelsched.replica import RaftReplicas
+from wheelsched.scheduler.inflight import PATIENCE_S, Flights
+from wheelsched.scheduler.timers import Special, Timers
+from wheelsched.scheduler.timetable import Timetable
+from wheelsched.scheduler.wakeup import Waking
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from wheelsched.dispatch.queues import QueueMemory
 from wheelsched.model.rows import TIMER, TIMER_BYTES
-from wheelsched.timers import without_partitions
+from wheelsched.scheduler.queues import QueueMemory
+from wheelsched.scheduler.structures import without_partitions
 
 
 class Place(NamedTuple):

@@ -13,12 +13,12 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, Protocol, Self
 
 from wheelsched.core.clock import Clock
-from wheelsched.dispatch.activity import Activity, LastHour
-from wheelsched.dispatch.strict_rate import NEVER_STARTED, StrictBucket
 from wheelsched.model import keys
 from wheelsched.model.rows import CALLBACK_SHELF, TIMER_BYTES, ClaimedJob, QueueSettings
 from wheelsched.model.states import LANES, Status
-from wheelsched.timers import PriorityShares, ReadyQueue, without_partitions
+from wheelsched.scheduler.queue_stats import Activity, LastHour
+from wheelsched.scheduler.strict_rate import NEVER_STARTED, StrictBucket
+from wheelsched.scheduler.structures import PriorityShares, ReadyQueue, without_partitions
 
 PRIORITY_COUNT = 3
 CELL_COUNT = 30  # statuses x priorities, as in QueueCounts

@@ -13,17 +13,17 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from wheelsched.cluster.replication import RaftReplicas
 from wheelsched.core.clock import Clock
 from wheelsched.core.limits import DEAD_RETENTION_MS, KEEP_KEYED_MS
-from wheelsched.dispatch.flights import Flights
-from wheelsched.dispatch.queues import QueueMemory, Queues
-from wheelsched.dispatch.waking import Waking
 from wheelsched.model import keys
 from wheelsched.model.commands import Purge
 from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import JobState, decode_done
 from wheelsched.model.states import FINAL, Status
-from wheelsched.replica import RaftReplicas
+from wheelsched.scheduler.inflight import Flights
+from wheelsched.scheduler.queues import QueueMemory, Queues
+from wheelsched.scheduler.wakeup import Waking
 from wheelsched.store import Rows, Store
 
 SLICE_JOBS = 100
@@ -57,7 +57,7 @@ class _Look:
 
 
 class Purging:
-    """The finished jobs of all groups in `led`. `blobs/archive.py` writes them down first."""
+    """The finished jobs of all groups in `led`. `services/blobs/archive.py` writes them down first."""
 
     is_thorough = False  # `SLICES_MAX` does not count
 

@@ -6,9 +6,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
-from wheelsched.dispatch.queues import QueueMemory
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import status_of
+from wheelsched.scheduler.queues import QueueMemory
 
 
 class RunningFlows:

@@ -12,9 +12,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable
 
 from wheelsched.core.ids import group_of
-from wheelsched.dispatch.parked import Parked, Place
-from wheelsched.dispatch.queues import UNLIMITED, QueueMemory
 from wheelsched.model.rows import JobState, shelf_of
+from wheelsched.scheduler.parked import Parked, Place
+from wheelsched.scheduler.queues import UNLIMITED, QueueMemory
 
 
 class Cap(ABC):

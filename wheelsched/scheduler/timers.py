@@ -11,13 +11,13 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from wheelsched.dispatch.flows import RunningFlows
-from wheelsched.dispatch.queues import QueueMemory
 from wheelsched.model.flows import is_parked_flow, is_running_flow
 from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, JobState, timer_word
 from wheelsched.model.schedules import Phase
 from wheelsched.model.states import Status, due_at_ms
-from wheelsched.timers import TimingWheel, WheelSet
+from wheelsched.scheduler.queues import QueueMemory
+from wheelsched.scheduler.running_flows import RunningFlows
+from wheelsched.scheduler.structures import TimingWheel, WheelSet
 
 # What one sweep may give at most; about 64 wheels share it, precise ones first.
 SWEEP_RECORDS_MAX = 32_768

@@ -6,19 +6,19 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
+from wheelsched.cluster.replication import RaftReplicas, propose_each
+from wheelsched.cluster.replication.fast_path import with_groups
+from wheelsched.cluster.routing.router import AGAIN, NO_LEADER, Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.clock import Rng
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.ids import format_job_id, group_of
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.dispatch.leases import Beat, HeartbeatReply, Lease
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import AGAIN, NO_LEADER, Leaders
 from wheelsched.model.commands import AnyCommand, Complete, Extend, Release, Reply
 from wheelsched.model.rows import ClaimedJob
-from wheelsched.replica import RaftReplicas, propose_each
-from wheelsched.replica.batches import with_groups
 from wheelsched.runtime.metrics import Metrics
-from wheelsched.work.queues import QueueAdmin
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.scheduler.leases import Beat, HeartbeatReply, Lease
+from wheelsched.services.queues import QueueAdmin
 
 HEARTBEAT: Final[Call[list[HeartbeatReply]]] = Call("heartbeat", tuple[list[Beat], str], list[HeartbeatReply], is_safe=True)
 

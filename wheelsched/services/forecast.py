@@ -17,17 +17,17 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.rpc import Call, encode
 from wheelsched.core.errors import PayloadTooLarge
 from wheelsched.cron import Timing
-from wheelsched.dispatch.timetable import Timetable
-from wheelsched.leaders.calls import Call, encode
-from wheelsched.leaders.leaders import Leaders
 from wheelsched.model import keys
 from wheelsched.model.rows import decode_course, decode_definition
 from wheelsched.model.states import Lane
+from wheelsched.scheduler.timetable import Timetable
+from wheelsched.services.views import MinuteForecast
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows, scan_slices
-from wheelsched.work.views import MinuteForecast
 
 MINUTE_MS: Final = 60_000
 _SLICE: Final = 500

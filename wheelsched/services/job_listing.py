@@ -14,16 +14,16 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core.ids import group_of, key_digest
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.dispatch.queues import QueueMemory
-from wheelsched.leaders.pages import in_slices
 from wheelsched.model import job_keys, keys
 from wheelsched.model.rows import decode_counts, is_job_of, label_bytes
 from wheelsched.model.states import FINAL, Lane, Status
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.scheduler.queues import QueueMemory
+from wheelsched.services.views import JobFilter
 from wheelsched.store import Rows, Store
-from wheelsched.store.heads import RangeHeads
-from wheelsched.work.views import JobFilter
+from wheelsched.store.scan_bounds import RangeHeads
 
 _STRETCH_MIN, _STRETCH_MAX = 8, 256
 # A stretch is as long as comes to this: rows hold payloads and results.

@@ -9,18 +9,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.routing.paging import in_slices, merged
+from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.ids import group_of, order_of
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import Leaders
-from wheelsched.leaders.pages import in_slices, merged
 from wheelsched.model import keys
 from wheelsched.model.rows import JobState, decode_attempt, place_of
 from wheelsched.model.states import FINAL, Status, due_at_ms
-from wheelsched.replica import RaftReplicas
+from wheelsched.services.job_listing import Span
+from wheelsched.services.jobs import Jobs
+from wheelsched.services.views import JobFilter
 from wheelsched.store import Store
-from wheelsched.work.jobs import Jobs
-from wheelsched.work.listing import Span
-from wheelsched.work.views import JobFilter
 
 COUNT_MAX: Final = 100_000
 # A few seconds of reading each: of one group for a count, and for the jobs of one call.

@@ -8,13 +8,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.routing.paging import Room, merged
+from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.clock import Clock
 from wheelsched.core.ids import format_job_id, group_of, key_digest
 from wheelsched.core.invariants import invariant
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import Leaders
-from wheelsched.leaders.pages import Room, merged
 from wheelsched.model import keys
 from wheelsched.model.flows import STARTED, TaskState, decode_graph, flow_key, flow_row
 from wheelsched.model.rows import (
@@ -32,12 +32,12 @@ from wheelsched.model.rows import (
     split_job,
 )
 from wheelsched.model.states import FINAL, LEASED, Status, status_of
-from wheelsched.replica import RaftReplicas
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.services.error_summary import error_group, error_pattern
+from wheelsched.services.job_listing import Listing, Span
+from wheelsched.services.views import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
-from wheelsched.store.heads import RangeHeads
-from wheelsched.work.failures import error_group, error_pattern
-from wheelsched.work.listing import Listing, Span
-from wheelsched.work.views import JobFilter, JobPage, JobRecord
+from wheelsched.store.scan_bounds import RangeHeads
 
 # Jobs looked at for one page at most: what has no index (labels) is filtered on the way, and a page may then be short.
 LOOKED_AT_MAX: Final = 5_000

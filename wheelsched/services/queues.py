@@ -7,15 +7,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
+from wheelsched.cluster.routing.paging import in_slices
+from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import NotFound, QuotaExceeded
 from wheelsched.core.ids import group_of
-from wheelsched.dispatch.activity import Quantiles
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.dispatch.queues import QueueMemory
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import Leaders
-from wheelsched.leaders.pages import in_slices
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, Create, CreateFlow, PauseQueue, PutQueue
@@ -23,11 +20,14 @@ from wheelsched.model.effects import Effect, QueueChanged
 from wheelsched.model.flows import decode_graph, is_flow, task_queues
 from wheelsched.model.rows import JobSpec, QueueSettings, decode_queue, encode_row
 from wheelsched.model.states import Status
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.scheduler.queue_stats import Quantiles
+from wheelsched.scheduler.queues import QueueMemory
+from wheelsched.services.error_summary import error_pattern
+from wheelsched.services.jobs import Jobs
+from wheelsched.services.trouble import LATELY_MS, Load, Trouble, trouble_of
+from wheelsched.services.views import QueueView
 from wheelsched.store import Store
-from wheelsched.work.failures import error_pattern
-from wheelsched.work.jobs import Jobs
-from wheelsched.work.trouble import LATELY_MS, Load, Trouble, trouble_of
-from wheelsched.work.views import QueueView
 
 Result = TypeVar("Result")
 

@@ -12,8 +12,8 @@ from wheelsched.model import keys
 from wheelsched.model.rows import JobState, decode_skip, decode_state
 from wheelsched.model.schedules import REASONS, Phase
 from wheelsched.model.states import Status
+from wheelsched.services.views import JobRecord, RecentRun
 from wheelsched.store import Store
-from wheelsched.work.views import JobRecord, RecentRun
 
 Complete = Callable[[JobState], JobRecord | None]
 

@@ -7,19 +7,19 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from wheelsched.cluster.routing.router import CALL_MS, NO_LEADER, Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.errors import NotLeader
 from wheelsched.core.ids import group_of
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import CALL_MS, NO_LEADER, Leaders
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.rows import is_final
-from wheelsched.work.jobs import Jobs
+from wheelsched.services.jobs import Jobs
 
 WAIT_FOR_END: Final[Call[None]] = Call("wait_for_end", tuple[str, bytes, int], None, is_safe=True)
 
 
 class Results:
-    """Lets any node wait for the end of any job. The nodes that receive the requests limit their number (`api/results.py`)."""
+    """Lets any node wait for the end of any job. The nodes that receive the requests limit their number (`api/handlers/results.py`)."""
 
     def __init__(self, jobs: Jobs, leaders: Leaders) -> None:
         self._jobs = jobs

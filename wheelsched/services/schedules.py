@@ -13,18 +13,18 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
-from wheelsched.contract.problem import refusal
+from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.routing.paging import Room, merged
+from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core import limits
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, InvalidSchedule, NotFound, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of, keyed_run_id, new_run_id, new_schedule_id
+from wheelsched.core.schemas.problem import refusal
 from wheelsched.cron import Timing
 from wheelsched.cron.words import in_words
-from wheelsched.dispatch.dispatcher import Dispatcher
 from wheelsched.engine.schedules import OCCURRENCE_DUE, OUTDATED, backfill_room
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import Leaders
-from wheelsched.leaders.pages import Room, merged
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import (
@@ -42,12 +42,12 @@ from wheelsched.model.commands import (
 from wheelsched.model.flows import task_queues
 from wheelsched.model.rows import JobState, decode_course, decode_definition, decode_skip, decode_state, encode_row
 from wheelsched.model.schedules import Course, Definition, NextRun, SkipRow, Successor, same_timing
-from wheelsched.replica import RaftReplicas
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.services.forecast import MINUTE_MS, due_in_minute
+from wheelsched.services.recent_runs import recent_runs
+from wheelsched.services.views import BackfillCounts, JobRecord, Preview, RunPage, ScheduleRecord
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
-from wheelsched.work.forecast import MINUTE_MS, due_in_minute
-from wheelsched.work.recent_runs import recent_runs
-from wheelsched.work.views import BackfillCounts, JobRecord, Preview, RunPage, ScheduleRecord
 
 # The year 9998 ends here: a zone's clock may be a day ahead, and after 9999 there is no way to write an instant (RFC 3339).
 SHOWN_MS_MAX: Final = 253_370_764_799_999

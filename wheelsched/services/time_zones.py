@@ -12,18 +12,18 @@ from typing import Final
 
 import structlog
 
+from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.errors import InvalidSchedule, OutcomeUnknown, Unavailable
 from wheelsched.cron import ZoneData
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import Leaders
 from wheelsched.model import keys
 from wheelsched.model.commands import Rezone
 from wheelsched.model.rows import decode_course
 from wheelsched.model.schedules import Course
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.services.views import ZonesReloaded
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_slices
-from wheelsched.work.views import ZonesReloaded
 
 # An installer writes file by file: data that is the same after this long is complete.
 SETTLE_S: Final = 2.0

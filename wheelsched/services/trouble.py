@@ -9,7 +9,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from wheelsched.contract.names import TroubleCode
+from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.model.rows import QueueSettings
 
 NEVER: Final = 1 << 62

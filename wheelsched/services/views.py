@@ -6,12 +6,12 @@ from dataclasses import dataclass
 
 import msgspec
 
-from wheelsched.dispatch.activity import Quantiles
 from wheelsched.model.flows import TaskState
 from wheelsched.model.rows import JobSpec, JobState, QueueSettings
 from wheelsched.model.schedules import Course, Definition, SkipRow
 from wheelsched.model.states import Status
-from wheelsched.work.trouble import Load, age_s
+from wheelsched.scheduler.queue_stats import Quantiles
+from wheelsched.services.trouble import Load, age_s
 
 
 class JobRecord(msgspec.Struct, frozen=True, gc=False):

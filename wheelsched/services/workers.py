@@ -8,14 +8,14 @@ from typing import Final
 
 import msgspec
 
+from wheelsched.cluster.routing.paging import in_slices
+from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.clock import Clock
-from wheelsched.dispatch.leases import Leases
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import Leaders
-from wheelsched.leaders.pages import in_slices
 from wheelsched.model import keys
-from wheelsched.model.access import covers, tenant_key
 from wheelsched.model.effects import Effect, TenantChanged
+from wheelsched.model.tenants import covers, tenant_key
+from wheelsched.scheduler.leases import Leases
 from wheelsched.store import Store
 
 SEEN_WITHIN_MS: Final = 600_000

@@ -13,9 +13,9 @@ from typing import NoReturn
 
 from wheelsched.model.keys import FAMILIES, prefix_end
 from wheelsched.store import Rows, StoreStatistics
-from wheelsched.store.behind import WritesBehind
 from wheelsched.store.errors import StoreFailed
-from wheelsched.store.failure import Failure, Faults, NoFaults, exit_now
+from wheelsched.store.fail_stop import Failure, Faults, NoFaults, exit_now
+from wheelsched.store.write_buffer import WritesBehind
 
 CHUNK_ROWS = 512
 

@@ -26,14 +26,14 @@ import rocksdict
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, INDEX, JOBS, META, RAFT_LOG, RAFT_META, STATE
 from wheelsched.store import Rows, StoreStatistics, wal
-from wheelsched.store.behind import WritesBehind
 from wheelsched.store.directory import IDENTITY_KEY, DataDirectory, DirectoryIdentity
 from wheelsched.store.disk import DiskSpace, measure_disk
 from wheelsched.store.errors import StoreCorrupt, StoreError, StoreFailed, StoreRefused
-from wheelsched.store.failure import Failure, Faults, NoFaults, exit_now
+from wheelsched.store.fail_stop import Failure, Faults, NoFaults, exit_now
 from wheelsched.store.mark import SyncedMark
 from wheelsched.store.syncer import Syncer
 from wheelsched.store.tombstones import HISTORY_FAMILIES, RANGE_ROWS_MIN, RANGES_PER_MEMTABLE, EmptySpans, attempt_keys_in
+from wheelsched.store.write_buffer import WritesBehind
 
 MIB = 1024 * 1024
 # RocksDB knows no range without an end. No key of ours is as long as this one and full of 0xff.

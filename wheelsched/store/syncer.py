@@ -11,7 +11,7 @@ from contextlib import suppress
 from queue import SimpleQueue
 
 from wheelsched.store.errors import StoreFailed
-from wheelsched.store.failure import Failure
+from wheelsched.store.fail_stop import Failure
 
 SYNCS_REMEMBERED = 256
 

@@ -18,7 +18,6 @@ import msgspec
 from wheelsched.core.errors import BY_CODE, NotFound, WheelschedError
 from wheelsched.core.ids import Orders, keyed_job_id
 from wheelsched.cron import ZoneData, jitter_of
-from wheelsched.dispatch.leases import HeartbeatReply
 from wheelsched.model.audit import Author
 from wheelsched.model.commands import AnyCommand, Cancel, Create, Discard, Redrive, Release, Reply, RunNow, Update
 from wheelsched.model.rows import AttemptRow, ClaimedJob, JobSpec, JobState, QueueSettings, encode_spec
@@ -26,7 +25,8 @@ from wheelsched.model.schedules import Definition, Missed, Overlap, SkipRow
 from wheelsched.model.states import Outcome, Priority, Status
 from wheelsched.node import Node
 from wheelsched.runtime.clock import VirtualClock
-from wheelsched.work.views import BackfillCounts, JobFilter, JobRecord, QueueView, ScheduleRecord
+from wheelsched.scheduler.leases import HeartbeatReply
+from wheelsched.services.views import BackfillCounts, JobFilter, JobRecord, QueueView, ScheduleRecord
 
 START_MS = 1_767_413_106_007  # 2026-01-03T04:05:06.007Z: every field of a date differs
 TENANT = "default"

@@ -13,7 +13,7 @@ import msgspec
 from wheelsched.client import ClaimedJob, Completion, DataInterval
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_json
-from wheelsched.contract.names import OutcomeName
+from wheelsched.core.schemas.enums import OutcomeName
 from wheelsched.testing.threads import TestThreads
 from wheelsched.worker.handlers import Coroutines, Starter
 from wheelsched.worker.hooks import Hooks

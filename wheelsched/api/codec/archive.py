@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from wheelsched.api import answers, history
-from wheelsched.contract.bodies import encode
+from wheelsched.api.codec import history, responses
+from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.rows import JobState
 from wheelsched.node import Node
 
@@ -14,6 +14,6 @@ def line_of(node: Node, state: JobState) -> bytes:
     if record is None or record.state.version != state.version:
         return b""
     attempts = history.attempts(record, node.jobs.transitions(state.job_id)).attempts
-    line = b'%b,"tenant":%b,"attempts":%b}' % (encode(answers.job(record))[:-1], encode(state.tenant), encode(attempts))
+    line = b'%b,"tenant":%b,"attempts":%b}' % (encode(responses.job(record))[:-1], encode(state.tenant), encode(attempts))
     # A payload is kept as it came, perhaps over several lines. In JSON a line break can only be white space.
     return line.replace(b"\n", b" ").replace(b"\r", b" ") + b"\n"

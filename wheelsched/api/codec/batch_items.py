@@ -8,10 +8,10 @@ from typing import Final, TypeVar
 
 from msgspec import Raw, Struct
 
-from wheelsched.contract.bodies import decode_batch, decode_part
-from wheelsched.contract.problem import problem_of
-from wheelsched.contract.shapes import Result
 from wheelsched.core.errors import WheelschedError
+from wheelsched.core.schemas.jobs import Result
+from wheelsched.core.schemas.problem import problem_of
+from wheelsched.core.schemas.strict_json import decode_batch, decode_part
 
 T = TypeVar("T", bound=Struct)
 R = TypeVar("R", bound=Result)

@@ -9,11 +9,12 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from wheelsched.api.request import Request
-from wheelsched.contract import bodies, shapes
-from wheelsched.contract.events import SinkPut
-from wheelsched.contract.flows import FlowTask, FlowTasks
+from wheelsched.api.context.request import Request
 from wheelsched.core.errors import CredentialInPayload
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.events import SinkPut
+from wheelsched.core.schemas.flows import FlowTask, FlowTasks
 from wheelsched.node import Node
 
 Checked = shapes.JobContent | shapes.JobPatch | shapes.RunCreate | SinkPut
@@ -80,8 +81,8 @@ def _fields(model: Checked) -> Iterator[tuple[str, bytes]]:
         yield from _pairs("/target/headers", model.target.headers or {})
         yield "/target/body", (model.target.body or "").encode()
     if isinstance(model, shapes.JobTemplate) and model.tasks:
-        for name, task in bodies.decode_part(FlowTasks, b'{"tasks":%b}' % bytes(model.tasks)).tasks.items():
-            for pointer, text in _fields(bodies.decode_part(FlowTask, bytes(task))):
+        for name, task in strict_json.decode_part(FlowTasks, b'{"tasks":%b}' % bytes(model.tasks)).tasks.items():
+            for pointer, text in _fields(strict_json.decode_part(FlowTask, bytes(task))):
                 yield f"/tasks/{name}{pointer}", text
 
 
@@ -89,4 +90,4 @@ def _pairs(pointer: str, pairs: Mapping[str, object]) -> Iterator[tuple[str, byt
     for name, value in pairs.items():
         yield pointer, name.encode()  # first, because the next pointer repeats the name
         if isinstance(value, str):
-            yield f"{pointer}/{bodies.escape_pointer(name)}", value.encode()
+            yield f"{pointer}/{strict_json.escape_pointer(name)}", value.encode()

@@ -8,11 +8,11 @@ from typing import Annotated, Final
 
 import msgspec
 
-from wheelsched.contract.bodies import shown
-from wheelsched.contract.problem import invalid
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.limits import PAGE_DEFAULT, PAGE_MAX, WAIT_S_MAX
-from wheelsched.work.views import JobFilter
+from wheelsched.core.schemas.problem import invalid
+from wheelsched.core.schemas.strict_json import shown
+from wheelsched.services.views import JobFilter
 
 Query = dict[str, list[str]]
 

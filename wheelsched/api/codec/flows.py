@@ -8,17 +8,18 @@ from typing import Final
 
 from msgspec import UNSET
 
-from wheelsched.contract import bodies, shapes
-from wheelsched.contract import flows as contract
-from wheelsched.contract.problem import Fault, inside, invalid, refuse
-from wheelsched.contract.shapes import given
+from wheelsched.cluster.replication.proposals import command_bytes
+from wheelsched.cluster.routing.router import FORWARD_BYTES_MAX
 from wheelsched.core import limits
 from wheelsched.core.errors import WheelschedError
-from wheelsched.leaders.leaders import FORWARD_BYTES_MAX
+from wheelsched.core.schemas import flows as contract
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.jobs import given
+from wheelsched.core.schemas.problem import Fault, inside, invalid, refuse
 from wheelsched.model.commands import Create, CreateFlow, Reply
 from wheelsched.model.flows import FlowTask, encode_graph
 from wheelsched.node import Node
-from wheelsched.replica.proposals import command_bytes
 
 # (priority, payload, spec) of a task in the given queue, read as those of any job.
 ReadContent = Callable[[contract.FlowTask, str, list[Fault]], tuple[int, bytes, bytes]]
@@ -37,14 +38,14 @@ def misplaced(model: shapes.JobTemplate | shapes.JobPatch) -> list[Fault]:
 
 def graph_of(tasks: bytes, read_content: ReadContent) -> bytes:
     """`JobSpec.graph` from the JSON of `tasks`."""
-    by_name = bodies.decode_part(contract.FlowTasks, b'{"tasks":%b}' % tasks).tasks
+    by_name = strict_json.decode_part(contract.FlowTasks, b'{"tasks":%b}' % tasks).tasks
     places = {name: place for place, name in enumerate(by_name)}
     graph = []
     for name, body in by_name.items():
-        pointer = f"/tasks/{bodies.escape_pointer(name)}"
+        pointer = f"/tasks/{strict_json.escape_pointer(name)}"
         shapes.check_name(name, pointer, "task")
         with inside(pointer, f"task {name}: "):
-            graph.append(_task(name, bodies.decode_part(contract.FlowTask, bytes(body)), places, read_content))
+            graph.append(_task(name, strict_json.decode_part(contract.FlowTask, bytes(body)), places, read_content))
     try:
         TopologicalSorter({place: task.after for place, task in enumerate(graph)}).prepare()
     except CycleError as error:
@@ -60,7 +61,7 @@ def _task(name: str, model: contract.FlowTask, places: Mapping[str, int], read_c
     for index, other in enumerate(model.after or ()):
         if other == name or other in after or other not in places:
             fault = "is the task itself" if other == name else "is listed twice" if other in after else "is not a task of this flow"
-            raise invalid(f"/after/{index}", f"{bodies.shown(other)} in after {fault}; list other tasks of the flow, each once")
+            raise invalid(f"/after/{index}", f"{strict_json.shown(other)} in after {fault}; list other tasks of the flow, each once")
         after[other] = places[other]
     when = given(model.when, "succeeded")
     if when == "failed" and not after:

@@ -8,12 +8,12 @@ from typing import Final
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
-from wheelsched.api.answers import OUTCOME_NAMES, STATUS_NAMES
-from wheelsched.contract.shapes import Attempt, Attempts, Event, Events
+from wheelsched.api.codec.responses import OUTCOME_NAMES, STATUS_NAMES
 from wheelsched.core.instants import format_instant
+from wheelsched.core.schemas.jobs import Attempt, Attempts, Event, Events
 from wheelsched.model.rows import SCHEDULER, AttemptRow, idempotency_instant_ms
 from wheelsched.model.states import LEASED, Outcome, Status
-from wheelsched.work.views import JobRecord
+from wheelsched.services.views import JobRecord
 
 _NULL: Final = Raw(b"null")
 

@@ -8,12 +8,12 @@ from collections.abc import Awaitable, Callable, Iterable
 from operator import methodcaller
 from typing import Final
 
-from wheelsched.api.canonical import canonical
-from wheelsched.api.request import Request
-from wheelsched.contract.problem import invalid
+from wheelsched.api.codec.canonical import canonical
+from wheelsched.api.context.request import Request
 from wheelsched.core import limits
 from wheelsched.core.errors import NotFound
 from wheelsched.core.ids import format_job_id
+from wheelsched.core.schemas.problem import invalid
 from wheelsched.model.idempotency import SHORT_LIVED_MARK
 from wheelsched.model.keys import META_GROUP
 from wheelsched.node import Node

@@ -8,10 +8,10 @@ from typing import Final
 from msgspec import UNSET, UnsetType
 from msgspec.structs import astuple, replace
 
-from wheelsched.api.request import Request
-from wheelsched.contract import shapes
-from wheelsched.contract.problem import invalid
+from wheelsched.api.context.request import Request
 from wheelsched.core import ids, limits
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas.problem import invalid
 from wheelsched.model.commands import Create, CreateWithKey
 from wheelsched.model.job_keys import OnConflict
 from wheelsched.node import Node

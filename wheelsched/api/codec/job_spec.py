@@ -7,15 +7,16 @@ from typing import Any, Final, NamedTuple
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api import answers, flows
-from wheelsched.api.request import Request
-from wheelsched.contract import bodies, shapes
-from wheelsched.contract.flows import FlowTask
-from wheelsched.contract.problem import Fault, invalid
-from wheelsched.contract.shapes import Flexible, HttpTarget, given, ms_of
-from wheelsched.contract.targets import check_payload_allowed, store_target
+from wheelsched.api.codec import flows, responses
+from wheelsched.api.context.request import Request
 from wheelsched.core import instants, limits
 from wheelsched.core.errors import PayloadTooLarge, RunAtTooFar
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.callbacks import check_payload_allowed, store_target
+from wheelsched.core.schemas.flows import FlowTask
+from wheelsched.core.schemas.jobs import Flexible, HttpTarget, given, ms_of
+from wheelsched.core.schemas.problem import Fault, invalid
 from wheelsched.model.blobs import REF, cannot_be_named
 from wheelsched.model.flows import task_queues
 from wheelsched.model.rows import JobSpec, RetryDefault, encode_spec
@@ -98,7 +99,7 @@ def time_of(node: Node, run_at: str | UnsetType, delay_s: float | UnsetType, fau
     try:
         run_at_ms = instants.parse_instant(run_at)
     except ValueError as error:
-        faults.append({"pointer": "/run_at", "detail": f"run_at {bodies.shown(run_at)} {error}"})
+        faults.append({"pointer": "/run_at", "detail": f"run_at {strict_json.shown(run_at)} {error}"})
         return -1, 0
     if run_at_ms > node.clock.wall_ms() + DELAY_MS_MAX:
         raise _too_far("/run_at", f"run_at {run_at} is more than 366 days ahead; use a schedule, or create the job later")
@@ -115,7 +116,7 @@ def payload_of(node: Node, model: shapes.JobContent | shapes.JobPatch | shapes.R
         if not isinstance(model.payload, UnsetType):
             raise invalid("/payload_ref", "payload and payload_ref cannot be combined; send only one of them")
         if REF.fullmatch(model.payload_ref) is None:
-            raise invalid("/payload_ref", cannot_be_named(bodies.shown(model.payload_ref)[1:-1]))
+            raise invalid("/payload_ref", cannot_be_named(strict_json.shown(model.payload_ref)[1:-1]))
         return b""
     if isinstance(model.payload, UnsetType):
         return None
@@ -135,7 +136,7 @@ def too_large(field: str, size: int, most: int) -> PayloadTooLarge:
 
 def shown(spec: JobSpec) -> Spec:
     """A spec with its row and its words in an answer."""
-    return Spec(spec.window_ms, encode_spec(spec), spec, *answers.spec_words(spec))
+    return Spec(spec.window_ms, encode_spec(spec), spec, *responses.spec_words(spec))
 
 
 _DEFAULTS: Final = JobSpec()

@@ -9,9 +9,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from wheelsched.api.request import Request, Response
-from wheelsched.contract.bodies import shown
+from wheelsched.api.context.request import Request, Response
 from wheelsched.core.errors import InvalidRequest, NotFound, VersionMismatch
+from wheelsched.core.schemas.strict_json import shown
 
 IF_MATCH: Final = "If-Match"
 IF_NONE_MATCH: Final = "If-None-Match"

@@ -9,16 +9,16 @@ from collections.abc import Awaitable, Callable, Hashable
 
 from msgspec import UNSET
 
-from wheelsched.api import answers
-from wheelsched.api.request import Request, Response
-from wheelsched.contract import shapes
-from wheelsched.feed.events import FeedEvent
-from wheelsched.model.access import Scope
+from wheelsched.api.codec import responses
+from wheelsched.api.context.request import Request, Response
+from wheelsched.core.schemas import jobs as shapes
 from wheelsched.model.flows import is_flow
 from wheelsched.model.rows import JobSpec, decode_spec
+from wheelsched.model.tenants import Scope
 from wheelsched.node import Node
-from wheelsched.work.failures import error_summary
-from wheelsched.work.views import JobRecord, ScheduleRecord
+from wheelsched.services.error_summary import error_summary
+from wheelsched.services.events.cloudevents import FeedEvent
+from wheelsched.services.views import JobRecord, ScheduleRecord
 
 _OPERATE = int(Scope.OPERATE)
 
@@ -58,12 +58,12 @@ def errors_shown(node: Node, request: Request) -> Callable[[FeedEvent], bool]:
 
 def job(node: Node, request: Request, record: JobRecord, *, is_basic: bool = False) -> shapes.Job:
     """A job as the caller may see it."""
-    shown = answers.job(record)
+    shown = responses.job(record)
     is_hidden = hides(node, request, record.state.queue, record.spec)
     if is_hidden or is_basic:
         shown.payload = shown.result = shown.progress = shown.last_error = UNSET
         if record.spec.target:
-            shown.target = answers.target_of(record.spec, has_content=False)
+            shown.target = responses.target_of(record.spec, has_content=False)
         if is_hidden:
             shown.payload_ref = UNSET
         elif record.error:
@@ -76,4 +76,4 @@ def job(node: Node, request: Request, record: JobRecord, *, is_basic: bool = Fal
 def schedule(node: Node, request: Request, record: ScheduleRecord) -> shapes.Schedule:
     """A template's payload is that of its runs."""
     definition = record.definition
-    return answers.schedule(record, has_content=not hides(node, request, definition.queue, decode_spec(definition.spec)))
+    return responses.schedule(record, has_content=not hides(node, request, definition.queue, decode_spec(definition.spec)))

@@ -12,23 +12,23 @@ from typing import Any, Final, cast
 
 from msgspec import UNSET, Raw, UnsetType
 
-from wheelsched.api.batches import BATCHES
-from wheelsched.contract import shapes
-from wheelsched.contract.bodies import encode
-from wheelsched.contract.names import MissedPolicy, OutcomeShown, OverlapPolicy, PriorityName, StatusName, TaskStatusName, TriggerName
-from wheelsched.contract.targets import decode_target
+from wheelsched.api.codec.fast_path import BATCHES
 from wheelsched.core.ids import format_job_id, format_schedule_id, format_token
 from wheelsched.core.instants import format_instant, to_seconds
 from wheelsched.core.limits import CACHED_TARGET_BYTES_MAX
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas.callbacks import decode_target
+from wheelsched.core.schemas.enums import MissedPolicy, OutcomeShown, OverlapPolicy, PriorityName, StatusName, TaskStatusName, TriggerName
+from wheelsched.core.schemas.strict_json import encode
 from wheelsched.cron.holidays import format_day
-from wheelsched.dispatch.activity import Quantiles
 from wheelsched.model.audit import Pause
 from wheelsched.model.flows import BLOCKED, NOT_NEEDED, UPSTREAM_FAILED, FlowTask, Graph, TaskState, decode_graph
 from wheelsched.model.rows import ClaimedJob, JobSpec, JobState, decode_spec, idempotency_instant_ms
 from wheelsched.model.schedules import REASONS, Cause, Definition, Missed, Overlap, Phase, SkipRow
 from wheelsched.model.states import Outcome, Status
-from wheelsched.work.trouble import trouble_of
-from wheelsched.work.views import JobRecord, Preview, QueueView, RecentRun, ScheduleRecord
+from wheelsched.scheduler.queue_stats import Quantiles
+from wheelsched.services.trouble import trouble_of
+from wheelsched.services.views import JobRecord, Preview, QueueView, RecentRun, ScheduleRecord
 
 PRIORITY_NAMES: Final = cast(tuple[PriorityName, ...], ("critical", "default", "bulk"))
 STATUS_NAMES: Final = cast(tuple[StatusName, ...], tuple(status.name for status in Status))

@@ -26,7 +26,7 @@ from functools import cached_property
 from itertools import takewhile
 from typing import Final
 
-from wheelsched.leaders.leaders import ON_WAIT_FOR_LEADER
+from wheelsched.cluster.routing.router import ON_WAIT_FOR_LEADER
 
 # Enough that an fsync is shared by many jobs: half as many cost a tenth of the throughput, a quarter up to half.
 ITEMS_MAX: Final = 1_000

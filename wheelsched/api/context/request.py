@@ -7,14 +7,14 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.api.front import Front
-from wheelsched.blobs.blobs import Download
-from wheelsched.contract.bodies import encode
+from wheelsched.api.context.shared_state import Front
 from wheelsched.core.errors import Forbidden
-from wheelsched.model.access import DEFAULT, covers
+from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.rows import ClaimedJob
-from wheelsched.tenancy.access import ANYBODY, Principal
+from wheelsched.model.tenants import DEFAULT, covers
+from wheelsched.services.blobs.service import Download
+from wheelsched.services.tenants.auth import ANYBODY, Principal
 
 JSON: Final = b"application/json"
 PROBLEM: Final = b"application/problem+json"

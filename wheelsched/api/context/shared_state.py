@@ -6,13 +6,13 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from wheelsched.api.cache import AnswerCache
-from wheelsched.api.counters import Counters
-from wheelsched.api.refusals import Refusals
-from wheelsched.api.turns import URGENT_ITEMS_MAX, RequestLane, Turns
+from wheelsched.api.context.cache import AnswerCache
+from wheelsched.api.context.fair_queue import URGENT_ITEMS_MAX, RequestLane, Turns
+from wheelsched.api.context.metrics import Counters
+from wheelsched.api.context.refusals import Refusals
 from wheelsched.core.clock import Clock
 from wheelsched.core.ids import Orders
-from wheelsched.tenancy.access import Access
+from wheelsched.services.tenants.auth import Access
 
 
 class Front:

@@ -7,12 +7,13 @@ from itertools import chain
 import msgspec
 from msgspec import UnsetType
 
-from wheelsched.api.request import Request, Response, ok
-from wheelsched.contract import bodies, shapes
-from wheelsched.contract.bodies import encode
-from wheelsched.contract.problem import Fault, invalid, refuse
+from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import instants
 from wheelsched.core.errors import NotFound
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.problem import Fault, invalid, refuse
+from wheelsched.core.schemas.strict_json import encode
 from wheelsched.node import Node
 from wheelsched.node.status import node_status
 from wheelsched.runtime.metrics import CONTENT_TYPE
@@ -49,7 +50,7 @@ async def clock(node: Node, request: Request) -> Response:
 
 
 async def advance(node: Node, request: Request) -> Response:
-    model = bodies.decode(shapes.ClockAdvance, request.body)
+    model = strict_json.decode(shapes.ClockAdvance, request.body)
     now_ms = await node.time_travel.advance(_advance_to_ms(node, model))
     await node.audit.note(request.author, "", "")
     return _now(now_ms)
@@ -71,7 +72,7 @@ def _advance_to_ms(node: Node, model: shapes.ClockAdvance) -> int:
         try:
             to_ms = instants.parse_instant(model.to)
         except ValueError as error:
-            faults.append({"pointer": "/to", "detail": f"to {bodies.shown(model.to)} {error}"})
+            faults.append({"pointer": "/to", "detail": f"to {strict_json.shown(model.to)} {error}"})
         else:
             if to_ms < now_ms:
                 detail = f"to {model.to} is before the current time, {instants.format_instant(now_ms)}; the clock can only move forward"

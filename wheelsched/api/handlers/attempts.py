@@ -8,22 +8,23 @@ from typing import Any, Final, Literal, TypeVar, cast
 
 from msgspec import UNSET, Raw, UnsetType
 
-from wheelsched.api import answers
-from wheelsched.api.batches import BATCHES
-from wheelsched.api.content import too_large
-from wheelsched.api.items import decode_envelope, in_turns, refused, results_json
-from wheelsched.api.request import Request, Response, ok
-from wheelsched.contract import bodies, shapes
-from wheelsched.contract.bodies import encode
-from wheelsched.contract.problem import invalid, refusal
-from wheelsched.contract.shapes import ms_of
+from wheelsched.api.codec import responses
+from wheelsched.api.codec.batch_items import decode_envelope, in_turns, refused, results_json
+from wheelsched.api.codec.fast_path import BATCHES
+from wheelsched.api.codec.job_spec import too_large
+from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import ids, limits
 from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.core.instants import format_instant
-from wheelsched.dispatch.leases import Beat, HeartbeatReply
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.jobs import ms_of
+from wheelsched.core.schemas.problem import invalid, refusal
+from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.commands import Release, Reply
 from wheelsched.model.states import Outcome, Status
 from wheelsched.node import Node
+from wheelsched.scheduler.leases import Beat, HeartbeatReply
 
 Token = tuple[bytes, int, int]
 # (job id, attempt, fencing, outcome, error, result, retry_after ms), or why an item is none.
@@ -48,7 +49,7 @@ _BATCH_OPAQUE: Final = frozenset({"heartbeats", "completions"})
 def _token(text: str) -> Token:
     token = ids.parse_token(text)
     if token is None:
-        raise StaleLease(f"{bodies.shown(text)} is not a valid lease token; use the lease_token from the claim response")
+        raise StaleLease(f"{strict_json.shown(text)} is not a valid lease token; use the lease_token from the claim response")
     return token
 
 
@@ -57,7 +58,7 @@ def _token(text: str) -> Token:
 
 async def heartbeat(node: Node, request: Request) -> Response:
     job_id, attempt, fencing = _token(request.name)
-    model = bodies.decode(shapes.Heartbeat, request.body)
+    model = strict_json.decode(shapes.Heartbeat, request.body)
     lease_ms, progress = _heartbeat(model)
     (reply,) = await node.heartbeat_many([(job_id, attempt, fencing, lease_ms, progress)], tenant=request.tenant)
     reply.check_known()
@@ -78,16 +79,16 @@ def _heartbeat(model: shapes.Heartbeat) -> tuple[int | None, bytes | None]:
 
 
 async def heartbeat_batch(node: Node, request: Request) -> Response:
-    bodies.check_utf8(request.body)
+    strict_json.check_utf8(request.body)
     batch = await decode_envelope(shapes.HeartbeatBatch, request.body, _BATCH_OPAQUE)
     shapes.check_item_count(batch.heartbeats, "heartbeats")
     results: dict[int, shapes.HeartbeatResult] = {}
     places: list[int] = []
     beats: list[Beat] = []
     async for place, body in in_turns(batch.heartbeats, _ITEMS_AT_ONCE):
-        bodies.check_depth(body, around=2)
+        strict_json.check_depth(body, around=2)
         try:
-            model = bodies.decode_part(shapes.BatchHeartbeat, body)
+            model = strict_json.decode_part(shapes.BatchHeartbeat, body)
             token = _token(model.token)
             beats.append((*token, *_heartbeat(model)))
             places.append(place)
@@ -111,7 +112,7 @@ def beat_result(reply: HeartbeatReply, request_id: str) -> shapes.HeartbeatResul
 
 async def complete(node: Node, request: Request) -> Response:
     job_id, attempt, fencing = _token(request.name)
-    model = bodies.decode(shapes.Completion, request.body)
+    model = strict_json.decode(shapes.Completion, request.body)
     (reply,) = await node.complete_many([(job_id, attempt, fencing, *_completion(node, model))], tenant=request.tenant)
     if reply.refusal:
         raise refusal(reply)
@@ -138,7 +139,7 @@ def _ended(reply: Reply) -> shapes.CompletionInfo:
     status = Status.DEAD if reply.replayed and state.status == Status.SCHEDULED else state.status
     return shapes.CompletionInfo(
         job_id=ids.format_job_id(state.job_id),
-        status=answers.STATUS_NAMES[status],
+        status=responses.STATUS_NAMES[status],
         next_attempt_at=format_instant(state.next_attempt_at_ms) if state.status == _RETRYING else UNSET,
     )
 
@@ -164,7 +165,7 @@ def ended_json(replies: Sequence[Reply | WheelschedError], request_id: str) -> b
 
     if BATCHES is None:
         return results_json([*map(result, replies)])
-    body: bytes = BATCHES.ended_json(replies, result, answers.STATUS_NAMES, _RETRYING)
+    body: bytes = BATCHES.ended_json(replies, result, responses.STATUS_NAMES, _RETRYING)
     return body
 
 
@@ -177,14 +178,14 @@ def end_result(reply: Reply, request_id: str) -> shapes.CompletionResult:
 
 async def read_ends(node: Node, body: bytes, kind: type[Envelope]) -> tuple[Envelope, list[End]]:
     """A body that may have `completions`, and those: each checked, or refused by itself."""
-    bodies.check_utf8(body)
+    strict_json.check_utf8(body)
     scanned = None
     if BATCHES is not None and len(body) <= _SCAN_BYTES_MAX:
         scanned = BATCHES.scan_completions(body, node.settings.limits.payload_bytes, limits.ERROR_BYTES_MAX, _OUTCOME_NUMBERS)
     items: list[Any]
     model: shapes.CompletionBatch | shapes.ClaimRequest
     if scanned is not None and issubclass(kind, shapes.ClaimRequest):
-        items, model = scanned[0], bodies.decode_part(kind, scanned[1] or b'{"completions":[]}')
+        items, model = scanned[0], strict_json.decode_part(kind, scanned[1] or b'{"completions":[]}')
     elif scanned is not None and not scanned[1]:
         items, model = scanned[0], kind(completions=[])
     else:
@@ -198,9 +199,9 @@ async def read_ends(node: Node, body: bytes, kind: type[Envelope]) -> tuple[Enve
 
 
 def _item(node: Node, body: bytes) -> End:
-    bodies.check_depth(body, around=2)
+    strict_json.check_depth(body, around=2)
     try:
-        model = bodies.decode_part(shapes.BatchCompletion, body)
+        model = strict_json.decode_part(shapes.BatchCompletion, body)
         return (*_token(model.token), *_completion(node, model))
     except WheelschedError as error:
         return error
@@ -263,7 +264,7 @@ def _cut_text(text: str, bytes_max: int) -> str:
 
 async def release(node: Node, request: Request) -> Response:
     job_id, attempt, fencing = _token(request.name)
-    delay_ms = ms_of(bodies.decode(shapes.ReleaseRequest, request.body).delay_s, 0)
+    delay_ms = ms_of(strict_json.decode(shapes.ReleaseRequest, request.body).delay_s, 0)
     if delay_ms:
         node.upgrade.require(2, "a release with delay_s")
     reply = await node.propose(Release(job_id, attempt, fencing, tenant=request.tenant, delay_ms=delay_ms))

@@ -6,15 +6,16 @@ from typing import Any, Final
 
 import msgspec
 
-from wheelsched.api import cursors, jobs
-from wheelsched.api.request import Request, Response, ok
-from wheelsched.contract.access import AuditActor, AuditEntry, AuditPage
-from wheelsched.contract.bodies import shown
-from wheelsched.contract.problem import invalid
+from wheelsched.api.codec import cursors
+from wheelsched.api.context.request import Request, Response, ok
+from wheelsched.api.handlers import jobs
 from wheelsched.core.instants import format_instant
+from wheelsched.core.schemas.problem import invalid
+from wheelsched.core.schemas.strict_json import shown
+from wheelsched.core.schemas.tenants import AuditActor, AuditEntry, AuditPage
 from wheelsched.model.audit import AuditRow, Author
 from wheelsched.node import Node
-from wheelsched.tenancy.audit import AuditFilter
+from wheelsched.services.tenants.audit import AuditFilter
 
 _DETAIL_BYTES_MAX: Final = 2_048
 # A longer body is told by its length: nobody waits for it to be read twice.

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from wheelsched.api.request import Request, Response, ok
-from wheelsched.backup.backups import BackupRecord
-from wheelsched.contract import bodies, shapes
-from wheelsched.contract.bodies import encode
+from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import instants
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.strict_json import encode
 from wheelsched.node import Node
+from wheelsched.services.backup.service import BackupRecord
 
 
 async def take(node: Node, request: Request) -> Response:
-    model = bodies.decode(shapes.BackupRequest, request.body)
+    model = strict_json.decode(shapes.BackupRequest, request.body)
     record = await node.backups.take(model.path)
     await node.audit.note(request.author, "", record.id)
     return Response(201, encode(_info(record)))

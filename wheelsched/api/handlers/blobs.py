@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final
 
-from wheelsched.api.request import Request, Response
-from wheelsched.contract import shapes
-from wheelsched.contract.bodies import encode, shown
-from wheelsched.contract.problem import invalid
+from wheelsched.api.context.request import Request, Response
 from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable, WheelschedError
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas.problem import invalid
+from wheelsched.core.schemas.strict_json import encode, shown
 from wheelsched.model.blobs import cannot_be_named, named_by
 from wheelsched.node import Node
 

@@ -9,27 +9,28 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api import cursors, job_keys
-from wheelsched.api.request import Request, Response, ok
-from wheelsched.contract import bodies, shapes
-from wheelsched.contract.insight import BulkDiscard, BulkFilter, BulkRedrive, BulkRequest, BulkResult
-from wheelsched.contract.problem import invalid
-from wheelsched.contract.shapes import given, ms_of
+from wheelsched.api.codec import cursors, job_keys
+from wheelsched.api.context.request import Request, Response, ok
+from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core import ids, instants
 from wheelsched.core.errors import Forbidden, InvalidRequest, JobFinished, NotFound, Unavailable, WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.diagnostics import BulkDiscard, BulkFilter, BulkRedrive, BulkRequest, BulkResult
+from wheelsched.core.schemas.jobs import given, ms_of
+from wheelsched.core.schemas.problem import invalid
 from wheelsched.engine.schedules import OUTDATED
-from wheelsched.insight.bulk import Mark
-from wheelsched.leaders.pages import in_slices
-from wheelsched.model.access import Scope
 from wheelsched.model.audit import Author
 from wheelsched.model.commands import Cancel, Discard, Redrive, Reply, RunNow
 from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import is_final
 from wheelsched.model.states import FINAL, Status
+from wheelsched.model.tenants import Scope
 from wheelsched.node import Node
-from wheelsched.tenancy.access import check_scope
-from wheelsched.work.views import JobFilter
+from wheelsched.services.job_selection import Mark
+from wheelsched.services.tenants.auth import check_scope
+from wheelsched.services.views import JobFilter
 
 T = TypeVar("T")
 
@@ -57,7 +58,7 @@ _DISCARD_FINISHED: Final = _Verb("discard finished", FINAL)
 
 async def cancel_many(node: Node, request: Request) -> Response:
     try:
-        model = bodies.decode(BulkRequest, request.body)
+        model = strict_json.decode(BulkRequest, request.body)
     except InvalidRequest:
         check_scope(request.caller, Scope.OPERATE)
         raise
@@ -77,16 +78,16 @@ def _selects_one_key(model: BulkRequest) -> bool:
 
 
 async def run_many(node: Node, request: Request) -> Response:
-    return await _do(node, request, _RUN, bodies.decode(BulkRequest, request.body))
+    return await _do(node, request, _RUN, strict_json.decode(BulkRequest, request.body))
 
 
 async def redrive_many(node: Node, request: Request) -> Response:
-    model = bodies.decode(BulkRedrive, request.body)
+    model = strict_json.decode(BulkRedrive, request.body)
     return await _do(node, request, _REDRIVE, model, ms_of(model.spread_s, 0))
 
 
 async def discard_many(node: Node, request: Request) -> Response:
-    model = bodies.decode(BulkDiscard, request.body)
+    model = strict_json.decode(BulkDiscard, request.body)
     if model.finished is True:
         node.upgrade.require(2, "deleting a finished job")
     return await _do(node, request, _DISCARD_FINISHED if model.finished is True else _DISCARD, model)
@@ -221,4 +222,4 @@ def _bound(text: str | UnsetType, name: str, default: int) -> int:
     try:
         return default if isinstance(text, UnsetType) else instants.parse_instant(text)
     except ValueError as error:
-        raise invalid(f"/filter/{name}", f"{name} {bodies.shown(str(text))} {error}") from None
+        raise invalid(f"/filter/{name}", f"{name} {strict_json.shown(str(text))} {error}") from None

@@ -4,20 +4,21 @@ from __future__ import annotations
 
 from typing import Final
 
-from wheelsched.api import cursors
-from wheelsched.api.request import Request, Response, ok
-from wheelsched.callbacks.targets import TargetView
-from wheelsched.contract import bodies, shapes
-from wheelsched.contract.names import TargetStateName
-from wheelsched.contract.problem import invalid
-from wheelsched.contract.shapes import ms_of
-from wheelsched.contract.targets import host_of, origin_of
+from wheelsched.api.codec import cursors
+from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import limits
 from wheelsched.core.errors import NotFound
 from wheelsched.core.instants import format_instant
-from wheelsched.dispatch.breaker import BreakerState
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.callbacks import host_of, origin_of
+from wheelsched.core.schemas.enums import TargetStateName
+from wheelsched.core.schemas.jobs import ms_of
+from wheelsched.core.schemas.problem import invalid
 from wheelsched.model.signing import host_secret
 from wheelsched.node import Node
+from wheelsched.scheduler.circuit_breaker import BreakerState
+from wheelsched.services.callbacks.targets import TargetView
 
 STATE_NAMES: Final[dict[int, TargetStateName]] = {
     int(BreakerState.CLOSED): "closed",
@@ -31,7 +32,7 @@ async def list_targets(node: Node, request: Request) -> Response:
     limit = cursors.limit_of(request.query)
     state = request.query.get("state", [""])[0]
     if "state" in request.query and state not in STATE_NAMES.values():
-        raise invalid("?state", f"unknown state {bodies.shown(state)}; expected one of {', '.join(STATE_NAMES.values())}")
+        raise invalid("?state", f"unknown state {strict_json.shown(state)}; expected one of {', '.join(STATE_NAMES.values())}")
     seal = cursors.Seal(node.settings.cluster.name, f"targets {state}", request.tenant)
     position = cursors.position_of(request.query, seal)
     after = position.decode() if position else ""
@@ -54,11 +55,11 @@ def _target(view: TargetView) -> shapes.TargetInfo:
 
 
 async def reset(node: Node, request: Request) -> Response:
-    model = bodies.decode(shapes.TargetReset, request.body)
+    model = strict_json.decode(shapes.TargetReset, request.body)
     try:
         target = origin_of(model.target).name
     except ValueError as error:
-        raise invalid("/target", f"target {bodies.shown(model.target)} {error}") from None
+        raise invalid("/target", f"target {strict_json.shown(model.target)} {error}") from None
     view = await node.targets.reset(request.tenant, target)
     if view is None:
         raise NotFound(f"target {target} not found; it has no recent callbacks and no waiting jobs")
@@ -73,7 +74,7 @@ async def signing_secrets(node: Node, request: Request) -> Response:
     try:
         host = host_of(text)
     except ValueError as error:
-        raise invalid("?host", f"host {bodies.shown(text)} {error}") from None
+        raise invalid("?host", f"host {strict_json.shown(text)} {error}") from None
     keys = await node.signing.live(request.tenant)
     return ok(
         shapes.SigningSecrets(
@@ -90,7 +91,7 @@ async def signing_secrets(node: Node, request: Request) -> Response:
 
 
 async def rotate(node: Node, request: Request) -> Response:
-    model = bodies.decode(shapes.SigningRotation, request.body)
+    model = strict_json.decode(shapes.SigningRotation, request.body)
     overlap_ms = ms_of(model.overlap_s, limits.OVERLAP_S_DEFAULT * 1_000)
     created_at_ms = await node.signing.rotate(request.tenant, overlap_ms=overlap_ms, author=request.author)
     await node.tenants.wait_known()

@@ -10,15 +10,16 @@ from typing import Final
 
 from msgspec import UNSET
 
-from wheelsched.api import answers, attempts
-from wheelsched.api.attempts import End
-from wheelsched.api.request import Request, Response
-from wheelsched.api.turns import RequestLane
-from wheelsched.contract import shapes
-from wheelsched.contract.shapes import given, ms_of
+from wheelsched.api.codec import responses
+from wheelsched.api.context.fair_queue import RequestLane
+from wheelsched.api.context.request import Request, Response
+from wheelsched.api.handlers import attempts
+from wheelsched.api.handlers.attempts import End
+from wheelsched.cluster.routing.reachability import Standing
 from wheelsched.core.errors import PayloadTooLarge, Unauthenticated, Unavailable, WheelschedError
 from wheelsched.core.limits import REQUEST_BYTES_MAX
-from wheelsched.leaders.reach import Standing
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas.jobs import given, ms_of
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
@@ -88,7 +89,7 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: sha
     except Unavailable:
         if not ends:
             raise  # with them, 503 would say that nothing was accepted
-    body = answers.claimed(jobs) if jobs else _NO_JOBS
+    body = responses.claimed(jobs) if jobs else _NO_JOBS
     return Response(200, b",".join((memoryview(body)[:-1], memoryview(results)[1:])) if results else body, hand_out=jobs or None)
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from wheelsched.api.request import Request, Response, ok
-from wheelsched.contract import bodies, shapes
-from wheelsched.contract.bodies import encode
-from wheelsched.contract.problem import invalid
-from wheelsched.contract.shapes import given
-from wheelsched.members.admin import GroupView, MemberView
+from wheelsched.api.context.request import Request, Response, ok
+from wheelsched.cluster.membership.admin import GroupView, MemberView
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.jobs import given
+from wheelsched.core.schemas.problem import invalid
+from wheelsched.core.schemas.strict_json import encode
 from wheelsched.node import Node
 
 
@@ -26,7 +27,7 @@ async def get(node: Node, request: Request) -> Response:
 
 
 async def add_node(node: Node, request: Request) -> Response:
-    model = bodies.decode(shapes.NodeAdd, request.body)
+    model = strict_json.decode(shapes.NodeAdd, request.body)
     shapes.check_name(model.id, "/id", "node")
     http, peer = given(model.http, ""), given(model.peer, "")
     if model.replace is True:
@@ -47,7 +48,7 @@ async def drain_node(node: Node, request: Request) -> Response:
 
 
 async def transfer(node: Node, request: Request) -> Response:
-    model = bodies.decode(shapes.GroupTransfer, request.body)
+    model = strict_json.decode(shapes.GroupTransfer, request.body)
     shapes.check_name(model.to, "/to", "node")
     await node.cluster.transfer(request.name, model.to)
     await node.audit.note(request.author, "", request.name)

@@ -8,16 +8,16 @@ from __future__ import annotations
 from typing import Final, cast
 from urllib.parse import quote
 
-from wheelsched import web
-from wheelsched.api.request import Request, Response, ok
-from wheelsched.contract import bodies
-from wheelsched.contract.access import Login, SessionInfo
-from wheelsched.contract.names import ScopeName
+from wheelsched.api import console
+from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core.errors import NotFound
 from wheelsched.core.instants import format_instant
-from wheelsched.model.access import DEFAULT, Scope, scope_name
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.enums import ScopeName
+from wheelsched.core.schemas.tenants import Login, SessionInfo
+from wheelsched.model.tenants import DEFAULT, Scope, scope_name
 from wheelsched.node import Node
-from wheelsched.tenancy.access import ANYBODY, SECURE_COOKIE, Principal
+from wheelsched.services.tenants.auth import ANYBODY, SECURE_COOKIE, Principal
 
 _COOKIE_S: Final = 12 * 3_600
 
@@ -27,10 +27,10 @@ async def file(node: Node, request: Request) -> Response:
     if not request.name:
         # Relative, so that it holds below any path of a proxy.
         return Response(308, b"", b"text/plain", (b"Location: ui/\r\n",))
-    asset = web.files().get(request.name)
+    asset = console.files().get(request.name)
     if asset is None:
         raise NotFound("the console has no such file")
-    headers = (*web.HEADERS, b"ETag: %b\r\n" % asset.etag.encode())
+    headers = (*console.HEADERS, b"ETag: %b\r\n" % asset.etag.encode())
     if asset.etag in request.headers.get("If-None-Match", ""):
         return Response(304, b"", headers=headers, may_be_stored=True)
     return Response(200, asset.body, asset.content_type, headers, may_be_stored=True)
@@ -42,11 +42,11 @@ async def get(node: Node, request: Request) -> Response:
 
 async def log_in(node: Node, request: Request) -> Response:
     _require_console(node)
-    token = bodies.decode(Login, request.body).token.strip()
+    token = strict_json.decode(Login, request.body).token.strip()
     if node.access.is_open:
         return ok(_session(ANYBODY))
     caller = await node.access.log_in(token)
-    return Response(200, bodies.encode(_session(caller)), headers=_set_cookie(node, token, _COOKIE_S))
+    return Response(200, strict_json.encode(_session(caller)), headers=_set_cookie(node, token, _COOKIE_S))
 
 
 async def log_out(node: Node, request: Request) -> Response:

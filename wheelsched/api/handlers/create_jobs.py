@@ -12,18 +12,14 @@ import msgspec
 from msgspec import UnsetType
 from msgspec.structs import astuple, replace
 
-from wheelsched.api import answers, blobs, credentials, earlier, flows, job_keys
-from wheelsched.api.batches import BATCHES
-from wheelsched.api.content import DELAY_MS_MAX, PLAIN, Spec, check_queues, content_of, shown, time_of, with_default_retry
-from wheelsched.api.idempotency import checked_key, digest_for_keys, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
-from wheelsched.api.items import decode_envelope, in_turns, refused, results_json
-from wheelsched.api.outcomes import after_change
-from wheelsched.api.request import Request, Response
-from wheelsched.contract import bodies, shapes
-from wheelsched.contract.bodies import encode
-from wheelsched.contract.problem import Fault, refusal, refuse
-from wheelsched.contract.shapes import JobCreate, ms_of
-from wheelsched.contract.targets import has_body
+from wheelsched.api.codec import credentials, flows, job_keys, responses
+from wheelsched.api.codec.batch_items import decode_envelope, in_turns, refused, results_json
+from wheelsched.api.codec.fast_path import BATCHES
+from wheelsched.api.codec.idempotency import checked_key, digest_for_keys, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
+from wheelsched.api.codec.job_spec import DELAY_MS_MAX, PLAIN, Spec, check_queues, content_of, shown, time_of, with_default_retry
+from wheelsched.api.context.outcomes import after_change
+from wheelsched.api.context.request import Request, Response
+from wheelsched.api.handlers import blobs, earlier
 from wheelsched.core import ids, limits
 from wheelsched.core.errors import (
     IdempotencyKeyReused,
@@ -34,6 +30,12 @@ from wheelsched.core.errors import (
     Unavailable,
     WheelschedError,
 )
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.callbacks import has_body
+from wheelsched.core.schemas.jobs import JobCreate, ms_of
+from wheelsched.core.schemas.problem import Fault, refusal, refuse
+from wheelsched.core.schemas.strict_json import encode
 from wheelsched.core.surrogates import decode_with_halves
 from wheelsched.model.blobs import named_by
 from wheelsched.model.commands import Create, CreateFlow, CreateWithKey, Reply
@@ -74,7 +76,7 @@ async def create(node: Node, request: Request) -> Response:
     command = draft.command
     replies = await _propose(node, request, [command])
     if BATCHES is not None and type(command) is Create and (body := BATCHES.created_json(drafts, replies, None)) is not None:
-        return Response(201, body[_ONLY_JOB], headers=(_location(ids.format_job_id(command.job_id)), answers.etag(1)))
+        return Response(201, body[_ONLY_JOB], headers=(_location(ids.format_job_id(command.job_id)), responses.etag(1)))
     return await _created(node, request, draft, replies[0])
 
 
@@ -84,11 +86,11 @@ async def _lone_draft(node: Node, request: Request) -> Draft:
     if key.startswith('"'):
         key = await unquoted_key(node, key, lambda quoted: job_exists(request, ids.keyed_job_id(request.tenant, quoted)))
     if BATCHES is not None and not request.traceparent and not credentials.needs_check(node, request):
-        bodies.check_utf8(body)
+        strict_json.check_utf8(body)
         item = BATCHES.scan_job(body, node.settings.limits.payload_bytes, node.clock.wall_ms() + DELAY_MS_MAX, _specs)
         if item is not None and len(item) == 6:
             return _new_draft(node, request, item, body, key, 0, order)
-    model = bodies.decode(shapes.JobCreate, body)
+    model = strict_json.decode(shapes.JobCreate, body)
     draft = _draft(node, request, model, body, key, spread_ms=0, order=order)
     await blobs.check(node, request.tenant, draft.spec.row)
     if item is not None and item[1]:
@@ -99,7 +101,7 @@ async def _lone_draft(node: Node, request: Request) -> Draft:
 async def create_batch(node: Node, request: Request) -> Response:
     if "Idempotency-Key" in request.headers:
         raise InvalidRequest("the Idempotency-Key header does not apply to a batch; give each job its own idempotency_key")
-    bodies.check_utf8(request.body)
+    strict_json.check_utf8(request.body)
     drafts = await _scanned(node, request) or await _decoded(node, request)
     good = [draft.command for draft in drafts if type(draft) is Draft]
     if _apply_default_retries(node, request.tenant, drafts, good):
@@ -263,9 +265,9 @@ def _item_draft(node: Node, request: Request, body: bytes, spread_ms: int, order
         # As where it is sent alone: nothing of it is looked at.
         return PayloadTooLarge(f"the job has {len(body)} bytes, but the limit is {limits.REQUEST_BYTES_MAX}; store its payload elsewhere")
     # Too deep is a fault of the request, as it is with a body that the parser gave up on; all else is the item's own.
-    bodies.check_depth(body, around=2)
+    strict_json.check_depth(body, around=2)
     try:
-        model = bodies.decode_part(shapes.BatchJob, body)
+        model = strict_json.decode_part(shapes.BatchJob, body)
         key = (
             ""
             if isinstance(model.idempotency_key, UnsetType)
@@ -344,12 +346,14 @@ async def _created(node: Node, request: Request, draft: Draft, reply: Reply) -> 
         return await made_before(request, state.job_id)
     # Due at its acceptance: the Fire that follows in the same entry makes it QUEUED before this answer leaves.
     now_ms, spec = state.created_at_ms, draft.spec.spec
-    job = answers.job_of(state, answers.STATUS_NAMES[status_of(state, now_ms)], spec, draft.command.payload)
+    job = responses.job_of(state, responses.STATUS_NAMES[status_of(state, now_ms)], spec, draft.command.payload)
     if spec.graph:
-        job.tasks = answers.tasks(spec, [TaskState(status_of(task, now_ms), task.job_id) if task else TaskState() for task in reply.states])
+        job.tasks = responses.tasks(
+            spec, [TaskState(status_of(task, now_ms), task.job_id) if task else TaskState() for task in reply.states]
+        )
     if type(draft.command) is CreateWithKey and draft.command.on_conflict >= OnConflict.REPLACE:
         job.replaced = [ids.format_job_id(job_id) for job_id in reply.others]
-    return Response(201, encode(job), headers=(_location(job.job_id), answers.etag(job.version)))
+    return Response(201, encode(job), headers=(_location(job.job_id), responses.etag(job.version)))
 
 
 async def _kept(request: Request, reply: Reply) -> Response:

@@ -4,25 +4,26 @@ from __future__ import annotations
 
 from typing import Final
 
-from wheelsched.api import answers, jobs, privacy
-from wheelsched.api.request import Request, Response, ok
-from wheelsched.contract import insight
-from wheelsched.contract.bodies import encode
+from wheelsched.api.codec import redaction, responses
+from wheelsched.api.context.request import Request, Response, ok
+from wheelsched.api.handlers import jobs
+from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core.errors import Forbidden, NotFound
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.instants import format_instant
-from wheelsched.insight.dead_letters import ErrorGroup
-from wheelsched.leaders.pages import in_slices
+from wheelsched.core.schemas import diagnostics
+from wheelsched.core.schemas.strict_json import encode
 from wheelsched.node import Node
-from wheelsched.work.failures import error_group
-from wheelsched.work.views import JobRecord
+from wheelsched.services.diagnostics.dead_letters import ErrorGroup
+from wheelsched.services.error_summary import error_group
+from wheelsched.services.views import JobRecord
 
 _DEAD_KEEP_S: Final = 10.0
 
 
 async def payload(node: Node, request: Request) -> Response:
     record = await _open(node, request)
-    if privacy.hides_inherited_payload(node, request, record):
+    if redaction.hides_inherited_payload(node, request, record):
         raise Forbidden(f"{request.name} inherits its payload from a flow in a private queue; use a token with the operate scope")
     return _attachment(request, "payload", record.payload, record.spec.payload_ref)
 
@@ -33,7 +34,7 @@ async def result(node: Node, request: Request) -> Response:
 
 async def _open(node: Node, request: Request) -> JobRecord:
     record = await jobs.record_of(node, request, jobs.job_id_of(request))
-    if privacy.hides(node, request, record.state.queue, record.spec):
+    if redaction.hides(node, request, record.state.queue, record.spec):
         raise Forbidden(f"{request.name} is in a private queue; use a token with the operate scope to read its payload or result")
     return record
 
@@ -50,29 +51,29 @@ async def waiting(node: Node, request: Request) -> Response:
     if wait is None or not request.may_name(wait.queue):
         raise NotFound(f"job {request.name} not found")
     return ok(
-        insight.Waiting(
-            status=answers.STATUS_NAMES[wait.status],
+        diagnostics.Waiting(
+            status=responses.STATUS_NAMES[wait.status],
             since=format_instant(wait.since_ms),
             until=None if wait.until_ms is None else format_instant(wait.until_ms),
-            reasons=[insight.WaitReason(*reason) for reason in wait.reasons],
+            reasons=[diagnostics.WaitReason(*reason) for reason in wait.reasons],
             ahead=wait.ahead,
         )
     )
 
 
 async def dead_letter_groups(node: Node, request: Request) -> Response:
-    queue, sees_all = jobs.name_in(request, "queue"), privacy.sees_all(request)
+    queue, sees_all = jobs.name_in(request, "queue"), redaction.sees_all(request)
 
     async def make() -> bytes:
         groups, is_exact = await node.dead_letters.read(request.tenant, queue)
         shown = [_group(group, sees_all) async for some in in_slices(groups, 200) for group in some]
-        return encode(insight.DeadLetterSummary(groups=shown, jobs=sum(group.jobs for group in groups), is_exact=is_exact))
+        return encode(diagnostics.DeadLetterSummary(groups=shown, jobs=sum(group.jobs for group in groups), is_exact=is_exact))
 
-    return await privacy.cached(node, request, ("dead letters", queue, sees_all), _DEAD_KEEP_S, make)
+    return await redaction.cached(node, request, ("dead letters", queue, sees_all), _DEAD_KEEP_S, make)
 
 
-def _group(group: ErrorGroup, sees_all: bool) -> insight.DeadLetterGroup:
-    return insight.DeadLetterGroup(
+def _group(group: ErrorGroup, sees_all: bool) -> diagnostics.DeadLetterGroup:
+    return diagnostics.DeadLetterGroup(
         error_group=error_group(group.queue, group.pattern),
         queue=group.queue,
         error=group.pattern if sees_all or not group.is_private else None,

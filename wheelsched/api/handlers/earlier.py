@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from wheelsched.api.idempotency import fingerprint
+from wheelsched.api.codec.idempotency import fingerprint
 from wheelsched.core.errors import IdempotencyKeyReused
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.idempotency import is_short_lived

@@ -7,18 +7,19 @@ from typing import Annotated, Final, get_args
 
 import msgspec
 
-from wheelsched.api import cursors, jobs, privacy
-from wheelsched.api.request import Request, Response
-from wheelsched.contract.bodies import encode, shown
-from wheelsched.contract.names import EventTypeName
-from wheelsched.contract.problem import invalid
-from wheelsched.contract.shapes import check_name
+from wheelsched.api.codec import cursors, redaction
+from wheelsched.api.context.request import Request, Response
+from wheelsched.api.handlers import jobs
 from wheelsched.core import limits
 from wheelsched.core.errors import CursorExpired
-from wheelsched.feed.events import render
-from wheelsched.feed.reading import BEGIN_AGAIN, SLICE_EVENTS, UNBEGUN
-from wheelsched.model.feed import EventFilter, Position
+from wheelsched.core.schemas.enums import EventTypeName
+from wheelsched.core.schemas.jobs import check_name
+from wheelsched.core.schemas.problem import invalid
+from wheelsched.core.schemas.strict_json import encode, shown
+from wheelsched.model.events import EventFilter, Position
 from wheelsched.node import Node
+from wheelsched.services.events.cloudevents import render
+from wheelsched.services.events.reader import BEGIN_AGAIN, SLICE_EVENTS, UNBEGUN
 
 # A reader that waits looks again, less and less often. Nothing has to tell it, so writers pay nothing for it.
 _LOOK_S_FIRST, _LOOK_S_MAX = 0.05, 0.4
@@ -56,7 +57,7 @@ async def _page(node: Node, request: Request, positions: dict[int, Position], wa
         found = await node.feed.read(request.tenant, positions, wanted, limit - len(events))
         node.access.check_valid(request.caller, request.tenant)
         positions.update(found.reached)
-        shows_error = privacy.errors_shown(node, request)
+        shows_error = redaction.errors_shown(node, request)
         events += [render(event, node.settings.cluster.name, with_error=shows_error(event)) for event in found.events]
         if len(events) == limit or not found.has_more:
             return events, False

@@ -6,16 +6,17 @@ from typing import Any, Final
 
 from msgspec import UNSET, Raw
 
-from wheelsched.api import cursors, jobs, privacy
-from wheelsched.api.request import Request, Response
-from wheelsched.contract import shapes
-from wheelsched.contract.bodies import encode
-from wheelsched.contract.problem import invalid
+from wheelsched.api.codec import cursors, redaction
+from wheelsched.api.context.request import Request, Response
+from wheelsched.api.handlers import jobs
 from wheelsched.core import limits
 from wheelsched.core.instants import format_instant
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas.problem import invalid
+from wheelsched.core.schemas.strict_json import encode
 from wheelsched.node import Node
-from wheelsched.work.forecast import by_turns
-from wheelsched.work.views import MinuteForecast
+from wheelsched.services.forecast import by_turns
+from wheelsched.services.views import MinuteForecast
 
 TOP_MAX: Final = 10_000
 _KEEP_S: Final = 60
@@ -37,7 +38,7 @@ async def forecast(node: Node, request: Request) -> Response:
     top = cursors.count_of(request.query, "top", TOP_MAX, advice="omit it to get all queues")
     # A virtual clock may be a year further within that minute.
     key = ("forecast", repr(sorted(request.query.items())), now_ms if node.clock_is_virtual else 0)
-    return await privacy.cached(node, request, key, _KEEP_S, lambda: _make(node, request.tenant, from_ms, to_ms, top))
+    return await redaction.cached(node, request, key, _KEEP_S, lambda: _make(node, request.tenant, from_ms, to_ms, top))
 
 
 async def _make(node: Node, tenant: str, from_ms: int, to_ms: int, top: int | None) -> bytes:

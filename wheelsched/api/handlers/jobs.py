@@ -8,26 +8,28 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api import answers, blobs, credentials, cursors, flows, history, job_keys, preconditions, privacy
-from wheelsched.api.content import PRIORITIES, check_queues, payload_of, spec_members, time_of
-from wheelsched.api.request import Request, Response, ok
-from wheelsched.contract import bodies, shapes
-from wheelsched.contract.bodies import encode
-from wheelsched.contract.flows import FlowClear
-from wheelsched.contract.insight import DiscardRequest
-from wheelsched.contract.names import StatusName
-from wheelsched.contract.problem import Fault, invalid, refusal, refuse
-from wheelsched.contract.shapes import Flexible, given
-from wheelsched.contract.targets import check_payload_allowed
+from wheelsched.api.codec import credentials, cursors, flows, history, job_keys, preconditions, redaction, responses
+from wheelsched.api.codec.job_spec import PRIORITIES, check_queues, payload_of, spec_members, time_of
+from wheelsched.api.context.request import Request, Response, ok
+from wheelsched.api.handlers import blobs
+from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core import ids, instants
 from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable
-from wheelsched.leaders.pages import in_slices
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.callbacks import check_payload_allowed
+from wheelsched.core.schemas.diagnostics import DiscardRequest
+from wheelsched.core.schemas.enums import StatusName
+from wheelsched.core.schemas.flows import FlowClear
+from wheelsched.core.schemas.jobs import Flexible, given
+from wheelsched.core.schemas.problem import Fault, invalid, refusal, refuse
+from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.commands import Cancel, Clear, Discard, Redrive, Reply, RunNow, Update
 from wheelsched.model.flows import decode_graph
 from wheelsched.model.rows import AttemptRow, encode_spec
 from wheelsched.model.states import Status, status_of
 from wheelsched.node import Node
-from wheelsched.work.views import JobFilter, JobPage, JobRecord
+from wheelsched.services.views import JobFilter, JobPage, JobRecord
 
 # So many jobs of a page are written before other connections get their turn.
 _SHOWN_AT_ONCE: Final = 100
@@ -38,7 +40,7 @@ _SHOWN_AT_ONCE: Final = 100
 def job_id_of(request: Request) -> bytes:
     job_id = ids.parse_job_id(request.name)
     if job_id is None:
-        raise NotFound(f"job {bodies.shown(request.name)[1:-1]} not found")
+        raise NotFound(f"job {strict_json.shown(request.name)[1:-1]} not found")
     return job_id
 
 
@@ -62,13 +64,13 @@ async def get(node: Node, request: Request) -> Response:
 
 
 def _answer(node: Node, request: Request, status: int, record: JobRecord) -> Response:
-    return Response(status, encode(privacy.job(node, request, record)), headers=(answers.etag(record.state.version),))
+    return Response(status, encode(redaction.job(node, request, record)), headers=(responses.etag(record.state.version),))
 
 
 async def attempts(node: Node, request: Request) -> Response:
     record, rows = await _history(node, request)
     shown = history.attempts(record, rows)
-    if privacy.hides(node, request, record.state.queue):
+    if redaction.hides(node, request, record.state.queue):
         for attempt in shown.attempts:
             attempt.error = msgspec.Raw(b"null")
     return ok(shown)
@@ -97,7 +99,7 @@ async def list_jobs(node: Node, request: Request) -> Response:
 
 
 async def page_of(node: Node, request: Request, page: JobPage, seal: cursors.Seal, *, is_basic: bool = False) -> Response:
-    shown = [privacy.job(node, request, job, is_basic=is_basic) async for some in in_slices(page.jobs, _SHOWN_AT_ONCE) for job in some]
+    shown = [redaction.job(node, request, job, is_basic=is_basic) async for some in in_slices(page.jobs, _SHOWN_AT_ONCE) for job in some]
     return ok(shapes.JobPage(jobs=shown, next_cursor=seal.cursor(page.cursor)))
 
 
@@ -107,13 +109,13 @@ def _filter(node: Node, request: Request) -> JobFilter:
     for text in query.get("status", ()):
         status = Status.__members__.get(text)
         if status is None or status is Status.DISCARDED:
-            raise invalid("?status", f"unknown status {bodies.shown(text)}; expected one of {', '.join(get_args(StatusName))}")
+            raise invalid("?status", f"unknown status {strict_json.shown(text)}; expected one of {', '.join(get_args(StatusName))}")
         statuses.append(status)
     labels = []
     for text in query.get("label", ()):
         key, colon, value = text.partition(":")
         if not colon or not key:
-            raise invalid("?label", f"label {bodies.shown(text)} must have the form name:value")
+            raise invalid("?label", f"label {strict_json.shown(text)} must have the form name:value")
         labels.append((key, value))
     from_ms, to_ms = bound_of(query, "from", 0), bound_of(query, "to", 2**62)
     return JobFilter(
@@ -143,7 +145,7 @@ def choice_in(request: Request, parameter: str, *choices: str) -> str:
     """Which of these the query gives; the first where it gives none."""
     (text,) = request.query.get(parameter, choices[:1])
     if text not in choices:
-        raise invalid(f"?{parameter}", f"unknown {parameter} {bodies.shown(text)}; expected {' or '.join(choices)}")
+        raise invalid(f"?{parameter}", f"unknown {parameter} {strict_json.shown(text)}; expected {' or '.join(choices)}")
     return text
 
 
@@ -155,7 +157,7 @@ def bound_of(query: dict[str, list[str]], name: str, default: int) -> int:
         return instants.parse_instant(text)
     except ValueError as error:
         hint = " (encode + as %2B in a query string)" if " " in text else ""
-        raise invalid(f"?{name}", f"{name} {bodies.shown(text)} {error}{hint}") from None
+        raise invalid(f"?{name}", f"{name} {strict_json.shown(text)} {error}{hint}") from None
 
 
 # --- change ---------------------------------------------------------------------------------------------------------------------
@@ -163,7 +165,7 @@ def bound_of(query: dict[str, list[str]], name: str, default: int) -> int:
 
 async def patch(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
-    model = bodies.decode(shapes.JobPatch, request.body)
+    model = strict_json.decode(shapes.JobPatch, request.body)
     credentials.check(node, request, model)
     command = _update(node, request, job_id, model)
     if (faults := flows.misplaced(model)) and (await record_of(node, request, job_id)).tasks:
@@ -255,13 +257,13 @@ async def redrive(node: Node, request: Request) -> Response:
 
 async def clear(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
-    model = bodies.decode(FlowClear, request.body)
+    model = strict_json.decode(FlowClear, request.body)
     graph = (await record_of(node, request, job_id)).spec.graph
     if not graph:
         raise InvalidRequest(f"{request.name} is not a flow, so it has no tasks to clear; use :redrive to run a DEAD job again")
     for index, name in enumerate(model.tasks or ()):
         if name not in decode_graph(graph).places:
-            raise invalid(f"/tasks/{index}", f"{request.name} has no task {bodies.shown(name)}; fetch the job to see its tasks")
+            raise invalid(f"/tasks/{index}", f"{request.name} has no task {strict_json.shown(name)}; fetch the job to see its tasks")
     command = Clear(job_id, request.tenant, given(model.tasks, None), given(model.following, True), request.author, request.number)
     return await _changed(node, request, job_id, await node.propose(command))
 
@@ -274,7 +276,7 @@ async def _changed(node: Node, request: Request, job_id: bytes, reply: Reply) ->
 
 async def discard(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
-    finished = given(bodies.decode(DiscardRequest, request.body).finished, False)
+    finished = given(strict_json.decode(DiscardRequest, request.body).finished, False)
     if finished:
         node.upgrade.require(2, "deleting a finished job")
     reply = await node.propose(Discard(job_id, request.tenant, request.author, finished=finished))

@@ -10,25 +10,26 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api import answers, cursors, privacy
-from wheelsched.api.idempotency import fingerprint, header_key
-from wheelsched.api.jobs import choice_in, name_in, page_of
-from wheelsched.api.outcomes import after_change
-from wheelsched.api.overview import keep_s
-from wheelsched.api.request import Request, Response, ok
-from wheelsched.contract import bodies, shapes
-from wheelsched.contract.bodies import encode
-from wheelsched.contract.problem import invalid, refusal
-from wheelsched.contract.shapes import given, ms_of
+from wheelsched.api.codec import cursors, redaction, responses
+from wheelsched.api.codec.idempotency import fingerprint, header_key
+from wheelsched.api.context.outcomes import after_change
+from wheelsched.api.context.request import Request, Response, ok
+from wheelsched.api.handlers.jobs import choice_in, name_in, page_of
+from wheelsched.api.handlers.overview import keep_s
+from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core import ids
 from wheelsched.core.errors import NotFound
-from wheelsched.leaders.pages import in_slices
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.jobs import given, ms_of
+from wheelsched.core.schemas.problem import invalid, refusal
+from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.audit import Author
 from wheelsched.model.commands import Discard, KeepAnswer, Redrive
 from wheelsched.model.rows import QueueSettings, RetryDefault
 from wheelsched.model.states import Status
 from wheelsched.node import Node
-from wheelsched.work.views import JobFilter, JobRecord, QueueView
+from wheelsched.services.views import JobFilter, JobRecord, QueueView
 
 _DEAD: Final = frozenset({Status.DEAD})
 # Dead letters are read and proposed in slices: one is one wait for the disk, and a client that hangs up stops after it.
@@ -45,7 +46,7 @@ def _queue(request: Request) -> str:
 
 def _shown(node: Node, view: QueueView) -> shapes.Queue:
     """Leave out the settings of format 2 until the switch, because clients send settings back, possibly to an older node."""
-    queue = answers.queue(view)
+    queue = responses.queue(view)
     if node.upgrade.format < 2 and view.settings.max_concurrency_per_key < 0 and view.settings.rate_burst <= 0:
         queue.settings.max_concurrency_per_key = queue.settings.rate_burst = UNSET
     return queue
@@ -68,7 +69,7 @@ async def list_queues(node: Node, request: Request) -> Response:
         return encode(shapes.QueuePage(queues=shown, next_cursor=seal.cursor(None if last is None else last.encode())))
 
     key = ("queues", request.caller.queues, prefix, after, limit)
-    return Response(200, await make()) if order == "name" else await privacy.cached(node, request, key, keep_s(node, tenant), make)
+    return Response(200, await make()) if order == "name" else await redaction.cached(node, request, key, keep_s(node, tenant), make)
 
 
 async def _places(node: Node, request: Request, prefix: str, order: str) -> list[str]:
@@ -90,7 +91,7 @@ async def get(node: Node, request: Request) -> Response:
 
 async def put(node: Node, request: Request) -> Response:
     queue = _queue(request)
-    settings = checked_settings(node, bodies.decode(shapes.QueuePut, request.body))
+    settings = checked_settings(node, strict_json.decode(shapes.QueuePut, request.body))
     view = await node.queues.put(request.tenant, queue, settings, author=request.author)
     if settings.private or settings.max_concurrency_per_key >= 0 or settings.retry is not None:
         await node.tenants.wait_known()
@@ -139,7 +140,7 @@ def _retry(model: shapes.Retry) -> RetryDefault | None:
 
 
 async def pause(node: Node, request: Request) -> Response:
-    return await _pause(node, request, True, given(bodies.decode(shapes.PauseRequest, request.body).note, ""))
+    return await _pause(node, request, True, given(strict_json.decode(shapes.PauseRequest, request.body).note, ""))
 
 
 async def resume(node: Node, request: Request) -> Response:
@@ -167,7 +168,7 @@ async def dead_letters(node: Node, request: Request) -> Response:
 
 async def redrive(node: Node, request: Request) -> Response:
     queue = _queue(request)
-    model = bodies.decode(shapes.DeadRedrive, request.body)
+    model = strict_json.decode(shapes.DeadRedrive, request.body)
     spread_ms = ms_of(model.spread_s, 0)
 
     author = Author(request.actor)
@@ -181,7 +182,7 @@ async def redrive(node: Node, request: Request) -> Response:
 
 async def discard(node: Node, request: Request) -> Response:
     queue = _queue(request)
-    model = bodies.decode(shapes.DeadSelection, request.body)
+    model = strict_json.decode(shapes.DeadSelection, request.body)
 
     def command(job_id: bytes, number: int) -> Discard:
         return Discard(job_id, request.tenant, queue=queue)

@@ -14,12 +14,13 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.api import cursors, jobs
-from wheelsched.api.front import Front
-from wheelsched.api.request import Request, Response
-from wheelsched.contract.names import FINAL
+from wheelsched.api.codec import cursors
+from wheelsched.api.context.request import Request, Response
+from wheelsched.api.context.shared_state import Front
+from wheelsched.api.handlers import jobs
 from wheelsched.core import limits
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
+from wheelsched.core.schemas.enums import FINAL
 from wheelsched.node import Node
 
 # The pause before the job is read again if its leader could not wait: it was lost, or runs a release that has no such call.

@@ -11,16 +11,13 @@ from typing import Any, Final, cast
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api import answers, blobs, content, creating, credentials, cursors, jobs, preconditions, privacy
-from wheelsched.api.earlier import format_0_fingerprint
-from wheelsched.api.idempotency import fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
-from wheelsched.api.items import decode_envelope, in_turns, refused
-from wheelsched.api.request import Request, Response, ok
-from wheelsched.contract import bodies, shapes
-from wheelsched.contract.bodies import encode
-from wheelsched.contract.problem import Fault, inside, invalid, refusal, refuse
-from wheelsched.contract.shapes import given, ms_of
-from wheelsched.contract.targets import check_payload_allowed
+from wheelsched.api.codec import credentials, cursors, job_spec, preconditions, redaction, responses
+from wheelsched.api.codec.batch_items import decode_envelope, in_turns, refused
+from wheelsched.api.codec.idempotency import fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
+from wheelsched.api.context.request import Request, Response, ok
+from wheelsched.api.handlers import blobs, create_jobs, jobs
+from wheelsched.api.handlers.earlier import format_0_fingerprint
+from wheelsched.cluster.routing.paging import ANSWER_BYTES_MAX
 from wheelsched.core import instants, limits
 from wheelsched.core.errors import (
     IdempotencyKeyReused,
@@ -34,14 +31,19 @@ from wheelsched.core.errors import (
     WheelschedError,
 )
 from wheelsched.core.ids import keyed_run_id
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.callbacks import check_payload_allowed
+from wheelsched.core.schemas.jobs import given, ms_of
+from wheelsched.core.schemas.problem import Fault, inside, invalid, refusal, refuse
+from wheelsched.core.schemas.strict_json import encode
 from wheelsched.cron import jitter_of, parse
 from wheelsched.cron.holidays import parse_day
-from wheelsched.leaders.pages import ANSWER_BYTES_MAX
 from wheelsched.model.flows import task_queues
 from wheelsched.model.rows import decode_spec
 from wheelsched.model.schedules import Definition, Missed, Overlap
 from wheelsched.node import Node
-from wheelsched.work.views import ScheduleRecord
+from wheelsched.services.views import ScheduleRecord
 
 _BATCH_OPAQUE: Final = frozenset({"schedules"})
 
@@ -61,7 +63,7 @@ Model = shapes.ScheduleCreate | shapes.SchedulePut | shapes.SchedulePatch | shap
 
 
 async def create(node: Node, request: Request) -> Response:
-    model = bodies.decode(shapes.ScheduleCreate, request.body)
+    model = strict_json.decode(shapes.ScheduleCreate, request.body)
     shapes.check_name(model.name, "/name", "schedule")
     definition = _definition(node, request, model, _empty(request.tenant, model.name))
 
@@ -90,7 +92,7 @@ def _digest(key: str) -> bytes:
 
 async def put(node: Node, request: Request) -> Response:
     name = name_of(request)
-    model = bodies.decode(shapes.SchedulePut, request.body)
+    model = strict_json.decode(shapes.SchedulePut, request.body)
     _check_same_name(model.name, name)
     record, is_new = await _put(node, request, name, model)
     return _answer(node, request, 201 if is_new else 200, record, *((b"Location: /v1/schedules/%b\r\n" % name.encode(),) if is_new else ()))
@@ -113,7 +115,7 @@ async def _put(node: Node, request: Request, name: str, model: shapes.SchedulePu
 
 async def patch(node: Node, request: Request) -> Response:
     name = name_of(request)
-    model = bodies.decode(shapes.SchedulePatch, request.body)
+    model = strict_json.decode(shapes.SchedulePatch, request.body)
     _check_same_name(model.name, name)
 
     def change(existing: Definition | None) -> Definition:
@@ -154,7 +156,7 @@ async def put_batch(node: Node, request: Request) -> Response:
         raise InvalidRequest(
             "the Idempotency-Key header does not apply to a batch of schedules; omit it, because the request is already idempotent"
         )
-    bodies.check_utf8(request.body)
+    strict_json.check_utf8(request.body)
     batch = await decode_envelope(shapes.ScheduleBatch, request.body, _BATCH_OPAQUE)
     shapes.check_item_count(batch.schedules, "schedules")
     items: list[Item | WheelschedError] = []
@@ -167,9 +169,9 @@ async def put_batch(node: Node, request: Request) -> Response:
 
 def _item(body: bytes) -> Item | WheelschedError:
     # Too deep is a fault of the request, as it is with a body that the parser gave up on; all else is the item's own.
-    bodies.check_depth(body, around=2)
+    strict_json.check_depth(body, around=2)
     try:
-        model = bodies.decode_part(shapes.ScheduleCreate, body)
+        model = strict_json.decode_part(shapes.ScheduleCreate, body)
         shapes.check_name(model.name, "/name", "schedule")
     except WheelschedError as error:
         return error
@@ -223,10 +225,10 @@ def _definition(node: Node, request: Request, model: Model, base: Definition) ->
         template_faults: list[Fault] = []
         with inside("/job_template"):
             # No trace: a request's would differ each time and make every replacement a new version.
-            priority, payload, spec = content.content_of(node, request.tenant, model.job_template, "", template_faults)
-            spec = content.with_default_retry(spec, node.queues.settings(request.tenant, model.job_template.queue).retry)
+            priority, payload, spec = job_spec.content_of(node, request.tenant, model.job_template, "", template_faults)
+            spec = job_spec.with_default_retry(spec, node.queues.settings(request.tenant, model.job_template.queue).retry)
             credentials.check(node, request, model.job_template)
-            content.check_queues(request, model.job_template.queue, spec.row)
+            job_spec.check_queues(request, model.job_template.queue, spec.row)
         faults += [fault | {"pointer": "/job_template" + fault["pointer"]} for fault in template_faults]
         changes |= {
             "queue": model.job_template.queue,
@@ -310,7 +312,7 @@ def _skip_days(model: Model, faults: list[Fault]) -> dict[str, object]:
         try:
             days.add(parse_day(text))
         except ValueError as error:
-            faults.append({"pointer": f"/skip_dates/{index}", "detail": f"{bodies.shown(text)} in skip_dates {error}"})
+            faults.append({"pointer": f"/skip_dates/{index}", "detail": f"{strict_json.shown(text)} in skip_dates {error}"})
             break
     return {"skip_days": tuple(sorted(days))}
 
@@ -343,7 +345,7 @@ def _instant(text: str, field: str, faults: list[Fault], *, latest_ms: int = ins
         if at_ms > latest_ms:
             raise ValueError(f"is later than the maximum of {instants.format_instant(latest_ms)}; omit it or choose an earlier time")
     except ValueError as error:
-        faults.append({"pointer": f"/{field}", "detail": f"{field} {bodies.shown(text)} {error}"})
+        faults.append({"pointer": f"/{field}", "detail": f"{field} {strict_json.shown(text)} {error}"})
         return -1
     return at_ms
 
@@ -387,7 +389,7 @@ def name_of(request: Request) -> str:
     if request.name or request.path != "/v1/schedules":
         shapes.check_name(request.name, "", "schedule")
         return request.name
-    name = bodies.decode(shapes.ScheduleCreate, request.body).name
+    name = strict_json.decode(shapes.ScheduleCreate, request.body).name
     shapes.check_name(name, "/name", "schedule")
     return name
 
@@ -395,7 +397,7 @@ def name_of(request: Request) -> str:
 def _check_same_name(given: str | UnsetType, name: str) -> None:
     if not isinstance(given, UnsetType) and given != name:
         raise invalid(
-            "/name", f"name {bodies.shown(given)} does not match {name} in the path; omit it, because a schedule cannot be renamed"
+            "/name", f"name {strict_json.shown(given)} does not match {name} in the path; omit it, because a schedule cannot be renamed"
         )
 
 
@@ -404,7 +406,9 @@ def missing(name: str) -> NotFound:
 
 
 def _answer(node: Node, request: Request, status: int, record: ScheduleRecord, *headers: bytes) -> Response:
-    return Response(status, encode(privacy.schedule(node, request, record)), headers=(*headers, answers.etag(record.definition.version)))
+    return Response(
+        status, encode(redaction.schedule(node, request, record)), headers=(*headers, responses.etag(record.definition.version))
+    )
 
 
 async def get(node: Node, request: Request) -> Response:
@@ -428,9 +432,11 @@ async def list_schedules(node: Node, request: Request) -> Response:
     next_cursor = seal.cursor(after.encode() if after is not None else None)
     shown = []
     for record in records:
-        shown.append(privacy.schedule(node, request, record))
+        shown.append(redaction.schedule(node, request, record))
         if recent:
-            shown[-1].recent_runs = [answers.recent_run(run) for run in record.recent_runs if not run.job_id or request.may_name(run.queue)]
+            shown[-1].recent_runs = [
+                responses.recent_run(run) for run in record.recent_runs if not run.job_id or request.may_name(run.queue)
+            ]
         if len(shown) % _SHOWN_AT_ONCE == 0:
             await asyncio.sleep(0)
     return ok(shapes.SchedulePage(schedules=shown, next_cursor=next_cursor))
@@ -439,7 +445,7 @@ async def list_schedules(node: Node, request: Request) -> Response:
 def _recent_of(request: Request) -> int:
     text = request.query.get("recent", ["0"])[0]
     if text not in map(str, range(limits.RECENT_RUNS_MAX + 1)):
-        raise invalid("?recent", f"recent {bodies.shown(text)} must be an integer from 0 to {limits.RECENT_RUNS_MAX}")
+        raise invalid("?recent", f"recent {strict_json.shown(text)} must be an integer from 0 to {limits.RECENT_RUNS_MAX}")
     return int(text)
 
 
@@ -449,7 +455,7 @@ async def delete(node: Node, request: Request) -> Response:
 
 
 async def pause(node: Node, request: Request) -> Response:
-    return await _pause(node, request, True, given(bodies.decode(shapes.PauseRequest, request.body).note, ""))
+    return await _pause(node, request, True, given(strict_json.decode(shapes.PauseRequest, request.body).note, ""))
 
 
 async def resume(node: Node, request: Request) -> Response:
@@ -462,7 +468,7 @@ async def _pause(node: Node, request: Request, paused: bool, note: str = "") -> 
 
 
 async def preview(node: Node, request: Request) -> Response:
-    model = bodies.decode(shapes.SchedulePreview, request.body)
+    model = strict_json.decode(shapes.SchedulePreview, request.body)
     name = ""
     if not isinstance(model.name, UnsetType):
         name = model.name
@@ -477,7 +483,7 @@ async def preview(node: Node, request: Request) -> Response:
         # What is hashed from a name is not to be shown as hashed from none.
         parse(definition.cron)
     count = given(model.count, limits.NEXT_RUNS)
-    return ok(answers.preview(node.schedules.preview(definition, after_ms=after_ms, count=count)))
+    return ok(responses.preview(node.schedules.preview(definition, after_ms=after_ms, count=count)))
 
 
 # --- runs -----------------------------------------------------------------------------------------------------------------------
@@ -485,11 +491,11 @@ async def preview(node: Node, request: Request) -> Response:
 
 async def start_run(node: Node, request: Request) -> Response:
     name = name_of(request)
-    model = bodies.decode(shapes.RunCreate, request.body)
+    model = strict_json.decode(shapes.RunCreate, request.body)
     key = await unquoted_key(node, header_key(request), lambda quoted: job_exists(request, keyed_run_id(request.tenant, name, quoted)))
     faults: list[Fault] = []
-    run_at_ms, delay_ms = content.time_of(node, model.run_at, model.delay_s, faults)
-    payload = content.payload_of(node, model)
+    run_at_ms, delay_ms = job_spec.time_of(node, model.run_at, model.delay_s, faults)
+    payload = job_spec.payload_of(node, model)
     credentials.check(node, request, model)
     if faults:
         raise refuse(faults)
@@ -498,10 +504,10 @@ async def start_run(node: Node, request: Request) -> Response:
     found = await node.schedules.read(request.tenant, name)
     if payload is not None and found:
         check_payload_allowed(decode_spec(found.definition.spec).target, payload)
-        content.check_queues(request, found.definition.queue, found.definition.spec)  # a flow's payload goes to its tasks
+        job_spec.check_queues(request, found.definition.queue, found.definition.spec)  # a flow's payload goes to its tasks
     if payload_ref := given(model.payload_ref, ""):
         await blobs.check_ref(node, request.tenant, payload_ref)
-    await creating.admit(node, request, [keyed_run_id(request.tenant, name, key) if key else None], _task_count(found))
+    await create_jobs.admit(node, request, [keyed_run_id(request.tenant, name, key) if key else None], _task_count(found))
     start = partial(
         node.schedules.start_run,
         request.tenant,
@@ -524,7 +530,7 @@ async def start_run(node: Node, request: Request) -> Response:
     if reply.refusal:
         raise refusal(reply)
     assert reply.state is not None
-    response = await creating.made_before(request, reply.state.job_id)
+    response = await create_jobs.made_before(request, reply.state.job_id)
     if not reply.replayed:
         response.status, response.headers = 201, response.headers[:-1]
     return response
@@ -548,7 +554,7 @@ def _interval(model: shapes.Interval) -> tuple[int, int]:
 
 async def backfill(node: Node, request: Request) -> Response:
     name = name_of(request)
-    model = bodies.decode(shapes.BackfillRequest, request.body)
+    model = strict_json.decode(shapes.BackfillRequest, request.body)
     from_ms, to_ms = _interval(model)
     run = partial(node.schedules.backfill, request.tenant, name, from_ms=from_ms, to_ms=to_ms)
     counts = await run(dry_run=True)
@@ -568,8 +574,8 @@ async def list_runs(node: Node, request: Request) -> Response:
         page = await node.schedules.runs(request.tenant, name, cursor=position, limit=limit)
         if page is None:
             raise missing(name)
-        jobs = [privacy.job(node, request, record) for record in page.jobs if request.may_name(record.state.queue)]
-        skipped = [answers.skipped(row) for row in page.skipped]
+        jobs = [redaction.job(node, request, record) for record in page.jobs if request.may_name(record.state.queue)]
+        skipped = [responses.skipped(row) for row in page.skipped]
         response = ok(shapes.RunPage(jobs=jobs, skipped=skipped, next_cursor=seal.cursor(page.cursor)))
         # The page was bounded as msgpack, but is forwarded to another node as JSON, which can be several times larger.
         if len(response.body) <= ANSWER_BYTES_MAX or len(page.jobs) <= 1:

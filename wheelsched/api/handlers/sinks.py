@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from wheelsched.api import credentials, cursors
-from wheelsched.api.request import Request, Response, ok
-from wheelsched.contract import bodies
-from wheelsched.contract.events import SinkInfo, SinkPage, SinkPut
-from wheelsched.contract.problem import Fault, refusal, refuse
-from wheelsched.contract.shapes import check_name, given
-from wheelsched.contract.targets import StoredTarget, check_target, decode_target
+from wheelsched.api.codec import credentials, cursors
+from wheelsched.api.context.request import Request, Response, ok
+from wheelsched.cluster.routing.paging import Room
 from wheelsched.core import limits
 from wheelsched.core.errors import NotFound, QuotaExceeded
 from wheelsched.core.instants import format_instant
-from wheelsched.leaders.pages import Room
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.callbacks import StoredTarget, check_target, decode_target
+from wheelsched.core.schemas.events import SinkInfo, SinkPage, SinkPut
+from wheelsched.core.schemas.jobs import check_name, given
+from wheelsched.core.schemas.problem import Fault, refusal, refuse
 from wheelsched.model.commands import DropSink, PutSink
-from wheelsched.model.feed import EventFilter, SinkRow
+from wheelsched.model.events import EventFilter, SinkRow
 from wheelsched.node import Node
 
 
 async def put(node: Node, request: Request) -> Response:
-    name, model = _name(request), bodies.decode(SinkPut, request.body)
+    name, model = _name(request), strict_json.decode(SinkPut, request.body)
     credentials.check(node, request, model)
     target = StoredTarget(model.url, headers=dict(sorted(given(model.headers, {}).items())))
     faults: list[Fault] = []
@@ -29,12 +29,12 @@ async def put(node: Node, request: Request) -> Response:
     wanted = EventFilter(tuple(model.types or ()), tuple(model.queues or ()))
     for index, queue in enumerate(wanted.queues):
         check_name(queue, f"/queues/{index}", "queue")
-    sink = SinkRow(bodies.encode(target), wanted, given(model.batch_max, limits.PAGE_DEFAULT), await node.feed.heads())
+    sink = SinkRow(strict_json.encode(target), wanted, given(model.batch_max, limits.PAGE_DEFAULT), await node.feed.heads())
     reply = await node.leaders.propose_meta(PutSink(request.tenant, name, sink, request.author))
     if reply.refusal:
         raise QuotaExceeded(reply.detail, quota="sinks", retry_after_s=60)
     (info,) = await _infos(node, request.tenant, {name: sink})
-    return Response(201 if reply.count else 200, bodies.encode(info))
+    return Response(201 if reply.count else 200, strict_json.encode(info))
 
 
 async def get(node: Node, request: Request) -> Response:

@@ -8,16 +8,17 @@ from typing import Any, Final
 
 from msgspec.structs import asdict, replace
 
-from wheelsched.api import cursors
-from wheelsched.api.outcomes import after_change
-from wheelsched.api.request import Request, Response, ok
-from wheelsched.contract import bodies, shapes
-from wheelsched.contract.access import TenantInfo, TenantPage, TenantPut, TenantSettings, TenantUsage
-from wheelsched.contract.bodies import encode
+from wheelsched.api.codec import cursors
+from wheelsched.api.context.outcomes import after_change
+from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core.errors import InvalidRequest, WheelschedError
-from wheelsched.model.access import DEFAULT, SYSTEM, TenantRow
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.strict_json import encode
+from wheelsched.core.schemas.tenants import TenantInfo, TenantPage, TenantPut, TenantSettings, TenantUsage
+from wheelsched.model.tenants import DEFAULT, SYSTEM, TenantRow
 from wheelsched.node import Node
-from wheelsched.tenancy.access import no_tenant
+from wheelsched.services.tenants.auth import no_tenant
 
 _USAGE_S: Final = 2.0
 
@@ -31,7 +32,7 @@ async def put(node: Node, request: Request) -> Response:
     name = _name(request)
     if name == SYSTEM:
         raise InvalidRequest(f"the tenant name {SYSTEM} is reserved; choose another name")
-    told = asdict(bodies.decode(TenantPut, request.body))
+    told = asdict(strict_json.decode(TenantPut, request.body))
     given: dict[str, Any] = {field: value for field, value in told.items() if isinstance(value, int)}
     row = TenantRow(**given)
     if row.reject_credentials:

@@ -6,26 +6,27 @@ from typing import Any, Final, get_args
 
 from msgspec import UnsetType
 
-from wheelsched.api import cursors
-from wheelsched.api.request import Request, Response, ok
-from wheelsched.contract import bodies, shapes
-from wheelsched.contract.access import TokenCreate, TokenInfo, TokenMade, TokenPage, TokenRotate
-from wheelsched.contract.bodies import encode, shown
-from wheelsched.contract.names import ScopeName
-from wheelsched.contract.problem import invalid
-from wheelsched.contract.shapes import ms_of
+from wheelsched.api.codec import cursors
+from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import instants, limits
 from wheelsched.core.errors import Forbidden
-from wheelsched.model.access import DEFAULT, SYSTEM, Scope, format_token_id
+from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.enums import ScopeName
+from wheelsched.core.schemas.jobs import ms_of
+from wheelsched.core.schemas.problem import invalid
+from wheelsched.core.schemas.strict_json import encode, shown
+from wheelsched.core.schemas.tenants import TokenCreate, TokenInfo, TokenMade, TokenPage, TokenRotate
+from wheelsched.model.tenants import DEFAULT, SYSTEM, Scope, format_token_id
 from wheelsched.node import Node
-from wheelsched.tenancy.tenants import Token
+from wheelsched.services.tenants.service import Token
 
 _SCOPES: Final[dict[ScopeName, Scope]] = {name: Scope[name.upper()] for name in get_args(ScopeName)}
 _OVERLAP_MS: Final = limits.OVERLAP_S_DEFAULT * 1_000
 
 
 async def create(node: Node, request: Request) -> Response:
-    model = bodies.decode(TokenCreate, request.body)
+    model = strict_json.decode(TokenCreate, request.body)
     shapes.check_name(model.name, "/name", "token")
     tenant = _tenant_of(request, model.tenant)
     expires_at_ms = _expiry(node, model.expires_at)
@@ -85,7 +86,7 @@ def _expiry(node: Node, text: str | UnsetType | None) -> int | None:
 
 
 async def rotate(node: Node, request: Request) -> Response:
-    model = bodies.decode(TokenRotate, request.body)
+    model = strict_json.decode(TokenRotate, request.body)
     text, token = await node.tenants.rotate_token(
         request.tenant, request.name, ms_of(model.overlap_s, _OVERLAP_MS), _expiry(node, model.expires_at), author=request.author
     )

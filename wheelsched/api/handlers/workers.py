@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from wheelsched.api import cursors
-from wheelsched.api.request import Request, Response, ok
-from wheelsched.contract.insight import WorkerInfo, WorkerPage
+from wheelsched.api.codec import cursors
+from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core.instants import format_instant
+from wheelsched.core.schemas.diagnostics import WorkerInfo, WorkerPage
 from wheelsched.node import Node
 
 

@@ -16,9 +16,19 @@ from typing import Final
 
 import yaml
 
-from wheelsched.cli.demo import START_S, Demo, DemoNode, first_line, log_file, running_process, wait_for_workers, wait_ready, worker_process
-from wheelsched.cli.demo_plan import LEASE_S, QUEUE
-from wheelsched.cli.demo_report import Outage
+from wheelsched.cli.demo.plan import LEASE_S, QUEUE
+from wheelsched.cli.demo.report import Outage
+from wheelsched.cli.demo.runner import (
+    START_S,
+    Demo,
+    DemoNode,
+    first_line,
+    log_file,
+    running_process,
+    wait_for_workers,
+    wait_ready,
+    worker_process,
+)
 from wheelsched.cli.errors import CommandFailed
 from wheelsched.client import Client
 from wheelsched.core.errors import WheelschedError

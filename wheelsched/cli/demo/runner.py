@@ -26,9 +26,9 @@ from typing import IO, Any, Final
 
 import click
 
-from wheelsched.cli.demo_plan import FLOW_TASK, KIND_BY_NAME, LEASE_S, QUEUE, STEADY, PlannedJob, flow_job, planned_jobs, steady_job
-from wheelsched.cli.demo_receiver import receiving
-from wheelsched.cli.demo_report import Account, Finished, Outage, draw_lateness, print_report, read_runs
+from wheelsched.cli.demo.plan import FLOW_TASK, KIND_BY_NAME, LEASE_S, QUEUE, STEADY, PlannedJob, flow_job, planned_jobs, steady_job
+from wheelsched.cli.demo.receiver import receiving
+from wheelsched.cli.demo.report import Account, Finished, Outage, draw_lateness, print_report, read_runs
 from wheelsched.cli.errors import FAILURE, OK, UNREACHABLE, CommandFailed
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output, console
@@ -75,7 +75,7 @@ def demo(output: Output, output_dir: Path, is_cluster: bool, fast: bool, keep: b
       wheelsched demo --cluster --watch
       wheelsched demo --output-dir /tmp/demo --json
     """
-    from wheelsched.cli.demo_cluster import ClusterDemo
+    from wheelsched.cli.demo.cluster import ClusterDemo
 
     output_dir.mkdir(parents=True, exist_ok=True)
     data = Path(tempfile.mkdtemp(prefix="run-", dir=output_dir)).absolute()
@@ -292,7 +292,7 @@ def _node(folder: Path, *, port: int) -> Iterator[DemoNode]:
 
 @contextmanager
 def worker_process(url: str, folder: Path, number: int) -> Iterator[None]:
-    command = [sys.executable, "-m", "wheelsched.cli", "worker", "wheelsched.cli.demo_tasks:app", "--url", url]
+    command = [sys.executable, "-m", "wheelsched.cli", "worker", "wheelsched.cli.demo.tasks:app", "--url", url]
     with log_file(folder / f"worker-{number}.log") as log, running_process(command, log, log, {"WHEELSCHED_DEMO_RUNS": str(folder)}):
         yield
 

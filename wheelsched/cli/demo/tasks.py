@@ -8,7 +8,7 @@ import os
 import time
 from pathlib import Path
 
-from wheelsched.cli.demo_plan import LEASE_S, QUEUE
+from wheelsched.cli.demo.plan import LEASE_S, QUEUE
 from wheelsched.worker import App, Job
 
 # More slots than jobs come due at once: lateness is then the scheduler's and not that of workers who are busy.

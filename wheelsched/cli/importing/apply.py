@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from wheelsched.cli.errors import CommandFailed, failure_of
-from wheelsched.cli.import_common import counted
+from wheelsched.cli.importing.common import counted
 from wheelsched.cli.many import send
 from wheelsched.cli.options import Session
 from wheelsched.cli.remote import Result
@@ -16,7 +16,7 @@ from wheelsched.core import exact
 from wheelsched.core.errors import NotFound, WheelschedError
 
 if TYPE_CHECKING:
-    from wheelsched.imports import Plan
+    from wheelsched.cron.importers import Plan
 
 
 @dataclass
@@ -86,13 +86,13 @@ def _there(session: Session, plan: Plan) -> dict[str, dict[str, Any]]:
 
 
 def _first(plan: Plan, name: str) -> str | None:
-    from wheelsched.imports import first_of
+    from wheelsched.cron.importers import first_of
 
     return first_of(name) if plan.source == "crontab" else None
 
 
 def _mark(schedule: Mapping[str, Any]) -> str | None:
-    from wheelsched.imports import MARK
+    from wheelsched.cron.importers import MARK
 
     mark: str | None = schedule["job_template"].get("labels", {}).get(MARK)
     return mark

@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from wheelsched.cli import import_common
 from wheelsched.cli.errors import FAILURE, OK, CommandFailed
-from wheelsched.cli.import_apply import apply_plan, tell_outcome
-from wheelsched.cli.import_common import check_zone, counted, read_file
-from wheelsched.cli.import_diff import diff
+from wheelsched.cli.importing import common
+from wheelsched.cli.importing.apply import apply_plan, tell_outcome
+from wheelsched.cli.importing.common import check_zone, counted, read_file
+from wheelsched.cli.importing.diff import diff
 from wheelsched.cli.options import Session, remote_options
 from wheelsched.cli.output import Output
 
 if TYPE_CHECKING:
-    from wheelsched.imports import ImportSettings, Plan, PlannedSchedule
+    from wheelsched.cron.importers import ImportSettings, Plan, PlannedSchedule
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -64,7 +64,7 @@ class _Wanted:
 
 
 def _name(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
-    from wheelsched.imports.plan import NAME
+    from wheelsched.cron.importers.plan import NAME
 
     if value and not NAME.fullmatch(value):
         raise click.BadParameter(f"{value!r} is not a valid name; use 1 to 128 of A-Z a-z 0-9 . _ -, starting with a letter or digit")
@@ -131,7 +131,7 @@ def crontab(session: Session, file: Path, wanted: _Wanted, system: bool | None) 
       crontab -l | wheelsched import crontab - --zone Europe/Berlin
       wheelsched import crontab /etc/cron.d/backup --prefix web1- --apply --shadow
     """
-    from wheelsched.imports import read_crontab
+    from wheelsched.cron.importers import read_crontab
 
     path = None if str(file) == "-" else str(file.absolute())
     return _import(session, wanted, lambda settings: read_crontab(read_file(file), settings, system=system, path=path))
@@ -147,7 +147,7 @@ def k8s_cronjob(session: Session, file: Path, wanted: _Wanted) -> int:
       kubectl get cronjobs -A -o yaml | wheelsched import k8s-cronjob - --source prod
       wheelsched import k8s-cronjob cronjobs.yaml --queue k8s --apply --shadow
     """
-    from wheelsched.imports import read_kubernetes
+    from wheelsched.cron.importers import read_kubernetes
 
     return _import(session, wanted, lambda settings: read_kubernetes(read_file(file), settings))
 
@@ -165,7 +165,7 @@ def celery_beat(session: Session, file: Path, wanted: _Wanted) -> int:
       python manage.py dumpdata django_celery_beat | wheelsched import celery-beat - --source shop
       wheelsched import celery-beat shop/celery.py --apply --shadow
     """
-    from wheelsched.imports import read_celery_beat
+    from wheelsched.cron.importers import read_celery_beat
 
     return _import(session, wanted, lambda settings: read_celery_beat(read_file(file), settings))
 
@@ -186,7 +186,7 @@ def eventbridge(session: Session, file: Path, wanted: _Wanted) -> int:
       aws events list-rules > rules.json
       wheelsched import eventbridge rules.json --prefix aws- --apply --shadow
     """
-    from wheelsched.imports import read_eventbridge
+    from wheelsched.cron.importers import read_eventbridge
 
     return _import(session, wanted, lambda settings: read_eventbridge(read_file(file), settings))
 
@@ -205,16 +205,16 @@ def airflow(session: Session, file: Path, wanted: _Wanted) -> int:
       airflow dags details nightly -o json | wheelsched import airflow - --zone Europe/Berlin
       wheelsched import airflow dags.json --apply --shadow
     """
-    from wheelsched.imports import read_airflow
+    from wheelsched.cron.importers import read_airflow
 
     return _import(session, wanted, lambda settings: read_airflow(read_file(file), settings))
 
 
 def _import(session: Session, wanted: _Wanted, read: Callable[[ImportSettings], Plan]) -> int:
     from wheelsched.cron import ZoneData
-    from wheelsched.imports import ImportSettings
+    from wheelsched.cron.importers import ImportSettings
 
-    plan = read(ImportSettings(ZoneData.of_package(), import_common.now_ms(), wanted.queue, wanted.prefix, wanted.zone, wanted.source))
+    plan = read(ImportSettings(ZoneData.of_package(), common.now_ms(), wanted.queue, wanted.prefix, wanted.zone, wanted.source))
     stopped: CommandFailed | None = None
     _tell_plan(session.output, plan)
     document = plan.document(shadow=wanted.shadow)

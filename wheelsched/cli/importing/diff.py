@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from wheelsched.cli import import_common
 from wheelsched.cli.errors import FAILURE, OK
-from wheelsched.cli.import_common import check_zone, counted, read_file
+from wheelsched.cli.importing import common
+from wheelsched.cli.importing.common import check_zone, counted, read_file
 from wheelsched.cli.options import DURATION, Session, remote_options
 from wheelsched.cli.output import Output
 from wheelsched.core.errors import InvalidRequest
@@ -18,7 +18,7 @@ from wheelsched.core.instants import parse_instant, parse_timestamp
 from wheelsched.core.userfiles import MIB
 
 if TYPE_CHECKING:
-    from wheelsched.imports import Comparison, LogFormat, PlannedSchedule, Stretch
+    from wheelsched.cron.importers import Comparison, LogFormat, PlannedSchedule, Stretch
 
 _MINUTE_MS: Final = 60_000
 _LOG_BYTES_MAX: Final = 2_048 * MIB
@@ -70,17 +70,14 @@ def diff(
       wheelsched import diff --log runs.csv --recorded plan.json
     """
     from wheelsched.cron import ZoneData
-    from wheelsched.imports import LoggedRun, compare, planned_runs, read_log, read_plan, recorded_runs
+    from wheelsched.cron.importers import LoggedRun, compare, planned_runs, read_log, read_plan, recorded_runs
 
     zones = ZoneData.of_package()
     from_ms, to_ms = _instant("--from", from_text), _instant("--to", to_text)
     schedules = [schedule for plan in plans for schedule in read_plan(read_file(plan), str(plan))]
     try:
         entries = read_log(
-            read_file(log, bytes_max=_LOG_BYTES_MAX),
-            zone=zones.zone(zone),
-            until_ms=import_common.now_ms() if to_ms is None else to_ms,
-            form=form,
+            read_file(log, bytes_max=_LOG_BYTES_MAX), zone=zones.zone(zone), until_ms=common.now_ms() if to_ms is None else to_ms, form=form
         )
     except InvalidRequest as error:
         raise InvalidRequest(f"{log}: {error.detail}") from error
@@ -111,7 +108,7 @@ def diff(
 
 def _stretches(session: Session, schedules: Sequence[PlannedSchedule], from_ms: int) -> dict[str, list[Stretch]]:
     """What the node recorded of each schedule since `from_ms`: shadow runs, and runs that have a job."""
-    from wheelsched.imports import Stretch
+    from wheelsched.cron.importers import Stretch
 
     found: dict[str, list[Stretch]] = {}
     for schedule in schedules:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from wheelsched.cluster.membership.planner import Picture
+from wheelsched.cluster.membership.reconciler import Membership
+from wheelsched.cluster.membership.reports import GroupReport, Health, Order, OrderKind
+from wheelsched.cluster.membership.table import MemberChanges, MemberTable, group_name, state_name
 from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable
-from wheelsched.members.members import MemberChanges, MemberTable, group_name, state_name
-from wheelsched.members.membership import Membership
-from wheelsched.members.planning import Picture
-from wheelsched.members.reports import GroupReport, Health, Order, OrderKind
 from wheelsched.model.audit import NOBODY, Author
-from wheelsched.model.members import GroupRow, MemberRow
+from wheelsched.model.cluster import GroupRow, MemberRow
 
 
 @dataclass(frozen=True, slots=True)

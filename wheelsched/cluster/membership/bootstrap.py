@@ -16,14 +16,14 @@ from typing import Final, Protocol
 import msgspec
 import structlog
 
+from wheelsched.cluster.membership.identity import LocalIdentity, lost_data
+from wheelsched.cluster.membership.placement import Founding
+from wheelsched.cluster.transport.peer import PeerAddress
+from wheelsched.cluster.transport.transport import TransportStatistics
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from wheelsched.core.settings import Settings, split_address
-from wheelsched.members.identity import LocalIdentity, lost_data
-from wheelsched.members.placement import Founding
-from wheelsched.model.members import MemberRow
-from wheelsched.peers.peer import PeerAddress
-from wheelsched.peers.transport import TransportStatistics
+from wheelsched.model.cluster import MemberRow
 from wheelsched.runtime.process import notify_systemd
 from wheelsched.store import StoreRefused
 

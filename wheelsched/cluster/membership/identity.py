@@ -12,12 +12,12 @@ from typing import Final
 
 import msgspec
 
+from wheelsched.cluster.membership.placement import Founding
+from wheelsched.cluster.transport.frames import Hello
 from wheelsched.core.clock import Rng
 from wheelsched.core.settings import Settings, raft_ids
-from wheelsched.members.placement import Founding
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.model.keys import RAFT_META
-from wheelsched.peers.frames import Hello
 from wheelsched.raft import Configuration
 from wheelsched.store import Store, StoreCorrupt, StoreRefused
 from wheelsched.store.directory import IDENTITY_KEY, DirectoryIdentity

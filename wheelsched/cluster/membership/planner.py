@@ -12,11 +12,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from wheelsched.members.placement import meta_voter_count
-from wheelsched.members.reports import GroupReport, NodeReport, Order, OrderKind
+from wheelsched.cluster.membership.placement import meta_voter_count
+from wheelsched.cluster.membership.reports import GroupReport, NodeReport, Order, OrderKind
+from wheelsched.cluster.replication.conf_change import CAUGHT_UP_ENTRIES
+from wheelsched.model.cluster import GroupChange, GroupRow, MemberRow, MemberState
 from wheelsched.model.keys import META_GROUP
-from wheelsched.model.members import GroupChange, GroupRow, MemberRow, MemberState
-from wheelsched.replica.membership import CAUGHT_UP_ENTRIES
 
 CHANGES_MAX: Final = 4  # groups under way at a time: two snapshots may come in and two leave at any node
 # Who takes over is to need a moment, not a minute: while it catches up the group takes nothing.

@@ -13,12 +13,9 @@ from typing import Final
 import msgspec
 import structlog
 
-from wheelsched.core.clock import Clock
-from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
-from wheelsched.members.identity import LocalIdentity
-from wheelsched.members.members import MemberTable, Propose
-from wheelsched.members.placement import Founding
-from wheelsched.members.planning import (
+from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.membership.placement import Founding
+from wheelsched.cluster.membership.planner import (
     CHANGES_MAX,
     Picture,
     give_up,
@@ -29,10 +26,13 @@ from wheelsched.members.planning import (
     plan_members,
     plan_transfer,
 )
-from wheelsched.members.reports import ORDER, REPORT, LocalGroups, NodeReport, Order
+from wheelsched.cluster.membership.reports import ORDER, REPORT, LocalGroups, NodeReport, Order
+from wheelsched.cluster.membership.table import MemberTable, Propose
+from wheelsched.core.clock import Clock
+from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
+from wheelsched.model.cluster import GroupChange, GroupRow, MemberRow, MemberState
 from wheelsched.model.commands import ChangeMembers
 from wheelsched.model.keys import META_GROUP
-from wheelsched.model.members import GroupChange, GroupRow, MemberRow, MemberState
 from wheelsched.store import StoreError
 
 log = structlog.get_logger(__name__)

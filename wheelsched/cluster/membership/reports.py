@@ -14,11 +14,11 @@ from typing import Final
 import msgspec
 import structlog
 
+from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.transport.transport import TransportStatistics
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.settings import NodeAddress
-from wheelsched.peers.transport import TransportStatistics
-from wheelsched.replica.raft_replicas import RaftReplicas
 
 log = structlog.get_logger(__name__)
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from wheelsched.cluster.membership.admin import ClusterAdmin
+from wheelsched.cluster.membership.bootstrap import BootstrapAnswers
+from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.membership.reconciler import Membership
+from wheelsched.cluster.membership.reports import Health, LocalGroups
+from wheelsched.cluster.membership.table import MemberChanges, MemberTable, Propose
+from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.transport.transport import Transport
 from wheelsched.core.clock import Clock
 from wheelsched.core.settings import NodeAddress, Settings, shared_settings
-from wheelsched.members.admin import ClusterAdmin
-from wheelsched.members.bootstrap import BootstrapAnswers
-from wheelsched.members.identity import LocalIdentity
-from wheelsched.members.members import MemberChanges, MemberTable, Propose
-from wheelsched.members.membership import Membership
-from wheelsched.members.reports import Health, LocalGroups
 from wheelsched.model.keys import META_GROUP
-from wheelsched.peers.transport import Transport
-from wheelsched.replica.raft_replicas import RaftReplicas
 from wheelsched.store import Store
 
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final, NoReturn
 
+from wheelsched.cluster.membership.admin import ClusterView, GroupView, MemberView, ReplicaView
+from wheelsched.cluster.membership.reports import Health
+from wheelsched.cluster.membership.table import group_name
+from wheelsched.cluster.replication.multi_raft import RaftReplicas
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.settings import Settings
-from wheelsched.members.admin import ClusterView, GroupView, MemberView, ReplicaView
-from wheelsched.members.members import group_name
-from wheelsched.members.reports import Health
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.formats import offered_format
 from wheelsched.model.keys import META_GROUP
-from wheelsched.replica.raft_replicas import RaftReplicas
 
 _REMEDY: Final = "this is a single node with no peer address; add it to cluster.nodes, restart it with its data, then add the other nodes"
 

@@ -12,15 +12,15 @@ from typing import Final
 
 import msgspec
 
+from wheelsched.cluster.transport.peer import PeerAddress
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import BY_CODE, InvalidRequest, NameTaken, NotFound, Unavailable, WheelschedError
 from wheelsched.core.settings import raft_id_of, split_address
-from wheelsched.model import members
+from wheelsched.model import cluster
 from wheelsched.model.audit import NOBODY, Author
+from wheelsched.model.cluster import ClusterRow, GroupRow, MemberRow, MemberState
 from wheelsched.model.commands import ChangeMembers, Reply
 from wheelsched.model.keys import META, META_GROUP
-from wheelsched.model.members import ClusterRow, GroupRow, MemberRow, MemberState
-from wheelsched.peers.peer import PeerAddress
 from wheelsched.store import Store
 
 Propose = Callable[[ChangeMembers], Awaitable[Reply]]
@@ -43,16 +43,16 @@ class MemberTable:
 
     def refresh(self) -> bool:
         """Read the rows again if they changed; whether they did. A get, some microseconds, where they did not."""
-        data = self._store.get(META, members.CLUSTER_KEY)
+        data = self._store.get(META, cluster.CLUSTER_KEY)
         if data == self._data:
             return False
         self._data = data
-        self.cluster = None if data is None else members.decode_cluster(data)
-        rows = self._store.scan(META, members.MEMBERS_PREFIX, members.MEMBERS_END, _ROWS_MAX)
-        found = sorted((members.decode_member(row) for _, row in rows), key=lambda row: (row.name, row.generation))
+        self.cluster = None if data is None else cluster.decode_cluster(data)
+        rows = self._store.scan(META, cluster.MEMBERS_PREFIX, cluster.MEMBERS_END, _ROWS_MAX)
+        found = sorted((cluster.decode_member(row) for _, row in rows), key=lambda row: (row.name, row.generation))
         self.members = {row.raft_id: row for row in found}
-        groups = self._store.scan(META, members.GROUPS_PREFIX, members.GROUPS_END, _ROWS_MAX)
-        self.groups = {row.group: row for row in (members.decode_group_row(row) for _, row in groups)}
+        groups = self._store.scan(META, cluster.GROUPS_PREFIX, cluster.GROUPS_END, _ROWS_MAX)
+        self.groups = {row.group: row for row in (cluster.decode_group_row(row) for _, row in groups)}
         return True
 
     @property

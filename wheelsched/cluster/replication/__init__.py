@@ -15,8 +15,8 @@ as clocks keep within their bounds (`one_live_lease`). `tests/sim/cluster_sim.py
 Read `raft_replicas.py` first: the order of one turn is there.
 """
 
-from wheelsched.replica.applying import EffectSink
-from wheelsched.replica.proposals import Batch, Proposer, propose_each
-from wheelsched.replica.raft_replicas import RaftReplicas
+from wheelsched.cluster.replication.apply import EffectSink
+from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.proposals import Batch, Proposer, propose_each
 
 __all__ = ["Batch", "EffectSink", "Proposer", "RaftReplicas", "propose_each"]

@@ -6,14 +6,14 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
+from wheelsched.cluster.replication.checksums import end_window, fold
+from wheelsched.cluster.replication.proposals import Answered
 from wheelsched.core.invariants import invariant
 from wheelsched.engine import Book, GroupMachine, Transaction
 from wheelsched.model import keys
 from wheelsched.model.commands import EntryPayload, Reply
 from wheelsched.model.effects import Effect
 from wheelsched.model.rows import GroupState, QueueCounts
-from wheelsched.replica.digests import end_window, fold
-from wheelsched.replica.proposals import Answered
 from wheelsched.store import Store
 from wheelsched.store.raftlog import Puts, RaftLog
 

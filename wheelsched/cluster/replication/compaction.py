@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from wheelsched.cluster.replication.peers import Peers
+from wheelsched.cluster.replication.replica import RaftMember
+from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.raft import PeerState
-from wheelsched.replica.peers import Peers
-from wheelsched.replica.raft_member import RaftMember
-from wheelsched.replica.raft_settings import ReplicaSettings
 
 
 def is_much(count: int, held_bytes: int, settings: ReplicaSettings) -> bool:

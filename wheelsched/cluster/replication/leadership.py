@@ -11,12 +11,12 @@ from typing import Final
 
 import structlog
 
+from wheelsched.cluster.replication.proposal_queue import Inboxes
+from wheelsched.cluster.replication.replica import RaftMember, ReadRound
+from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown
 from wheelsched.raft import TimeoutNow, Verdict
-from wheelsched.replica.inboxes import Inboxes
-from wheelsched.replica.raft_member import RaftMember, ReadRound
-from wheelsched.replica.raft_settings import ReplicaSettings
 
 # Ten rounds in a row: a moment of overload moves no leadership.
 LATE_FOR_MS: Final = 1_000

@@ -20,6 +20,20 @@ from functools import cached_property, partial
 
 import structlog
 
+from wheelsched.cluster.replication.apply import Applier, EffectSink, ToApply
+from wheelsched.cluster.replication.checksums import Note, compare, note_of, read_note
+from wheelsched.cluster.replication.compaction import compacted_to, half_of, is_much
+from wheelsched.cluster.replication.conf_change import check_change
+from wheelsched.cluster.replication.fast_path import by_group
+from wheelsched.cluster.replication.leadership import Leaderships
+from wheelsched.cluster.replication.peers import Peers
+from wheelsched.cluster.replication.proposal_queue import BY_LEASE, Inboxes, fail_all
+from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, Batch, Proposal, ProposalRun, command_bytes
+from wheelsched.cluster.replication.recovery import load_member
+from wheelsched.cluster.replication.removal import LOOK_MS, Leaving, is_farewell
+from wheelsched.cluster.replication.replica import ConfigurationChange, RaftMember, ReadRound
+from wheelsched.cluster.replication.settings import GroupStatus, PeerProgress, ReplicaSettings
+from wheelsched.cluster.replication.snapshot_transfer import SnapshotTraffic
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX
@@ -44,20 +58,6 @@ from wheelsched.raft import (
     decode_change,
     is_sound,
 )
-from wheelsched.replica.applying import Applier, EffectSink, ToApply
-from wheelsched.replica.batches import by_group
-from wheelsched.replica.compaction import compacted_to, half_of, is_much
-from wheelsched.replica.digests import Note, compare, note_of, read_note
-from wheelsched.replica.inboxes import BY_LEASE, Inboxes, fail_all
-from wheelsched.replica.leaderships import Leaderships
-from wheelsched.replica.leaving import LOOK_MS, Leaving, is_farewell
-from wheelsched.replica.loading import load_member
-from wheelsched.replica.membership import check_change
-from wheelsched.replica.peers import Peers
-from wheelsched.replica.proposals import RUN_COMMANDS_MIN, Batch, Proposal, ProposalRun, command_bytes
-from wheelsched.replica.raft_member import ConfigurationChange, RaftMember, ReadRound
-from wheelsched.replica.raft_settings import GroupStatus, PeerProgress, ReplicaSettings
-from wheelsched.replica.snapshot_traffic import SnapshotTraffic
 from wheelsched.store import Store
 from wheelsched.store.format import add_directory_format, directory_format
 from wheelsched.store.raftlog import Puts, RaftLog, Ranges
@@ -220,7 +220,7 @@ class RaftReplicas:
         return self._members[group].leader
 
     def term_of(self, group: int) -> int:
-        """The latest term this node has heard of. Used by leaders/leaders.py to tell which news of a leader is newer."""
+        """The latest term this node has heard of. Used by cluster/routing/router.py to tell which news of a leader is newer."""
         return self._members[group].raft.term
 
     def configuration(self, group: int) -> Configuration:

@@ -1,4 +1,4 @@
-"""How a node speaks to the others of its groups: what the driver asks of the transport, which sits above it in `peers/`."""
+"""How a node speaks to the others of its groups: what the driver asks of the transport, which sits above it in `cluster/transport/`."""
 
 from __future__ import annotations
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from wheelsched.cluster.replication.proposals import Answered, Proposal, ProposalRun, command_bytes, take_entry
+from wheelsched.cluster.replication.replica import InLog, RaftMember
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.limits import INBOX_BYTES_MAX, INBOX_COMMANDS_MAX
 from wheelsched.model.commands import Claim, EntryPayload, Expire, Fire, Occur, RaiseFormat, encode_entry
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.raft import Verdict
-from wheelsched.replica.proposals import Answered, Proposal, ProposalRun, command_bytes, take_entry
-from wheelsched.replica.raft_member import InLog, RaftMember
 
 # What is proposed because of time and memory that only the one leader has.
 BY_LEASE: Final = (Fire, Claim, Expire, Occur)

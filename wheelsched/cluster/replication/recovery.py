@@ -8,12 +8,12 @@ from functools import partial
 
 import structlog
 
+from wheelsched.cluster.replication.replica import BandedTimeouts, RaftMember, decode_left
+from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.snapshots import Copying, described, staged_range
 from wheelsched.core.clock import Rng
 from wheelsched.model.rows import GroupState
 from wheelsched.raft import Configuration, HardState, Raft, RestoredState, decode_configuration
-from wheelsched.replica.raft_member import BandedTimeouts, RaftMember, decode_left
-from wheelsched.replica.raft_settings import ReplicaSettings
-from wheelsched.replica.snapshots import Copying, described, staged_range
 from wheelsched.store import Store
 from wheelsched.store.raftlog import Puts, RaftLog, Ranges
 

@@ -24,6 +24,10 @@ from typing import Final
 import msgspec
 import structlog
 
+from wheelsched.cluster.replication.recovery import make_raft
+from wheelsched.cluster.replication.replica import Left, RaftMember
+from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.snapshots import state_ranges
 from wheelsched.core.clock import Rng
 from wheelsched.model.keys import META_GROUP
 from wheelsched.model.rows import GroupState
@@ -38,10 +42,6 @@ from wheelsched.raft import (
     PreVoteResponse,
     VoteRequest,
 )
-from wheelsched.replica.loading import make_raft
-from wheelsched.replica.raft_member import Left, RaftMember
-from wheelsched.replica.raft_settings import ReplicaSettings
-from wheelsched.replica.snapshots import state_ranges
 from wheelsched.store import Store
 from wheelsched.store.raftlog import Puts, RaftLog, Ranges
 

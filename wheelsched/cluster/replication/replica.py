@@ -10,14 +10,14 @@ from typing import Any
 
 import msgspec
 
+from wheelsched.cluster.replication.apply import Member
+from wheelsched.cluster.replication.proposals import Answered, Proposal, ProposalRun
+from wheelsched.cluster.replication.snapshots import Copying, IncomingSnapshot
 from wheelsched.core.clock import Rng
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, WheelschedError
 from wheelsched.model.commands import EntryPayload
 from wheelsched.model.rows import GroupState
 from wheelsched.raft import Configuration, InstallSnapshot, Raft, Ready
-from wheelsched.replica.applying import Member
-from wheelsched.replica.proposals import Answered, Proposal, ProposalRun
-from wheelsched.replica.snapshots import Copying, IncomingSnapshot
 
 
 class BandedTimeouts:

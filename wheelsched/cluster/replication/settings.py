@@ -5,9 +5,9 @@ from __future__ import annotations
 import sys
 from dataclasses import dataclass, field
 
+from wheelsched.cluster.replication.checksums import DIGEST_WINDOW
+from wheelsched.cluster.replication.snapshots import CHUNK_ROWS, SMALL_ROWS_MAX
 from wheelsched.raft import Configuration, PeerState, RaftConfig
-from wheelsched.replica.digests import DIGEST_WINDOW
-from wheelsched.replica.snapshots import CHUNK_ROWS, SMALL_ROWS_MAX
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,12 +10,20 @@ from typing import Final
 import msgspec
 import structlog
 
+from wheelsched.cluster.replication.peers import Peers
+from wheelsched.cluster.replication.replica import Installation, RaftMember, matches
+from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.snapshots import (
+    Copying,
+    IncomingSnapshot,
+    SnapshotRefused,
+    SnapshotView,
+    merge,
+    staged_range,
+    state_ranges,
+)
 from wheelsched.core.invariants import invariant
 from wheelsched.raft import HardState, InstallSnapshot, Ready
-from wheelsched.replica.peers import Peers
-from wheelsched.replica.raft_member import Installation, RaftMember, matches
-from wheelsched.replica.raft_settings import ReplicaSettings
-from wheelsched.replica.snapshots import Copying, IncomingSnapshot, SnapshotRefused, SnapshotView, merge, staged_range, state_ranges
 from wheelsched.store import Store
 from wheelsched.store.raftlog import Puts, RaftLog, Ranges
 

@@ -12,8 +12,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from wheelsched.cluster.transport.frames import BODY_BYTES_MAX
 from wheelsched.core.limits import COMMAND_BYTES_MAX
-from wheelsched.peers.frames import BODY_BYTES_MAX
 
 Record = TypeVar("Record")
 

@@ -18,14 +18,14 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from wheelsched.cluster.replication import RaftReplicas, propose_each
+from wheelsched.cluster.replication.proposals import command_bytes
+from wheelsched.cluster.routing.reachability import SILENT_AFTER_S, Leads, Reach
+from wheelsched.cluster.routing.rpc import Call, encode
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import BY_CODE, NotFound, NotLeader, OutcomeUnknown, Unavailable, WheelschedError
-from wheelsched.leaders.calls import Call, encode
-from wheelsched.leaders.reach import SILENT_AFTER_S, Leads, Reach
 from wheelsched.model.commands import AnyCommand, Backfill, Create, CreateFlow, CreateWithKey, Discard, PutSchedule, Reply, StartRun
 from wheelsched.model.keys import META_GROUP
-from wheelsched.replica import RaftReplicas, propose_each
-from wheelsched.replica.proposals import command_bytes
 
 Result = TypeVar("Result")
 

@@ -1,6 +1,6 @@
 """How the nodes of a cluster ask each other: a name, arguments and a result, each typed, in msgpack.
 
-A request that concerns one job or schedule goes to its leader as the HTTP request that it is (`api/passing.py`). Typed calls are for what
+A request that concerns one job or schedule goes to its leader as the HTTP request that it is (`api/forwarding.py`). Typed calls are for what
 is gathered from several nodes: who answers one registers it with `Leaders.serve`.
 """
 
@@ -10,9 +10,9 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
+from wheelsched.cluster.routing.paging import ANSWER_BYTES_MAX
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown
 from wheelsched.core.limits import CLAIM_JOBS_MAX, PAYLOAD_BYTES_DEFAULT
-from wheelsched.leaders.pages import ANSWER_BYTES_MAX
 from wheelsched.model.rows import ClaimedJob
 
 Result = TypeVar("Result")

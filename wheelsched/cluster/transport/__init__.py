@@ -1,6 +1,6 @@
 """The other nodes: connections to them, what is said on them, and whether their clocks agree with ours.
 
-`Transport` carries Raft messages, forwarded calls and snapshots between nodes, by raft id. It implements `replica/peers.py` and knows
+`Transport` carries Raft messages, forwarded calls and snapshots between nodes, by raft id. It implements `cluster/replication/peers.py` and knows
 neither groups nor jobs: who wants what comes in is given to it as `Handlers`.
 
 Promises. Nothing is accepted before both sides know each other: same cluster, same counts, common protocol, and where so configured a
@@ -17,12 +17,12 @@ Read `transport.py` first; `frames.py` is the format, `handshake.py` who may tal
 ends of a snapshot, `offsets.py` the clocks. `setup.py` makes a transport from settings.
 """
 
-from wheelsched.peers.errors import Busy, NotConnected
-from wheelsched.peers.handshake import Identity
-from wheelsched.peers.offsets import ClockOffsets
-from wheelsched.peers.peer import PeerAddress
-from wheelsched.peers.setup import follow_tls, make_transport
-from wheelsched.peers.transport import Handlers, PeerStatistics, Tls, Transport, TransportOptions, TransportStatistics
+from wheelsched.cluster.transport.clock_offsets import ClockOffsets
+from wheelsched.cluster.transport.errors import Busy, NotConnected
+from wheelsched.cluster.transport.handshake import Identity
+from wheelsched.cluster.transport.peer import PeerAddress
+from wheelsched.cluster.transport.setup import follow_tls, make_transport
+from wheelsched.cluster.transport.transport import Handlers, PeerStatistics, Tls, Transport, TransportOptions, TransportStatistics
 
 __all__ = [
     "Busy",

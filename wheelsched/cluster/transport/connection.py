@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, cast
 
-from wheelsched.peers.frames import HELLO_BYTES_MAX, FrameError, FrameKind, FrameReader, encode_frame
+from wheelsched.cluster.transport.frames import HELLO_BYTES_MAX, FrameError, FrameKind, FrameReader, encode_frame
 
 # Above this a queue behind the connection is not drawn from: what waits there can still be replaced or dropped.
 HIGH_WATER_BYTES: Final = 1024 * 1024

@@ -24,9 +24,9 @@ from typing import Any, Final
 
 import msgspec
 
+from wheelsched.cluster.transport.frames import MAGIC, Hello, Refusal
 from wheelsched.core.settings import NodeAddress, split_address
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
-from wheelsched.peers.frames import MAGIC, Hello, Refusal
 
 NONCE_BYTES: Final = 16
 

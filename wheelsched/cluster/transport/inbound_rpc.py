@@ -8,11 +8,9 @@ from typing import Any, Final
 
 import structlog
 
-from wheelsched.contract.problem import from_problem
-from wheelsched.core.errors import PayloadTooLarge, QuotaExceeded, WheelschedError
-from wheelsched.core.invariants import InvariantBroken
-from wheelsched.peers.errors import Busy
-from wheelsched.peers.frames import (
+from wheelsched.cluster.transport.connection import Wire
+from wheelsched.cluster.transport.errors import Busy
+from wheelsched.cluster.transport.frames import (
     BODY_BYTES_MAX,
     ErrorBody,
     FrameError,
@@ -23,7 +21,9 @@ from wheelsched.peers.frames import (
     decode_problem,
     encode_body,
 )
-from wheelsched.peers.wire import Wire
+from wheelsched.core.errors import PayloadTooLarge, QuotaExceeded, WheelschedError
+from wheelsched.core.invariants import InvariantBroken
+from wheelsched.core.schemas.problem import from_problem
 
 log = structlog.get_logger(__name__)
 

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from wheelsched.peers.frames import BODY_BYTES_MAX, FrameKind, encode_raft_batch
-from wheelsched.peers.wire import HIGH_WATER_BYTES, Wire
+from wheelsched.cluster.transport.connection import HIGH_WATER_BYTES, Wire
+from wheelsched.cluster.transport.frames import BODY_BYTES_MAX, FrameKind, encode_raft_batch
 from wheelsched.raft import AnyMessage, Append
 
 # 32 MiB in flight to a peer are seconds of a fast link. The number bounds a flood of small ones: a quarter of a second of 1,000 groups.

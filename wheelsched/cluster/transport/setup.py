@@ -7,15 +7,15 @@ from pathlib import Path
 from typing import Final
 
 from wheelsched import __version__
+from wheelsched.cluster.transport.handshake import Identity
+from wheelsched.cluster.transport.peer import PeerAddress
+from wheelsched.cluster.transport.transport import Handlers, Tls, Transport, TransportOptions
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.settings import Settings, TlsSettings, peer_listener, raft_ids, shared_settings, split_address
 from wheelsched.core.tokens import secret_of
 from wheelsched.core.userfiles import SMALL_FILE_BYTES_MAX, InputError, read_bytes
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
-from wheelsched.peers.handshake import Identity
-from wheelsched.peers.peer import PeerAddress
-from wheelsched.peers.transport import Handlers, Tls, Transport, TransportOptions
 from wheelsched.runtime.files import Files
 from wheelsched.runtime.tls import load_authority, load_certificate
 

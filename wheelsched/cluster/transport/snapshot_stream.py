@@ -13,8 +13,8 @@ from typing import Any, Final
 
 import structlog
 
-from wheelsched.core.clock import Clock
-from wheelsched.peers.frames import (
+from wheelsched.cluster.transport.connection import Wire
+from wheelsched.cluster.transport.frames import (
     CHUNK_BYTES_MAX,
     Abandon,
     Chunk,
@@ -26,7 +26,7 @@ from wheelsched.peers.frames import (
     decode_body,
     encode_body,
 )
-from wheelsched.peers.wire import Wire
+from wheelsched.core.clock import Clock
 
 log = structlog.get_logger(__name__)
 

@@ -17,11 +17,10 @@ from typing import Any, Final, cast
 import msgspec
 import structlog
 
-from wheelsched.core.clock import Clock, Rng
-from wheelsched.core.errors import OutcomeUnknown
-from wheelsched.peers.calls import PeerCalls, check_request, problem_of
-from wheelsched.peers.errors import Busy, NotConnected
-from wheelsched.peers.frames import (
+from wheelsched.cluster.transport.clock_offsets import ClockOffsets
+from wheelsched.cluster.transport.connection import ConnectionEnded, Wire
+from wheelsched.cluster.transport.errors import Busy, NotConnected
+from wheelsched.cluster.transport.frames import (
     BODY_BYTES_MAX,
     CancelFrame,
     ChunkAck,
@@ -39,7 +38,7 @@ from wheelsched.peers.frames import (
     decode_raft_batch,
     encode_body,
 )
-from wheelsched.peers.handshake import (
+from wheelsched.cluster.transport.handshake import (
     NONCE_BYTES,
     Identity,
     address_told,
@@ -52,10 +51,11 @@ from wheelsched.peers.handshake import (
     proof_of,
     secret_refusal,
 )
-from wheelsched.peers.offsets import ClockOffsets
-from wheelsched.peers.peer import Peer, PeerAddress, PendingCall
-from wheelsched.peers.snapshots import IncomingSnapshots, OutgoingSnapshot, Throttle
-from wheelsched.peers.wire import ConnectionEnded, Wire
+from wheelsched.cluster.transport.inbound_rpc import PeerCalls, check_request, problem_of
+from wheelsched.cluster.transport.peer import Peer, PeerAddress, PendingCall
+from wheelsched.cluster.transport.snapshot_stream import IncomingSnapshots, OutgoingSnapshot, Throttle
+from wheelsched.core.clock import Clock, Rng
+from wheelsched.core.errors import OutcomeUnknown
 from wheelsched.raft import AnyMessage, Append, is_sound
 from wheelsched.runtime.clock import machine_wall_ms
 from wheelsched.runtime.tls import TlsDoor
@@ -180,7 +180,7 @@ class _Link:
 
 
 class Transport:
-    """Implements `replica/peers.py`. Nodes are named by raft id.
+    """Implements `cluster/replication/peers.py`. Nodes are named by raft id.
 
     `run` owns everything; before it runs and after it ended nothing is connected, messages are dropped and requests refused."""
 

@@ -14,11 +14,11 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from wheelsched.contract.bodies import encode, escape_pointer, shown
-from wheelsched.contract.names import MethodName
-from wheelsched.contract.problem import Fault, invalid
-from wheelsched.contract.shapes import HttpTarget, SecretHeader, given
 from wheelsched.core import limits
+from wheelsched.core.schemas.enums import MethodName
+from wheelsched.core.schemas.jobs import HttpTarget, SecretHeader, given
+from wheelsched.core.schemas.problem import Fault, invalid
+from wheelsched.core.schemas.strict_json import encode, escape_pointer, shown
 
 # RFC 3986 without what is refused here: user, password, fragment, an empty port. A zone id (RFC 6874) is let through, so that the attempt
 # tells why such an address may not be called.

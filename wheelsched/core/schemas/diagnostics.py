@@ -7,9 +7,9 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from wheelsched.contract.names import StatusName, TroubleCode, WaitCode
-from wheelsched.contract.shapes import Answer, Instant, JobKey, Labels, LatenessInfo, Model, Name
 from wheelsched.core.limits import BATCH_ITEMS_MAX, WINDOW_S_MAX
+from wheelsched.core.schemas.enums import StatusName, TroubleCode, WaitCode
+from wheelsched.core.schemas.jobs import Answer, Instant, JobKey, Labels, LatenessInfo, Model, Name
 
 
 class TroubleInfo(Answer, kw_only=True):

@@ -6,9 +6,9 @@ from typing import Annotated, Any, Final
 
 from msgspec import UNSET, Meta, UnsetType, field
 
-from wheelsched.contract.names import EventTypeName, StatusName
-from wheelsched.contract.shapes import Answer, Instant, Json, Model, Name, SecretHeader, TargetHeaders, TargetUrl
 from wheelsched.core import limits
+from wheelsched.core.schemas.enums import EventTypeName, StatusName
+from wheelsched.core.schemas.jobs import Answer, Instant, Json, Model, Name, SecretHeader, TargetHeaders, TargetUrl
 
 
 class JobEventData(Answer, kw_only=True):

@@ -6,9 +6,9 @@ from typing import Annotated
 
 from msgspec import UNSET, Meta, Raw, UnsetType
 
-from wheelsched.contract.names import WhenName
-from wheelsched.contract.shapes import JobContent, Model, Name
 from wheelsched.core.limits import FLOW_TASKS_MAX
+from wheelsched.core.schemas.enums import WhenName
+from wheelsched.core.schemas.jobs import JobContent, Model, Name
 
 
 class FlowTask(JobContent, kw_only=True):

@@ -13,8 +13,10 @@ from typing import Annotated, Final, Literal, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
-from wheelsched.contract.bodies import shown
-from wheelsched.contract.names import (
+from wheelsched.core import limits
+from wheelsched.core.errors import PayloadTooLarge
+from wheelsched.core.instants import to_ms
+from wheelsched.core.schemas.enums import (
     MethodName,
     MissedPolicy,
     OnConflictName,
@@ -29,10 +31,8 @@ from wheelsched.contract.names import (
     TroubleCode,
     WhenName,
 )
-from wheelsched.contract.problem import Fault, Problem, invalid
-from wheelsched.core import limits
-from wheelsched.core.errors import PayloadTooLarge
-from wheelsched.core.instants import to_ms
+from wheelsched.core.schemas.problem import Fault, Problem, invalid
+from wheelsched.core.schemas.strict_json import shown
 
 T = TypeVar("T")
 D = TypeVar("D")

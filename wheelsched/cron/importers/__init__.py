@@ -19,14 +19,14 @@ what the cron dialects share; `manifests.py` finds Kubernetes objects; `python_r
 `logs.py` and `shadow.py` are the comparison with the past, `dialects.py` that with the coming year.
 """
 
-from wheelsched.imports.airflow import read_airflow
-from wheelsched.imports.celery_beat import read_celery_beat
-from wheelsched.imports.crontab import first_of, read_crontab
-from wheelsched.imports.eventbridge import read_eventbridge
-from wheelsched.imports.kubernetes import read_kubernetes
-from wheelsched.imports.logs import LogFormat, LoggedRun, read_log
-from wheelsched.imports.plan import MARK, ImportProblem, ImportSettings, Plan, PlannedSchedule, read_plan
-from wheelsched.imports.shadow import Comparison, Difference, PlannedRuns, Stretch, compare, planned_runs, recorded_runs
+from wheelsched.cron.importers.airflow import read_airflow
+from wheelsched.cron.importers.celery_beat import read_celery_beat
+from wheelsched.cron.importers.crontab import first_of, read_crontab
+from wheelsched.cron.importers.eventbridge import read_eventbridge
+from wheelsched.cron.importers.kubernetes import read_kubernetes
+from wheelsched.cron.importers.logs import LogFormat, LoggedRun, read_log
+from wheelsched.cron.importers.plan import MARK, ImportProblem, ImportSettings, Plan, PlannedSchedule, read_plan
+from wheelsched.cron.importers.shadow import Comparison, Difference, PlannedRuns, Stretch, compare, planned_runs, recorded_runs
 
 __all__ = [
     "MARK",

@@ -15,12 +15,12 @@ from wheelsched.core.instants import format_instant
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.core.userfiles import normalise
 from wheelsched.cron import translation
-from wheelsched.imports.airflow_python import EXPORT, SCHEDULE_ARGUMENTS, DagCall, read_dag_file
-from wheelsched.imports.documents import Members, json_documents, shown
-from wheelsched.imports.fields import DAY, REWRITE, WEEKDAY
-from wheelsched.imports.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, timing_of, whole
-from wheelsched.imports.python_values import LibraryCall, Moment, Unknown, ZoneName, first_unknown
-from wheelsched.imports.times import parse_instant
+from wheelsched.cron.importers.airflow_python import EXPORT, SCHEDULE_ARGUMENTS, DagCall, read_dag_file
+from wheelsched.cron.importers.documents import Members, json_documents, shown
+from wheelsched.cron.importers.fields import DAY, REWRITE, WEEKDAY
+from wheelsched.cron.importers.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, timing_of, whole
+from wheelsched.cron.importers.python_values import LibraryCall, Moment, Unknown, ZoneName, first_unknown
+from wheelsched.cron.importers.times import parse_instant
 
 DEFAULT_QUEUE: Final = "airflow"
 _PRESETS: Final = {"@quarterly": "0 0 1 */3 *"}  # the others are ours too

@@ -23,13 +23,23 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.core.userfiles import InputError
 from wheelsched.cron import ZoneData
-from wheelsched.imports.celery_python import read_module
-from wheelsched.imports.celery_settings import CelerySettings, setting_name
-from wheelsched.imports.documents import Members, json_documents, shown
-from wheelsched.imports.fields import DAY, HOUR, MINUTE, MONTH, REWRITE, WEEKDAY, FieldKind, spread, written
-from wheelsched.imports.plan import NAME, Collector, ImportSettings, Plan, PlannedSchedule, Rejected, capped_timeout, valid_name, whole
-from wheelsched.imports.python_values import LibraryCall, contents, first_unknown
-from wheelsched.imports.times import parse_instant
+from wheelsched.cron.importers.celery_python import read_module
+from wheelsched.cron.importers.celery_settings import CelerySettings, setting_name
+from wheelsched.cron.importers.documents import Members, json_documents, shown
+from wheelsched.cron.importers.fields import DAY, HOUR, MINUTE, MONTH, REWRITE, WEEKDAY, FieldKind, spread, written
+from wheelsched.cron.importers.plan import (
+    NAME,
+    Collector,
+    ImportSettings,
+    Plan,
+    PlannedSchedule,
+    Rejected,
+    capped_timeout,
+    valid_name,
+    whole,
+)
+from wheelsched.cron.importers.python_values import LibraryCall, contents, first_unknown
+from wheelsched.cron.importers.times import parse_instant
 
 _LITERAL: Final = "use a literal value there, or export the schedule as JSON"
 _CRONTAB_ORDER: Final = ("minute", "hour", "day_of_week", "day_of_month", "month_of_year")

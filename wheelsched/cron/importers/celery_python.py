@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.imports.celery_settings import CelerySettings, setting_name
-from wheelsched.imports.python_reader import Function, ModuleReader, parse_module, source_of
-from wheelsched.imports.python_values import DictValue, LibraryCall, Unknown
+from wheelsched.cron.importers.celery_settings import CelerySettings, setting_name
+from wheelsched.cron.importers.python_reader import Function, ModuleReader, parse_module, source_of
+from wheelsched.cron.importers.python_values import DictValue, LibraryCall, Unknown
 
 _SCHEDULE: Final = "beat_schedule"
 _TIMINGS: Final = {"crontab", "schedule", "solar", "clocked"}

@@ -8,8 +8,8 @@ from decimal import Decimal
 from fnmatch import fnmatchcase
 from typing import Any, Final
 
-from wheelsched.imports.plan import Collector, Rejected
-from wheelsched.imports.python_values import DictValue, Unknown, ZoneName
+from wheelsched.cron.importers.plan import Collector, Rejected
+from wheelsched.cron.importers.python_values import DictValue, Unknown, ZoneName
 
 DEFAULT_QUEUE: Final = "celery"
 _NAMES: Final = (

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from wheelsched.imports.cloudformation_functions import Evaluator
-from wheelsched.imports.documents import Members, shown
-from wheelsched.imports.eventbridge_rules import RULE_EXPORT, SCHEDULE_EXPORT, TIME_MEMBERS, Origin, add_rule
-from wheelsched.imports.plan import Collector, Rejected
-from wheelsched.imports.template_values import Unresolved, check_members, line_of, mentions_schedule, require_object, require_value
+from wheelsched.cron.importers.cloudformation_functions import Evaluator
+from wheelsched.cron.importers.documents import Members, shown
+from wheelsched.cron.importers.eventbridge_rules import RULE_EXPORT, SCHEDULE_EXPORT, TIME_MEMBERS, Origin, add_rule
+from wheelsched.cron.importers.plan import Collector, Rejected
+from wheelsched.cron.importers.template_values import Unresolved, check_members, line_of, mentions_schedule, require_object, require_value
 
 DEPLOYED_EXPORT: Final = "import the deployed schedules, from `aws events list-rules` and `aws scheduler get-schedule`"
 

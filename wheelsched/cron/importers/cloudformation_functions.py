@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from wheelsched.core import exact
-from wheelsched.imports.documents import shown
-from wheelsched.imports.template_values import AmbiguousNumber, Budget, Unresolved, joined, map_members, walk
+from wheelsched.cron.importers.documents import shown
+from wheelsched.cron.importers.template_values import AmbiguousNumber, Budget, Unresolved, joined, map_members, walk
 
 _NAME_PROPERTIES: Final = ("FunctionName", "StateMachineName", "QueueName", "TopicName", "ClusterName", "Name")
 _REF_IS_NAME: Final = ("AWS::Scheduler::ScheduleGroup", "AWS::Events::EventBus")

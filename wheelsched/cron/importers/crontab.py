@@ -17,10 +17,10 @@ from wheelsched import cron
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.core.userfiles import check_encoding, normalise
 from wheelsched.cron.expression import MACROS
+from wheelsched.cron.importers.documents import shown
+from wheelsched.cron.importers.fields import FIELDS, REWRITE, check_plain, items_of, translated
+from wheelsched.cron.importers.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, name_with_digest
 from wheelsched.cron.translation import extended_readings, looks_like_field, split_zone
-from wheelsched.imports.documents import shown
-from wheelsched.imports.fields import FIELDS, REWRITE, check_plain, items_of, translated
-from wheelsched.imports.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, name_with_digest
 
 DEFAULT_QUEUE: Final = "cron"
 _VARIABLE: Final = re.compile(r"""(?:"([^"]*)"|'([^']*)'|([^\s=\d*@#-][^\s=]*))\s*=\s*(.*)""")

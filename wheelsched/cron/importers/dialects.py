@@ -18,7 +18,7 @@ from croniter import CroniterBadDateError, CroniterError, croniter
 
 from wheelsched.core.instants import format_instant
 from wheelsched.cron import Timing, Zone, ZoneData, parse
-from wheelsched.imports.times import instants_of_reading
+from wheelsched.cron.importers.times import instants_of_reading
 
 _HOUR_MS, _DAY_MS = 3_600_000, 86_400_000
 YEAR_MS: Final = 366 * _DAY_MS

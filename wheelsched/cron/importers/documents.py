@@ -12,7 +12,7 @@ from typing import Any, Final
 from wheelsched.core.documents import load_json
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.userfiles import InputError, normalise
-from wheelsched.imports.plan import Rejected
+from wheelsched.cron.importers.plan import Rejected
 
 _SHOWN_MAX: Final = 60
 _NUMBER: Final = re.compile(r"[+-]?(?:[0-9]{1,18}(?:\.[0-9]*)?|\.[0-9]+)")

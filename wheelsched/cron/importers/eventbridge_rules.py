@@ -16,12 +16,12 @@ from wheelsched.core.instants import format_instant
 from wheelsched.core.limits import TIMEOUT_S_MAX, WINDOW_S_MAX
 from wheelsched.core.userfiles import InputError
 from wheelsched.cron import Zone
-from wheelsched.imports.documents import Members, shown
-from wheelsched.imports.eventbridge_expressions import read_expression
-from wheelsched.imports.fields import REWRITE
-from wheelsched.imports.plan import Collector, PlannedSchedule, Rejected, capped_attempts, valid_name
-from wheelsched.imports.template_values import GAP, Unresolved, check_members, require_all, require_value
-from wheelsched.imports.times import parse_instant
+from wheelsched.cron.importers.documents import Members, shown
+from wheelsched.cron.importers.eventbridge_expressions import read_expression
+from wheelsched.cron.importers.fields import REWRITE
+from wheelsched.cron.importers.plan import Collector, PlannedSchedule, Rejected, capped_attempts, valid_name
+from wheelsched.cron.importers.template_values import GAP, Unresolved, check_members, require_all, require_value
+from wheelsched.cron.importers.times import parse_instant
 
 DEFAULT_QUEUE: Final = "eventbridge"
 RULE_EXPORT: Final = "import the output of `aws events describe-rule --name NAME`, with `list-targets-by-rule` as its Targets"

@@ -15,11 +15,11 @@ from wheelsched.core import exact
 from wheelsched.core.documents import ParsedObject
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.cron.expression import MACROS
+from wheelsched.cron.importers.documents import Members, shown
+from wheelsched.cron.importers.fields import DAY, FIELDS, WEEKDAY, FieldKind, Item, check_plain, items_of, translated
+from wheelsched.cron.importers.manifests import ManifestObject, check_keys, manifests, placeholder_in
+from wheelsched.cron.importers.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, capped_attempts, capped_timeout
 from wheelsched.cron.translation import extended_readings, split_zone
-from wheelsched.imports.documents import Members, shown
-from wheelsched.imports.fields import DAY, FIELDS, WEEKDAY, FieldKind, Item, check_plain, items_of, translated
-from wheelsched.imports.manifests import ManifestObject, check_keys, manifests, placeholder_in
-from wheelsched.imports.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, capped_attempts, capped_timeout
 
 DEFAULT_QUEUE: Final = "kubernetes"
 # `Forbid` holds a run back, it does not drop it: the controller starts the latest one as soon as the run before has ended, if

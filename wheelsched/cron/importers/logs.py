@@ -16,8 +16,8 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import INSTANT_MS_MAX
 from wheelsched.core.userfiles import check_encoding, normalise
 from wheelsched.cron import Zone
-from wheelsched.imports.documents import whole_file
-from wheelsched.imports.times import instants_of_reading, parse_instant
+from wheelsched.cron.importers.documents import whole_file
+from wheelsched.cron.importers.times import instants_of_reading, parse_instant
 
 LogFormat = Literal["csv", "jsonl", "syslog"]
 

@@ -11,8 +11,8 @@ from wheelsched.core import exact
 from wheelsched.core.documents import ParsedObject, load_json, repeated_keys
 from wheelsched.core.userfiles import InputError, normalise
 from wheelsched.core.yaml_documents import kubernetes_scalar, load_yaml
-from wheelsched.imports.documents import whole_file
-from wheelsched.imports.plan import Rejected
+from wheelsched.cron.importers.documents import whole_file
+from wheelsched.cron.importers.plan import Rejected
 
 _PLACEHOLDER: Final = re.compile(r"\{\{.{0,60}?\}\}|\$\{\{?\w+\}?\}|\$\w+")
 # A command may contain braces of its own, so there only Helm's well-known objects count.

@@ -29,8 +29,8 @@ from wheelsched.core.limits import (
 )
 from wheelsched.core.userfiles import STRAY_BYTE, InputError
 from wheelsched.cron import Timing, ZoneData, parse, warnings
-from wheelsched.imports.dialects import DIALECTS, Divergence, divergence
-from wheelsched.imports.times import parse_instant
+from wheelsched.cron.importers.dialects import DIALECTS, Divergence, divergence
+from wheelsched.cron.importers.times import parse_instant
 
 NEXT_RUNS: Final = 5
 MARK: Final = "import"

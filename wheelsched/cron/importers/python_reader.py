@@ -19,8 +19,8 @@ from typing import Any, Final
 
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.userfiles import STRAY_BYTE, normalise
-from wheelsched.imports import python_values as values
-from wheelsched.imports.python_values import SIZE_MAX, DictValue, LibraryCall, Unknown
+from wheelsched.cron.importers import python_values as values
+from wheelsched.cron.importers.python_values import SIZE_MAX, DictValue, LibraryCall, Unknown
 
 _STEPS_MAX: Final = 1_000_000
 _EXPRESSION_DEPTH_MAX: Final = 50

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from wheelsched.imports.plan import Rejected
+from wheelsched.cron.importers.plan import Rejected
 
 SIZE_MAX: Final = 100_000  # characters of a computed string, items of a computed list, and values in one entry
 _NUMBER_MAX: Final = 10**100

@@ -11,13 +11,13 @@ from typing import Any, Final
 from wheelsched.core import exact
 from wheelsched.core.documents import ParsedObject, load_one_json
 from wheelsched.core.userfiles import InputError
-from wheelsched.imports.cloudformation import read_cloudformation, state_of
-from wheelsched.imports.cloudformation_functions import Evaluator
-from wheelsched.imports.documents import Members, shown
-from wheelsched.imports.eventbridge_rules import Origin, add_rule
-from wheelsched.imports.plan import Collector, Rejected
-from wheelsched.imports.serverless_variables import Variables
-from wheelsched.imports.template_values import (
+from wheelsched.cron.importers.cloudformation import read_cloudformation, state_of
+from wheelsched.cron.importers.cloudformation_functions import Evaluator
+from wheelsched.cron.importers.documents import Members, shown
+from wheelsched.cron.importers.eventbridge_rules import Origin, add_rule
+from wheelsched.cron.importers.plan import Collector, Rejected
+from wheelsched.cron.importers.serverless_variables import Variables
+from wheelsched.cron.importers.template_values import (
     Unresolved,
     check_members,
     line_of,

@@ -11,8 +11,8 @@ from typing import Any, Final
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import format_instant
 from wheelsched.cron import ZoneData
-from wheelsched.imports.logs import LoggedRun
-from wheelsched.imports.plan import PlannedSchedule, Rejected, interval_ms, timing_of
+from wheelsched.cron.importers.logs import LoggedRun
+from wheelsched.cron.importers.plan import PlannedSchedule, Rejected, interval_ms, timing_of
 
 # A schedule of every minute has half a million runs a year; so many take 10 seconds and 100 MB.
 RUNS_MAX: Final = 1_000_000

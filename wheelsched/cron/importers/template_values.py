@@ -14,8 +14,8 @@ from typing import Any, Final
 from wheelsched.core import exact
 from wheelsched.core.documents import ParsedObject
 from wheelsched.core.yaml_documents import json_scalar
-from wheelsched.imports.documents import Members, shown
-from wheelsched.imports.plan import Rejected
+from wheelsched.cron.importers.documents import Members, shown
+from wheelsched.cron.importers.plan import Rejected
 
 GAP: Final = "\0"
 STEPS_MAX: Final = 1_000_000

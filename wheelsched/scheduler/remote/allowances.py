@@ -19,16 +19,16 @@ from typing import Any, Final
 import msgspec
 import structlog
 
+from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.routing.router import Request
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import NotLeader
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.dispatch.queues import QueueMemory
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import Request
 from wheelsched.model.keys import META_GROUP
-from wheelsched.replica.raft_replicas import RaftReplicas
-from wheelsched.sharing.coordinator import DONE, TOKENS_AGAIN_MS, TOKENS_MS, Allowed, Coordinator, Given, Name, QueueReport, Report
-from wheelsched.sharing.offers import NO_ANSWER
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.scheduler.queues import QueueMemory
+from wheelsched.scheduler.remote.coordinator import DONE, TOKENS_AGAIN_MS, TOKENS_MS, Allowed, Coordinator, Given, Name, QueueReport, Report
+from wheelsched.scheduler.remote.offers import NO_ANSWER
 
 RENEW_MS: Final = 1_000
 # An answer is a round trip away; one that was lost is asked for again.

@@ -24,13 +24,13 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgspec
 import structlog
 
+from wheelsched.cluster.routing.router import Request
+from wheelsched.cluster.routing.rpc import split_to_fit
 from wheelsched.core.clock import Clock, Rng
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.dispatch.queues import QueueMemory, Waiter
-from wheelsched.leaders.calls import split_to_fit
-from wheelsched.leaders.leaders import Request
 from wheelsched.model.rows import ClaimedJob
-from wheelsched.sharing.offers import (
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.scheduler.queues import QueueMemory, Waiter
+from wheelsched.scheduler.remote.offers import (
     CLAIM_NOW,
     DELIVER,
     DEMAND,

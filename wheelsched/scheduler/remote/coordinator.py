@@ -29,7 +29,7 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.dispatch.strict_rate import NEVER_STARTED, StrictBucket
+from wheelsched.scheduler.strict_rate import NEVER_STARTED, StrictBucket
 
 Name = tuple[str, str]  # (tenant, queue)
 Limits = Callable[[str, str], tuple[int, float]]  # max_concurrency and rate_per_s of a queue, below 0 for none

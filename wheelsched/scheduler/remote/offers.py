@@ -13,13 +13,13 @@ from typing import Any, Final
 import msgspec
 import structlog
 
+from wheelsched.cluster.routing.router import Request
+from wheelsched.cluster.routing.rpc import Call, split_to_fit
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
-from wheelsched.dispatch.claims import Claims
-from wheelsched.dispatch.queues import QueueMemory, Queues, Taken
-from wheelsched.leaders.calls import Call, split_to_fit
-from wheelsched.leaders.leaders import Request
 from wheelsched.model.rows import TIMER_BYTES, ClaimedJob
+from wheelsched.scheduler.claims import Claims
+from wheelsched.scheduler.queues import QueueMemory, Queues, Taken
 
 RENEW_MS: Final = 1_000
 DEMAND_MS: Final = 3_000

@@ -38,18 +38,18 @@ from typing import TYPE_CHECKING
 
 from wheelsched._native import NATIVE
 from wheelsched.model.rows import TIMER
-from wheelsched.timers.shares import DeficitRoundRobin, PriorityShares
+from wheelsched.scheduler.structures.fair_share import DeficitRoundRobin, PriorityShares
 
 if TYPE_CHECKING:
-    from wheelsched.timers.ready_pure import ReadyQueue, split_by_queue, without_partitions
-    from wheelsched.timers.wheel_pure import TimingWheel, WheelSet
+    from wheelsched.scheduler.structures.ready_queue import ReadyQueue, split_by_queue, without_partitions
+    from wheelsched.scheduler.structures.timing_wheel import TimingWheel, WheelSet
 else:
     if NATIVE:
         from wheelsched._native.ready import ReadyQueue, split_by_queue, without_partitions
         from wheelsched._native.wheel import TimingWheel, WheelSet
     else:
-        from wheelsched.timers.ready_pure import ReadyQueue, split_by_queue, without_partitions
-        from wheelsched.timers.wheel_pure import TimingWheel, WheelSet
+        from wheelsched.scheduler.structures.ready_queue import ReadyQueue, split_by_queue, without_partitions
+        from wheelsched.scheduler.structures.timing_wheel import TimingWheel, WheelSet
 
 __all__ = [
     "NATIVE",

@@ -1,6 +1,6 @@
 """Backups: what every group held at one instant of its own, as files that can be checked and made a cluster of again.
 
-A backup is a directory: a file of each group, the chunks of a snapshot (`replica/snapshots.py`) with a length and a checksum before
+A backup is a directory: a file of each group, the chunks of a snapshot (`cluster/replication/snapshots.py`) with a length and a checksum before
 each, and `manifest.json`, written last: a directory without one is no backup. Every byte of it is covered by a checksum.
 
 Promises: a group's file is its state as of one index, everything acknowledged before the backup began included (`never_lost`); groups
@@ -12,10 +12,10 @@ Read `files.py` for the format, `taking.py` for a backup of a running cluster, `
 is what a node is asked for one by, and `directories.py` makes the data directories of new nodes.
 """
 
-from wheelsched.backup.files import BackupUnusable, GroupEntry, Manifest
-from wheelsched.backup.restoring import check_target_groups, fill_group, restored_state
-from wheelsched.backup.taking import Slice, Views, take_backup
-from wheelsched.backup.verifying import verify
+from wheelsched.services.backup.capture import Slice, Views, take_backup
+from wheelsched.services.backup.format import BackupUnusable, GroupEntry, Manifest
+from wheelsched.services.backup.restore import check_target_groups, fill_group, restored_state
+from wheelsched.services.backup.verify import verify
 
 __all__ = [
     "BackupUnusable",

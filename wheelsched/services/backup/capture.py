@@ -15,13 +15,13 @@ from typing import Final
 import msgspec
 import structlog
 
-from wheelsched.backup.buckets import move_file
-from wheelsched.backup.files import MANIFEST, GroupEntry, GroupWriter, Manifest, group_name, write_manifest
+from wheelsched.cluster.replication.snapshots import SnapshotRefused, SnapshotView
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.model.formats import OLDEST_SERVED
 from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import Configuration, InstallSnapshot
-from wheelsched.replica.snapshots import SnapshotRefused, SnapshotView
+from wheelsched.services.backup.format import MANIFEST, GroupEntry, GroupWriter, Manifest, group_name, write_manifest
+from wheelsched.services.backup.object_store import move_file
 from wheelsched.store import Store
 from wheelsched.store.objects import ObjectStore
 from wheelsched.store.raftlog import read_group_state

@@ -19,12 +19,12 @@ from typing import Final, NoReturn
 
 import msgspec
 
-from wheelsched.backup import BackupUnusable, Manifest, check_target_groups, fill_group, verify
-from wheelsched.backup.files import GroupEntry
+from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.membership.placement import Founding
 from wheelsched.core.settings import Settings
-from wheelsched.members.identity import LocalIdentity
-from wheelsched.members.placement import Founding
 from wheelsched.model.keys import META_GROUP
+from wheelsched.services.backup import BackupUnusable, Manifest, check_target_groups, fill_group, verify
+from wheelsched.services.backup.format import GroupEntry
 from wheelsched.store import Store, StoreError
 from wheelsched.store.directory import DB_NAME, PID_NAME, DataDirectory, DirectoryIdentity, sync_directory
 from wheelsched.store.format import add_directory_format

@@ -20,10 +20,10 @@ from zlib import crc32
 
 import msgspec
 
+from wheelsched.cluster.replication.snapshots import ChunkReader, RowsChunk, SnapshotRefused
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.model.keys import META_GROUP
 from wheelsched.model.rows import GroupState
-from wheelsched.replica.snapshots import ChunkReader, RowsChunk, SnapshotRefused
 from wheelsched.store.directory import sync_directory
 
 MANIFEST: Final = "manifest.json"

@@ -8,13 +8,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from wheelsched.backup.files import BackupUnusable, GroupEntry, GroupFile, Manifest, read_manifest
+from wheelsched.cluster.replication.snapshots import RowsChunk
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.instants import parse_instant
 from wheelsched.engine.fencing import FENCING_GAP
-from wheelsched.model import access, feed, keys, members
+from wheelsched.model import cluster, events, keys, tenants
 from wheelsched.model.rows import GroupState
-from wheelsched.replica.snapshots import RowsChunk
+from wheelsched.services.backup.format import BackupUnusable, GroupEntry, GroupFile, Manifest, read_manifest
 from wheelsched.store import Store
 from wheelsched.store.raftlog import FIRST_INDEX, FIRST_TERM, Puts, add_first_rows
 
@@ -65,8 +65,8 @@ def fill_group(
     puts: Puts = {}
     add_first_rows(puts, group, restored_state(file.state))
     if group == keys.META_GROUP:
-        deleted = access.encode(access.TenantRow(deleted_at_ms=max(file.state.time_ms, 1)))
-        puts[keys.META] = {access.tenant_key(tenant): deleted for tenant in _deleted_tenants(store, folder)}
+        deleted = tenants.encode(tenants.TenantRow(deleted_at_ms=max(file.state.time_ms, 1)))
+        puts[keys.META] = {tenants.tenant_key(tenant): deleted for tenant in _deleted_tenants(store, folder)}
         if hold:
             puts[keys.META][keys.HOLD_KEY] = _HOLD_FORMAT + hold
     store.write(puts)
@@ -85,9 +85,9 @@ def _deleted_tenants(store: Store, folder: Path) -> list[str]:
             continue
         file = GroupFile(folder, entry)
         owners = {tenant for chunk in file.chunks() for tenant in _owners(chunk)}
-        for tenant in owners - {access.DEFAULT, access.SYSTEM}:
-            row = store.get(keys.META, access.tenant_key(tenant))
-            if row is None or access.decode_tenant(row).created_at_ms > max(began_ms, file.state.time_ms) + _CLOCKS_APART_MS:
+        for tenant in owners - {tenants.DEFAULT, tenants.SYSTEM}:
+            row = store.get(keys.META, tenants.tenant_key(tenant))
+            if row is None or tenants.decode_tenant(row).created_at_ms > max(began_ms, file.state.time_ms) + _CLOCKS_APART_MS:
                 deleted.add(tenant)
     return sorted(deleted)
 
@@ -96,12 +96,12 @@ def _owners(chunk: RowsChunk) -> list[str]:
     """Return the tenants that have jobs, schedules or events in a chunk of a data group."""
     if chunk.family == keys.COUNTS:
         return [keys.parse_counts_key(key)[0] for key, _ in chunk.rows]
-    letter = {keys.SCHEDULES: b"d", keys.META: feed.EVENTS}.get(chunk.family)
+    letter = {keys.SCHEDULES: b"d", keys.META: events.EVENTS}.get(chunk.family)
     return [key[3:].partition(b"\0")[0].decode() for key, _ in chunk.rows if key[2:3] == letter] if letter else []
 
 
 def _is_of_old_cluster(family: str, key: bytes) -> bool:
     """Who its members were, whether it was held, and what its feed's cursors carried: the new cluster writes its own."""
     return family == keys.META and (
-        key in (members.CLUSTER_KEY, keys.HOLD_KEY, feed.FEED_ID_KEY) or key.startswith((members.MEMBERS_PREFIX, members.GROUPS_PREFIX))
+        key in (cluster.CLUSTER_KEY, keys.HOLD_KEY, events.FEED_ID_KEY) or key.startswith((cluster.MEMBERS_PREFIX, cluster.GROUPS_PREFIX))
     )

@@ -14,20 +14,20 @@ from typing import Final, Literal
 import structlog
 
 from wheelsched import __version__
-from wheelsched.backup import Manifest, take_backup
-from wheelsched.backup.buckets import CLAIM, is_url
-from wheelsched.backup.taking import BackupProgress, Read, Slice, Views
-from wheelsched.contract.problem import invalid
+from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.addresses import check_store_url
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, Unavailable, WheelschedError
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.instants import format_instant
+from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.settings import Settings
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import Leaders
 from wheelsched.model import keys
 from wheelsched.runtime.config import data_dir
+from wheelsched.services.backup import Manifest, take_backup
+from wheelsched.services.backup.capture import BackupProgress, Read, Slice, Views
+from wheelsched.services.backup.object_store import CLAIM, is_url
 from wheelsched.store import Store
 from wheelsched.store.objects import ObjectStore
 

@@ -6,9 +6,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from wheelsched import format0
-from wheelsched.backup.files import BackupUnusable, GroupEntry, GroupFile, Manifest, read_manifest
-from wheelsched.model import access, audit, feed, keys, members
+from wheelsched.cluster.replication.snapshots import RowsChunk
+from wheelsched.model import audit, cluster, events, keys, tenants
 from wheelsched.model.flows import decode_flow
 from wheelsched.model.job_keys import decode_key_row, decode_links
 from wheelsched.model.rows import (
@@ -24,7 +23,8 @@ from wheelsched.model.rows import (
     decode_state,
 )
 from wheelsched.model.signing import decode_signing
-from wheelsched.replica.snapshots import RowsChunk
+from wheelsched.services import format0
+from wheelsched.services.backup.format import BackupUnusable, GroupEntry, GroupFile, Manifest, read_manifest
 
 _READ: Final[Mapping[str, Callable[[bytes], Any]]] = {
     keys.JOBS: decode_header,
@@ -46,17 +46,17 @@ _READ_BY_LETTER: Final[Mapping[str, Mapping[bytes, Callable[[bytes], Any]]]] = {
     },
     keys.META: {
         b"q": decode_queue,
-        b"n": access.decode_tenant,
-        b"t": access.decode_token,
+        b"n": tenants.decode_tenant,
+        b"t": tenants.decode_token,
         b"w": decode_signing,
         b"a": audit.decode,
-        b"v": members.decode_cluster,
-        b"m": members.decode_member,
-        b"g": members.decode_group_row,
-        feed.EVENTS: feed.decode,
-        feed.SINKS: feed.decode_sink,
-        feed.PROGRESS: feed.decode_progress,
-        feed.TROUBLE: feed.decode_trouble,
+        b"v": cluster.decode_cluster,
+        b"m": cluster.decode_member,
+        b"g": cluster.decode_group_row,
+        events.EVENTS: events.decode,
+        events.SINKS: events.decode_sink,
+        events.PROGRESS: events.decode_progress,
+        events.TROUBLE: events.decode_trouble,
     },
 }
 

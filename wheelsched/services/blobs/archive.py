@@ -17,20 +17,20 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
+from wheelsched.cluster.replication import RaftReplicas
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import format_job_id, new_job_id
 from wheelsched.core.instants import format_instant
 from wheelsched.core.settings import Settings
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.dispatch.purging import Purging
-from wheelsched.model.access import SYSTEM
 from wheelsched.model.commands import Purge
 from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import Status
-from wheelsched.replica import RaftReplicas
+from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.containment import Contained
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.scheduler.retention import Purging
 from wheelsched.store import Store
 from wheelsched.store.objects import ObjectStore
 

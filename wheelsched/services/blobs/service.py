@@ -12,15 +12,15 @@ from typing import IO, Final, NamedTuple
 
 import structlog
 
+from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable, WheelschedError
 from wheelsched.core.instants import INSTANT_MS_MAX, format_instant
 from wheelsched.core.settings import Settings
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import Leaders
 from wheelsched.model import keys
 from wheelsched.model.blobs import KEPT_MS, make_ref, naming_key, uploaded_at_ms
-from wheelsched.replica import RaftReplicas
 from wheelsched.runtime.config import data_dir
 from wheelsched.runtime.containment import Contained
 from wheelsched.store import Store

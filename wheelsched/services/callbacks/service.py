@@ -10,13 +10,13 @@ import msgspec
 
 from wheelsched.core.clock import Rng
 from wheelsched.core.errors import NotFound, StaleLease
-from wheelsched.dispatch.breaker import Endpoint
-from wheelsched.dispatch.callbacks import Callbacks
-from wheelsched.dispatch.leases import Beat, HeartbeatReply
 from wheelsched.model.commands import AnyCommand, Complete, Expire, Release, Reply
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.states import Outcome
 from wheelsched.runtime.metrics import Metrics
+from wheelsched.scheduler.callback_queue import Callbacks
+from wheelsched.scheduler.circuit_breaker import Endpoint
+from wheelsched.scheduler.leases import Beat, HeartbeatReply
 
 # An executor keeps the lease of each call alive every 15 s, or more often.
 SILENT_S_MAX: Final = 60.0

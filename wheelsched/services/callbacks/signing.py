@@ -5,8 +5,8 @@ from __future__ import annotations
 import secrets
 from collections.abc import Awaitable, Callable
 
-from wheelsched.contract.problem import refusal
 from wheelsched.core.clock import Clock
+from wheelsched.core.schemas.problem import refusal
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, PutSigningKey, Reply

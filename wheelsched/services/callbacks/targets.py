@@ -7,12 +7,12 @@ from typing import Final
 
 import msgspec
 
+from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.clock import Clock
-from wheelsched.dispatch.breaker import BreakerState
-from wheelsched.dispatch.callbacks import Callbacks
-from wheelsched.dispatch.targets import Host
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import Leaders
+from wheelsched.scheduler.callback_queue import Callbacks
+from wheelsched.scheduler.callback_targets import Host
+from wheelsched.scheduler.circuit_breaker import BreakerState
 
 
 class TargetView(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -10,16 +10,16 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import Leaders
-from wheelsched.leaders.pages import in_slices
+from wheelsched.cluster.routing.paging import in_slices
+from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.model.states import Status
-from wheelsched.work.failures import error_pattern
-from wheelsched.work.jobs import Jobs
-from wheelsched.work.listing import Span
-from wheelsched.work.queues import QueueAdmin
-from wheelsched.work.views import JobFilter
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.services.error_summary import error_pattern
+from wheelsched.services.job_listing import Span
+from wheelsched.services.jobs import Jobs
+from wheelsched.services.queues import QueueAdmin
+from wheelsched.services.views import JobFilter
 
 JOBS_MAX: Final = 20_000
 # Errors that hold names are a group each. This many fit a message between nodes, and more than anybody reads.

@@ -12,17 +12,17 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.contract.names import TroubleCode
+from wheelsched.cluster.routing.paging import in_slices
+from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.clock import Clock
-from wheelsched.dispatch.activity import STEP_COUNT, STEP_MS, LastHour, Quantiles
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import Leaders
-from wheelsched.leaders.pages import in_slices
+from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.runtime.clock import VirtualClock
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.scheduler.queue_stats import STEP_COUNT, STEP_MS, LastHour, Quantiles
+from wheelsched.services.queues import QueueAdmin, worst_quantiles
+from wheelsched.services.trouble import NEVER, Load, Trouble
 from wheelsched.store import Store
-from wheelsched.work.queues import QueueAdmin, worst_quantiles
-from wheelsched.work.trouble import NEVER, Load, Trouble
 
 TROUBLE_MAX: Final = 50
 DISPATCH_LATE_MS: Final = 1_000

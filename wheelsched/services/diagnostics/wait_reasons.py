@@ -8,25 +8,25 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.contract.names import WaitCode
-from wheelsched.contract.targets import decode_target, origin_of
+from wheelsched.cluster.routing.router import NO_LEADER, Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.core.instants import format_instant
-from wheelsched.dispatch.breaker import BreakerState
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.insight.overview import HELD
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import NO_LEADER, Leaders
+from wheelsched.core.schemas.callbacks import decode_target, origin_of
+from wheelsched.core.schemas.enums import WaitCode
 from wheelsched.model.flows import is_parked_flow
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import Phase
 from wheelsched.model.states import FINAL, LEASED, Lane, Outcome, Status, due_at_ms
-from wheelsched.work.jobs import Jobs
-from wheelsched.work.queues import QueueAdmin
-from wheelsched.work.trouble import cap_words, pause_words, rate_words
-from wheelsched.work.views import JobRecord, QueueView
+from wheelsched.scheduler.circuit_breaker import BreakerState
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.services.diagnostics.overview import HELD
+from wheelsched.services.jobs import Jobs
+from wheelsched.services.queues import QueueAdmin
+from wheelsched.services.trouble import cap_words, pause_words, rate_words
+from wheelsched.services.views import JobRecord, QueueView
 
 AHEAD_MAX: Final = 1_000
 # Longer than an election, and than the leader waits for the others.

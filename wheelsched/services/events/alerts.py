@@ -11,16 +11,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from wheelsched.cluster.routing.router import Leaders
 from wheelsched.core.clock import Clock
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.feed.sinks import Sinks
-from wheelsched.leaders.leaders import Leaders
-from wheelsched.model import feed, keys
+from wheelsched.model import events, keys
 from wheelsched.model.commands import TellTrouble
-from wheelsched.model.feed import TROUBLE, TroubleRow, key_of
+from wheelsched.model.events import TROUBLE, TroubleRow, key_of
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.services.events.sinks import Sinks
+from wheelsched.services.trouble import Trouble
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_slices
-from wheelsched.work.trouble import Trouble
 
 # Looks in a row. A queue at the edge would else begin and end all day.
 _OVER_AFTER: Final = 4
@@ -75,8 +75,8 @@ class Alerts:
         for group in list(self._dispatcher.led):
             for rows in scan_slices(self._store, keys.META, key_of(group, TROUBLE), size=_AT_ONCE):
                 for key, data in rows:
-                    row = feed.decode_trouble(data)
-                    found[feed.name_in(key, 0), row.queue, row.code] = row
+                    row = events.decode_trouble(data)
+                    found[events.name_in(key, 0), row.queue, row.code] = row
                 await asyncio.sleep(0)
         return found
 

@@ -7,12 +7,12 @@ from typing import Final, get_args
 
 import msgspec
 
-from wheelsched.contract.bodies import encode
-from wheelsched.contract.events import CloudEvent, JobEventData, TroubleEventData
-from wheelsched.contract.names import StatusName
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.instants import format_instant
-from wheelsched.model.feed import EventFilter, FeedRow, Position, TroubleRow
+from wheelsched.core.schemas.enums import StatusName
+from wheelsched.core.schemas.events import CloudEvent, JobEventData, TroubleEventData
+from wheelsched.core.schemas.strict_json import encode
+from wheelsched.model.events import EventFilter, FeedRow, Position, TroubleRow
 from wheelsched.model.rows import AttemptRow, JobState
 from wheelsched.model.schedules import Run
 from wheelsched.model.states import Status

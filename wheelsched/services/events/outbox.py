@@ -7,7 +7,7 @@ from contextlib import suppress
 from itertools import count, islice
 from typing import Final, NamedTuple
 
-from wheelsched.contract.targets import OutgoingCall
+from wheelsched.core.schemas.callbacks import OutgoingCall
 
 # Beyond the call's own time: for an executor to start, and for its report.
 _SLACK_S: Final = 10.0

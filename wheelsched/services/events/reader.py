@@ -11,16 +11,17 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.routing.router import PATIENCE_S, Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import CursorExpired, OutcomeUnknown, Unavailable
 from wheelsched.core.instants import format_instant
-from wheelsched.feed.events import FeedEvent, events_in
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import PATIENCE_S, Leaders
-from wheelsched.model import feed, keys
+from wheelsched.model import events as feed
+from wheelsched.model import keys
 from wheelsched.model.commands import NameFeed
-from wheelsched.model.feed import EVENTS, POSITION, TRIMMED, EventFilter, Position, key_of
-from wheelsched.replica import RaftReplicas
+from wheelsched.model.events import EVENTS, POSITION, TRIMMED, EventFilter, Position, key_of
+from wheelsched.services.events.cloudevents import FeedEvent, events_in
 from wheelsched.store import Store
 
 T = TypeVar("T")

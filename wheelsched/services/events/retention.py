@@ -7,14 +7,14 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
+from wheelsched.cluster.routing.router import Leaders
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import WheelschedError
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.feed.alerts import Alerts
-from wheelsched.leaders.leaders import Leaders
-from wheelsched.model import feed, keys
+from wheelsched.model import events, keys
 from wheelsched.model.commands import TrimFeed
-from wheelsched.model.feed import EVENTS, key_of
+from wheelsched.model.events import EVENTS, key_of
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.services.events.alerts import Alerts
 from wheelsched.store import Store
 
 _LOOK_EVERY_MS, _TRIM_EVERY_MS = 15_000, 60_000
@@ -66,8 +66,8 @@ class FeedUpkeep:
         while True:
             oldest: dict[str, int] = {}  # by tenant, a seek each
             while len(oldest) < _TRIMMED_AT_ONCE and (rows := self._store.scan(keys.META, start, end, 1)):
-                tenant = feed.name_in(rows[0][0], 0)
-                oldest[tenant] = feed.position_in(rows[0][0])[0]
+                tenant = events.name_in(rows[0][0], 0)
+                oldest[tenant] = events.position_in(rows[0][0])[0]
                 start = keys.prefix_end(key_of(group, EVENTS, tenant))
             if not oldest:
                 return

@@ -16,16 +16,16 @@ from typing import Final
 import msgspec
 import structlog
 
-from wheelsched.callbacks.signing import Signing
-from wheelsched.contract.targets import OutgoingCall, decode_target, origin_of
 from wheelsched.core.clock import Rng
 from wheelsched.core.errors import WheelschedError
-from wheelsched.dispatch.targets import Target, Targets
-from wheelsched.feed.events import render
-from wheelsched.feed.outbox import Outbox
-from wheelsched.feed.reading import SLICE_EVENTS, Feed
-from wheelsched.model.feed import EventFilter, Position, SinkProgress, SinkRow
+from wheelsched.core.schemas.callbacks import OutgoingCall, decode_target, origin_of
+from wheelsched.model.events import EventFilter, Position, SinkProgress, SinkRow
 from wheelsched.model.signing import host_secret
+from wheelsched.scheduler.callback_targets import Target, Targets
+from wheelsched.services.callbacks.signing import Signing
+from wheelsched.services.events.cloudevents import render
+from wheelsched.services.events.outbox import Outbox
+from wheelsched.services.events.reader import SLICE_EVENTS, Feed
 
 log = structlog.get_logger()
 

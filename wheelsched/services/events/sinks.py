@@ -9,19 +9,20 @@ from typing import Final
 import msgspec
 import structlog
 
-from wheelsched.callbacks.signing import Signing
+from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.clock import Rng
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.dispatch.targets import Target
-from wheelsched.feed.reading import Feed
-from wheelsched.feed.sending import GATHER_S, Line, Sender, Sink, Stream
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import Leaders
-from wheelsched.model import feed, keys
+from wheelsched.model import events as feed
+from wheelsched.model import keys
 from wheelsched.model.commands import NoteSinkProgress
 from wheelsched.model.effects import Effect, JobsChanged, SinkChanged, TroubleTold
-from wheelsched.model.feed import PROGRESS, SINKS, SinkProgress, SinkRow, key_of
+from wheelsched.model.events import PROGRESS, SINKS, SinkProgress, SinkRow, key_of
 from wheelsched.runtime.metrics import Samples
+from wheelsched.scheduler.callback_targets import Target
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.services.callbacks.signing import Signing
+from wheelsched.services.events.reader import Feed
+from wheelsched.services.events.sender import GATHER_S, Line, Sender, Sink, Stream
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_slices
 

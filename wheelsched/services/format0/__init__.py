@@ -5,11 +5,11 @@ a whole, and every node converts its own directory. `rows.py` converts rows, `lo
 yet, and `directory.py` builds the new database beside the old one and swaps them. The replicas of a group stopped at different entries,
 so `sources.py` then keeps one of them, and the others receive it as a snapshot.
 
-Only `node/build.py` and `backup/verifying.py` call into this package.
+Only `node/build.py` and `services/backup/verify.py` call into this package.
 """
 
-from wheelsched.format0.directory import convert_directory, finish_conversion, has_format_0
-from wheelsched.format0.rows import check_row
-from wheelsched.format0.sources import answering_sources, settle_sources
+from wheelsched.services.format0.directory import convert_directory, finish_conversion, has_format_0
+from wheelsched.services.format0.rows import check_row
+from wheelsched.services.format0.sources import answering_sources, settle_sources
 
 __all__ = ["answering_sources", "check_row", "convert_directory", "finish_conversion", "has_format_0", "settle_sources"]

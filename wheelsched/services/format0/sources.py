@@ -20,12 +20,12 @@ from typing import Final
 import msgspec
 import structlog
 
+from wheelsched.cluster.membership.table import MemberTable
+from wheelsched.cluster.replication.snapshots import state_ranges
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import WheelschedError
-from wheelsched.members.members import MemberTable
 from wheelsched.model.keys import META_GROUP, RAFT_META
 from wheelsched.raft import Configuration, HardState
-from wheelsched.replica.snapshots import state_ranges
 from wheelsched.store import Store, StoreRefused
 from wheelsched.store.raftlog import Puts, RaftLog, Ranges, stored_groups
 

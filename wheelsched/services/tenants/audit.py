@@ -9,9 +9,9 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import Leaders
-from wheelsched.leaders.pages import Room, merged
+from wheelsched.cluster.routing.paging import Room, merged
+from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.model import audit, keys
 from wheelsched.model.audit import AuditRow, Author
 from wheelsched.model.commands import RecordChange

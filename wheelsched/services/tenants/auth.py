@@ -24,15 +24,16 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import Forbidden, InvalidRequest, NotFound, Unauthenticated, Unavailable, WheelschedError
 from wheelsched.core.settings import Settings
 from wheelsched.core.tokens import tokens_of
-from wheelsched.model import access, keys
-from wheelsched.model.access import DEFAULT, SYSTEM, Scope, TenantRow, TokenRow, scope_name
+from wheelsched.model import keys
+from wheelsched.model import tenants as access
 from wheelsched.model.commands import AnyCommand, NoteTokensUsed
 from wheelsched.model.effects import Effect, TenantChanged, TokenChanged
+from wheelsched.model.tenants import DEFAULT, SYSTEM, Scope, TenantRow, TokenRow, scope_name
 from wheelsched.runtime.config import is_loopback
 from wheelsched.runtime.files import Files
+from wheelsched.services.tenants.ttl_cache import Lately
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
-from wheelsched.tenancy.lately import Lately
 
 # How long a poll may outlive a token that expired, or left the file; one that is revoked ends it at once.
 LOOK_S: Final = 1.0

@@ -3,7 +3,7 @@
 - `creates_per_s`: one bucket at whoever leads the meta group. Nodes ask it for what came in since they asked last, so a call waits for a
   round trip and there are never more of those than fit behind each other.
 - `max_pending`, `max_stored_bytes`: a node where the tenant creates asks all leaders for their sums, once a second.
-- `max_due_per_minute`: each group counts for itself (`engine/minutes.py`), and is told its part with every create.
+- `max_due_per_minute`: each group counts for itself (`engine/quotas.py`), and is told its part with every create.
 - `max_concurrency`: the dispatcher, as a queue's (`dispatch.queues.TenantCap`).
 
 Nobody is refused because nobody could be asked: then this node's share of the rate decides, and the last count.
@@ -19,17 +19,17 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.errors import QuotaExceeded, WheelschedError
-from wheelsched.dispatch.dispatcher import Dispatcher
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import Leaders
-from wheelsched.model.access import TenantRow
 from wheelsched.model.commands import Create
 from wheelsched.model.effects import Effect, TenantChanged
 from wheelsched.model.keys import META_GROUP
-from wheelsched.tenancy.access import Access
-from wheelsched.tenancy.lately import Lately
-from wheelsched.tenancy.usage import Stock, Usage
+from wheelsched.model.tenants import TenantRow
+from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.services.tenants.auth import Access
+from wheelsched.services.tenants.ttl_cache import Lately
+from wheelsched.services.tenants.usage import Stock, Usage
 
 ANSWER_MS: Final = 100
 # The wait for the bucket grows with the round trip to its node, up to twice the longest round trip that a cluster supports.

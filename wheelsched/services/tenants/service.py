@@ -8,18 +8,18 @@ from contextlib import suppress
 from hashlib import sha256
 from typing import Final
 
-from wheelsched.contract.problem import refusal
+from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import NotFound, QuotaExceeded, WheelschedError
+from wheelsched.core.schemas.problem import refusal
 from wheelsched.core.tokens import new_token
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import Leaders
-from wheelsched.model import access, keys
-from wheelsched.model.access import TenantRow, TokenRow
+from wheelsched.model import keys, tenants
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, CreateToken, DropTenant, PutTenant, Reply, RevokeToken, RotateToken, WipeTenant
+from wheelsched.model.tenants import TenantRow, TokenRow
+from wheelsched.services.tenants.auth import Access
 from wheelsched.store import Store
-from wheelsched.tenancy.access import Access
 
 LOOK_S: Final = 1.0
 WIPED_AT_ONCE: Final = 100  # in one group: some milliseconds of its log
@@ -53,11 +53,11 @@ class Tenants:
         await self._known.catch_up()
         if tenant:
             await self._known.require_tenant(tenant)
-        prefix = access.tokens_prefix(tenant) if tenant else access.TOKENS_PREFIX
+        prefix = tenants.tokens_prefix(tenant) if tenant else tenants.TOKENS_PREFIX
         rows = self._store.scan(keys.META, prefix + after + b"\0" if after else prefix, keys.prefix_end(prefix), limit + 1)
         now_ms = self._clock.wall_ms()
-        found = [(*access.parse_token_key(key), access.decode_token(row)) for key, row in rows[:limit]]
-        return [token for token in found if not access.has_expired(token[2], now_ms)], rows[limit - 1][0][len(prefix) :] if len(
+        found = [(*tenants.parse_token_key(key), tenants.decode_token(row)) for key, row in rows[:limit]]
+        return [token for token in found if not tenants.has_expired(token[2], now_ms)], rows[limit - 1][0][len(prefix) :] if len(
             rows
         ) > limit else None
 
@@ -79,10 +79,10 @@ class Tenants:
     async def _made(self, command: CreateToken | RotateToken) -> Token:
         await self._do(command)
         await self._known.catch_up()
-        row = self._store.get(keys.META, access.token_key(command.tenant, command.digest))
+        row = self._store.get(keys.META, tenants.token_key(command.tenant, command.digest))
         if row is None:
-            raise NotFound(f"token {access.format_token_id(command.digest)} was revoked immediately after it was created")
-        return command.tenant, command.digest, access.decode_token(row)
+            raise NotFound(f"token {tenants.format_token_id(command.digest)} was revoked immediately after it was created")
+        return command.tenant, command.digest, tenants.decode_token(row)
 
     async def revoke_token(self, tenant: str, token_id: str, *, author: Author = NOBODY) -> None:
         await self._do(RevokeToken(*await self._find(tenant, token_id), author))
@@ -123,7 +123,7 @@ class Tenants:
     async def get(self, tenant: str) -> TenantRow | None:
         """Also of one that is being deleted."""
         await self._known.catch_up()
-        return TenantRow() if tenant == access.SYSTEM else self._known.tenants().get(tenant)
+        return TenantRow() if tenant == tenants.SYSTEM else self._known.tenants().get(tenant)
 
     async def page(self, *, after: str, limit: int) -> tuple[list[tuple[str, TenantRow]], str | None]:
         """By name, from the first after `after`; the name to go on after, None at the end."""

@@ -8,10 +8,10 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from wheelsched.dispatch.queues import PRIORITY_COUNT, Queues
-from wheelsched.leaders.calls import Call
-from wheelsched.leaders.leaders import Leaders
+from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.rpc import Call
 from wheelsched.model.states import Status
+from wheelsched.scheduler.queues import PRIORITY_COUNT, Queues
 
 _UNFINISHED_CELLS: Final = Status.SUCCEEDED * PRIORITY_COUNT
 _QUEUES_AT_ONCE: Final = 2_000  # some 2 ms

@@ -1,0 +1,1 @@
+"""The state of a request, and the state that requests share."""

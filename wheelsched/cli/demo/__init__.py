@@ -1,0 +1,1 @@
+"""The `wheelsched demo` command."""

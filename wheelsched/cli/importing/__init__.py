@@ -1,0 +1,1 @@
+"""The `wheelsched import` commands."""

@@ -1,0 +1,1 @@
+"""Runs the Raft groups across nodes."""
