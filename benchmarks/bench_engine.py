@@ -30,7 +30,7 @@ from benchmarks.client import run_loop
 from benchmarks.common import BenchmarkFailed, Row, main_of, row, temporary_directory
 from wheelsched.core.ids import new_job_id
 from wheelsched.core.settings import Settings, StoreSettings
-from wheelsched.engine import Book, GroupMachine, Transaction
+from wheelsched.engine import GroupMachine, JobCache, Transaction
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, EntryPayload, Fire, Reply
 from wheelsched.model.formats import NEWEST_FORMAT
@@ -115,7 +115,7 @@ class Group:
         self.cpu_ns = 0
         self.write_ns = 0
         self.counts: dict[tuple[str, str], QueueCounts] = {}
-        self.book = Book()
+        self.book = JobCache()
         self._store = store
 
     def apply(self, stamp_ms: int, commands: Sequence[AnyCommand]) -> list[Reply]:

@@ -477,7 +477,7 @@ cdef class Streaks:
         return row
 
     cdef tell(self, context, str cause, list befores, list afters):
-        """What `Context.change` does beside storing the row, once for all that moved alike. No `befores`: they were made."""
+        """What `ApplyContext.change` does beside storing the row, once for all that moved alike. No `befores`: they were made."""
         cdef Py_ssize_t place, first = 0
         cdef int64_t grown_bytes = 0
         cdef list tallies = []

@@ -19,7 +19,7 @@ from wheelsched.api.codec.fast_path import BATCHES
 from wheelsched.api.codec.idempotency import digest
 from wheelsched.api.codec.job_spec import shown
 from wheelsched.api.handlers import attempts, create_jobs
-from wheelsched.api.handlers.create_jobs import Draft
+from wheelsched.api.handlers.create_jobs import PendingCreate
 from wheelsched.core.ids import keyed_job_id
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.commands import Create, Reply
@@ -69,7 +69,7 @@ def states(draw: st.DrawFn, *statuses: int) -> JobState:
     )
 
 
-async def written_one_by_one(drafts: list[Draft], replies: list[Reply]) -> list[bytes]:
+async def written_one_by_one(drafts: list[PendingCreate], replies: list[Reply]) -> list[bytes]:
     nobody: Any = None  # neither node nor request is asked about a job just made
     return [encode(await create_jobs._result(nobody, nobody, draft, reply)) for draft, reply in zip(drafts, replies, strict=True)]
 
@@ -81,7 +81,7 @@ def test_answers_to_creates(made: list[JobState], data: st.DataObject) -> None:
     specs = [data.draw(st.sampled_from(SPECS[:3])) for _ in made]
     payloads = [data.draw(PAYLOADS) for _ in made]
     drafts = [
-        Draft(Create(state.job_id, "acme", state.queue, 1, -1, 0, 0, 0, b"", payload), shown(spec))
+        PendingCreate(Create(state.job_id, "acme", state.queue, 1, -1, 0, 0, 0, b"", payload), shown(spec))
         for state, spec, payload in zip(made, specs, payloads, strict=True)
     ]
     replies = [Reply(state=state) for state in made]
@@ -122,12 +122,12 @@ def test_drafts_with_keys_and_without() -> None:
         "an error",
         ("x", 2, -1, 9, b"3", spec),
     ]
-    native.draft_many(items, [b"a" * 16, b"b" * 16], "acme", 60_000, 7, Create, Draft, keyed_job_id, digest)
+    native.draft_many(items, [b"a" * 16, b"b" * 16], "acme", 60_000, 7, Create, PendingCreate, keyed_job_id, digest)
     assert items == [
-        Draft(Create(b"a" * 16, "acme", "mail", 1, -1, 0, 0, 60_000, spec.row, b"1", b"", 7), spec),
-        Draft(Create(keyed_job_id("acme", "key"), "acme", "mail", 0, 5, 0, 0, 60_000, spec.row, b"2", digest(b"{}"), 8), spec),
+        PendingCreate(Create(b"a" * 16, "acme", "mail", 1, -1, 0, 0, 60_000, spec.row, b"1", b"", 7), spec),
+        PendingCreate(Create(keyed_job_id("acme", "key"), "acme", "mail", 0, 5, 0, 0, 60_000, spec.row, b"2", digest(b"{}"), 8), spec),
         "an error",
-        Draft(Create(b"b" * 16, "acme", "x", 2, -1, 9, 0, 60_000, spec.row, b"3", b"", 10), spec),
+        PendingCreate(Create(b"b" * 16, "acme", "x", 2, -1, 9, 0, 60_000, spec.row, b"3", b"", 10), spec),
     ]
 
 

@@ -16,12 +16,12 @@ from msgspec.structs import replace
 from tests.harness.checks import check_audit
 from tests.harness.node import open_test_node
 from wheelsched._native import compiled
-from wheelsched.cluster.replication.apply import Applier, Member, ToApply
+from wheelsched.cluster.replication.apply import Applier, Member, PendingEntry
 from wheelsched.cluster.replication.fast_path import by_group
 from wheelsched.cluster.replication.proposals import command_bytes, may_be_due
 from wheelsched.core.ids import group_of, order_at
 from wheelsched.engine import fast_path
-from wheelsched.engine.job_cache import Page
+from wheelsched.engine.job_cache import CachedJob
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Cancel, Claim, Complete, Create, EntryPayload, Fire, Release, Reply, encode_entry
 from wheelsched.model.effects import Effect, JobsChanged
@@ -43,7 +43,7 @@ from wheelsched.model.schedules import Run
 from wheelsched.model.states import LEASED, Outcome
 from wheelsched.raft import EntryKind, HardState, make_entry
 from wheelsched.scheduler import claim_lookup as finding
-from wheelsched.scheduler.claim_lookup import Found
+from wheelsched.scheduler.claim_lookup import ReservedJob
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog
@@ -151,7 +151,7 @@ class Group:
         with pytest.MonkeyPatch.context() as patch:
             if self._one_by_one:
                 patch.setattr(fast_path, "STREAKS", None)
-            self.applier.apply(ToApply(self.member, index, 1, entry, (told,)))
+            self.applier.apply(PendingEntry(self.member, index, 1, entry, (told,)))
         assert before == {job_id: encode_row(state) for job_id, state in states.items()}, "a state that others hold was written to"
         book.check(self.store, lambda _job_id: GROUP)
         if not self._keeps_book:
@@ -334,13 +334,13 @@ def test_from_ready_records_to_jobs_handed_over(made: list[JobState], rank: int,
     taken = [(0, b"".join(records[:4])), (1, b"".join(records[4:]))]
     by_id = {state.job_id: state for state in made}
     pages = {
-        state.serial: Page(state, encode_job(state, encode_spec(data.draw(st.sampled_from(SPECS))), data.draw(PAYLOADS)))
+        state.serial: CachedJob(state, encode_job(state, encode_spec(data.draw(st.sampled_from(SPECS))), data.draw(PAYLOADS)))
         for state in made
         if data.draw(st.integers(0, 4))
     }
     assert native.seeks_of(taken, pages, group_count) == seeks_of(taken, pages, group_count)
-    found = native.found_in(taken, pages, group_count, Found)
-    assert found == found_in(taken, pages, group_count, Found)
+    found = native.found_in(taken, pages, group_count, ReservedJob)
+    assert found == found_in(taken, pages, group_count, ReservedJob)
     for founds in found[0].values():
         replies = tuple(data.draw(st.sampled_from([by_id[one.job_id]] * 3 + [None])) for one in founds)
 
@@ -367,7 +367,7 @@ def test_what_is_no_job_id_or_row_is_refused() -> None:
         native.seeks_of([(0, b"x" * 23)], {}, 8)
     state = JobState(bytes(16), 0, 1, "t", "q", 0, 1, NOW_MS, NOW_MS, NOW_MS)
     with pytest.raises(ValueError, match="no job row"):
-        native.hand_over([Found(bytes(16), 1, 0, b"", b"\x02" * 20)], (state,), 0, decode_spec, ClaimedJob, [], [])
+        native.hand_over([ReservedJob(bytes(16), 1, 0, b"", b"\x02" * 20)], (state,), 0, decode_spec, ClaimedJob, [], [])
     with pytest.raises(TypeError, match="no slot"):
         native.sort_created([_NoSlots()], 0, 0, 0, None)
 

@@ -11,10 +11,10 @@ import pytest
 from tests.harness.process import size
 from wheelsched.core.schemas.callbacks import OutgoingCall, StoredTarget
 from wheelsched.executor.addresses import networks
-from wheelsched.executor.caller import Caller
-from wheelsched.executor.dns import Names
-from wheelsched.executor.host_secrets import Hosts
-from wheelsched.executor.outcomes import HttpAnswer
+from wheelsched.executor.caller import CallbackSender
+from wheelsched.executor.dns import DnsResolver
+from wheelsched.executor.host_secrets import HostSecretStore
+from wheelsched.executor.outcomes import HttpResponse
 
 CALLS = size("E2E_REUSED_CALLS", 200)
 IDLE_S = size("E2E_IDLE_MS", 10) / 1_000
@@ -41,9 +41,9 @@ async def test_a_receiver_that_closes_idle_connections_costs_no_attempt() -> Non
             call = OutgoingCall(tenant="t", target=target, timeout_s=30, idempotency_key="k", signing_secrets=("whsec_b2xk",))
             await asyncio.sleep(rng.uniform(0, IDLE_S))
             for _ in range(CALLS_EACH):
-                assert await caller.call(call) == HttpAnswer(204)
+                assert await caller.call(call) == HttpResponse(204)
                 await asyncio.sleep(IDLE_S + rng.uniform(-0.01, 0.002))
 
-    async with Caller(allowed=networks(["127.0.0.0/8"]), hosts=Hosts(""), names=Names()) as caller:
+    async with CallbackSender(allowed=networks(["127.0.0.0/8"]), hosts=HostSecretStore(""), names=DnsResolver()) as caller:
         await asyncio.gather(*(call_one_port() for _ in range(CALLS // CALLS_EACH)))
     assert CALLS // CALLS_EACH < connections < CALLS, "some were closed, and some used again"

@@ -18,7 +18,7 @@ import msgspec
 
 from wheelsched.cluster.replication.checksums import fold
 from wheelsched.core.ids import keyed_job_id
-from wheelsched.engine import Book, GroupMachine, Transaction
+from wheelsched.engine import GroupMachine, JobCache, Transaction
 from wheelsched.model import commands as c
 from wheelsched.model import keys
 from wheelsched.model.audit import Author
@@ -41,7 +41,7 @@ class Replica:
     """Applies entries to rows in memory, as a node does."""
 
     def __init__(self) -> None:
-        self.store, self._book = MemoryStore(), Book()
+        self.store, self._book = MemoryStore(), JobCache()
         self.states = {DATA: GroupState(), META: GroupState()}
         self.written: list[tuple[str, bytes, bytes]] = []
 

@@ -23,8 +23,8 @@ from wheelsched.model.states import Outcome, Priority
 from wheelsched.node import Node
 from wheelsched.node.build import open_alone
 from wheelsched.scheduler.callback_targets import Target
-from wheelsched.scheduler.circuit_breaker import Endpoint
-from wheelsched.services.callbacks.service import CallbackService, CallEnd
+from wheelsched.scheduler.circuit_breaker import TargetHealth
+from wheelsched.services.callbacks.service import CallbackResult, CallbackService
 from wheelsched.services.views import JobRecord
 from wheelsched.store.memory import MemoryStore
 
@@ -37,15 +37,15 @@ class Answer(NamedTuple):
     """What a call gets: after how long, and what the executor makes of it."""
 
     after_s: float
-    endpoint: Endpoint
+    endpoint: TargetHealth
     outcome: Outcome
     retry_after_s: float = -1
 
 
-OK: Final = Answer(0.1, Endpoint.SUCCESS, Outcome.SUCCEEDED)
-FAILS: Final = Answer(0.1, Endpoint.FAILURE, Outcome.RETRYABLE_FAILURE)
-GONE: Final = Answer(0.1, Endpoint.ALIVE, Outcome.FATAL_FAILURE)
-HANGS: Final = Answer(30, Endpoint.FAILURE, Outcome.TIMED_OUT)
+OK: Final = Answer(0.1, TargetHealth.SUCCESS, Outcome.SUCCEEDED)
+FAILS: Final = Answer(0.1, TargetHealth.FAILURE, Outcome.RETRYABLE_FAILURE)
+GONE: Final = Answer(0.1, TargetHealth.ALIVE, Outcome.FATAL_FAILURE)
+HANGS: Final = Answer(30, TargetHealth.FAILURE, Outcome.TIMED_OUT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +137,7 @@ class Calling:
         state = job.state
         self.calls.append(Made(at_s, self.now_s, host, state.job_id, state.attempt, answer))
         retry_after_ms = -1 if answer.retry_after_s < 0 else int(answer.retry_after_s * 1000)
-        end = CallEnd(
+        end = CallbackResult(
             state.job_id,
             state.attempt,
             state.fencing,

@@ -8,7 +8,7 @@ import random
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
-from wheelsched.cluster.membership.bootstrap import BootstrapAnswers, bootstrap
+from wheelsched.cluster.membership.bootstrap import BootstrapHandler, bootstrap
 from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.transport import Handlers, PeerAddress, Transport, TransportOptions
 from wheelsched.cluster.transport.handshake import Identity
@@ -57,7 +57,7 @@ class MeetingNode:
         self.settings = settings_of(name, names, **cluster)
         self.store = store or MemoryStore()
         self.identity = LocalIdentity.open(self.store, self.settings, random.Random(f"{name} {life}"))
-        self.answers = BootstrapAnswers(self.identity, self.settings)
+        self.answers = BootstrapHandler(self.identity, self.settings)
         self.transport = Transport(
             Identity(
                 cluster_name="wheelsched",

@@ -7,7 +7,7 @@ from typing import Any
 
 from tests.sim.cluster_sim import Profile, SimNode, Simulation
 from wheelsched.cluster.replication import snapshots as snapshots_module
-from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.rows import JobSpec, encode_spec
@@ -31,7 +31,7 @@ class ReplicaCluster(Simulation):
         voters: int | None = None,
         settings: ReplicaSettings | None = None,
         seed: int = 1,
-        replicas_type: type[RaftReplicas] = RaftReplicas,
+        replicas_type: type[MultiRaft] = MultiRaft,
     ) -> None:
         super().__init__(seed, replicas_type=replicas_type)
         voters = nodes if voters is None else voters
@@ -73,7 +73,7 @@ class ReplicaCluster(Simulation):
         return leader
 
     @property
-    def replicas(self) -> RaftReplicas:
+    def replicas(self) -> MultiRaft:
         """Of the leader."""
         assert self.leader.replicas is not None
         return self.leader.replicas

@@ -5,23 +5,23 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 
-from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.replication.apply import EffectSink
-from wheelsched.cluster.replication.peers import Nobody
+from wheelsched.cluster.replication.peers import NoPeers
 from wheelsched.core.clock import Clock
 from wheelsched.raft import make_configuration
 from wheelsched.store import Store
 from wheelsched.store.raftlog import RaftLog
 
 
-async def replicas_alone(store: Store, clock: Clock, groups: Sequence[int], on_effects: EffectSink) -> RaftReplicas:
+async def replicas_alone(store: Store, clock: Clock, groups: Sequence[int], on_effects: EffectSink) -> MultiRaft:
     """Recovered, and leading all of them; ready for `run`."""
-    replicas = RaftReplicas(
+    replicas = MultiRaft(
         store,
         RaftLog(store, groups),
         clock,
         random.Random(1),
-        Nobody(),
+        NoPeers(),
         1,
         groups,
         first_configuration=lambda _: make_configuration((1,)),

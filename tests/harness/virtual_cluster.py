@@ -21,8 +21,8 @@ from tests.harness.http import open_api
 from tests.harness.virtual_loop import START_MS, VirtualLoop
 from tests.harness.world import ClusterBroken, Machine, Network, Weather, World, ensure
 from tests.harness.zones import ZoneFiles
-from wheelsched.cluster.replication.apply import Member, ToApply
-from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.apply import Member, PendingEntry
+from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.transport import ClockOffsets
 from wheelsched.cluster.transport.errors import NotConnected
@@ -39,8 +39,8 @@ from wheelsched.model.commands import EntryPayload
 from wheelsched.model.effects import Effect
 from wheelsched.model.rows import JobState, decode_state
 from wheelsched.node.clock_guard import ClockGuard
+from wheelsched.node.components import Components
 from wheelsched.node.components import Network as NodeNetwork
-from wheelsched.node.components import Parts
 from wheelsched.node.node import Node
 from wheelsched.raft import AnyMessage, Configuration, make_configuration
 from wheelsched.runtime.clock import GuardedClock
@@ -235,7 +235,7 @@ class VirtualNode(Machine):
             await node.run()
             pinging.cancel()
 
-    def _make_replicas(self, clock: SeenClock, rng: random.Random, node: Parts) -> RaftReplicas:
+    def _make_replicas(self, clock: SeenClock, rng: random.Random, node: Components) -> MultiRaft:
         groups = self.cluster.groups
         return self.cluster.replicas_type(
             self.store,
@@ -256,7 +256,7 @@ class VirtualNode(Machine):
     def _first_configuration(self, group: int) -> Configuration:
         return self.cluster.configurations.get(group) or make_configuration(self.cluster.nodes)
 
-    def _watch(self, replicas: RaftReplicas) -> None:
+    def _watch(self, replicas: MultiRaft) -> None:
         applier, life = replicas._applier, self.life
         apply, run = applier.apply, applier._run
 
@@ -266,7 +266,7 @@ class VirtualNode(Machine):
                 self.cluster.watcher.on_run(member.group, member.state.applied_index + 1, done[1])
             return done
 
-        def watched(item: ToApply) -> None:
+        def watched(item: PendingEntry) -> None:
             apply(item)
             if self.life == life:
                 if not item.index % (CHECK_BOOK_EVERY << min(len(applier.book.pages) // 500, 6)):  # it reads every page
@@ -276,7 +276,7 @@ class VirtualNode(Machine):
         applier.apply = watched  # type: ignore[method-assign]
         applier._run = ran  # type: ignore[method-assign]
 
-    def _watch_audit(self, node: Parts) -> None:
+    def _watch_audit(self, node: Components) -> None:
         """What the audit repairs is a fault, and the repair would hide it from every check that comes later."""
         repair = node.dispatcher.audit.repair
 
@@ -291,16 +291,16 @@ class VirtualNode(Machine):
         if self.life == life:
             self.cluster.watcher.on_wall(self.node_id, wall_ms - self.cluster.true_ms())
 
-    def _on_effects(self, node: Parts, group: int, effects: Sequence[Effect]) -> None:
+    def _on_effects(self, node: Components, group: int, effects: Sequence[Effect]) -> None:
         if group != keys.META_GROUP:
             self.cluster.watcher.on_effects(self, group)
         node.on_effects(group, effects)
 
-    def _on_lead(self, node: Parts, group: int) -> None:
+    def _on_lead(self, node: Components, group: int) -> None:
         self.cluster.watcher.on_leadership(self.node_id, group, True)
         node.on_lead(group)
 
-    def _on_follow(self, node: Parts, group: int) -> None:
+    def _on_follow(self, node: Components, group: int) -> None:
         self.cluster.watcher.on_leadership(self.node_id, group, False)
         node.on_follow(group)
 
@@ -390,7 +390,7 @@ class VirtualCluster(World[VirtualNode]):
     replica_settings: ReplicaSettings
     weather: Weather
     watcher: Watcher = field(default_factory=Watcher)
-    replicas_type: type[RaftReplicas] = RaftReplicas
+    replicas_type: type[MultiRaft] = MultiRaft
     configurations: Mapping[int, Configuration] = field(default_factory=dict)  # of groups in which not all nodes vote
     read_zones: Callable[[], ZoneData] | None = None  # in the place of each node's own `zones`
     nodes: dict[int, VirtualNode] = field(init=False, default_factory=dict)

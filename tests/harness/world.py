@@ -15,8 +15,8 @@ from typing import Any, Generic, TypeVar
 from zlib import crc32
 
 from tests.harness.virtual_loop import OWNER, LoopClock, VirtualLoop
-from wheelsched.cluster.replication.multi_raft import RaftReplicas
-from wheelsched.cluster.replication.replica import RaftMember
+from wheelsched.cluster.replication.multi_raft import MultiRaft
+from wheelsched.cluster.replication.replica import Replica
 from wheelsched.model import keys
 from wheelsched.raft import AnyMessage, decode_message, encode_message
 from wheelsched.store import StoreFailed
@@ -76,7 +76,7 @@ class Machine:
         self.context.run(OWNER.set, node_id)
         self.machine_clock = LoopClock(world.loop, world.weather.clock_rates[node_id - 1])
         self.store = SlowStore(self._sync_delay_ms)
-        self.replicas: RaftReplicas | None = None
+        self.replicas: MultiRaft | None = None
         self.running: asyncio.Task[None] | None = None
         self.tasks: dict[asyncio.Task[Any], None] = {}  # calls under way
         self.life = 0
@@ -108,7 +108,7 @@ class Machine:
         await self.world.network.end_snapshots(self.node_id)
         self.running = None
 
-    def member(self, group: int) -> RaftMember:
+    def member(self, group: int) -> Replica:
         assert self.replicas is not None
         return self.replicas._members[group]
 

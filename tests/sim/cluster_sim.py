@@ -30,9 +30,9 @@ from typing import Any, Final
 from tests.harness.virtual_loop import VirtualLoop, running_loop
 from tests.harness.world import ClusterBroken, Machine, Network, Weather, World, ensure
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.proposals import Batch
-from wheelsched.cluster.replication.replica import RaftMember
+from wheelsched.cluster.replication.replica import Replica
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.core.errors import InvalidRequest, NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.model import keys
@@ -226,7 +226,7 @@ class Simulation(World[SimNode]):
     seed: int
     steps: int = STEPS_DEFAULT
     profile: Profile = field(init=False)
-    replicas_type: type[RaftReplicas] = RaftReplicas
+    replicas_type: type[MultiRaft] = MultiRaft
 
     def __post_init__(self) -> None:
         self.profile = Profile.draw(random.Random(f"profile {self.seed}"))
@@ -355,7 +355,7 @@ class Simulation(World[SimNode]):
         for group in GROUPS:
             self.check_one_leads(group)
 
-    def _check_state(self, node: SimNode, group: int, member: RaftMember) -> None:
+    def _check_state(self, node: SimNode, group: int, member: Replica) -> None:
         applied, place = member.state.applied_index, (node.node_id, group)
         ensure(
             member.installation is not None or applied == member.raft.applied_index or member.pending,
@@ -521,7 +521,7 @@ class Simulation(World[SimNode]):
                 else:
                     self._is_refused(node.replicas, group)
 
-    def _is_refused(self, replicas: RaftReplicas, group: int) -> None:
+    def _is_refused(self, replicas: MultiRaft, group: int) -> None:
         try:
             replicas.propose(group, Fire(0))
         except NotLeader as error:
@@ -597,7 +597,7 @@ class Simulation(World[SimNode]):
         self.waiting.add(task)
         task.add_done_callback(self.waiting.discard)
 
-    async def _read(self, node: SimNode, replicas: RaftReplicas, group: int, acked: dict[bytes, int]) -> None:
+    async def _read(self, node: SimNode, replicas: MultiRaft, group: int, acked: dict[bytes, int]) -> None:
         try:
             await replicas.read_barrier(group)
         except (NotLeader, OutcomeUnknown):
@@ -842,7 +842,7 @@ class SeedFailed(AssertionError):
     """Says how to see it again."""
 
 
-def run_seed(seed: int, *, steps: int = STEPS_DEFAULT, replicas_type: type[RaftReplicas] = RaftReplicas) -> Simulation:
+def run_seed(seed: int, *, steps: int = STEPS_DEFAULT, replicas_type: type[MultiRaft] = MultiRaft) -> Simulation:
     """The run of one seed. Raises `SeedFailed` with the seed, the last events and the command that replays it."""
     simulation = Simulation(seed, steps, replicas_type=replicas_type)
     try:

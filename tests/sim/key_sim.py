@@ -25,7 +25,7 @@ from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.world import ensure
 from tests.sim.cluster_sim import QUEUE, TENANT, Job, SeedFailed, SimNode, Simulation
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.cluster.replication.replica import RaftMember
+from wheelsched.cluster.replication.replica import Replica
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Complete, CreateWithKey, Reply
 from wheelsched.model.job_keys import OnConflict
@@ -153,7 +153,7 @@ class KeySimulation(Simulation):
 
     # Checks.
 
-    def _check_state(self, node: SimNode, group: int, member: RaftMember) -> None:
+    def _check_state(self, node: SimNode, group: int, member: Replica) -> None:
         checked = self._applied.get((node.node_id, group))
         super()._check_state(node, group, member)
         if group == GROUP and checked != self._applied.get((node.node_id, group)):

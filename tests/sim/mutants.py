@@ -33,29 +33,29 @@ from tests.sim.raft_plans import run_plan
 from tests.sim.raft_scenarios import load_scenarios, run_scenario
 from tests.sim.raft_sim import run_seed as run_raft_seed
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.api.forwarding import Passing
+from wheelsched.api.forwarding import Forwarder
 from wheelsched.cluster.replication.apply import Applier
-from wheelsched.cluster.replication.leadership import Leaderships
-from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.leadership import LeadershipTracker
+from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.engine import fast_path
-from wheelsched.engine.context import Context
+from wheelsched.engine.context import ApplyContext
 from wheelsched.model import keys
 from wheelsched.model.rows import TIMER_BYTES, JobState, decode_state, encode_row
 from wheelsched.model.schedules import Course, Definition
 from wheelsched.model.states import LEASED
 from wheelsched.raft import Configuration, Entry, PreVoteRequest, Raft
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.inflight import Flights
-from wheelsched.scheduler.loader import Loader
+from wheelsched.scheduler.inflight import InflightProposals
+from wheelsched.scheduler.loader import TimerLoader
 from wheelsched.scheduler.occurrences import Occurrences
-from wheelsched.scheduler.queues import QueueMemory
+from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.remote.claims import RemoteClaims
 from wheelsched.scheduler.remote.coordinator import _Ledger
 from wheelsched.scheduler.structures import split_by_queue
 from wheelsched.scheduler.timers import Timers
 from wheelsched.scheduler.timetable import Timetable
-from wheelsched.services.attempts import Attempts
-from wheelsched.services.time_zones import Zones
+from wheelsched.services.attempts import AttemptService
+from wheelsched.services.time_zones import TimeZoneService
 from wheelsched.services.views import ZonesReloaded
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog, _meta_key
@@ -110,11 +110,11 @@ _apply_conf = Raft.apply_conf
 _write = MemoryStore._write
 _install = RaftLog.install
 _run = Applier._run
-_wait = Flights.wait
+_wait = InflightProposals.wait
 _drain = RemoteClaims.drain
 
 
-def acknowledges_before_fsync(self: RaftReplicas, written: Sequence[tuple[Any, Any]]) -> None:
+def acknowledges_before_fsync(self: MultiRaft, written: Sequence[tuple[Any, Any]]) -> None:
     if any(ready.must_sync for _, ready in written):
         self._written_turn += 1
         self._sync_wanted.set()
@@ -148,18 +148,18 @@ def installs_without_index(self: RaftLog, puts: Any, ranges: Any, group: int, *r
     del puts[keys.RAFT_META][_meta_key(b"A", group)]
 
 
-async def reads_without_quorum(self: RaftReplicas, group: int) -> None:
+async def reads_without_quorum(self: MultiRaft, group: int) -> None:
     member = self._members[group]
     if member.raft.leadership is None or self._stopping:
         raise member.not_leader()
 
 
-def leads_without_lease(self: Leaderships, member: Any) -> bool:
+def leads_without_lease(self: LeadershipTracker, member: Any) -> bool:
     leadership = member.raft.leadership
     return leadership is not None and member.state.applied_index >= leadership.first_own_index
 
 
-async def moves_mark_after_scan(self: Loader, group: int, lane: int) -> None:
+async def moves_mark_after_scan(self: TimerLoader, group: int, lane: int) -> None:
     if group not in self._led:
         return
     marks = self._timers.loaded_ms[lane]
@@ -176,8 +176,8 @@ async def moves_mark_after_scan(self: Loader, group: int, lane: int) -> None:
     marks[group] = max(until_ms, marks[group])
 
 
-async def loads_group_by_group(self: Loader) -> None:
-    """`Loader.run` moves the marks itself, so the planted `_load_group` needs this loop to be called."""
+async def loads_group_by_group(self: TimerLoader) -> None:
+    """`TimerLoader.run` moves the marks itself, so the planted `_load_group` needs this loop to be called."""
     while True:
         await self.rebuild_lane(0)
         await self.load_ahead()
@@ -185,12 +185,12 @@ async def loads_group_by_group(self: Loader) -> None:
         await self.waking.wait_until(self._clock.mono_ms() + min(1_000, self._horizon_ms // 3 + 1))
 
 
-def answers_after_expire(self: Attempts, job_id: bytes, attempt: int, fencing: int, tenant: str) -> Any:
+def answers_after_expire(self: AttemptService, job_id: bytes, attempt: int, fencing: int, tenant: str) -> Any:
     lease = self._dispatcher.find_lease(job_id)
     return None if lease is None or lease.attempt != attempt or lease.fencing != fencing else lease
 
 
-def never_holds(self: Context, due_at_ms: int) -> tuple[int, bool]:
+def never_holds(self: ApplyContext, due_at_ms: int) -> tuple[int, bool]:
     return max(due_at_ms, self.stamp_ms), False
 
 
@@ -238,20 +238,20 @@ def counts_what_was_read(self: Dispatcher, tenant: str, schedule: str) -> int | 
     return self.leases.count_runs(tenant, schedule)
 
 
-async def waits_for_all_groups(self: Flights[Any], patience_s: float | None) -> None:
+async def waits_for_all_groups(self: InflightProposals[Any], patience_s: float | None) -> None:
     await _wait(self, None)
 
 
-def has_none(context: Context, schedule_id: bytes, at_ms: int) -> bool:
+def has_none(context: ApplyContext, schedule_id: bytes, at_ms: int) -> bool:
     return False
 
 
-def counts_at_once(context: Context, state: JobState) -> JobState:
+def counts_at_once(context: ApplyContext, state: JobState) -> JobState:
     assert state.run is not None
     return msgspec.structs.replace(state, run=msgspec.structs.replace(state.run, phase=schedules_module._count_again(context, state)))
 
 
-def passes_what_waits(context: Context, course: Course, waiting_ms: int) -> None:
+def passes_what_waits(context: ApplyContext, course: Course, waiting_ms: int) -> None:
     course.decided_ms = max(course.decided_ms, context.stamp_ms)
 
 
@@ -263,7 +263,7 @@ def ends_its_node(self: Occurrences, item: Any, schedule: str, error: str) -> No
     raise RuntimeError(error)
 
 
-def numbers_nothing(self: Passing) -> int:
+def numbers_nothing(self: Forwarder) -> int:
     return 0
 
 
@@ -276,11 +276,11 @@ def loses_by_its_place(key: tuple[int, int], index: int, term: int) -> bool:
     return key[0] <= index
 
 
-def lets_back_unnoted(self: QueueMemory, lane: int, shelf: int, records: bytes) -> None:
+def lets_back_unnoted(self: QueueState, lane: int, shelf: int, records: bytes) -> None:
     self.ready_queue(lane, shelf).put_back(records)
 
 
-async def follows_for_all_groups(self: Zones) -> ZonesReloaded:
+async def follows_for_all_groups(self: TimeZoneService) -> ZonesReloaded:
     self._unseen.clear()
     for group in range(self._timetable._group_count):
         async for tenant, name, course in self._courses(group):
@@ -297,7 +297,7 @@ def _raft(name: str) -> tuple[Patch, ...]:
 _BY_HANDLERS: Final = (fast_path, "STREAKS", None)
 
 BUGS: Final = (
-    Bug("acknowledge before fsync", ((RaftReplicas, "_await_durable", acknowledges_before_fsync),), (("cluster_sim", 5), ("simulate", 20))),
+    Bug("acknowledge before fsync", ((MultiRaft, "_await_durable", acknowledges_before_fsync),), (("cluster_sim", 5), ("simulate", 20))),
     Bug("vote forgotten on restart", _raft("vote forgotten on restart"), (("vectors durability", 0), ("walk", 10))),
     Bug(
         "commit of an earlier term by counting", _raft("old terms committed by count"), (("vectors replication", 0), ("plan figure_8", 20))
@@ -307,20 +307,20 @@ BUGS: Final = (
     Bug("applied index outside the batch", ((MemoryStore, "_write", writes_index_apart),), (("cluster_sim", 40), ("simulate", 20))),
     Bug("snapshot without its index", ((RaftLog, "install", installs_without_index),), (("cluster_sim", 60), ("simulate", 20))),
     Bug("committed suffix truncated", _raft("short append cuts a longer log"), (("vectors replication", 0),)),
-    Bug("read without a quorum round", ((RaftReplicas, "read_barrier", reads_without_quorum),), (("cluster_sim", 40), ("simulate", 40))),
+    Bug("read without a quorum round", ((MultiRaft, "read_barrier", reads_without_quorum),), (("cluster_sim", 40), ("simulate", 40))),
     Bug("read without a quorum round (core)", _raft("read without quorum"), (("vectors reads", 0),)),
     Bug(
         "fire without lease",
-        ((replicas_module, "BY_LEASE", ()), (Leaderships, "may_lead", leads_without_lease)),
+        ((replicas_module, "BY_LEASE", ()), (LeadershipTracker, "may_lead", leads_without_lease)),
         (("cluster_sim", 20), ("simulate", 20)),
     ),
     Bug(
         "loader mark moved after the scan",
-        ((Loader, "_load_group", moves_mark_after_scan), (Loader, "run", loads_group_by_group)),
+        ((TimerLoader, "_load_group", moves_mark_after_scan), (TimerLoader, "run", loads_group_by_group)),
         (("simulate", 40),),
     ),
-    Bug("heartbeat answered after Expire", ((Attempts, "_live_lease", answers_after_expire),), (("simulate", 20),)),
-    Bug("held mark ignored", ((Context, "settle_due", never_holds), _BY_HANDLERS), (("simulate clocks", 30),)),
+    Bug("heartbeat answered after Expire", ((AttemptService, "_live_lease", answers_after_expire),), (("simulate", 20),)),
+    Bug("held mark ignored", ((ApplyContext, "settle_due", never_holds), _BY_HANDLERS), (("simulate clocks", 30),)),
     Bug("membership applied twice", ((Raft, "apply_conf", applies_conf_twice),), (("vectors membership", 0), ("plan churn", 20))),
     Bug("duplicated timer after re-election", ((Timers, "clear_group", keeps_timers),), (("simulate", 5),)),
     Bug("lost wake-up of a waiter", ((Dispatcher, "_ready", wakes_nobody),), (("simulate", 5),)),
@@ -331,17 +331,17 @@ BUGS: Final = (
     Bug("room given out before all told what runs", ((_Ledger, "is_blind", False),), (("simulate caps", 30),)),
     Bug("lease unknown until its row is read", ((Dispatcher, "find_lease", forgets_unread_leases),), (("plan new_leader", 12),)),
     Bug("cap before all leases are read", ((Dispatcher, "_count_runs", counts_what_was_read),), (("plan new_leader", 30),)),
-    Bug("groups fire together or not at all", ((Flights, "wait", waits_for_all_groups),), (("plan two_quorums", 5),)),
+    Bug("groups fire together or not at all", ((InflightProposals, "wait", waits_for_all_groups),), (("plan two_quorums", 5),)),
     Bug("missed occurrence over a backfilled one", ((schedules_module, "_has_job", has_none),), (("schedules", 30), ("plan held", 10))),
     Bug("redriven run counts before it begins", ((schedules_module, "redriven", counts_at_once),), (("schedules", 60),)),
     Bug("pause loses what waits for its start", ((schedules_module, "_pass_until_now", passes_what_waits),), (("schedules", 30),)),
     Bug("missed by its instant, not its start", ((Timetable, "last_started", starts_at_its_instant),), (("schedules", 60),)),
     Bug("schedule that cannot be computed", ((Occurrences, "_rest", ends_its_node),), (("schedules", 30),)),
-    Bug("change sent again without its number", ((Passing, "_number", numbers_nothing),), (("plan lost_answers", 5),)),
+    Bug("change sent again without its number", ((Forwarder, "_number", numbers_nothing),), (("plan lost_answers", 5),)),
     Bug("draining node offers nothing", ((RemoteClaims, "drain", ends_offers),), (("plan drain", 5),)),
     Bug("lost entries told one by one", ((raft_member_module, "_has_lost", loses_by_its_place),), (("plan lost_entries", 5),)),
-    Bug("spilled and forgotten", ((QueueMemory, "let_back", lets_back_unnoted),), (("schedules", 100),)),
-    Bug("new zone data for groups of others", ((Zones, "_follow", follows_for_all_groups),), (("simulate zones", 20),)),
+    Bug("spilled and forgotten", ((QueueState, "let_back", lets_back_unnoted),), (("schedules", 100),)),
+    Bug("new zone data for groups of others", ((TimeZoneService, "_follow", follows_for_all_groups),), (("simulate zones", 20),)),
     Bug("end of a stale attempt accepted", ((attempts_module, "_leased", takes_any_token),), (("simulate", 20),)),
 )
 

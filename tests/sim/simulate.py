@@ -60,7 +60,7 @@ from tests.harness.virtual_loop import START_MS, VirtualLoop
 from tests.harness.world import ClusterBroken, Weather, ensure
 from tests.sim.cluster_sim import _cause
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.core.errors import InvalidRequest, JobNotScheduled, NotFound, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.ids import format_job_id, group_of, keyed_job_id, parse_job_id
@@ -272,7 +272,7 @@ class Simulation(Watcher):
         steps: int = STEPS_DEFAULT,
         *,
         profile: Profile | None = None,
-        replicas_type: type[RaftReplicas] = RaftReplicas,
+        replicas_type: type[MultiRaft] = MultiRaft,
         configurations: Mapping[int, Configuration] | None = None,
     ) -> None:
         self.seed = seed
@@ -1418,7 +1418,7 @@ class SeedFailed(AssertionError):
 
 
 def run_seed(
-    seed: int, *, steps: int = STEPS_DEFAULT, profile: Profile | None = None, replicas_type: type[RaftReplicas] = RaftReplicas
+    seed: int, *, steps: int = STEPS_DEFAULT, profile: Profile | None = None, replicas_type: type[MultiRaft] = MultiRaft
 ) -> Simulation:
     """The run of one seed. Raises `SeedFailed` with the seed, the commit, the last events and the command that replays it."""
     drawn = profile or Profile.draw(random.Random(f"profile {seed}"))

@@ -19,10 +19,10 @@ from msgspec.structs import replace
 from tests.harness.world import ClusterBroken
 from tests.sim.cluster_sim import Profile, SeedFailed, Simulation, run_seed, run_seeds
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.cluster.replication.leadership import Leaderships
-from wheelsched.cluster.replication.multi_raft import RaftReplicas
-from wheelsched.cluster.replication.replica import RaftMember, ReadRound
-from wheelsched.cluster.replication.snapshot_transfer import SnapshotTraffic
+from wheelsched.cluster.replication.leadership import LeadershipTracker
+from wheelsched.cluster.replication.multi_raft import MultiRaft
+from wheelsched.cluster.replication.replica import ReadRound, Replica
+from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
 from wheelsched.model.keys import RAFT_META
 from wheelsched.raft import Ready
 from wheelsched.store import Store
@@ -77,27 +77,27 @@ def test_a_failure_prints_its_seed_and_the_command_that_replays_it(monkeypatch: 
 # ---- mutants
 
 
-class AcknowledgesBeforeTheDisk(RaftReplicas):
-    def _await_durable(self, written: Sequence[tuple[RaftMember, Ready]]) -> None:
+class AcknowledgesBeforeTheDisk(MultiRaft):
+    def _await_durable(self, written: Sequence[tuple[Replica, Ready]]) -> None:
         for member, ready in written:
             for message in ready.after:
                 self._outbox.setdefault(message.to, []).append((member.group, message))
         super()._await_durable([(member, replace(ready, after=())) for member, ready in written])
 
 
-class TakesOneFsyncForAnother(RaftReplicas):
+class TakesOneFsyncForAnother(MultiRaft):
     """What was written while an fsync was under way is taken for covered by it."""
 
     def _on_synced(self, turn: int) -> None:
         super()._on_synced(self._written_turn)
 
 
-class GivesEffectsToFollowers(RaftReplicas):
+class GivesEffectsToFollowers(MultiRaft):
     def _give_effects(self, group: int, effects: Sequence[Any]) -> None:
         self._on_effects(group, effects)
 
 
-class SwallowsEffects(RaftReplicas):
+class SwallowsEffects(MultiRaft):
     """Says nothing of some entries, and does not say either that it stopped leading."""
 
     def _give_effects(self, group: int, effects: Sequence[Any]) -> None:
@@ -105,13 +105,13 @@ class SwallowsEffects(RaftReplicas):
             super()._give_effects(group, effects)
 
 
-class AnswersReadsByItself(RaftReplicas):
+class AnswersReadsByItself(MultiRaft):
     async def read_barrier(self, group: int) -> None:
         if self._members[group].raft.leadership is None:
             raise self._members[group].not_leader()
 
 
-class AppliesInTwoWrites(RaftReplicas):
+class AppliesInTwoWrites(MultiRaft):
     """The applied index in one batch, the rows in another (etcd 3.5.0 to 3.5.2)."""
 
     class Split:
@@ -133,17 +133,17 @@ class AppliesInTwoWrites(RaftReplicas):
         self._applier._store = self.Split(self._store)
 
 
-class KeepsWhatASnapshotReplaced(RaftReplicas):
+class KeepsWhatASnapshotReplaced(MultiRaft):
     """Decoded counts of before are used on the rows of after."""
 
-    def _put(self, member: RaftMember, ready: Ready, *batch: Any) -> None:
+    def _put(self, member: Replica, ready: Ready, *batch: Any) -> None:
         counts = dict(member.counts)
         super()._put(member, ready, *batch)
         member.counts.update(counts)
 
 
-def with_leaderships(mutant: type[Leaderships]) -> type[RaftReplicas]:
-    class Mutant(RaftReplicas):
+def with_leaderships(mutant: type[LeadershipTracker]) -> type[MultiRaft]:
+    class Mutant(MultiRaft):
         mutant_name = mutant.__name__
 
         def __init__(self, *arguments: Any, **named: Any) -> None:
@@ -153,8 +153,8 @@ def with_leaderships(mutant: type[Leaderships]) -> type[RaftReplicas]:
     return Mutant
 
 
-def with_transfers(mutant: type[SnapshotTraffic]) -> type[RaftReplicas]:
-    class Mutant(RaftReplicas):
+def with_transfers(mutant: type[SnapshotTransfers]) -> type[MultiRaft]:
+    class Mutant(MultiRaft):
         mutant_name = mutant.__name__
 
         def __init__(self, *arguments: Any, **named: Any) -> None:
@@ -164,52 +164,52 @@ def with_transfers(mutant: type[SnapshotTraffic]) -> type[RaftReplicas]:
     return Mutant
 
 
-class HasNoLease(Leaderships):
-    def may_lead(self, member: RaftMember) -> bool:
+class HasNoLease(LeadershipTracker):
+    def may_lead(self, member: Replica) -> bool:
         member.lease_until_ms = 1 << 60
         return super().may_lead(member)
 
 
-class LeasesFromTheAnswer(Leaderships):
+class LeasesFromTheAnswer(LeadershipTracker):
     """Reckons the lease from when the answers came, not from when it asked."""
 
-    def on_read(self, member: RaftMember, read: ReadRound, index: int) -> None:
+    def on_read(self, member: Replica, read: ReadRound, index: int) -> None:
         late = ReadRound(read.term, self._clock.mono_ms() + self._settings.election_ms, read.waiting)
         member.rounds.pop(read, None)
         super().on_read(member, late, index)
 
 
-class LeadsBeforeItKnowsAll(Leaderships):
+class LeadsBeforeItKnowsAll(LeadershipTracker):
     """Acts while entries of former terms may still have to be applied."""
 
-    def may_lead(self, member: RaftMember) -> bool:
+    def may_lead(self, member: Replica) -> bool:
         leadership = member.raft.leadership
         if leadership is None or leadership.lease_void:
             return False
         return member.is_alone() or self._clock.mono_ms() < member.lease_until_ms
 
 
-class TellsWhatIsInTheLogToHaveLost(Leaderships):
-    def _leave(self, member: RaftMember) -> None:
+class TellsWhatIsInTheLogToHaveLost(LeadershipTracker):
+    def _leave(self, member: Replica) -> None:
         super()._leave(member)
         self._inboxes.fail_in_log(member.take_all_waiting(), member.not_leader())
 
 
-class InstallsUnmarked(SnapshotTraffic):
-    def begin(self, member: RaftMember, ready: Ready, puts: Any) -> bool:
+class InstallsUnmarked(SnapshotTransfers):
+    def begin(self, member: Replica, ready: Ready, puts: Any) -> bool:
         begun = super().begin(member, ready, puts)
         for key in [key for key in puts[RAFT_META] if key.startswith(b"P")]:
             del puts[RAFT_META][key]
         return begun
 
 
-class NeverReportsASnapshot(SnapshotTraffic):
-    def _on_sent(self, member: RaftMember, node: int, sent: Any) -> None:
+class NeverReportsASnapshot(SnapshotTransfers):
+    def _on_sent(self, member: Replica, node: int, sent: Any) -> None:
         self._sending.pop((member.group, node), None)
 
 
 # (mutant, what it breaks, seeds known to show it: tried first, and then the others)
-MUTANTS: list[tuple[type[RaftReplicas], str, Sequence[int]]] = [
+MUTANTS: list[tuple[type[MultiRaft], str, Sequence[int]]] = [
     (AcknowledgesBeforeTheDisk, "acknowledged_is_durable", [0]),
     (TakesOneFsyncForAnother, "acknowledged_is_durable", [0]),
     (GivesEffectsToFollowers, "effects_of_leaders_only", [0]),
@@ -229,7 +229,7 @@ SEEDS_MAX = 60
 @pytest.mark.parametrize(
     ("mutant", "broken", "seeds"), MUTANTS, ids=lambda value: getattr(value, "mutant_name", getattr(value, "__name__", None))
 )
-def test_a_driver_with_a_bug_is_caught(mutant: type[RaftReplicas], broken: str, seeds: Sequence[int]) -> None:
+def test_a_driver_with_a_bug_is_caught(mutant: type[MultiRaft], broken: str, seeds: Sequence[int]) -> None:
     for seed in (*seeds, *range(SEEDS_MAX)):
         try:
             run_seed(seed, steps=STEPS, replicas_type=mutant)

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tests.harness.checks import check_stored_bytes
-from wheelsched.engine import Book, GroupMachine, Transaction
+from wheelsched.engine import GroupMachine, JobCache, Transaction
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, EntryPayload, Fire, Reply
 from wheelsched.model.effects import Effect, JobsChanged
@@ -105,7 +105,7 @@ class EngineGroup:
         self.effects: list[Effect] = []  # of the last entry
         self.last: Transaction | None = None
         self._keeps_book = keeps_book
-        self.book = Book()
+        self.book = JobCache()
 
     def apply(self, *commands: AnyCommand) -> list[Reply]:
         """Apply one entry at `now_ms`."""

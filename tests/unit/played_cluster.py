@@ -12,8 +12,8 @@ from builders import EngineGroup
 
 from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.membership.planner import CHANGES_MAX
-from wheelsched.cluster.membership.reconciler import Membership, Removed
-from wheelsched.cluster.membership.reports import ORDER, REPORT, GroupReport, NodeReport, Order, OrderKind, ReplicaReport
+from wheelsched.cluster.membership.reconciler import MembershipReconciler, NodeRemoved
+from wheelsched.cluster.membership.reports import ORDER, REPORT, GroupReport, GroupStep, GroupStepKind, NodeReport, ReplicaReport
 from wheelsched.cluster.membership.table import MemberChanges, MemberTable
 from wheelsched.cluster.replication.conf_change import check_change
 from wheelsched.cluster.transport import NotConnected
@@ -91,15 +91,15 @@ class PlayedGroup:
             replicas,
         )
 
-    def order(self, order: Order) -> None:
-        if order.kind is OrderKind.TRANSFER:
+    def order(self, order: GroupStep) -> None:
+        if order.kind is GroupStepKind.TRANSFER:
             assert self.configuration.is_voter(order.node)
             self.transferee = order.node
             return
         changes = {
-            OrderKind.LEARN: [Change(ChangeKind.ADD_LEARNER, order.node)],
-            OrderKind.PROMOTE: [Change(ChangeKind.ADD_VOTER, order.node)],
-            OrderKind.REMOVE: [Change(ChangeKind.REMOVE, order.node)],
+            GroupStepKind.LEARN: [Change(ChangeKind.ADD_LEARNER, order.node)],
+            GroupStepKind.PROMOTE: [Change(ChangeKind.ADD_VOTER, order.node)],
+            GroupStepKind.REMOVE: [Change(ChangeKind.REMOVE, order.node)],
         }[order.kind]
         if order.instead:
             changes.append(Change(ChangeKind.REMOVE, order.instead))
@@ -120,7 +120,7 @@ class PlayedLocal:
         led = tuple(group.report() for group in self.world.groups.values() if group.is_led() and group.leader == self.node)
         return NodeReport(self.node, "test", self.world.clock.mono_ms() - self.since_ms, led, faults=tuple(self.faults.items()))
 
-    def order(self, order: Order) -> None:
+    def order(self, order: GroupStep) -> None:
         group = self.world.groups[order.group]
         if not group.is_led() or group.leader != self.node:
             raise NotLeader("not the leader")
@@ -139,8 +139,8 @@ class PlayedNode:
         self.changes = MemberChanges(self.table, world.propose, world.clock, is_connected=lambda node: node in world.up)
         self.driver = self.new_driver()
 
-    def new_driver(self) -> Membership:
-        return Membership(
+    def new_driver(self) -> MembershipReconciler:
+        return MembershipReconciler(
             self.table,
             self.identity,
             self.local,
@@ -161,7 +161,7 @@ class PlayedNode:
         if method == REPORT:
             return msgspec.msgpack.encode(other.local.report())
         assert method == ORDER
-        other.local.order(msgspec.msgpack.decode(body, type=Order))
+        other.local.order(msgspec.msgpack.decode(body, type=GroupStep))
         return b""
 
 
@@ -174,7 +174,7 @@ class PlayedCluster:
         self.up: dict[int, PlayedNode] = {}
         self.groups: dict[int, PlayedGroup] = {}
         self.pace = 500  # entries a tick that a member catches up
-        self.orders: list[Order] = []
+        self.orders: list[GroupStep] = []
         self.transfers: list[tuple[int, int]] = []
         self.elections = 0
         self.factor = factor
@@ -199,9 +199,9 @@ class PlayedCluster:
         return self
 
     def _founding(self) -> Any:
-        from wheelsched.cluster.membership.placement import Founding
+        from wheelsched.cluster.membership.placement import InitialCluster
 
-        return Founding.of(settings_of(self.names, self.names[0], factor=self.factor))
+        return InitialCluster.of(settings_of(self.names, self.names[0], factor=self.factor))
 
     def _identity(self, name: str) -> LocalIdentity:
         return LocalIdentity.open(MemoryStore(), settings_of(sorted({*self.names, name}), name), self.rng)
@@ -265,7 +265,7 @@ class PlayedCluster:
                     await node.driver.turn()
                 except Unavailable:
                     pass
-                except Removed:
+                except NodeRemoved:
                     node.is_removed = True
                     self.up.pop(node.identity.raft_id)
             self.check()

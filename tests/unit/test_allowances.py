@@ -22,10 +22,10 @@ from wheelsched.scheduler.remote.coordinator import (
     TOKENS_GONE_MS,
     TOKENS_MS,
     TURN_MS,
-    Allowed,
+    AllowanceResponse,
     Coordinator,
     QueueReport,
-    Report,
+    UsageReport,
     _Allotment,
     _Ledger,
 )
@@ -59,7 +59,7 @@ class Node:
     token: int = 0
     count: int = 0
     allowance: int = 0
-    asked: Report | None = None
+    asked: UsageReport | None = None
     is_up: bool = True
 
 
@@ -75,8 +75,8 @@ class World:
         self.nodes = {number: Node(number, number) for number in NODES}
         self.lives = 10
         self.coordinators = 0
-        self.reports: list[tuple[int, Report]] = []
-        self.answers: list[tuple[int, Report, Allowed]] = []
+        self.reports: list[tuple[int, UsageReport]] = []
+        self.answers: list[tuple[int, UsageReport, AllowanceResponse]] = []
         self.asks: dict[int, bool] = dict.fromkeys(NODES, False)
         self.new_home()
         for group in range(GROUPS):
@@ -152,7 +152,7 @@ class World:
         led = sorted(node.view.items()) if node.reported_epoch != node.epoch else None
         node.count += 1
         entry = QueueReport("t", "q", node.allowance, running, reserved, self.ready(node))
-        node.asked = Report(node.token, node.life, node.count, node.epoch, led, [entry])
+        node.asked = UsageReport(node.token, node.life, node.count, node.epoch, led, [entry])
         self.reports.append((node.number, node.asked))
 
     def deliver(self, place: int) -> None:
@@ -324,8 +324,8 @@ def test_what_breaks_the_cap_is_seen(monkeypatch: pytest.MonkeyPatch, owner: typ
 
 def report(
     coordinator: Coordinator, number: int, *entries: QueueReport, led: list[tuple[int, int]] | None = None, epoch: int = 1, life: int = 1
-) -> Report:
-    return Report(coordinator.token, life, number, epoch, led, list(entries))
+) -> UsageReport:
+    return UsageReport(coordinator.token, life, number, epoch, led, list(entries))
 
 
 def entry(allowance: int = 0, running: int = 0, *, reserved: int = 0, ready: int = 0, tokens: int = 0, returned: int = 0) -> QueueReport:
@@ -342,7 +342,7 @@ def all_reported(coordinator: Coordinator) -> None:
     coordinator.take_asks()
 
 
-def given_to(answer: Allowed) -> int:
+def given_to(answer: AllowanceResponse) -> int:
     assert answer.result == DONE
     return answer.given[0].allowance
 
@@ -363,7 +363,7 @@ def test_what_nodes_hold_outlives_a_home() -> None:
 
 def test_a_home_believes_nobody_who_told_another_one() -> None:
     coordinator = a_coordinator()
-    stale = Report(6, 1, 1, 1, [(0, 1)], [entry(5)])
+    stale = UsageReport(6, 1, 1, 1, [(0, 1)], [entry(5)])
     answer = coordinator.on_report(1, stale, 0)
     assert (answer.token, answer.result, answer.given) == (7, REPORT_ALL, [])
     assert coordinator.on_report(1, report(coordinator, 2, entry()), 0).result == REPORT_ALL, "it told of no groups yet"

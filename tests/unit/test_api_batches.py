@@ -236,7 +236,7 @@ def outcome(way: Way, path: str, body: bytes, traceparent: str) -> Any:
 def told(item: Any) -> Any:
     if isinstance(item, WheelschedError):
         return type(item).__name__, str(item), item.errors
-    if isinstance(item, create_jobs.Draft):
+    if isinstance(item, create_jobs.PendingCreate):
         command = item.command if item.command.fingerprint else msgspec.structs.replace(item.command, job_id=bytes(16))
         return command, item.spec
     return item

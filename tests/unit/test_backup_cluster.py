@@ -24,7 +24,7 @@ from tests.harness.node import open_test_node
 from wheelsched.cli import main
 from wheelsched.cluster.membership.bootstrap import StartRefused
 from wheelsched.cluster.membership.identity import LocalIdentity
-from wheelsched.cluster.membership.placement import Founding
+from wheelsched.cluster.membership.placement import InitialCluster
 from wheelsched.core.settings import NodeSettings, Settings
 from wheelsched.model.cluster import CLUSTER_KEY
 from wheelsched.model.commands import Create
@@ -158,12 +158,12 @@ async def test_a_held_cluster_fires_on_no_node_until_it_is_released_on_one(tmp_p
 
 
 def test_what_a_cluster_is_made_from_names_the_backup() -> None:
-    plain, other = Founding.of(settings_of("n1")), Founding.of(settings_of("n1"), origin="backup 1")
+    plain, other = InitialCluster.of(settings_of("n1")), InitialCluster.of(settings_of("n1"), origin="backup 1")
     told = (plain.cluster_name, plain.group_count, plain.partition_count, plain.replication_factor, plain.nodes)
     assert plain.cluster_id == hashlib.blake2b(msgspec.msgpack.encode(told), digest_size=16, person=b"ws-cluster-id").digest()
-    assert len({plain.cluster_id, other.cluster_id, Founding.of(settings_of("n1"), origin="backup 1, held").cluster_id}) == 3
+    assert len({plain.cluster_id, other.cluster_id, InitialCluster.of(settings_of("n1"), origin="backup 1, held").cluster_id}) == 3
     assert plain.differences(other) == ["data not restored and restored from backup 1"]
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(told), type=Founding) == plain
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(told), type=InitialCluster) == plain
 
 
 async def a_backup(folder: Path, seed: int = 0) -> Path:
@@ -186,7 +186,7 @@ async def test_nodes_restored_from_one_backup_become_a_cluster_with_its_rows(tmp
     async with network(*nodes):
         await asyncio.gather(*(node.bootstrap() for node in nodes))
     manifest = verify(folder)[0]
-    assert {node.identity.cluster_id for node in nodes} == {Founding.of(settings_of("n1"), origin=f"backup {manifest.id}").cluster_id}
+    assert {node.identity.cluster_id for node in nodes} == {InitialCluster.of(settings_of("n1"), origin=f"backup {manifest.id}").cluster_id}
     for node in nodes:
         groups = (*range(4), META_GROUP)
         assert node.identity.joining(groups) == []
@@ -253,7 +253,7 @@ async def test_a_node_gets_the_groups_that_it_is_to_hold_and_no_others(tmp_path:
         identity = LocalIdentity.open(store, settings, random.Random())
         for entry in entries:
             held[entry.group] = held.get(entry.group, 0) + 1
-            assert identity.raft_id in Founding.of(settings).configuration(entry.group).members()
+            assert identity.raft_id in InitialCluster.of(settings).configuration(entry.group).members()
     assert held == {0: 1, 1: 1, 2: 1, 3: 1, META_GROUP: 3}
 
 

@@ -8,7 +8,7 @@ import pytest
 from builders import GROUP, NOW_MS, a_create, an_id
 from engine_model import merged, random_stories
 
-from wheelsched.cluster.replication.apply import Applier, Member, ToApply
+from wheelsched.cluster.replication.apply import Applier, Member, PendingEntry
 from wheelsched.core.ids import group_of
 from wheelsched.core.invariants import InvariantBroken
 from wheelsched.engine import job_cache
@@ -37,7 +37,7 @@ class Group:
         puts: dict[str, dict[bytes, bytes | None]] = {}
         self.log.append(puts, GROUP, [make_entry(GROUP, index, 1, EntryKind.COMMANDS, encode_entry(entry))], HardState(1, 0, index))
         self.store.write(puts)
-        self.applier.apply(ToApply(self.member, index, 1, entry))
+        self.applier.apply(PendingEntry(self.member, index, 1, entry))
         self.check()
 
     def check(self) -> None:
@@ -103,7 +103,7 @@ def test_it_keeps_its_bounds_where_jobs_are_found_and_never_claimed(monkeypatch:
     group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, creates))
     monkeypatch.setattr(job_cache, "BYTES_MAX", 10_000)
     assert len(creates) > 50
-    cold = job_cache.Book()
+    cold = job_cache.JobCache()
     for serial in group.applier.book.by_serial:
         found, _, stale = find(group.store, cold, [(0, TIMER.pack(NOW_MS, serial, 1, 0))], 4)
         assert found and not stale and len(cold.pages) < 13

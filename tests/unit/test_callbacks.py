@@ -23,10 +23,10 @@ from wheelsched.model.states import Outcome, Status
 from wheelsched.model.tenants import TenantRow
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler import callback_targets, circuit_breaker
-from wheelsched.scheduler.circuit_breaker import BreakerState, Endpoint
+from wheelsched.scheduler.circuit_breaker import BreakerState, TargetHealth
 from wheelsched.scheduler.parked import Parked, Place
-from wheelsched.scheduler.queues import QueueMemory
-from wheelsched.services.callbacks.service import CallEnd
+from wheelsched.scheduler.queues import QueueState
+from wheelsched.services.callbacks.service import CallbackResult
 
 
 def test_callbacks_are_called_and_tasks_are_left_to_workers() -> None:
@@ -169,7 +169,7 @@ def test_a_probe_that_is_reported_again_is_no_attempt_either(monkeypatch: pytest
             async def refuse(_commands: object) -> None:
                 raise Unavailable("nobody leads")
 
-            async def complete_at_the_second_try(ends: Sequence[CallEnd]) -> list[Reply]:
+            async def complete_at_the_second_try(ends: Sequence[CallbackResult]) -> list[Reply]:
                 with monkeypatch.context() as patch, pytest.raises(Unavailable):
                     patch.setattr(calling.node, "propose_many", refuse)
                     await complete(ends)
@@ -228,7 +228,7 @@ def test_endpoints_that_hang_leave_places_to_whoever_comes_next() -> None:
     """Once a target has grown its window, one alone gets a third of the places, and its tenant half, however many hang."""
 
     async def story() -> None:
-        slow = Answer(1_000, Endpoint.SUCCESS, Outcome.SUCCEEDED)
+        slow = Answer(1_000, TargetHealth.SUCCESS, Outcome.SUCCEEDED)
         async with open_calling(lambda host, job, now: OK if now < 60 or host == "fast.example" else slow) as calling:
             for number in range(4):
                 await calling.create(f"{number}.example", count=1_400, timeout_ms=10_000_000)
@@ -335,7 +335,7 @@ def test_a_dead_endpoint_s_jobs_are_put_aside_after_one_that_is_about_to_start()
 
 def test_thousands_of_queues_that_may_have_nothing_called_hold_up_no_other_tenant() -> None:
     async def story() -> None:
-        slow = Answer(1_000, Endpoint.SUCCESS, Outcome.SUCCEEDED)
+        slow = Answer(1_000, TargetHealth.SUCCESS, Outcome.SUCCEEDED)
         async with open_calling(lambda host, job, now: OK if now < 60 or host == "fast.example" else slow) as calling:
             for _ in ("answered", "held"):
                 for number in range(60):  # so many that they hold the last place there is for their tenant
@@ -473,17 +473,17 @@ def test_tenants_share_places_by_weight() -> None:
 def test_targets_that_nobody_calls_any_more_are_forgotten_well_or_not(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(callback_targets, "KNOWN_MAX", 5)
     now_ms = 0
-    known = callback_targets.Targets(4_000, lambda: now_ms)
+    known = callback_targets.CallbackTargets(4_000, lambda: now_ms)
 
-    def call(number: int, endpoint: Endpoint) -> None:
+    def call(number: int, endpoint: TargetHealth) -> None:
         held = known.begin("a", Origin(f"http://{number}.example:80", f"{number}.example"))
         assert held is not None
         known.end(held, endpoint)
 
     for number in range(10):
-        call(number, Endpoint.SUCCESS)
+        call(number, TargetHealth.SUCCESS)
     for _ in range(circuit_breaker.FAILURES_MAX):
-        call(10, Endpoint.FAILURE)
+        call(10, TargetHealth.FAILURE)
     known.sweep()
     assert [target.name for target in known] == [f"http://{number}.example:80" for number in range(6, 11)]
     now_ms = callback_targets.KNOWN_MS
@@ -505,8 +505,8 @@ def test_jobs_that_wait_for_thousands_of_hosts_are_not_all_looked_at_at_once(mon
         looks += 1
         return first(parked, place)
 
-    known = callback_targets.Targets(0, lambda: 0)
-    queue = QueueMemory("a", "q", 0, VirtualClock(0), 100, {})
+    known = callback_targets.CallbackTargets(0, lambda: 0)
+    queue = QueueState("a", "q", 0, VirtualClock(0), 100, {})
     for number in range(3 * callback_targets.SWEPT):
         origin = Origin(f"http://{number}.example:80", f"{number}.example")
         assert known.begin("a", origin) is None
@@ -544,7 +544,9 @@ def test_claims_that_are_given_up_at_any_moment_keep_no_place_and_lose_no_job(se
                 for state in [job.state for job in claimed]:
                     fails = rng.random() < failing
                     outcome, endpoint = (FAILS if fails else OK)[2], (FAILS if fails else OK)[1]
-                    ends.append(CallEnd(state.job_id, state.attempt, state.fencing, int(outcome), b'"no"' * fails, b"", -1, endpoint))
+                    ends.append(
+                        CallbackResult(state.job_id, state.attempt, state.fencing, int(outcome), b'"no"' * fails, b"", -1, endpoint)
+                    )
                 await service.complete_many(ends)
 
             for _ in range(200):

@@ -11,15 +11,15 @@ import pytest
 import structlog
 
 from tests.harness.meeting import NAMES, FakeTable, MeetingNode, founded, network, settings_of
-from wheelsched.cluster.membership.bootstrap import BootstrapAnswer, Question, StartRefused
+from wheelsched.cluster.membership.bootstrap import BootstrapRequest, BootstrapResponse, StartRefused
 from wheelsched.cluster.membership.identity import LocalIdentity, check_alone
-from wheelsched.cluster.membership.placement import Founding
+from wheelsched.cluster.membership.placement import InitialCluster
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.core.settings import Settings, raft_ids
 from wheelsched.model.cluster import MemberRow
 from wheelsched.model.keys import META_GROUP, RAFT_META
 from wheelsched.node.build import open_alone
-from wheelsched.node.peer_handler import Gate
+from wheelsched.node.peer_handler import PeerHandler
 from wheelsched.raft import Configuration
 from wheelsched.runtime.clock import RealClock
 from wheelsched.store import StoreRefused
@@ -31,7 +31,7 @@ from wheelsched.store.raftlog import RaftLog
 
 async def test_three_blank_nodes_make_the_same_cluster() -> None:
     nodes = await founded()
-    founding = Founding.of(settings_of("n2"))
+    founding = InitialCluster.of(settings_of("n2"))
     for node in nodes:
         after = LocalIdentity.load(node.store.crash())  # so: durable
         assert after is not None
@@ -153,10 +153,10 @@ async def test_the_data_of_a_node_that_was_alone_makes_a_cluster_of_one() -> Non
         RaftLog(store, [0, META_GROUP])
         identity = LocalIdentity.open(store, settings_of(name), random.Random(1))
         assert identity.was_alone
-        await identity.found(Founding.of(settings_of(name), alone=True))
+        await identity.found(InitialCluster.of(settings_of(name), alone=True))
         assert not identity.was_alone and identity.first_configuration(0).voters == (identity.raft_id,)
         clusters.add(identity.cluster_id)
-    assert len(clusters | {Founding.of(settings_of("n1")).cluster_id}) == 3
+    assert len(clusters | {InitialCluster.of(settings_of("n1")).cluster_id}) == 3
 
 
 async def test_the_data_of_a_node_of_several_is_not_run_alone() -> None:
@@ -228,7 +228,7 @@ async def test_a_removed_node_is_told_so() -> None:
 async def test_a_node_catches_up_before_it_tells_a_newcomer_that_it_was_not_added() -> None:
     node = (await founded())[0]
     table = node.answers.table = FakeTable("nobody")
-    gate, is_leader_reached = Gate(node.answers), False
+    gate, is_leader_reached = PeerHandler(node.answers), False
 
     async def catch_up() -> None:
         if not is_leader_reached:
@@ -236,11 +236,11 @@ async def test_a_node_catches_up_before_it_tells_a_newcomer_that_it_was_not_adde
         table.name = "n4"
 
     gate.node = SimpleNamespace(leaders=SimpleNamespace(catch_up=catch_up))
-    question = msgspec.msgpack.encode(Question("n4", 4, b"incarnation"))
+    question = msgspec.msgpack.encode(BootstrapRequest("n4", 4, b"incarnation"))
     with pytest.raises(Unavailable):
         await gate.on_request(4, "bootstrap", question)
     is_leader_reached = True
-    assert msgspec.msgpack.decode(await gate.on_request(4, "bootstrap", question), type=BootstrapAnswer).is_member
+    assert msgspec.msgpack.decode(await gate.on_request(4, "bootstrap", question), type=BootstrapResponse).is_member
 
 
 async def test_a_node_that_nobody_added_is_told_so() -> None:
@@ -274,9 +274,9 @@ async def test_who_was_met_first_is_durable_before_anybody_relies_on_it() -> Non
 
 async def test_the_answer_names_what_a_blank_node_would_make() -> None:
     node = MeetingNode("n1")
-    question = msgspec.msgpack.encode(Question("n2", raft_ids(NAMES)["n2"], b"a" * 16))
-    answer = msgspec.msgpack.decode(await node.answers.answer("bootstrap", question), type=BootstrapAnswer)
-    assert answer == BootstrapAnswer("n1", b"", b"", Founding.of(node.settings))
+    question = msgspec.msgpack.encode(BootstrapRequest("n2", raft_ids(NAMES)["n2"], b"a" * 16))
+    answer = msgspec.msgpack.decode(await node.answers.answer("bootstrap", question), type=BootstrapResponse)
+    assert answer == BootstrapResponse("n1", b"", b"", InitialCluster.of(node.settings))
     with pytest.raises(InvalidRequest, match="cannot be decoded"):
         await node.answers.answer("bootstrap", b"\x01")
     with pytest.raises(Unavailable):

@@ -13,7 +13,7 @@ import pytest
 from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.http import beat, call, end, read
 from wheelsched.cluster.replication import Proposer, propose_each
-from wheelsched.cluster.routing.router import Leaders, nobody
+from wheelsched.cluster.routing.router import LeaderRouter, nobody
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.model.commands import Create, Reply
@@ -345,7 +345,7 @@ class _Known:
 def test_who_leads_is_known_by_the_newest_term_also_where_the_group_was_left(
     own_term: int, own_leader: int | None, told_term: int, wanted: int | None
 ) -> None:
-    leaders = Leaders(_Known(own_term, own_leader), None, 8, tuple, nobody, tuple)  # type: ignore[arg-type]
+    leaders = LeaderRouter(_Known(own_term, own_leader), None, 8, tuple, nobody, tuple)  # type: ignore[arg-type]
     if told_term:
         leaders.on_leads(2, [(7, told_term)])
     assert leaders.leader_of(7) == wanted

@@ -6,15 +6,15 @@ from collections import Counter
 
 import pytest
 
-from wheelsched.cluster.membership.placement import Founding
+from wheelsched.cluster.membership.placement import InitialCluster
 from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, Settings
 from wheelsched.model.keys import META_GROUP
 
 
-def founding_of(count: int, *, factor: int = 3, groups: int = 32, backwards: bool = False) -> Founding:
+def founding_of(count: int, *, factor: int = 3, groups: int = 32, backwards: bool = False) -> InitialCluster:
     nodes = [NodeAddress(id=f"n{i}", http=f"h{i}:80", peer=f"h{i}:70") for i in range(1, count + 1)]
     cluster = ClusterSettings(nodes=tuple(nodes[::-1] if backwards else nodes), group_count=groups, replication_factor=factor)
-    return Founding.of(Settings(cluster=cluster, node=NodeSettings(id="n1")))
+    return InitialCluster.of(Settings(cluster=cluster, node=NodeSettings(id="n1")))
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 4, 5, 7, 16])

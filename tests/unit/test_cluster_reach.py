@@ -12,7 +12,7 @@ import pytest
 from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.cluster_process import key_in_group
 from tests.harness.virtual_loop import running_loop
-from wheelsched.cluster.routing.reachability import CUT_OFF_AFTER_S, SILENT_AFTER_S, Leads
+from wheelsched.cluster.routing.reachability import CUT_OFF_AFTER_S, SILENT_AFTER_S, LeaderGossip
 from wheelsched.cluster.routing.router import LEADS
 from wheelsched.core.errors import Unavailable
 from wheelsched.node import Node
@@ -63,8 +63,8 @@ async def five_nodes() -> AsyncIterator[TestCluster]:
 
 
 def test_releases_read_each_others_gossip() -> None:
-    assert msgspec.msgpack.decode(LEADS.encode((Leads([(1, 2)], True, 3),)), type=tuple[OldLeads]) == (OldLeads([(1, 2)]),)
-    assert LEADS.decode(msgspec.msgpack.encode((OldLeads([(1, 2)]),))) == (Leads([(1, 2)], False, None),)
+    assert msgspec.msgpack.decode(LEADS.encode((LeaderGossip([(1, 2)], True, 3),)), type=tuple[OldLeads]) == (OldLeads([(1, 2)]),)
+    assert LEADS.decode(msgspec.msgpack.encode((OldLeads([(1, 2)]),))) == (LeaderGossip([(1, 2)], False, None),)
 
 
 async def test_an_isolated_node_ends_its_long_polls_with_503_until_it_is_back() -> None:

@@ -49,7 +49,7 @@ from wheelsched.core.invariants import InvariantBroken, invariant
 from wheelsched.core.settings import NodeAddress, Settings, TlsSettings, raft_id_of
 from wheelsched.raft import AnyMessage, Append, Entry, EntryKind, Heartbeat, make_entry
 from wheelsched.runtime.clock import RealClock, VirtualClock
-from wheelsched.runtime.files import Files
+from wheelsched.runtime.files import FileWatcher
 
 START_MS = 1_767_413_106_007
 CLUSTER_ID = b"c" * 16
@@ -1441,7 +1441,7 @@ async def test_nodes_with_certificates_of_the_cluster_talk(certificates: Path) -
 @pytest.mark.blocking_allowed
 async def test_certificates_and_authority_are_replaced_while_nodes_run(certificates: Path, tmp_path: Path) -> None:
     """What connects from then on goes by the new ones, on both sides."""
-    authority, files = Authority(tmp_path, "next"), Files()
+    authority, files = Authority(tmp_path, "next"), FileWatcher()
     one, two = Node(1, tls=tls_of(certificates, "n1")), Node(2, tls=tls_of(certificates, "n2"))
     async with running(one, two):
         for node in (one, two):

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from tests.harness.http import call, open_api
 from wheelsched._native import compiled
-from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.core.limits import RETRY_KEY_PREFIX
 from wheelsched.engine import fast_path, machine
 from wheelsched.testing import open_test_node
@@ -108,14 +108,14 @@ def one_more_object(commands: Any, pages: Any, unread: Any = machine._unread) ->
     return unread([replace(command) for command in commands], pages)
 
 
-def review_all(replicas: RaftReplicas, _member: object) -> None:
+def review_all(replicas: MultiRaft, _member: object) -> None:
     for member in replicas._members.values():
         replicas._leaderships.review(member)
 
 
 @pytest.mark.parametrize(
     ("owner", "name", "waste"),
-    [(fast_path, "STREAKS", None), (RaftReplicas, "_review", review_all), (machine, "_unread", one_more_object)],
+    [(fast_path, "STREAKS", None), (MultiRaft, "_review", review_all), (machine, "_unread", one_more_object)],
     ids=["each job by itself", "all groups reviewed for each entry", "one more object a job"],
 )
 async def test_a_waste_breaks_the_bound(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, waste: object) -> None:

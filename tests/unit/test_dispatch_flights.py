@@ -10,7 +10,7 @@ import pytest
 from wheelsched.cluster.replication import Batch
 from wheelsched.core.errors import NotLeader, OutcomeUnknown
 from wheelsched.model.commands import AnyCommand, Fire, Reply
-from wheelsched.scheduler.inflight import Flights
+from wheelsched.scheduler.inflight import InflightProposals
 
 HELD_BACK, QUICK, ELSEWHERE = range(3)
 FIRE = Fire(1)
@@ -41,7 +41,7 @@ async def groups() -> Groups:
 
 async def test_one_that_is_late_is_left_behind_and_told_once_when_it_lands(groups: Groups) -> None:
     told = asyncio.Event()
-    flights: Flights[str] = Flights(groups, on_late=told.set)
+    flights: InflightProposals[str] = InflightProposals(groups, on_late=told.set)
     for group, cargo in ((HELD_BACK, "late"), (QUICK, "quick"), (ELSEWHERE, "refused")):
         flights.launch(group, [FIRE], cargo)
     await flights.wait(0.001)
@@ -59,7 +59,7 @@ async def test_one_that_is_late_is_left_behind_and_told_once_when_it_lands(group
 
 
 async def test_what_becomes_of_a_group_that_is_led_no_more_concerns_nobody(groups: Groups) -> None:
-    flights: Flights[str] = Flights(groups, on_late=lambda: None)
+    flights: InflightProposals[str] = InflightProposals(groups, on_late=lambda: None)
     flights.launch(HELD_BACK, [FIRE], "former")
     assert flights.forget(HELD_BACK) == "former"
     flights.launch(HELD_BACK, [FIRE], "anew")

@@ -25,10 +25,10 @@ from tests.harness.certificates import need_openssl
 from tests.harness.process import size
 from wheelsched.executor import caller as caller_module
 from wheelsched.executor.addresses import networks
-from wheelsched.executor.caller import Caller
-from wheelsched.executor.dns import Addresses, Names
-from wheelsched.executor.host_secrets import Hosts
-from wheelsched.executor.outcomes import BODY_BYTES_MAX, CallReport, HttpAnswer, NoAnswer, end_of
+from wheelsched.executor.caller import CallbackSender
+from wheelsched.executor.dns import Addresses, DnsResolver
+from wheelsched.executor.host_secrets import HostSecretStore
+from wheelsched.executor.outcomes import BODY_BYTES_MAX, CallReport, HttpResponse, NoResponse, end_of
 from wheelsched.executor.protocol import ClaimedCallback
 from wheelsched.webhooks import verify
 
@@ -37,8 +37,8 @@ WITHOUT_BODY = (204, 205, 304)
 
 
 def a_caller(
-    allowed: Iterable[str] = LOCAL, *, hosts: Hosts | None = None, names: dict[str, list[str]] | None = None, **options: Any
-) -> Caller:
+    allowed: Iterable[str] = LOCAL, *, hosts: HostSecretStore | None = None, names: dict[str, list[str]] | None = None, **options: Any
+) -> CallbackSender:
     """`names`: the addresses that each lookup of a name finds in turn, the last for good."""
 
     def look_up(host: str) -> Addresses:
@@ -46,7 +46,7 @@ def a_caller(
         address = found.pop(0) if len(found) > 1 else found[0]
         return tuple((socket.AF_INET, one) for one in address.split())
 
-    return Caller(allowed=networks(allowed), hosts=hosts or Hosts(""), names=Names(look_up, threads=4), **options)
+    return CallbackSender(allowed=networks(allowed), hosts=hosts or HostSecretStore(""), names=DnsResolver(look_up, threads=4), **options)
 
 
 @pytest.fixture(autouse=True)
@@ -70,12 +70,12 @@ def reachable(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[str]]:
 
 
 @pytest.fixture
-async def caller() -> AsyncIterator[Caller]:
+async def caller() -> AsyncIterator[CallbackSender]:
     async with a_caller() as caller:
         yield caller
 
 
-async def called(caller: Caller, job: ClaimedCallback) -> CallReport:
+async def called(caller: CallbackSender, job: ClaimedCallback) -> CallReport:
     """How the attempt ends."""
     return end_of(job.lease_token, await caller.call(job), retry_on=job.target.retry_on, now_s=time.time(), jitter=0)
 
@@ -104,7 +104,7 @@ async def silence(_writer: asyncio.StreamWriter) -> None:
 # What is sent
 
 
-async def test_a_receiver_gets_the_payload_as_it_came_signed_and_with_its_headers(caller: Caller) -> None:
+async def test_a_receiver_gets_the_payload_as_it_came_signed_and_with_its_headers(caller: CallbackSender) -> None:
     async with Receiver() as receiver:
         job = a_callback(
             f"{receiver.url}/a%2Fb/../c?x=%2f&y=a+b",
@@ -141,7 +141,7 @@ async def test_a_receiver_gets_the_payload_as_it_came_signed_and_with_its_header
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "PATCH", "GET", "DELETE"])
-async def test_get_and_delete_have_no_body(caller: Caller, method: str) -> None:
+async def test_get_and_delete_have_no_body(caller: CallbackSender, method: str) -> None:
     async with Receiver() as receiver:
         await caller.call(a_callback(receiver.url, method=method))
     [request] = receiver.received
@@ -153,7 +153,7 @@ async def test_get_and_delete_have_no_body(caller: Caller, method: str) -> None:
 
 @pytest.mark.parametrize("text", ['a=1&b="ü"\r\n\\\0', ""])
 @pytest.mark.parametrize("content_type", ["application/x-www-form-urlencoded", None])
-async def test_a_text_body_is_sent_and_signed_byte_for_byte(caller: Caller, text: str, content_type: str | None) -> None:
+async def test_a_text_body_is_sent_and_signed_byte_for_byte(caller: CallbackSender, text: str, content_type: str | None) -> None:
     async with Receiver() as receiver:
         await caller.call(a_callback(receiver.url, body=text, headers={"Content-Type": content_type} if content_type else {}))
     [request] = receiver.received
@@ -165,7 +165,7 @@ async def test_a_text_body_is_sent_and_signed_byte_for_byte(caller: Caller, text
 
 
 @pytest.mark.parametrize("retry_on", [(), tuple(range(400, 500))])
-async def test_every_status_ends_an_attempt_as_the_table_says(caller: Caller, retry_on: tuple[int, ...]) -> None:
+async def test_every_status_ends_an_attempt_as_the_table_says(caller: CallbackSender, retry_on: tuple[int, ...]) -> None:
     async with Receiver() as receiver:
         for status in range(200, 600):
             receiver.replies = [answer(status, b"" if status in WITHOUT_BODY else b"why")]
@@ -199,7 +199,7 @@ async def test_every_status_ends_an_attempt_as_the_table_says(caller: Caller, re
 )
 @pytest.mark.parametrize("reset", [False, True])
 async def test_no_answer_is_tried_again_and_the_next_call_succeeds(
-    caller: Caller, reply: bytes, kind: str, status: int, reset: bool
+    caller: CallbackSender, reply: bytes, kind: str, status: int, reset: bool
 ) -> None:
     async with Receiver([then_cut(reply, reset=reset), OK]) as receiver:
         end = await called(caller, a_callback(receiver.url))
@@ -212,7 +212,7 @@ async def test_no_answer_is_tried_again_and_the_next_call_succeeds(
 
 
 @pytest.mark.parametrize("reply", [silence, answer(200, b"x" * 100)[:-50]])
-async def test_nothing_whole_until_the_deadline_is_a_timeout(caller: Caller, reply: Any) -> None:
+async def test_nothing_whole_until_the_deadline_is_a_timeout(caller: CallbackSender, reply: Any) -> None:
     async def slowly(writer: asyncio.StreamWriter) -> None:
         writer.write(reply)
         await silence(writer)
@@ -225,32 +225,32 @@ async def test_nothing_whole_until_the_deadline_is_a_timeout(caller: Caller, rep
         assert (await called(caller, a_callback(receiver.url))).outcome == "succeeded"
 
 
-async def test_of_a_long_body_the_first_part_is_enough(caller: Caller) -> None:
+async def test_of_a_long_body_the_first_part_is_enough(caller: CallbackSender) -> None:
     async def endless(writer: asyncio.StreamWriter) -> None:
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 10485760\r\n\r\n" + b"x" * BODY_BYTES_MAX)
         await silence(writer)
 
     async with Receiver([endless, OK]) as receiver:
         came = await caller.call(a_callback(receiver.url))
-        assert isinstance(came, HttpAnswer) and len(came.body) == BODY_BYTES_MAX
+        assert isinstance(came, HttpResponse) and len(came.body) == BODY_BYTES_MAX
         assert (await called(caller, a_callback(receiver.url))).outcome == "succeeded"
         assert receiver.connections == 2, "the rest of it is no answer to the next call"
 
 
-async def test_a_compressed_body_stays_as_it_is(caller: Caller) -> None:
+async def test_a_compressed_body_stays_as_it_is(caller: CallbackSender) -> None:
     async with Receiver([answer(200, gzip.compress(bytes(10**7)), Content_Encoding="gzip")]) as receiver:
         came = await caller.call(a_callback(receiver.url))
-    assert isinstance(came, HttpAnswer) and gzip.decompress(came.body) == bytes(10**7)
+    assert isinstance(came, HttpResponse) and gzip.decompress(came.body) == bytes(10**7)
     assert "Accept-Encoding" not in receiver.received[0].headers
 
 
-async def test_http_1_0_and_a_body_until_the_end_of_the_connection_are_good(caller: Caller) -> None:
+async def test_http_1_0_and_a_body_until_the_end_of_the_connection_are_good(caller: CallbackSender) -> None:
     async with Receiver([then_cut(b"HTTP/1.0 200 OK\r\n\r\nall of it")]) as receiver:
         came = await caller.call(a_callback(receiver.url))
-    assert isinstance(came, HttpAnswer) and came.body == b"all of it"
+    assert isinstance(came, HttpResponse) and came.body == b"all of it"
 
 
-async def test_no_answer_raises_or_leaves_anything_in_memory(caller: Caller) -> None:
+async def test_no_answer_raises_or_leaves_anything_in_memory(caller: CallbackSender) -> None:
     """Good ones with random damage, and large ones. What raised here would end the executor, and with it the calls of all tenants."""
     rng = random.Random(1)
     wholes = [
@@ -281,39 +281,39 @@ async def test_no_answer_raises_or_leaves_anything_in_memory(caller: Caller) -> 
             tracemalloc.stop()
 
 
-async def test_a_redirect_is_not_followed(caller: Caller) -> None:
+async def test_a_redirect_is_not_followed(caller: CallbackSender) -> None:
     async with Receiver() as elsewhere, Receiver([answer(307, Location=elsewhere.url)]) as receiver:
         end = await called(caller, a_callback(receiver.url))
     assert isinstance(end.error, dict)
     assert end.error["type"] == "redirect" and elsewhere.url in end.error["message"] and not elsewhere.received
 
 
-async def test_no_connection_and_no_such_name_are_told_apart(caller: Caller) -> None:
+async def test_no_connection_and_no_such_name_are_told_apart(caller: CallbackSender) -> None:
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         refused = await caller.call(a_callback(f"http://127.0.0.1:{bound.getsockname()[1]}/"))
-    assert isinstance(refused, NoAnswer) and refused.trouble == "connection" and "Connection refused" in refused.message
+    assert isinstance(refused, NoResponse) and refused.trouble == "connection" and "Connection refused" in refused.message
 
     def nobody(_host: str) -> Addresses:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
-    async with Caller(allowed=(), hosts=Hosts(""), names=Names(nobody)) as caller:
+    async with CallbackSender(allowed=(), hosts=HostSecretStore(""), names=DnsResolver(nobody)) as caller:
         unknown = await caller.call(a_callback("http://shop.example/"))
-    assert isinstance(unknown, NoAnswer) and unknown.trouble == "dns" and "shop.example:80" in unknown.message
+    assert isinstance(unknown, NoResponse) and unknown.trouble == "dns" and "shop.example:80" in unknown.message
 
 
 async def test_a_connection_that_does_not_come_about_is_given_up_before_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(caller_module, "CONNECT_S", 0.05)
-    async with Caller(allowed=(), hosts=Hosts(""), names=Names(lambda _: time.sleep(0.3) or ())) as caller:
+    async with CallbackSender(allowed=(), hosts=HostSecretStore(""), names=DnsResolver(lambda _: time.sleep(0.3) or ())) as caller:
         came = await caller.call(a_callback("http://shop.example/", timeout_s=30))
-    assert came == NoAnswer("connection", "the connection attempt timed out after 0.05 s")
+    assert came == NoResponse("connection", "the connection attempt timed out after 0.05 s")
 
 
 # Connections that are used again
 
 
 @pytest.mark.parametrize("method", ["POST", "GET"])
-async def test_a_call_on_a_connection_that_was_just_closed_is_made_again_on_a_new_one(caller: Caller, method: str) -> None:
+async def test_a_call_on_a_connection_that_was_just_closed_is_made_again_on_a_new_one(caller: CallbackSender, method: str) -> None:
     """Of ten idle connections all are dead: one more call is made, not ten."""
     together = asyncio.Barrier(10)
 
@@ -342,13 +342,13 @@ async def test_calls_to_many_hosts_leave_files_to_open_for_the_next() -> None:
 
 
 @pytest.mark.parametrize("method", ["POST", "GET", "PUT"])
-async def test_a_new_connection_that_is_closed_without_an_answer_is_a_failure(caller: Caller, method: str) -> None:
+async def test_a_new_connection_that_is_closed_without_an_answer_is_a_failure(caller: CallbackSender, method: str) -> None:
     async with Receiver([cut]) as receiver:
         assert (await called(caller, a_callback(receiver.url, method=method))).outcome == "retryable_failure"
         assert len(receiver.received) == 1
 
 
-async def test_an_answer_that_nobody_asked_for_is_not_the_next_calls(caller: Caller) -> None:
+async def test_an_answer_that_nobody_asked_for_is_not_the_next_calls(caller: CallbackSender) -> None:
     async def also_later(writer: asyncio.StreamWriter) -> None:
         writer.write(answer(200, b"asked"))
         later.set_result(writer)
@@ -374,7 +374,7 @@ async def test_an_answer_that_nobody_asked_for_is_not_the_next_calls(caller: Cal
     ],
     ids=["headers", "trailers", "hints", "answers"],
 )
-async def test_a_receiver_that_goes_on_and_on_is_hung_up_on(caller: Caller, head: bytes, again: bytes) -> None:
+async def test_a_receiver_that_goes_on_and_on_is_hung_up_on(caller: CallbackSender, head: bytes, again: bytes) -> None:
     """What it sends would be kept until the deadline, or for as long as the connection is."""
     is_idle, ended = asyncio.Event(), asyncio.Event()
 
@@ -394,7 +394,7 @@ async def test_a_receiver_that_goes_on_and_on_is_hung_up_on(caller: Caller, head
         await ended.wait()
 
 
-async def test_half_an_answer_on_a_used_connection_is_a_failure(caller: Caller) -> None:
+async def test_half_an_answer_on_a_used_connection_is_a_failure(caller: CallbackSender) -> None:
     async with Receiver([OK, then_cut(b"HTTP/1.1 200")]) as receiver:
         await caller.call(a_callback(receiver.url))
         assert (await called(caller, a_callback(receiver.url))).outcome == "retryable_failure"
@@ -442,7 +442,7 @@ async def test_no_spelling_of_an_address_gets_around_the_check(host: str, reacha
 
 
 @pytest.mark.parametrize("host", LOOPBACK[:10])
-async def test_what_the_operator_allows_is_called_however_it_is_spelled(caller: Caller, host: str) -> None:
+async def test_what_the_operator_allows_is_called_however_it_is_spelled(caller: CallbackSender, host: str) -> None:
     async with Receiver() as receiver:
         assert (await called(caller, a_callback(f"http://{host}:{receiver.port}/"))).outcome == "succeeded"
     assert receiver.received[0].headers["Host"] == f"127.0.0.1:{receiver.port}"
@@ -457,7 +457,7 @@ async def test_a_name_that_becomes_another_address_is_refused_when_it_does(monke
         assert (await called(caller, job)).outcome == "succeeded"
         for address in ("169.254.169.254", "127.0.0.2"):
             refused = await caller.call(job)
-            assert isinstance(refused, NoAnswer) and refused.trouble == "address-refused" and address in refused.message
+            assert isinstance(refused, NoResponse) and refused.trouble == "address-refused" and address in refused.message
         assert receiver.received[0].headers["Host"] == f"shop.example:{receiver.port}"
         assert receiver.connections == 1
 
@@ -539,7 +539,7 @@ def folder(tmp_path: Path, certificates: Path) -> Path:
 async def test_a_secret_goes_to_its_own_host_over_tls_and_nowhere_else(tmp_path: Path, folder: Path, certificates: Path) -> None:
     (folder / "api-key").write_text("Bearer one\n")
     now_s = [100.0]
-    hosts = Hosts(str(tmp_path), now_s=lambda: now_s[0])
+    hosts = HostSecretStore(str(tmp_path), now_s=lambda: now_s[0])
     headers = {"Authorization": secret("api-key")}
     names = {"other.example": ["127.0.0.1"]}
     async with a_caller(hosts=hosts, names=names) as caller, Receiver(tls=tls_of(certificates)) as receiver, Receiver() as plain:
@@ -582,12 +582,12 @@ async def test_a_secret_goes_to_its_own_host_over_tls_and_nowhere_else(tmp_path:
 def test_a_secret_is_one_line(tmp_path: Path, content: bytes, value: str | None) -> None:
     (tmp_path / "t" / "h").mkdir(parents=True)
     (tmp_path / "t" / "h" / "name").write_bytes(content)
-    assert Hosts(str(tmp_path)).get("t", "h").values.get("name") == value
+    assert HostSecretStore(str(tmp_path)).get("t", "h").values.get("name") == value
 
 
 def test_a_folder_that_cannot_be_read_is_not_taken_for_none_and_is_used_again_once_it_can(tmp_path: Path) -> None:
     now_s = 0.0
-    hosts = Hosts(str(tmp_path), now_s=lambda: now_s)
+    hosts = HostSecretStore(str(tmp_path), now_s=lambda: now_s)
     folder = tmp_path / "t" / "h"
     folder.parent.mkdir()
     folder.symlink_to(folder)
@@ -607,14 +607,14 @@ def test_a_host_leads_nowhere_else(tmp_path: Path, host: str) -> None:
     (tmp_path / "t").mkdir()
     for folder in (tmp_path, tmp_path / "t"):
         (folder / "name").write_text("secret")
-    assert not Hosts(str(tmp_path)).get("t", host).values
+    assert not HostSecretStore(str(tmp_path)).get("t", host).values
 
 
 @pytest.mark.parametrize(
     ("name", "told"), [("expired", "expired"), ("foreign", "not valid for '127.0.0.1'"), ("own", "self-signed"), ("server", "")]
 )
 async def test_certificates_are_checked(tmp_path: Path, folder: Path, certificates: Path, name: str, told: str) -> None:
-    async with a_caller(hosts=Hosts(str(tmp_path))) as caller, Receiver(tls=tls_of(certificates, name)) as receiver:
+    async with a_caller(hosts=HostSecretStore(str(tmp_path))) as caller, Receiver(tls=tls_of(certificates, name)) as receiver:
         end = await called(caller, a_callback(receiver.url))
         if told:
             assert isinstance(end.error, dict)
@@ -623,17 +623,17 @@ async def test_certificates_are_checked(tmp_path: Path, folder: Path, certificat
         else:
             assert end.outcome == "succeeded"
             unknown = await caller.call(a_callback(receiver.url, tenant="other"))
-            assert isinstance(unknown, NoAnswer) and unknown.trouble == "tls", "its authority is another tenant's"
+            assert isinstance(unknown, NoResponse) and unknown.trouble == "tls", "its authority is another tenant's"
 
 
-async def test_who_speaks_no_tls_is_said_to(caller: Caller) -> None:
+async def test_who_speaks_no_tls_is_said_to(caller: CallbackSender) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(65_536)
         await then_cut(OK)(writer)
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         came = await caller.call(a_callback(f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}/"))
-    assert isinstance(came, NoAnswer) and came.trouble == "tls" and "not permitted" not in came.message
+    assert isinstance(came, NoResponse) and came.trouble == "tls" and "not permitted" not in came.message
 
 
 async def test_through_a_proxy_tls_is_spoken_with_the_receiver(tmp_path: Path, folder: Path, certificates: Path) -> None:
@@ -654,14 +654,14 @@ async def test_through_a_proxy_tls_is_spoken_with_the_receiver(tmp_path: Path, f
     shutil.copytree(folder, tmp_path / "default" / "shop.example")
     async with Receiver(tls=tls_of(certificates, "shop")) as receiver, await asyncio.start_server(serve, "127.0.0.1", 0) as proxy:
         address = f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
-        async with a_caller((), hosts=Hosts(str(tmp_path)), proxy=address) as caller:
+        async with a_caller((), hosts=HostSecretStore(str(tmp_path)), proxy=address) as caller:
             for _ in range(2):
                 assert (await called(caller, a_callback("https://shop.example/a"))).outcome == "succeeded"
     assert asked == [b"CONNECT shop.example:443 HTTP/1.1"]
 
 
 async def test_a_certificate_of_ours_is_shown_to_the_host_that_asks_for_it(tmp_path: Path, folder: Path, certificates: Path) -> None:
-    hosts = Hosts(str(tmp_path))
+    hosts = HostSecretStore(str(tmp_path))
     async with a_caller(hosts=hosts) as caller, Receiver(tls=tls_of(certificates, asks=True)) as receiver:
         assert (await called(caller, a_callback(receiver.url))).endpoint == "failure"
         (folder / "client.pem").write_bytes((certificates / "client.pem").read_bytes() + (certificates / "client.key").read_bytes())
@@ -688,7 +688,7 @@ async def test_an_authority_without_key_usage_is_trusted_under_the_defaults_of_p
     monkeypatch.setattr(ssl, "create_default_context", strict_context)
     plain = ["openssl", "req", "-x509", "-key", "ca.key", "-subj", "/CN=ca", "-out", str(folder / "ca.pem")]
     await asyncio.to_thread(subprocess.run, plain, cwd=certificates, check=True, capture_output=True)
-    async with a_caller(hosts=Hosts(str(tmp_path))) as caller, Receiver(tls=tls_of(certificates)) as receiver:
+    async with a_caller(hosts=HostSecretStore(str(tmp_path))) as caller, Receiver(tls=tls_of(certificates)) as receiver:
         assert (await called(caller, a_callback(receiver.url))).outcome == "succeeded"
 
 

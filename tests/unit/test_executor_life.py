@@ -21,13 +21,13 @@ from receivers import OK, FakeNode, Receiver, a_callback, answer
 from structlog.testing import capture_logs
 
 from tests.harness.node import make_settings
-from wheelsched.api import Executors
+from wheelsched.api import ExecutorPool
 from wheelsched.client import AsyncClient
 from wheelsched.core.instants import format_instant
 from wheelsched.executor.addresses import networks
-from wheelsched.executor.caller import Caller
-from wheelsched.executor.dns import Names
-from wheelsched.executor.host_secrets import Hosts
+from wheelsched.executor.caller import CallbackSender
+from wheelsched.executor.dns import DnsResolver
+from wheelsched.executor.host_secrets import HostSecretStore
 from wheelsched.executor.protocol import ClaimedCallback, ExecutorSettings, NodeTransport
 from wheelsched.executor.runner import Executor
 from wheelsched.node.build import open_alone
@@ -42,7 +42,7 @@ def settings(node: FakeNode, **changes: Any) -> ExecutorSettings:
 @asynccontextmanager
 async def executing(node: FakeNode, **changes: Any) -> AsyncIterator[Executor]:
     """An executor in this loop; it has ended when the block has."""
-    caller = Caller(allowed=networks(["127.0.0.0/8"]), hosts=Hosts(""), names=Names(threads=2))
+    caller = CallbackSender(allowed=networks(["127.0.0.0/8"]), hosts=HostSecretStore(""), names=DnsResolver(threads=2))
     executor = Executor(settings(node, **changes), AsyncClient(transport=NodeTransport(node.socket)), caller)
     async with asyncio.timeout(20), asyncio.TaskGroup() as running:
         running.create_task(executor.run())
@@ -181,7 +181,7 @@ async def test_no_value_of_any_field_affects_another_callback_or_batch(tmp_path:
         "wheelsched.executor.runner.claim_callbacks",
         "wheelsched.executor.runner.parse_instant",
         "wheelsched.executor.runner.end_of",
-        "wheelsched.executor.caller.Caller.call",
+        "wheelsched.executor.caller.CallbackSender.call",
         "wheelsched.executor.outcomes.CallReport.body",
         "wheelsched.executor.batches.requested_wait_s",
         "wheelsched.client.AsyncClient.heartbeat_many",
@@ -308,7 +308,7 @@ async def test_where_nothing_but_the_data_directory_can_be_written_there_is_an_e
     node = await open_alone(make_settings({"store": {"kind": "rocksdb"}, "node": {"data_dir": str(tmp_path)}}), store=MemoryStore())
     running = asyncio.create_task(node.run())
     node.dispatcher.callbacks.are_there.set()
-    await Executors(node).run()
+    await ExecutorPool(node).run()
     assert begun.is_set()
     node.stop()
     await running

@@ -9,7 +9,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from wheelsched.core.tokens import tokens_of
-from wheelsched.runtime.files import LOOK_S, Files
+from wheelsched.runtime.files import LOOK_S, FileWatcher
 
 OLD, NEW = "wst_" + "a" * 43, "wst_" + "b" * 43
 
@@ -36,7 +36,7 @@ async def test_a_change_is_taken_up_and_a_fault_keeps_what_was_there(tmp_path: P
     """In the order of a bad day: replaced, emptied, gone, mended."""
     path = tmp_path / "tokens"
     path.write_text(OLD)
-    all_files = Files()
+    all_files = FileWatcher()
     with pytest.raises(OSError, match="gone"):
         all_files.follow([str(tmp_path / "gone")], (tmp_path / "gone").read_bytes)
     tokens = all_files.follow([str(path)], lambda: tokens_of(path.read_bytes()))
@@ -67,7 +67,7 @@ async def test_a_change_is_taken_up_and_a_fault_keeps_what_was_there(tmp_path: P
 async def test_nobody_has_to_ask_for_a_look(tmp_path: Path) -> None:
     path = tmp_path / "x"
     path.write_text("1")
-    all_files = Files()
+    all_files = FileWatcher()
     content = all_files.follow([str(path)], path.read_text)
     running = asyncio.ensure_future(all_files.run())
     path.write_text("2")

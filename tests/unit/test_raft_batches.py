@@ -10,7 +10,7 @@ from tests.harness.replica_cluster import GROUP, ReplicaCluster, a_create, jobs_
 from tests.sim.simulate_node import quiet_logs
 from wheelsched._native import compiled
 from wheelsched.cluster.replication import multi_raft as replicas_module
-from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, Batch, ProposalRun
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX, INBOX_COMMANDS_MAX
@@ -36,7 +36,7 @@ def number_of(batch: Batch, position: int) -> int:
     return int.from_bytes(state.job_id[:14], "big")
 
 
-async def lead_both(cluster: ReplicaCluster) -> RaftReplicas:
+async def lead_both(cluster: ReplicaCluster) -> MultiRaft:
     replicas = cluster.replicas
     if not replicas.leads(1):
         (other,) = [node for node in cluster.nodes.values() if node.replicas is not None and node.replicas.leads(1)]
@@ -46,7 +46,7 @@ async def lead_both(cluster: ReplicaCluster) -> RaftReplicas:
     return replicas
 
 
-def waiting(replicas: RaftReplicas) -> tuple[int, int, list[int]]:
+def waiting(replicas: MultiRaft) -> tuple[int, int, list[int]]:
     """(commands in all inboxes, their bytes, commands by group)."""
     return replicas.inbox_count, replicas._inboxes.bytes, [member.waiting_count for member in replicas._members.values()]
 

@@ -18,7 +18,7 @@ from tests.sim.cluster_sim import SimNode
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.recovery import load_member
 from wheelsched.cluster.replication.removal import ASK_MS, is_farewell
-from wheelsched.cluster.replication.replica import Left
+from wheelsched.cluster.replication.replica import RemovalRecord
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.replication.snapshots import state_ranges
 from wheelsched.core.settings import StoreSettings
@@ -426,7 +426,7 @@ def test_a_database_without_the_group_opens_again_and_has_all_others(tmp_path: P
     store.write(puts)
     puts = {}
     ranges: Ranges = state_ranges(group)
-    left = Left(40, 6, make_configuration([1, 2]))
+    left = RemovalRecord(40, 6, make_configuration([1, 2]))
     raft_log.leave(puts, ranges, group, HardState(8, 6, 0), Configuration().encode(), left.encode())
     store.write(puts, ranges)
     store.write({keys.RAFT_META: {b"behind": b"it"}})

@@ -20,7 +20,7 @@ from tests.harness.world import SlowStore
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication import snapshots as snapshots_module
 from wheelsched.cluster.replication.conf_change import CAUGHT_UP_ENTRIES, check_change
-from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.replica import BandedTimeouts
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.replication.snapshots import IncomingSnapshot, SnapshotRefused, SnapshotView
@@ -692,15 +692,15 @@ async def test_what_is_kept_of_leased_jobs_agrees_with_the_store_while_a_snapsho
         for number in range(1, 60):
             await cluster.create(number)
         cluster.network.heal()
-        step, slices = snapshots_module.Copying.step, []
+        step, slices = snapshots_module.SnapshotInstaller.step, []
 
-        def checked(copying: snapshots_module.Copying, rows_max: int) -> bool:
+        def checked(copying: snapshots_module.SnapshotInstaller, rows_max: int) -> bool:
             slices.append(step(copying, rows_max))
             assert away.replicas is not None
             away.replicas.book.check(away.store, lambda _job_id: GROUP)
             return slices[-1]
 
-        monkeypatch.setattr(snapshots_module.Copying, "step", checked)
+        monkeypatch.setattr(snapshots_module.SnapshotInstaller, "step", checked)
         await cluster.until(lambda: jobs_of(away) == set(range(60)))
         assert len(slices) > 5
 
@@ -838,7 +838,7 @@ async def test_a_snapshot_arrives_as_it_was_when_it_was_opened(small_rows_max: i
         incoming.take(chunk)
     assert incoming.is_complete and incoming.state == state and incoming.message == message
     if incoming.is_staged:
-        copying = snapshots_module.Copying(target, 3)
+        copying = snapshots_module.SnapshotInstaller(target, 3)
         while not copying.step(97):
             pass
     else:
@@ -939,7 +939,7 @@ async def test_a_snapshot_moves_between_two_databases_while_the_first_one_change
             for family in keys.STATE_FAMILIES:
                 source.write({family: {prefix + b"%05d" % number: b"after" for number in range(0, 1_000, 100)}})
         target.write({family: {prefix + b"x": b"old"} for family in keys.STATE_FAMILIES})
-        copying = snapshots_module.Copying(target, 3)
+        copying = snapshots_module.SnapshotInstaller(target, 3)
         while not copying.step():
             pass
         incoming.discard()
@@ -967,7 +967,7 @@ async def test_a_node_alone_on_rocksdb_and_the_real_clock_keeps_what_it_answered
     for start in range(3):
         store = RocksStore(tmp_path, settings)
         leads = asyncio.Event()
-        replicas = RaftReplicas(
+        replicas = MultiRaft(
             store,
             RaftLog(store, (GROUP,)),
             RealClock(),

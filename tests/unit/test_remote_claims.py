@@ -23,7 +23,7 @@ from wheelsched.cluster.routing.rpc import split_to_fit
 from wheelsched.cluster.transport.errors import NotConnected
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
-from wheelsched.engine import Book
+from wheelsched.engine import JobCache
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Create
 from wheelsched.model.rows import ClaimedJob, JobSpec, JobState, encode_spec
@@ -680,7 +680,7 @@ class Moving:
         return self._replicas.propose_many(commands, **options)
 
     @property
-    def book(self) -> Book:
+    def book(self) -> JobCache:
         return self._replicas.book
 
 

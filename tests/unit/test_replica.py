@@ -11,7 +11,7 @@ from tests.harness.checks import check_rows
 from tests.harness.node import START_MS, DirectNode, open_test_node
 from tests.harness.replicas import replicas_alone
 from tests.harness.stores import GatedStore
-from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.replication import MultiRaft
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX, INBOX_COMMANDS_MAX
 from wheelsched.model import keys
@@ -28,7 +28,7 @@ class Group:
 
     def __init__(self) -> None:
         self.effects: list[Effect] = []
-        self.replicas: RaftReplicas
+        self.replicas: MultiRaft
 
     @classmethod
     async def open(cls, store: MemoryStore, clock: VirtualClock) -> Group:

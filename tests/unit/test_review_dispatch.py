@@ -18,10 +18,10 @@ from wheelsched.node.status import node_status
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler import leases, retention
 from wheelsched.scheduler.queue_stats import LATENESS_WINDOW_MS
-from wheelsched.scheduler.queues import QueueMemory
-from wheelsched.scheduler.timers import Due, Special, Timers
+from wheelsched.scheduler.queues import QueueState
+from wheelsched.scheduler.timers import DueTimers, TimerDetails, Timers
 from wheelsched.store.memory import MemoryStore
-from wheelsched.store.scan_bounds import RangeHeads
+from wheelsched.store.scan_bounds import ScanBounds
 
 
 async def test_a_waiter_is_served_at_the_new_rate_once_a_slow_one_is_raised() -> None:
@@ -92,15 +92,15 @@ def test_special_timers_are_told_from_plain_ones_wherever_they_stand_in_a_batch(
         elif kind == KIND_NEXT:
             occurrences += record
         elif rng.random() < 0.7:
-            special = Special(bytes(16), rng.choice((7, 7, 8)), 1_000 + low, 0, None, False, low)  # type: ignore[arg-type]
+            special = TimerDetails(bytes(16), rng.choice((7, 7, 8)), 1_000 + low, 0, None, False, low)  # type: ignore[arg-type]
             timers._special[0][low] = special
             if special.version == 7 and kind == KIND_HELD:
                 held.append(special)
             elif special.version == 7:
                 plain += TIMER.pack(special.fire_at_ms, low, 7, word & ~7)
-    timers._special[0].setdefault(1_000, Special(bytes(16), 1, 0, 0, None, False, 1_000))  # type: ignore[arg-type]
+    timers._special[0].setdefault(1_000, TimerDetails(bytes(16), 1, 0, 0, None, False, 1_000))  # type: ignore[arg-type]
     due = timers._resolve(0, records)
-    assert due == Due(0, 0, plain, held, occurrences)
+    assert due == DueTimers(0, 0, plain, held, occurrences)
 
 
 async def test_rows_that_moved_to_another_time_count_as_gone_from_where_they_were() -> None:
@@ -213,7 +213,7 @@ async def test_a_fire_goes_before_what_waits_in_the_inbox_of_its_group() -> None
 
 def test_the_head_of_a_busy_range_outlives_those_of_many_idle_ones() -> None:
     """Each end notes one of few `jobs` ranges and one of more `index` ranges than there is room for."""
-    heads = RangeHeads(MemoryStore(), trim_deletions=1_000, prefixes_max=100)
+    heads = ScanBounds(MemoryStore(), trim_deletions=1_000, prefixes_max=100)
     for number in range(1_000):
         heads.note_deleted(keys.JOBS, b"\0\0\0")
         heads.note_deleted(keys.INDEX, b"%04d" % number)
@@ -224,7 +224,7 @@ async def test_losing_a_group_visits_only_the_queues_with_jobs_in_it(monkeypatch
     async with open_test_node() as node:
         jobs = [await node.create(queue=f"q{number}") for number in range(40)]
         dispatcher, visited = node.node.dispatcher, []
-        monkeypatch.setattr(QueueMemory, "forget_group", lambda queue, *_: visited.append(queue.name))
+        monkeypatch.setattr(QueueState, "forget_group", lambda queue, *_: visited.append(queue.name))
         group_count = node.settings.cluster.group_count
         group = group_of(jobs[0].job_id, group_count)
         dispatcher.unlead(group)

@@ -16,7 +16,7 @@ its router, and a request costs a third of what it does through Application, tas
 """
 
 from wheelsched.api.app import Api
-from wheelsched.api.executor_pool import Executors
+from wheelsched.api.executor_pool import ExecutorPool
 from wheelsched.api.server import Server, serve
 
-__all__ = ["Api", "Executors", "Server", "serve"]
+__all__ = ["Api", "ExecutorPool", "Server", "serve"]

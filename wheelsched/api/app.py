@@ -20,13 +20,13 @@ from wheelsched import tracing
 from wheelsched.api import console, openapi
 from wheelsched.api.codec import archive, preconditions
 from wheelsched.api.context.fair_queue import RequestLane
-from wheelsched.api.context.metrics import Counters
+from wheelsched.api.context.metrics import RequestMetrics
 from wheelsched.api.context.request import PROBLEM, Request, Response
-from wheelsched.api.context.shared_state import Front
-from wheelsched.api.forwarding import Passing
+from wheelsched.api.context.shared_state import SharedState
+from wheelsched.api.forwarding import Forwarder
 from wheelsched.api.handlers import admin, blobs
 from wheelsched.api.handlers.audit import author_of
-from wheelsched.api.origins import Sites
+from wheelsched.api.origins import OriginPolicy
 from wheelsched.api.routes import ROUTES, Route, find
 from wheelsched.core.errors import InvalidRequest, MethodNotAllowed, NotAcceptable, NotFound, UnsupportedMediaType, WheelschedError
 from wheelsched.core.schemas import problem
@@ -73,10 +73,10 @@ class Api:
 
     def __init__(self, node: Node) -> None:
         self.node = node
-        self.counters = Counters([(route.method, route.path) for route in ROUTES])
-        self.front = Front(node.clock, self.counters, openapi.document, node.access, node.metrics.call_turn.observe)
-        self._passing = Passing(node, self.front)
-        self._sites = Sites(node.settings.http, knows_names=node.access.is_open)
+        self.counters = RequestMetrics([(route.method, route.path) for route in ROUTES])
+        self.front = SharedState(node.clock, self.counters, openapi.document, node.access, node.metrics.call_turn.observe)
+        self._passing = Forwarder(node, self.front)
+        self._sites = OriginPolicy(node.settings.http, knows_names=node.access.is_open)
         self._scheme = "https" if node.settings.http.tls.cert_file else "http"
         self._accepts: dict[str, bool] = {}
         self._request_ids = map(f"req_{node.rng.getrandbits(40):010x}{{:06x}}".format, count())

@@ -31,7 +31,7 @@ from multidict import CIMultiDict, MultiMapping
 
 from wheelsched._native import compiled
 from wheelsched.api.context.request import Response
-from wheelsched.api.disconnects import JUDGE_AFTER_S, HandedOut, came_through_proxy, probe_while_silent, was_reset
+from wheelsched.api.disconnects import JUDGE_AFTER_S, UnconfirmedClaims, came_through_proxy, probe_while_silent, was_reset
 from wheelsched.core import limits
 from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unavailable, UnsupportedTransferCoding, WheelschedError
 from wheelsched.core.schemas.strict_json import shown
@@ -190,7 +190,7 @@ class Connection(BaseProtocol):
         self._payload: StreamReader = EMPTY_PAYLOAD
         self._waiter: asyncio.Future[None] | None = None
         self._gone: asyncio.Future[None] | None = None
-        self._handed = HandedOut(server)
+        self._handed = UnconfirmedClaims(server)
         self._closing = False  # no request after the one being answered
         self._ended = False  # the client sends no more
         self._error_queued = False

@@ -55,20 +55,20 @@ _TCP_INFO: Final[int | None] = getattr(socket, "TCP_INFO", None)
 _TCP_KEEPIDLE: Final[int] = getattr(socket, "TCP_KEEPIDLE", 0) or getattr(socket, "TCP_KEEPALIVE", 0)
 
 
-class GivesBack(Protocol):
+class ReleaseOnDisconnect(Protocol):
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None: ...
 
 
-class GivesBackUnread(Protocol):
+class ReleaseUnread(Protocol):
     def give_back_unread(self, jobs: Sequence[ClaimedJob]) -> None: ...
 
 
-class HandedOut:
+class UnconfirmedClaims:
     """The jobs of the last answer on one connection, until it is known that they arrived. Give back at most once."""
 
     __slots__ = ("_at_s", "_jobs", "_node")
 
-    def __init__(self, node: GivesBackUnread) -> None:
+    def __init__(self, node: ReleaseUnread) -> None:
         self._node = node
         self._jobs: Sequence[ClaimedJob] = ()
         self._at_s = 0.0

@@ -18,7 +18,7 @@ from multidict import MultiMapping
 
 from wheelsched.api.app import Body
 from wheelsched.api.codec import responses
-from wheelsched.api.context.metrics import Counters
+from wheelsched.api.context.metrics import RequestMetrics
 from wheelsched.api.context.request import PROBLEM, Response, ok
 from wheelsched.api.handlers import attempts, blobs
 from wheelsched.api.routes import ROUTES, find
@@ -35,8 +35,8 @@ from wheelsched.model.signing import SigningKey, host_secret
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
 from wheelsched.runtime.containment import Contained
-from wheelsched.scheduler.circuit_breaker import Endpoint
-from wheelsched.services.callbacks.service import CallbackService, CallEnd
+from wheelsched.scheduler.circuit_breaker import TargetHealth
+from wheelsched.services.callbacks.service import CallbackResult, CallbackService
 
 log = structlog.get_logger(__name__)
 
@@ -49,7 +49,12 @@ _CLAIMS: Final = next(route for route in ROUTES if route.path == "/v1/claims")
 
 T = TypeVar("T", bound=msgspec.Struct)
 
-_ENDPOINTS: Final = {"success": Endpoint.SUCCESS, "alive": Endpoint.ALIVE, "failure": Endpoint.FAILURE, None: Endpoint.UNKNOWN}
+_ENDPOINTS: Final = {
+    "success": TargetHealth.SUCCESS,
+    "alive": TargetHealth.ALIVE,
+    "failure": TargetHealth.FAILURE,
+    None: TargetHealth.UNKNOWN,
+}
 
 
 class _Claim(msgspec.Struct, forbid_unknown_fields=True):
@@ -110,7 +115,7 @@ class ExecutorApi:
     def __init__(self, node: Node, service: CallbackService) -> None:
         self._node = node
         self._service = service
-        self.counters = Counters(())
+        self.counters = RequestMetrics(())
         self._request_ids = map("exec_{:x}".format, count())
         self._calls: dict[str, Callable[[str, bytes], Awaitable[Response]]] = {
             "/v1/claims": self._claim,
@@ -231,10 +236,10 @@ def _token(text: str) -> tuple[bytes, int, int]:
     return token
 
 
-def _end(end: _End) -> CallEnd:
+def _end(end: _End) -> CallbackResult:
     error = bytes(end.error)
     said = _decoded(error, _Message) if error else _Message()
-    return CallEnd(
+    return CallbackResult(
         *_token(end.token),
         int(Outcome[end.outcome.upper()]),
         error,

@@ -24,7 +24,7 @@ _PATH_BYTES_MAX: Final = 103  # of macOS; Linux has 107
 log = structlog.get_logger(__name__)
 
 
-class Executors:
+class ExecutorPool:
     """`run` beside the node, then `drain`. Cancelled, it leaves no process behind."""
 
     def __init__(self, node: Node) -> None:

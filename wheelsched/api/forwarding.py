@@ -9,16 +9,16 @@ import msgspec
 
 from wheelsched.api import older_leader
 from wheelsched.api.context.request import Request, Response
-from wheelsched.api.context.shared_state import Front
+from wheelsched.api.context.shared_state import SharedState
 from wheelsched.api.routes import ROUTES, Route, find
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.model.audit import Author
 from wheelsched.node import Node
 from wheelsched.services.tenants.auth import Principal
 
 
-class PassedOn(msgspec.Struct, array_like=True, frozen=True):
+class ForwardedRequest(msgspec.Struct, array_like=True, frozen=True):
     """A request that was routed and let in by another node. `path`: its route's, with `{…}` for the name; `headers`: those it reads."""
 
     method: str
@@ -37,7 +37,7 @@ class PassedOn(msgspec.Struct, array_like=True, frozen=True):
     author: Author
 
 
-class PassedBack(msgspec.Struct, array_like=True, frozen=True):
+class ForwardedResponse(msgspec.Struct, array_like=True, frozen=True):
     status: int
     body: bytes
     content_type: bytes
@@ -46,13 +46,13 @@ class PassedBack(msgspec.Struct, array_like=True, frozen=True):
 
 
 _ROUTES: Final = {(route.method, route.path): route for route in ROUTES}
-REQUEST: Call[PassedBack] = Call("request", tuple[PassedOn], PassedBack)
+REQUEST: Rpc[ForwardedResponse] = Rpc("request", tuple[ForwardedRequest], ForwardedResponse)
 
 
-class Passing:
+class Forwarder:
     """Answers requests, here or by the leader of what they name. Raises `WheelschedError`."""
 
-    def __init__(self, node: Node, front: Front) -> None:
+    def __init__(self, node: Node, front: SharedState) -> None:
         self._node = node
         self._front = front
         front.ask = self.ask
@@ -99,7 +99,7 @@ class Passing:
         )
         return await self.answer(route, asked)
 
-    async def _take(self, passed: PassedOn) -> PassedBack:
+    async def _take(self, passed: ForwardedRequest) -> ForwardedResponse:
         """What another node passes on to this one as the leader."""
         route = _ROUTES.get((passed.method, passed.path))
         if route is None or route.group is None:
@@ -121,12 +121,12 @@ class Passing:
         )
         self._node.leaders.require(route.group(self._node, request))
         response = await self._do(route, request)
-        return PassedBack(response.status, response.body, response.content_type, response.headers, response.payload_ref)
+        return ForwardedResponse(response.status, response.body, response.content_type, response.headers, response.payload_ref)
 
 
-def _passed_on(route: Route, request: Request) -> PassedOn:
+def _passed_on(route: Route, request: Request) -> ForwardedRequest:
     headers = {param.name: value for param in route.headers if (value := request.headers.get(param.name)) is not None}
-    return PassedOn(
+    return ForwardedRequest(
         route.method,
         route.path,
         request.name,

@@ -38,7 +38,7 @@ _READ: Final = b"ETag, Idempotent-Replayed, Location, Retry-After, X-Request-Id"
 _PREFLIGHT_KEPT_S: Final = 600
 
 
-class Sites:
+class OriginPolicy:
     """The rules as one node's settings have them."""
 
     def __init__(self, settings: HttpSettings, *, knows_names: bool = True) -> None:

@@ -15,13 +15,13 @@ import structlog
 
 from wheelsched.api.app import Api, is_urgent
 from wheelsched.api.connection import IDLE_BEHIND_PROXY_S, IDLE_S, LINGER_S, REFUSED_S, Connection, check_aiohttp, http_date
-from wheelsched.api.context.metrics import Statistics
-from wheelsched.api.disconnects import GivesBack, within_give_back_limit
+from wheelsched.api.context.metrics import ConnectionStatistics
+from wheelsched.api.disconnects import ReleaseOnDisconnect, within_give_back_limit
 from wheelsched.api.executor_api import ExecutorApi
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.node import Node
-from wheelsched.runtime.tls import TlsDoor, client_port_context
+from wheelsched.runtime.tls import TlsAcceptor, client_port_context
 from wheelsched.services.callbacks.service import CallbackService
 
 log = structlog.get_logger(__name__)
@@ -58,7 +58,7 @@ async def serve_executor(node: Node, service: CallbackService, path: str) -> Ser
 class Server:
     """Serves one node's API on one socket. `host`, `port`: where it listens."""
 
-    def __init__(self, node: Node, api: Api | ExecutorApi, handed_out: GivesBack) -> None:
+    def __init__(self, node: Node, api: Api | ExecutorApi, handed_out: ReleaseOnDisconnect) -> None:
         """`handed_out` is told of jobs whose answer did not arrive."""
         self.node = node
         self.api = api
@@ -77,7 +77,7 @@ class Server:
         self.host, self.port = "", 0
         self._loop = asyncio.get_running_loop()
         self._listener: asyncio.Server | None = None
-        self._door: TlsDoor | None = None
+        self._door: TlsAcceptor | None = None
         self._connections: set[Connection] = set()
         self._over_limit: dict[Connection, None] = {}  # oldest first
         self._without = asyncio.Event()
@@ -101,7 +101,7 @@ class Server:
         if tls.cert_file:
             paths = [file for file in (tls.cert_file, tls.key_file, tls.client_ca_file) if file]
             followed = await asyncio.to_thread(self.node.files.follow, paths, lambda: client_port_context(tls))
-            make = self._door = TlsDoor(
+            make = self._door = TlsAcceptor(
                 make,
                 lambda: followed.value,
                 make_plain=partial(make, InvalidRequest("this port requires TLS; use an https:// URL")),
@@ -130,7 +130,7 @@ class Server:
         self._listener = await self._loop.create_unix_server(lambda: Connection(self, self._loop), sock=sock, backlog=_BACKLOG)
         self._sweep_handle = self._loop.call_later(_SWEEP_S, self._sweep)
 
-    def statistics(self) -> Statistics:
+    def statistics(self) -> ConnectionStatistics:
         return self.api.counters.statistics()
 
     async def drain(self, timeout_s: float) -> None:

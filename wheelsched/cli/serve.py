@@ -33,7 +33,7 @@ from wheelsched.runtime.logs import setup_logs
 from wheelsched.runtime.process import allow_open_files
 
 if TYPE_CHECKING:
-    from wheelsched.api import Executors
+    from wheelsched.api import ExecutorPool
     from wheelsched.node import Node
 
 DEV_GROUP_COUNT: Final = 8
@@ -163,7 +163,7 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
     stop.listen()
     reload.listen()
     # Before peers are greeted: it holds the loop for longer than they should wait.
-    from wheelsched.api import Executors
+    from wheelsched.api import ExecutorPool
     from wheelsched.api.connection import UnsupportedAiohttp, check_aiohttp
 
     try:
@@ -179,7 +179,7 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
             return OK
     node = await opening
     calm_gc()
-    executors, systemd = Executors(node), Systemd()
+    executors, systemd = ExecutorPool(node), Systemd()
     async with asyncio.TaskGroup() as tasks:
         # `run` closes the store, however it ends: also where the port is taken.
         running = tasks.create_task(node.run(), name="node")
@@ -214,7 +214,7 @@ async def _open(settings: Settings, output: Output, without: tuple[str, ...]) ->
 
 
 async def _answer_until_stopped(
-    node: Node, running: asyncio.Task[None], executors: Executors, settings: Settings, output: Output, stop: _Stop, systemd: Systemd
+    node: Node, running: asyncio.Task[None], executors: ExecutorPool, settings: Settings, output: Output, stop: _Stop, systemd: Systemd
 ) -> int:
     from wheelsched import api
 

@@ -30,7 +30,7 @@ def new_job_id(now_ms: int, rng: Rng) -> bytes:
     return ((now_ms & 0xFFFF_FFFF_FFFF) << 80 | rng.getrandbits(80)).to_bytes(ID_BYTES, "big")
 
 
-class Neighbours:
+class PartitionPicker:
     """Such ids for jobs that are made together: they share a partition, and so one entry of one log when they are made, and mostly
     when they are claimed and end. An entry costs as much as ten jobs in it. Kafka's producers do the same (KIP-480)."""
 
@@ -153,7 +153,7 @@ def order_at(now_ms: int) -> int:
     return min(now_ms, _ORDER_MS_MAX) << 10
 
 
-class Orders:
+class CreationOrder:
     """Places in the order of creation, as one node gives them to the jobs it is asked for: each after those given before."""
 
     __slots__ = ("_clock", "_next")

@@ -11,8 +11,8 @@ nothing and says so in its reply; only an unknown kind is an error. Read `machin
 what is due (`settle_due`) and the ways to change a job are there.
 """
 
-from wheelsched.engine.job_cache import Book
+from wheelsched.engine.job_cache import JobCache
 from wheelsched.engine.machine import GroupMachine
 from wheelsched.engine.transaction import StateReader, Transaction
 
-__all__ = ["Book", "GroupMachine", "StateReader", "Transaction"]
+__all__ = ["GroupMachine", "JobCache", "StateReader", "Transaction"]

@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from wheelsched.core.ids import format_job_id
-from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, RETRYING, RUNNING, SCHEDULED, SKIPPED, SUCCEEDED, Context
+from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, RETRYING, RUNNING, SCHEDULED, SKIPPED, SUCCEEDED, ApplyContext
 from wheelsched.engine.fast_path import claim_streak
 from wheelsched.model import keys
 from wheelsched.model.commands import Claim, Complete, Expire, Extend, Release, Reply
@@ -54,7 +54,7 @@ class _Token(Protocol):
     def fencing(self) -> int: ...
 
 
-def claim(context: Context, command: Claim) -> Reply:
+def claim(context: ApplyContext, command: Claim) -> Reply:
     """Lease each job that is seen QUEUED at the version named; None where another claim, a cancel or a deadline was first."""
     jobs, lease_ms, worker = command.jobs, command.lease_ms, command.worker
     states: list[JobState | None] = []
@@ -67,7 +67,7 @@ def claim(context: Context, command: Claim) -> Reply:
     return Reply(states=tuple(states))
 
 
-def _claim_one(context: Context, job_id: bytes, version: int, lease_ms: int, worker: str) -> JobState | None:
+def _claim_one(context: ApplyContext, job_id: bytes, version: int, lease_ms: int, worker: str) -> JobState | None:
     before = context.txn.state(job_id)
     if before is None or (version and version != before.version) or context.seen(before) is not Status.QUEUED:
         return None
@@ -95,7 +95,7 @@ def _claim_one(context: Context, job_id: bytes, version: int, lease_ms: int, wor
     return after
 
 
-def complete(context: Context, command: Complete) -> Reply:
+def complete(context: ApplyContext, command: Complete) -> Reply:
     """End the attempt as its worker says; the same end reported twice gets the same answer."""
     outcome = command.outcome
     before = _leased(context, command, command.tenant)
@@ -109,7 +109,7 @@ def complete(context: Context, command: Complete) -> Reply:
     return Reply(state=after)
 
 
-def _complete_again(context: Context, command: Complete) -> Reply:
+def _complete_again(context: ApplyContext, command: Complete) -> Reply:
     state = context.txn.state(command.job_id)
     if (
         state is not None
@@ -124,7 +124,7 @@ def _complete_again(context: Context, command: Complete) -> Reply:
     return _stale(command)
 
 
-def extend(context: Context, command: Extend) -> Reply:
+def extend(context: ApplyContext, command: Extend) -> Reply:
     """Lease the attempt for another length, from the stamp on. No version: timers of the attempt stay good."""
     before = _leased(context, command, command.tenant)
     if before is None:
@@ -134,7 +134,7 @@ def extend(context: Context, command: Extend) -> Reply:
     return Reply(state=after)
 
 
-def expire(context: Context, command: Expire) -> Reply:
+def expire(context: ApplyContext, command: Expire) -> Reply:
     """End an attempt whose lease or timeout ran out; with attempt 0, a job whose start deadline passed."""
     if command.attempt == 0:
         return _expire_start(context, command.job_id)
@@ -146,7 +146,7 @@ def expire(context: Context, command: Expire) -> Reply:
     return Reply(state=after)
 
 
-def _expire_start(context: Context, job_id: bytes) -> Reply:
+def _expire_start(context: ApplyContext, job_id: bytes) -> Reply:
     before = context.txn.state(job_id)
     if before is None or before.status != SCHEDULED or not _start_deadline_passed(context, before):
         return Reply(state=before, replayed=True)
@@ -155,7 +155,7 @@ def _expire_start(context: Context, job_id: bytes) -> Reply:
     return Reply(state=_skip(context, before))
 
 
-def release(context: Context, command: Release) -> Reply:
+def release(context: ApplyContext, command: Release) -> Reply:
     """Give the job back, the attempt not counted; CANCELLED where that was asked for meanwhile.
 
     A worker that had the job has met its start deadline, however late it gives it back; a claim that reached nobody was no start.
@@ -192,7 +192,7 @@ def release(context: Context, command: Release) -> Reply:
     return Reply(state=after)
 
 
-def _snooze(context: Context, before: JobState, delay_ms: int) -> JobState:
+def _snooze(context: ApplyContext, before: JobState, delay_ms: int) -> JobState:
     """Make a running job RETRYING for `delay_ms` without counting its attempt."""
     due_at_ms, held = context.settle_due(context.stamp_ms + delay_ms)
     after = replace(
@@ -215,7 +215,7 @@ def _snooze(context: Context, before: JobState, delay_ms: int) -> JobState:
     return after
 
 
-def _drop_old_releases(context: Context, job: JobState) -> None:
+def _drop_old_releases(context: ApplyContext, job: JobState) -> None:
     """Delete the history rows of releases that are more than `_RELEASE_VERSIONS_KEPT` versions old.
 
     Releases are not counted, so nothing else bounds their number. Each release checks only the few versions that have just become too
@@ -239,7 +239,7 @@ def backoff_ms(*, attempt: int, initial_ms: int, max_ms: int, jitter: int) -> in
     return (jitter & 0xFFFF_FFFF) * bound_ms >> _JITTER_BITS
 
 
-def _leased(context: Context, token: _Token, tenant: str = "") -> JobState | None:
+def _leased(context: ApplyContext, token: _Token, tenant: str = "") -> JobState | None:
     """The job, while it is leased under this token; `tenant` empty: whosever it is."""
     state = context.txn.state(token.job_id)
     if (
@@ -260,7 +260,7 @@ def _stale(token: _Token) -> Reply:
 
 
 def _end_attempt(
-    context: Context, before: JobState, outcome: int, jitter: int, *, error: bytes = b"", result: bytes = b"", retry_after_ms: int = -1
+    context: ApplyContext, before: JobState, outcome: int, jitter: int, *, error: bytes = b"", result: bytes = b"", retry_after_ms: int = -1
 ) -> JobState:
     """The one place that decides what an attempt's end makes of the job. After a cancel request only a success counts."""
     status, cause = _after_attempt(before, outcome)
@@ -320,13 +320,13 @@ def _expiry_error(before: JobState, outcome: int) -> bytes:
     return msgspec.json.encode({"code": code, "message": message})
 
 
-def _start_deadline_passed(context: Context, state: JobState) -> bool:
+def _start_deadline_passed(context: ApplyContext, state: JobState) -> bool:
     """It binds only while no attempt counts."""
     deadline_ms = state.start_deadline_ms
     return deadline_ms >= 0 and state.attempt == 0 and context.stamp_ms > state.fire_at_ms + deadline_ms
 
 
-def _skip(context: Context, before: JobState) -> JobState:
+def _skip(context: ApplyContext, before: JobState) -> JobState:
     bound, late = _seconds(before.start_deadline_ms), _seconds(context.stamp_ms - before.fire_at_ms)
     message = f"not started within start_deadline_s {bound} of fire_at; {late} s had passed"
     error = msgspec.json.encode({"code": "start_deadline", "message": message})

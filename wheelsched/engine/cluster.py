@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from wheelsched.engine.context import Context
+from wheelsched.engine.context import ApplyContext
 from wheelsched.model import cluster, keys
 from wheelsched.model.cluster import ClusterRow, GroupRow, MemberRow, MemberState
 from wheelsched.model.commands import ChangeMembers, Reply
@@ -17,7 +17,7 @@ from wheelsched.model.commands import ChangeMembers, Reply
 _GROUPS_MAX = 256  # 128 data groups, and the meta group
 
 
-def change_members(context: Context, command: ChangeMembers) -> Reply:
+def change_members(context: ApplyContext, command: ChangeMembers) -> Reply:
     txn = context.txn
     data = txn.get(keys.META, cluster.CLUSTER_KEY)
     before = None if data is None else cluster.decode_cluster(data)
@@ -47,7 +47,7 @@ def change_members(context: Context, command: ChangeMembers) -> Reply:
     return Reply(count=after.version)
 
 
-def _find_fault(context: Context, changed: Sequence[MemberRow], groups: Sequence[GroupRow]) -> str:
+def _find_fault(context: ApplyContext, changed: Sequence[MemberRow], groups: Sequence[GroupRow]) -> str:
     for after in changed:
         data = context.txn.get(keys.META, cluster.member_key(after.raft_id))
         before = None if data is None else cluster.decode_member(data)

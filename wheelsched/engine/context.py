@@ -58,7 +58,7 @@ _NOT_FOUND: Final = "not-found"
 _FORGOTTEN_AT_ONCE: Final = 4
 
 
-class Context:
+class ApplyContext:
     """One entry under way. `stamp_ms` decides what is due; `time_ms` dates rows and events."""
 
     __slots__ = (
@@ -76,7 +76,7 @@ class Context:
     )
 
     def __init__(
-        self, group: int, group_state: GroupState, txn: Transaction, stamp_ms: int, on_run_end: Callable[[Context, JobState], None]
+        self, group: int, group_state: GroupState, txn: Transaction, stamp_ms: int, on_run_end: Callable[[ApplyContext, JobState], None]
     ) -> None:
         """`on_run_end(context, state)` is told of every run of a schedule and every task of a flow that has ended."""
         self._on_run_end = on_run_end

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from wheelsched.engine.context import Context
+from wheelsched.engine.context import ApplyContext
 from wheelsched.model import keys
 from wheelsched.model.commands import NameFeed, Reply, TellTrouble, TrimFeed
 from wheelsched.model.effects import JobsChanged, TroubleTold
@@ -33,7 +33,7 @@ _tenant_of: Final = attrgetter("tenant")
 _key_of: Final = lru_cache(maxsize=4_096)(key_of)
 
 
-def write_events(context: Context) -> None:
+def write_events(context: ApplyContext) -> None:
     """At the end of an entry: an event for each new version of a job, and for each job that was removed.
 
     Hot. The first job of an effect stands for all, and the bytes do not depend on how jobs fall into effects: replicas with and without
@@ -77,7 +77,7 @@ def _by_tenant(states: list[JobState], records: dict[int, AttemptRow]) -> dict[s
     return rows
 
 
-def _append(context: Context, tenant: str, row: FeedRow, event_count: int) -> None:
+def _append(context: ApplyContext, tenant: str, row: FeedRow, event_count: int) -> None:
     if tenant == SYSTEM:
         return
     group, data = context.group_state, encode(row)
@@ -97,7 +97,7 @@ def _split(row: FeedRow, size: int) -> Iterator[FeedRow]:
         yield FeedRow(row.states[start : start + count], records)
 
 
-def tell_trouble(context: Context, command: TellTrouble) -> Reply:
+def tell_trouble(context: ApplyContext, command: TellTrouble) -> Reply:
     """One event when it begins and one when it is over, however often leaders say so."""
     trouble = command.trouble
     key = key_of(context.group, TROUBLE, command.tenant, trouble.queue, trouble.code)
@@ -114,7 +114,7 @@ def tell_trouble(context: Context, command: TellTrouble) -> Reply:
     return Reply()
 
 
-def trim_feed(context: Context, command: TrimFeed) -> Reply:
+def trim_feed(context: ApplyContext, command: TrimFeed) -> Reply:
     """One range deletion for each tenant, and the position of the last event that went: a cursor before it has lost something."""
     txn = context.txn
     for tenant in command.tenants:
@@ -126,13 +126,13 @@ def trim_feed(context: Context, command: TrimFeed) -> Reply:
     return Reply()
 
 
-def name_feed(context: Context, command: NameFeed) -> Reply:
+def name_feed(context: ApplyContext, command: NameFeed) -> Reply:
     if context.txn.get(keys.META, FEED_ID_KEY) is None:
         context.txn.put(keys.META, FEED_ID_KEY, command.identity)
     return Reply()
 
 
-def wipe_feed(context: Context, tenant: str, _limit: int) -> int:
+def wipe_feed(context: ApplyContext, tenant: str, _limit: int) -> int:
     """All at once, so it counts for nothing. What jobs that go in this entry add is gone with the last pass, which finds no job."""
     for letter in (EVENTS, TRIMMED, PROGRESS, TROUBLE):
         prefix = key_of(context.group, letter, tenant)

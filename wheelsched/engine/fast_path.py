@@ -13,8 +13,8 @@ from typing import Final
 from wheelsched._native import compiled
 from wheelsched.core.ids import spread_hash
 from wheelsched.core.limits import KEEP_KEYED_MS
-from wheelsched.engine.context import Context
-from wheelsched.engine.job_cache import NEAR_MS, PAGE_BYTES, Page
+from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.job_cache import NEAR_MS, PAGE_BYTES, CachedJob
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, Reply
 from wheelsched.model.effects import JobsChanged
@@ -23,14 +23,14 @@ from wheelsched.model.rows import JobState, decode_spec, encode_body
 _ROWS: Final = compiled("rows")
 # None: every command goes to its handler.
 STREAKS = _ROWS and _ROWS.Streaks(
-    kinds=(JobState, Page, Create, Complete, Reply, JobsChanged),
+    kinds=(JobState, CachedJob, Create, Complete, Reply, JobsChanged),
     calls=(encode_body, decode_spec, keys.queue_prefix, spread_hash),
     families=(keys.JOBS, keys.STATE, keys.INDEX, keys.DONE),
     bounds=(KEEP_KEYED_MS, NEAR_MS, PAGE_BYTES),
 )
 
 
-def apply_streak(context: Context, commands: Sequence[AnyCommand], start: int) -> list[Reply]:
+def apply_streak(context: ApplyContext, commands: Sequence[AnyCommand], start: int) -> list[Reply]:
     """Apply the streak that begins at `start`; a reply for each of its commands, none where the first one is for its handler."""
     kind = type(commands[start])
     if STREAKS is None or (kind is not Create and kind is not Complete):
@@ -39,6 +39,6 @@ def apply_streak(context: Context, commands: Sequence[AnyCommand], start: int) -
     return replies
 
 
-def claim_streak(context: Context, command: Claim, start: int) -> list[JobState]:
+def claim_streak(context: ApplyContext, command: Claim, start: int) -> list[JobState]:
     """Lease the jobs from `start` on with which nothing is unusual."""
     return [] if STREAKS is None else STREAKS.claim(context, command, start)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from wheelsched.core.ids import format_job_id
 from wheelsched.engine import schedules
-from wheelsched.engine.context import SCHEDULED, SUCCEEDED, Context, not_found
+from wheelsched.engine.context import SCHEDULED, SUCCEEDED, ApplyContext, not_found
 from wheelsched.engine.flow_slots import slots_of
 from wheelsched.engine.flows import Flow, flow_of, next_status
 from wheelsched.model.commands import Clear, Reply
@@ -18,7 +18,7 @@ from wheelsched.model.schedules import FLOW_PARKED, FLOW_RUNS
 from wheelsched.model.states import Status
 
 
-def clear(context: Context, command: Clear) -> Reply:
+def clear(context: ApplyContext, command: Clear) -> Reply:
     """The tasks are BLOCKED again, and start as they did the first time."""
     before = context.find(command.job_id, command.tenant)
     if before is None or not is_flow(before):
@@ -48,7 +48,7 @@ def clear(context: Context, command: Clear) -> Reply:
     return Reply(state=flow.state)
 
 
-def task_redriven(context: Context, job: JobState, actor: str) -> Reply | None:
+def task_redriven(context: ApplyContext, job: JobState, actor: str) -> Reply | None:
     """A task's dead job is about to run again, and its flow goes on with it; or the refusal."""
     if (found := flow_of(context, job)) is None:
         return None
@@ -74,7 +74,7 @@ def task_redriven(context: Context, job: JobState, actor: str) -> Reply | None:
     return None
 
 
-def _lacks_slot(context: Context, flow: JobState) -> bool:
+def _lacks_slot(context: ApplyContext, flow: JobState) -> bool:
     """Return whether a flow would exceed its schedule's `max_concurrency` by running again."""
     return not is_running_flow(flow) and (slots := slots_of(context, flow)) is not None and not slots.free_count()
 
@@ -112,7 +112,7 @@ def _block(flow: Flow, chosen: Collection[int]) -> list[int]:
     return flow.decide(range(len(flow.tasks)))
 
 
-def _go_on(context: Context, flow: Flow, actor: str, number: int, stage: int = FLOW_RUNS) -> None:
+def _go_on(context: ApplyContext, flow: Flow, actor: str, number: int, stage: int = FLOW_RUNS) -> None:
     """Make the flow RUNNING, or park it. A flow that had ended counts again for its schedule's overlap."""
     before, after = flow.state, replace(flow.staged(stage), change=number)
     if is_final(before):

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from wheelsched.engine.context import Context
+from wheelsched.engine.context import ApplyContext
 from wheelsched.model import keys
 from wheelsched.model.rows import FORMAT, JobState, decode_definition, encode_body, place_of, row_body
 from wheelsched.model.schedules import FLOW_IDLE, FLOW_PARKED
@@ -38,7 +38,7 @@ class SlotCounts(msgspec.Struct, array_like=True, gc=False):
 _decode_counts: Final = msgspec.msgpack.Decoder(SlotCounts).decode
 
 
-def slots_of(context: Context, flow: JobState) -> FlowSlots | None:
+def slots_of(context: ApplyContext, flow: JobState) -> FlowSlots | None:
     """Return the slots that a flow competes for, or None if it is not the run of a schedule."""
     run = flow.run
     if run is None or not run.flow or not run.schedule_id or context.group_state.format < 2:
@@ -49,7 +49,7 @@ def slots_of(context: Context, flow: JobState) -> FlowSlots | None:
 class FlowSlots:
     """The running and parked flows of one schedule. Every method reads and writes the transaction, so nothing here can become stale."""
 
-    def __init__(self, context: Context, tenant: str, name: str, schedule_id: bytes) -> None:
+    def __init__(self, context: ApplyContext, tenant: str, name: str, schedule_id: bytes) -> None:
         self._context = context
         self._definition_key = keys.definition_key(context.group, tenant, name)
         self._schedule_id = schedule_id

@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from wheelsched.core.ids import flow_task_id
-from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, SUCCEEDED, Context, placed
+from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, SUCCEEDED, ApplyContext, placed
 from wheelsched.engine.flow_slots import slots_of
 from wheelsched.model import keys
 from wheelsched.model.commands import Create
@@ -49,7 +49,7 @@ def held(state: JobState, spec: JobSpec) -> JobState:
     return replace(state, held=True, run=replace(state.run or NO_RUN, flow=FLOW_IDLE, flow_width=graph.width, flow_size=len(graph.tasks)))
 
 
-def begin_if_due(context: Context, state: JobState) -> JobState:
+def begin_if_due(context: ApplyContext, state: JobState) -> JobState:
     """Start the first tasks of a waiting job, if it is a flow that waits neither for its time nor for its schedule."""
     run = state.run
     if run is None or run.flow != FLOW_IDLE or run.phase < _FREE or state.fire_at_ms > context.stamp_ms:
@@ -67,7 +67,7 @@ def begin_if_due(context: Context, state: JobState) -> JobState:
     return flow.state
 
 
-def pass_slot_on(context: Context, state: JobState) -> None:
+def pass_slot_on(context: ApplyContext, state: JobState) -> None:
     """Start the first parked flow of a schedule, now that one of its flows has ended or has been postponed."""
     if (slots := slots_of(context, state)) is not None:
         slots.release(state)
@@ -75,7 +75,7 @@ def pass_slot_on(context: Context, state: JobState) -> None:
             begin_if_due(context, first)
 
 
-def task_ended(context: Context, job: JobState) -> None:
+def task_ended(context: ApplyContext, job: JobState) -> None:
     """A task's job has finished: its flow goes on."""
     if (found := flow_of(context, job)) is not None:
         flow, place = found
@@ -83,7 +83,7 @@ def task_ended(context: Context, job: JobState) -> None:
         flow.advance(flow.graph.following[place])
 
 
-def flow_of(context: Context, job: JobState) -> tuple[Flow, int] | None:
+def flow_of(context: ApplyContext, job: JobState) -> tuple[Flow, int] | None:
     """The flow of a task's job and its place there; None where the flow is gone, also if its key has made another one since."""
     run = job.run
     assert run is not None
@@ -95,7 +95,7 @@ def flow_of(context: Context, job: JobState) -> tuple[Flow, int] | None:
     return (flow, place) if place is not None and flow.tasks[place].job_id == job.job_id else None
 
 
-def cancel(context: Context, state: JobState, *, actor: str, detail: str) -> JobState:
+def cancel(context: ApplyContext, state: JobState, *, actor: str, detail: str) -> JobState:
     """Of a flow that has begun: tasks that wait are CANCELLED, leased ones are asked, and it ends with the last of them."""
     flow = Flow(context, state)
     # Without its row the flow is not told of each end by itself, for which all of it would be read and written.
@@ -131,7 +131,7 @@ def next_status(task: FlowTask, before: set[int]) -> int:
 class Flow:
     """One flow while a command works on it. `tasks` is changed in place, and written by `advance` or `store`."""
 
-    def __init__(self, context: Context, state: JobState) -> None:
+    def __init__(self, context: ApplyContext, state: JobState) -> None:
         assert state.run is not None
         self._context = context
         self.state = state
@@ -242,7 +242,7 @@ def _ended(job: JobState) -> TaskState:
     return TaskState(job.status, job.job_id, job.first_started_at_ms, job.finished_at_ms)
 
 
-def _last_error(context: Context, job_id: bytes) -> bytes:
+def _last_error(context: ApplyContext, job_id: bytes) -> bytes:
     job = context.txn.state(job_id)
     for version in range(job.version, max(job.version - _VERSIONS_BACK, 1), -1) if job else ():
         row = context.txn.get(keys.ATTEMPTS, keys.attempt_key(context.group, job_id, version))

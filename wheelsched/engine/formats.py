@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from wheelsched.engine.context import Context
+from wheelsched.engine.context import ApplyContext
 from wheelsched.model import cluster, keys
 from wheelsched.model.commands import RaiseFormat, Reply
 from wheelsched.model.effects import FormatRaised
 
 
-def raise_format(context: Context, command: RaiseFormat) -> Reply:
+def raise_format(context: ApplyContext, command: RaiseFormat) -> Reply:
     """Apply all later commands by the rules of the new format. A format never goes down."""
     state = context.group_state
     if command.format <= state.format:

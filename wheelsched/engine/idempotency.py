@@ -6,13 +6,13 @@ It lies where the tombstones of discarded jobs do, under an id that follows from
 from __future__ import annotations
 
 from wheelsched.core import limits
-from wheelsched.engine.context import DISCARDED, Context
+from wheelsched.engine.context import DISCARDED, ApplyContext
 from wheelsched.model import keys
 from wheelsched.model.commands import KeepAnswer, Reply
 from wheelsched.model.rows import DoneRow, JobState, decode_done, done_key_of, encode_row
 
 
-def keep_answer(context: Context, command: KeepAnswer) -> Reply:
+def keep_answer(context: ApplyContext, command: KeepAnswer) -> Reply:
     """Note that the call began, or how it was answered. The reply's state tells when it began; `replayed`: it had before, and `detail`
     is its answer, empty while there is none."""
     before = context.txn.state(command.job_id)

@@ -34,27 +34,27 @@ class RowReader(Protocol):
     def multiget(self, family: str, keys: Sequence[bytes], /) -> Sequence[bytes | None]: ...
 
 
-class Page(msgspec.Struct, gc=False):
+class CachedJob(msgspec.Struct, gc=False):
     """An unfinished job."""
 
     state: JobState
     row: bytes
 
 
-class Book:
+class JobCache:
     """Of all groups of a node. `pages` by job id, oldest first; `by_serial`, as a timer names a job."""
 
     __slots__ = ("_aged_s", "by_serial", "pages", "room_bytes")
 
     def __init__(self) -> None:
-        self.pages: dict[bytes, Page] = {}
-        self.by_serial: dict[int, Page] = {}
+        self.pages: dict[bytes, CachedJob] = {}
+        self.by_serial: dict[int, CachedJob] = {}
         self.room_bytes = ROOM_BYTES
         self._aged_s = 0
 
     def add(self, state: JobState, row: bytes) -> None:
         if state.job_id not in self.pages:
-            self.pages[state.job_id] = self.by_serial[state.serial] = Page(state, row)
+            self.pages[state.job_id] = self.by_serial[state.serial] = CachedJob(state, row)
             self.room_bytes -= PAGE_BYTES + len(row)
 
     def add_rows(self, reader: RowReader, rows: Sequence[tuple[bytes, bytes]]) -> None:

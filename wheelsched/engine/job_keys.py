@@ -12,7 +12,7 @@ from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id, key_digest
 from wheelsched.engine import jobs
 from wheelsched.engine.blobs import refuse_old_blobs
-from wheelsched.engine.context import DISCARDED, Context, created_again
+from wheelsched.engine.context import DISCARDED, ApplyContext, created_again
 from wheelsched.engine.idempotency import keep_answer
 from wheelsched.model.commands import CreateWithKey, KeepAnswer, Reply
 from wheelsched.model.flows import is_flow
@@ -25,7 +25,7 @@ from wheelsched.model.states import Status
 _WAITING: Final = (Status.SCHEDULED, Status.QUEUED, Status.RETRYING)
 
 
-def create_with_key(context: Context, command: CreateWithKey) -> Reply:
+def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
     """Create the job unless `keep` finds one. A rejected command changes nothing, so nothing is replaced without a replacement."""
     existing = context.txn.state(command.job_id) if command.fingerprint else None
     if existing is not None and jobs.holds_idempotency_key(context, existing):
@@ -55,14 +55,14 @@ def create_with_key(context: Context, command: CreateWithKey) -> Reply:
     return replace(reply, others=tuple(job.job_id for job in waiting))
 
 
-def _keep(context: Context, command: CreateWithKey, kept_id: bytes) -> Reply:
+def _keep(context: ApplyContext, command: CreateWithKey, kept_id: bytes) -> Reply:
     if command.fingerprint:
         # Without this record, a retry that arrives after the kept job has finished would create a job.
         keep_answer(context, KeepAnswer(command.job_id, command.tenant, command.queue, command.fingerprint, kept_id.hex().encode()))
     return Reply(others=(kept_id,))
 
 
-def _replay(context: Context, existing: JobState, command: CreateWithKey) -> Reply:
+def _replay(context: ApplyContext, existing: JobState, command: CreateWithKey) -> Reply:
     kept = context.done_row(existing).result if existing.status == DISCARDED else b""
     if not kept:
         return created_again(existing, command.fingerprint)
@@ -71,7 +71,7 @@ def _replay(context: Context, existing: JobState, command: CreateWithKey) -> Rep
     return Reply(replayed=True, others=(bytes.fromhex(kept.decode()),))
 
 
-def _at_time_of(context: Context, state: JobState, replaced: JobState) -> JobState:
+def _at_time_of(context: ApplyContext, state: JobState, replaced: JobState) -> JobState:
     """Give a new job the time of one that it replaces. A time that has passed stays, so that the job keeps its place in the queue."""
     _, held = context.settle_due(replaced.fire_at_ms)
     context.wants_fire |= replaced.fire_at_ms <= context.stamp_ms

@@ -17,7 +17,7 @@ from wheelsched.engine.context import (
     DISCARDED,
     RETRYING,
     SCHEDULED,
-    Context,
+    ApplyContext,
     created_again,
     finished,
     not_found,
@@ -38,7 +38,7 @@ _CHANGEABLE: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "t
 _WAITING: Final = (SCHEDULED, RETRYING)
 
 
-def create(context: Context, command: Create) -> Reply:
+def create(context: ApplyContext, command: Create) -> Reply:
     """Insert a job. A key seen before: the job it made, or a refusal where the body is another."""
     existing = context.txn.state(command.job_id) if command.fingerprint else None
     if existing is not None and holds_idempotency_key(context, existing):
@@ -49,12 +49,12 @@ def create(context: Context, command: Create) -> Reply:
     return count_in_minute(context, command, state) or Reply(state=insert(context, command, state, existing))
 
 
-def holds_idempotency_key(context: Context, existing: JobState) -> bool:
+def holds_idempotency_key(context: ApplyContext, existing: JobState) -> bool:
     """Return whether this row is a job, or a tombstone that has not expired."""
     return existing.status != DISCARDED or existing.keep_until_ms > context.stamp_ms
 
 
-def first_state(context: Context, command: Create) -> JobState:
+def first_state(context: ApplyContext, command: Create) -> JobState:
     """Return the state of a new job, without storing it."""
     base_ms = command.run_at_ms if command.run_at_ms != -1 else context.stamp_ms + command.delay_ms
     if command.spread_ms > 0:
@@ -62,12 +62,12 @@ def first_state(context: Context, command: Create) -> JobState:
     return context.new_job(command, base_ms)
 
 
-def count_in_minute(context: Context, command: Create, state: JobState) -> Reply | None:
+def count_in_minute(context: ApplyContext, command: Create, state: JobState) -> Reply | None:
     """Count a new job towards `max_due_per_minute`, or return the rejection if its minute is full."""
     return count_due(context, command.tenant, state.fire_at_ms, command.minute_max) if command.minute_max else None
 
 
-def insert(context: Context, command: Create, state: JobState, tombstone: JobState | None) -> JobState:
+def insert(context: ApplyContext, command: Create, state: JobState, tombstone: JobState | None) -> JobState:
     """Store a new job, in the place of an expired tombstone that has not been purged yet if there is one."""
     if tombstone is not None:
         context.txn.delete(keys.DONE, done_key_of(context.group, tombstone))
@@ -78,13 +78,13 @@ def insert(context: Context, command: Create, state: JobState, tombstone: JobSta
     return state
 
 
-def create_flow(context: Context, command: CreateFlow) -> Reply:
+def create_flow(context: ApplyContext, command: CreateFlow) -> Reply:
     """The same of a flow, which begins if it is due."""
     reply = create(context, command)
     return reply if reply.state is None or reply.replayed else begin_new_flow(context, reply.state)
 
 
-def begin_new_flow(context: Context, state: JobState) -> Reply:
+def begin_new_flow(context: ApplyContext, state: JobState) -> Reply:
     """Start a new flow if it is due, and return the reply with the states of its tasks."""
     state = flows.begin_if_due(context, state)
     return Reply(
@@ -92,7 +92,7 @@ def begin_new_flow(context: Context, state: JobState) -> Reply:
     )
 
 
-def update(context: Context, command: Update) -> Reply:
+def update(context: ApplyContext, command: Update) -> Reply:
     """PATCH, of a job that is seen SCHEDULED; the row moves where time or timing change."""
     before = context.find(command.job_id, command.tenant)
     if before is None:
@@ -168,7 +168,7 @@ def _changed_spec(spec: JobSpec, command: Update) -> JobSpec:
     return replace(spec, **changes) if changes else spec
 
 
-def _changed_state(context: Context, before: JobState, spec: JobSpec, new_spec: JobSpec, command: Update) -> JobState:
+def _changed_state(context: ApplyContext, before: JobState, spec: JobSpec, new_spec: JobSpec, command: Update) -> JobState:
     """`before` with what the command changes, its version not yet counted up."""
     after = replace(
         before,
@@ -190,7 +190,7 @@ def _changed_state(context: Context, before: JobState, spec: JobSpec, new_spec: 
     return replace(after, lane=lane, fire_at_ms=fire_at_ms, held=held, run_at_ms=run_at_ms)
 
 
-def cancel(context: Context, command: Cancel) -> Reply:
+def cancel(context: ApplyContext, command: Cancel) -> Reply:
     """CANCELLED if it waits; CANCEL_REQUESTED if it runs, decided in the log so that the completion meets it there."""
     before = context.find(command.job_id, command.tenant)
     if before is None or before.run is not None:  # a plain job never has a pending cancellation, so skip the read
@@ -208,7 +208,7 @@ def cancel(context: Context, command: Cancel) -> Reply:
     return Reply(state=schedules.cancel_job(context, before, actor=command.actor))
 
 
-def fire(context: Context, command: Fire) -> Reply:
+def fire(context: ApplyContext, command: Fire) -> Reply:
     """Move the watermark, never back and never above the stamp; fire held jobs by name."""
     group_state = context.group_state
     # A leader that asks for more than its own stamp would fire early on every replica: the stamp is the bound (`never_early`).
@@ -223,7 +223,7 @@ def fire(context: Context, command: Fire) -> Reply:
     return Reply()
 
 
-def _fire_held(context: Context, before: JobState) -> None:
+def _fire_held(context: ApplyContext, before: JobState) -> None:
     if due_at_ms(before) > context.stamp_ms:
         return
     if before.run is not None and before.run.phase <= _BUFFERED:
@@ -241,7 +241,7 @@ def _fire_held(context: Context, before: JobState) -> None:
     context.effects.append(JobsChanged("fire", [before], [after]))
 
 
-def run_now(context: Context, command: RunNow) -> Reply:
+def run_now(context: ApplyContext, command: RunNow) -> Reply:
     """Make a waiting job due at the stamp; one that is due or runs already stays as it is."""
     before = context.find(command.job_id, command.tenant)
     if before is None:
@@ -268,7 +268,7 @@ def run_now(context: Context, command: RunNow) -> Reply:
     return Reply(state=flows.begin_if_due(context, after))
 
 
-def redrive(context: Context, command: Redrive) -> Reply:
+def redrive(context: ApplyContext, command: Redrive) -> Reply:
     """A DEAD job waits again; of a flow, the tasks that did not succeed."""
     before = context.find(command.job_id, command.tenant)
     if before is None or command.queue not in ("", before.queue):
@@ -290,7 +290,7 @@ def redrive(context: Context, command: Redrive) -> Reply:
     return Reply(state=after)
 
 
-def discard(context: Context, command: Discard) -> Reply:
+def discard(context: ApplyContext, command: Discard) -> Reply:
     """Delete a DEAD job, or with `finished` any final one. An idempotency key leaves a tombstone, which refuses it for up to 24 h."""
     before = context.find(command.job_id, command.tenant)
     if before is None or command.queue not in ("", before.queue):

@@ -25,7 +25,7 @@ from wheelsched.engine import (
     tenant_wipe,
     tenants,
 )
-from wheelsched.engine.context import Context
+from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.fencing import FENCING_GAP, follow_clock
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import commands as c
@@ -34,7 +34,7 @@ from wheelsched.model.effects import Effect
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.model.rows import GroupState, JobState
 
-_HANDLERS: Final[dict[type[c.Command], Callable[[Context, Any], Reply]]] = {
+_HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], Reply]]] = {
     c.Create: jobs.create,
     c.CreateFlow: jobs.create_flow,
     c.CreateWithKey: job_keys.create_with_key,
@@ -99,7 +99,7 @@ class GroupMachine:
         and writes both in one batch. A refusal is a reply; raises only for what no release ever proposed.
         """
         invariant(OLDEST_SERVED <= entry.version <= NEWEST_FORMAT, "entry_version_known", version=entry.version)
-        context = Context(self._group, state, txn, entry.stamp_ms, _run_ended)
+        context = ApplyContext(self._group, state, txn, entry.stamp_ms, _run_ended)
         if state.fencing >= FENCING_GAP:
             follow_clock(state, entry.stamp_ms)
         commands = entry.commands
@@ -122,7 +122,7 @@ class GroupMachine:
         return replies, context.effects
 
 
-def _run_ended(context: Context, state: JobState) -> None:
+def _run_ended(context: ApplyContext, state: JobState) -> None:
     assert state.run is not None
     if state.run.flow_run:
         flows.task_ended(context, state)

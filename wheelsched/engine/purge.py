@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from wheelsched.engine.context import DISCARDED, SUCCEEDED, Context
+from wheelsched.engine.context import DISCARDED, SUCCEEDED, ApplyContext
 from wheelsched.model import keys
 from wheelsched.model.commands import Purge, Reply
 from wheelsched.model.flows import is_flow
@@ -17,7 +17,7 @@ _VERSION_PLAIN: Final = 3
 _RANGE_ROWS_MIN: Final = 8
 
 
-def purge(context: Context, command: Purge) -> Reply:
+def purge(context: ApplyContext, command: Purge) -> Reply:
     """Remove those of the next `limit` finished jobs that ended before `before_ms` and need not be kept longer."""
     assert command.limit > 0
     prefix = keys.done_prefix(context.group, command.tenant, command.queue, command.status)
@@ -42,7 +42,7 @@ def purge(context: Context, command: Purge) -> Reply:
     return Reply(count=len(removed), cursor=cursor)
 
 
-def drop_attempts(context: Context, state: JobState) -> None:
+def drop_attempts(context: ApplyContext, state: JobState) -> None:
     """Delete a finished job's attempt rows, reading none: there is at most one for each version after the first."""
     if state.status == SUCCEEDED and state.version <= _VERSION_PLAIN and not is_flow(state):
         return
@@ -54,7 +54,7 @@ def drop_attempts(context: Context, state: JobState) -> None:
     context.txn.delete_range(keys.ATTEMPTS, keys.attempt_key(group, job_id, 0), keys.attempt_key(group, job_id, state.version) + b"\0")
 
 
-def forget_finished(context: Context, done: DoneRow) -> None:
+def forget_finished(context: ApplyContext, done: DoneRow) -> None:
     """All rows of a finished job go but the one in `done`."""
     state = done.state
     if state.status == DISCARDED:
@@ -65,7 +65,7 @@ def forget_finished(context: Context, done: DoneRow) -> None:
     context.forget("purge", state, done.job)
 
 
-def _delete_done(context: Context, removed: list[bytes], head: int, start: bytes) -> None:
+def _delete_done(context: ApplyContext, removed: list[bytes], head: int, start: bytes) -> None:
     if head >= _RANGE_ROWS_MIN:
         context.txn.delete_range(keys.DONE, start, removed[head - 1] + b"\0")
         removed = removed[head:]

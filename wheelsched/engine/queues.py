@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from wheelsched.engine.context import Context
+from wheelsched.engine.context import ApplyContext
 from wheelsched.model import keys
 from wheelsched.model.audit import Pause
 from wheelsched.model.commands import PauseQueue, PutQueue, RecordChange, ReleaseHold, Reply
@@ -12,7 +12,7 @@ from wheelsched.model.effects import HoldReleased, QueueChanged
 from wheelsched.model.rows import QueueSettings, decode_queue, encode_row
 
 
-def put_queue(context: Context, command: PutQueue) -> Reply:
+def put_queue(context: ApplyContext, command: PutQueue) -> Reply:
     """Replace a queue's settings, or make it known. Whether it is paused is not a setting: that stays."""
     existing = _read(context, command.tenant, command.queue)
     if not command.settings:
@@ -22,7 +22,7 @@ def put_queue(context: Context, command: PutQueue) -> Reply:
     return _write(context, command, existing, wanted)
 
 
-def pause_queue(context: Context, command: PauseQueue) -> Reply:
+def pause_queue(context: ApplyContext, command: PauseQueue) -> Reply:
     """Stop or go on with claims. A queue may be paused before its first job: pausing makes it known."""
     existing = _read(context, command.tenant, command.queue)
     settings = existing or QueueSettings()
@@ -30,7 +30,7 @@ def pause_queue(context: Context, command: PauseQueue) -> Reply:
     return _write(context, command, existing, replace(settings, pause=pause))
 
 
-def release_hold(context: Context, command: ReleaseHold) -> Reply:
+def release_hold(context: ApplyContext, command: ReleaseHold) -> Reply:
     """Let a cluster that was restored on hold dispatch; `replayed` where it is not on hold."""
     if context.txn.get(keys.META, keys.HOLD_KEY) is None:
         return Reply(replayed=True)
@@ -40,12 +40,12 @@ def release_hold(context: Context, command: ReleaseHold) -> Reply:
     return Reply()
 
 
-def _read(context: Context, tenant: str, queue: str) -> QueueSettings | None:
+def _read(context: ApplyContext, tenant: str, queue: str) -> QueueSettings | None:
     row = context.txn.get(keys.META, keys.queue_row_key(tenant, queue))
     return None if row is None else decode_queue(row)
 
 
-def _write(context: Context, command: PutQueue | PauseQueue, existing: QueueSettings | None, wanted: QueueSettings) -> Reply:
+def _write(context: ApplyContext, command: PutQueue | PauseQueue, existing: QueueSettings | None, wanted: QueueSettings) -> Reply:
     if wanted == existing:
         return Reply(replayed=True)
     context.txn.put(keys.META, keys.queue_row_key(command.tenant, command.queue), encode_row(wanted))
@@ -54,6 +54,6 @@ def _write(context: Context, command: PutQueue | PauseQueue, existing: QueueSett
     return Reply()
 
 
-def record_change(context: Context, command: RecordChange) -> Reply:
+def record_change(context: ApplyContext, command: RecordChange) -> Reply:
     context.note(command.author, command.tenant, command.thing)
     return Reply()

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 from wheelsched.core.instants import format_instant
-from wheelsched.engine.context import Context
+from wheelsched.engine.context import ApplyContext
 from wheelsched.model import keys
 from wheelsched.model.commands import Reply
 
@@ -23,7 +23,7 @@ def minute_of(at_ms: int) -> int:
     return at_ms // _MINUTE_MS
 
 
-def count_due(context: Context, tenant: str, fire_at_ms: int, most: int) -> Reply | None:
+def count_due(context: ApplyContext, tenant: str, fire_at_ms: int, most: int) -> Reply | None:
     """Count a job that is made, or moved here; where its minute has `most` already, a refusal whose detail is that minute."""
     prefix, minute = _prefix(context, tenant), minute_of(fire_at_ms)
     key = prefix + keys.time_prefix(minute)
@@ -36,16 +36,16 @@ def count_due(context: Context, tenant: str, fire_at_ms: int, most: int) -> Repl
     return None
 
 
-def wipe_minutes(context: Context, tenant: str, limit: int) -> int:
+def wipe_minutes(context: ApplyContext, tenant: str, limit: int) -> int:
     prefix = _prefix(context, tenant)
     return _forget(context, prefix, keys.prefix_end(prefix), limit)
 
 
-def _prefix(context: Context, tenant: str) -> bytes:
+def _prefix(context: ApplyContext, tenant: str) -> bytes:
     return b"%bd%b\0" % (keys.group_prefix(context.group), tenant.encode())
 
 
-def _forget(context: Context, start: bytes, end: bytes, limit: int) -> int:
+def _forget(context: ApplyContext, start: bytes, end: bytes, limit: int) -> int:
     rows = context.txn.scan(keys.META, start, end, limit)
     for key, _ in rows:
         context.txn.delete(keys.META, key)

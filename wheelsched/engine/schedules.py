@@ -20,7 +20,7 @@ from wheelsched.core.ids import occurrence_id
 from wheelsched.core.invariants import invariant
 from wheelsched.engine import flows
 from wheelsched.engine.blobs import free_blobs, keep_blobs, refuse_old_blobs
-from wheelsched.engine.context import CANCEL_REQUESTED, SCHEDULED, SKIPPED, Context, created_again, placed
+from wheelsched.engine.context import CANCEL_REQUESTED, SCHEDULED, SKIPPED, ApplyContext, created_again, placed
 from wheelsched.engine.flow_slots import FlowSlots, slots_of
 from wheelsched.engine.purge import drop_attempts
 from wheelsched.engine.quotas import count_due
@@ -87,7 +87,7 @@ _WHY: Final = {
 # --- definitions ----------------------------------------------------------------------------------------------------------------
 
 
-def put_schedule(context: Context, command: PutSchedule) -> Reply:
+def put_schedule(context: ApplyContext, command: PutSchedule) -> Reply:
     """Create or replace. `count` of the reply is 1 where it was created."""
     wanted = decode_definition(command.definition)
     existing = _definition(context, wanted.tenant, wanted.name)
@@ -146,12 +146,12 @@ def put_schedule(context: Context, command: PutSchedule) -> Reply:
     return Reply()
 
 
-def _wake_parked_flows(context: Context, definition: Definition) -> None:
+def _wake_parked_flows(context: ApplyContext, definition: Definition) -> None:
     """Let flows start if the schedule's limit was raised or is gone."""
     FlowSlots(context, definition.tenant, definition.name, definition.schedule_id).wake()
 
 
-def _create(context: Context, command: PutSchedule, wanted: Definition) -> Reply:
+def _create(context: ApplyContext, command: PutSchedule, wanted: Definition) -> Reply:
     if command.if_version:
         return _no_schedule(wanted.name)
     pause = Pause(context.time_ms, command.author.name) if command.paused == 1 else None
@@ -172,7 +172,7 @@ def _create_again(existing: Definition, wanted: Definition) -> Reply:
     return Reply(replayed=True)
 
 
-def _store(context: Context, definition: Definition, course: Course, following: NextRun) -> None:
+def _store(context: ApplyContext, definition: Definition, course: Course, following: NextRun) -> None:
     """Write the definition, and the waiting occurrence where it is to have one."""
     course.version = definition.version
     course.zone = definition.zone
@@ -184,7 +184,7 @@ def _store(context: Context, definition: Definition, course: Course, following: 
     context.effects.append(ScheduleChanged(definition.tenant, definition.name))
 
 
-def drop_schedule(context: Context, command: DropSchedule) -> Reply:
+def drop_schedule(context: ApplyContext, command: DropSchedule) -> Reply:
     """Delete; runs that were fired go on, and those set by hand fire at their time."""
     definition = _definition(context, command.tenant, command.name)
     if definition is None:
@@ -201,7 +201,7 @@ def drop_schedule(context: Context, command: DropSchedule) -> Reply:
     return Reply()
 
 
-def forget_schedule(context: Context, definition: Definition) -> None:
+def forget_schedule(context: ApplyContext, definition: Definition) -> None:
     """All its rows go, and the occurrence that waits, whether it has come or not. Its other runs go on."""
     txn, group, tenant, name = context.txn, context.group, definition.tenant, definition.name
     _withdraw_next(context, _course(context, definition))
@@ -213,7 +213,7 @@ def forget_schedule(context: Context, definition: Definition) -> None:
     context.effects.append(ScheduleChanged(tenant, name))
 
 
-def pause_schedule(context: Context, command: PauseSchedule) -> Reply:
+def pause_schedule(context: ApplyContext, command: PauseSchedule) -> Reply:
     definition = _definition(context, command.tenant, command.name)
     if definition is None:
         return _no_schedule(command.name)
@@ -239,14 +239,14 @@ def pause_schedule(context: Context, command: PauseSchedule) -> Reply:
     return Reply()
 
 
-def _pass_until_now(context: Context, course: Course, waiting_ms: int) -> None:
+def _pass_until_now(context: ApplyContext, course: Course, waiting_ms: int) -> None:
     """What has come by now is decided, but for an occurrence that waits for its start. What was run or cancelled ahead of its time stays
     so."""
     until_ms = context.stamp_ms if waiting_ms == -1 else min(context.stamp_ms, waiting_ms - 1)
     course.decided_ms = max(course.decided_ms, until_ms)
 
 
-def rezone(context: Context, command: Rezone) -> Reply:
+def rezone(context: ApplyContext, command: Rezone) -> Reply:
     """The waiting occurrence at its instant by other time-zone data; only a newer version is proposed, so nodes take no turns."""
     definition, course = _find(context, command.tenant, command.name, command.version)
     if definition is None or course is None or course.next_at_ms != command.at_ms or definition.paused:
@@ -266,7 +266,7 @@ def rezone(context: Context, command: Rezone) -> Reply:
 # --- occurrences ----------------------------------------------------------------------------------------------------------------
 
 
-def occur(context: Context, command: Occur) -> Reply:
+def occur(context: ApplyContext, command: Occur) -> Reply:
     """Decide the waiting occurrence, and with it what was missed since; insert its successor."""
     definition, course = _find(context, command.tenant, command.name, command.version)
     if definition is None or course is None or definition.paused or course.next_at_ms != command.at_ms:
@@ -295,7 +295,7 @@ def occur(context: Context, command: Occur) -> Reply:
     return Reply()
 
 
-def offer_set(context: Context, before: JobState) -> None:
+def offer_set(context: ApplyContext, before: JobState) -> None:
     """A run that was set to a time of its own is due: overlap is decided now. One that was redriven starts whatever else goes on."""
     run = before.run
     assert run is not None
@@ -308,7 +308,7 @@ def offer_set(context: Context, before: JobState) -> None:
 
 
 def _offer(
-    context: Context,
+    context: ApplyContext,
     definition: Definition,
     course: Course,
     before: JobState | None,
@@ -386,7 +386,14 @@ def _note_started(course: Course, state: JobState) -> None:
 
 
 def _create_run(
-    context: Context, definition: Definition, run: Run, job_id: bytes, fire_at_ms: int, payload: bytes | None, *, fingerprint: bytes = b""
+    context: ApplyContext,
+    definition: Definition,
+    run: Run,
+    job_id: bytes,
+    fire_at_ms: int,
+    payload: bytes | None,
+    *,
+    fingerprint: bytes = b"",
 ) -> JobState:
     """A job for a run, from the template. Held, unless it starts now."""
     invariant(context.txn.state(job_id) is None, "one_job_per_occurrence", schedule=definition.name, at_ms=run.scheduled_for_ms)
@@ -413,7 +420,7 @@ def _create_run(
     return state
 
 
-def _start(context: Context, before: JobState, run: Run, phase: int) -> JobState:
+def _start(context: ApplyContext, before: JobState, run: Run, phase: int) -> JobState:
     """A held run starts, or begins to wait in the buffer. One on time keeps its instant; one that comes later starts now."""
     run = replace(run, phase=phase)
     if phase == _BUFFERED:
@@ -429,14 +436,14 @@ def _start(context: Context, before: JobState, run: Run, phase: int) -> JobState
     return after
 
 
-def _moved(context: Context, before: JobState, after: JobState) -> JobState:
+def _moved(context: ApplyContext, before: JobState, after: JobState) -> JobState:
     spec, payload = split_job(context.job_row(before))
     context.drop_job(before)
     context.put_job(after, spec, payload)
     return after
 
 
-def run_ended(context: Context, state: JobState) -> None:
+def run_ended(context: ApplyContext, state: JobState) -> None:
     """A run is finished, or postponed before it fired: it counts no more, and one that waited for it starts."""
     run = state.run
     assert run is not None
@@ -459,7 +466,7 @@ def run_ended(context: Context, state: JobState) -> None:
         _start_buffered(context, definition, course)
 
 
-def redriven(context: Context, state: JobState) -> JobState:
+def redriven(context: ApplyContext, state: JobState) -> JobState:
     """A dead run that is to run again, as it waits. It counts from its firing on, so one that is due later is held until then."""
     assert state.run is not None
     if state.fire_at_ms > context.stamp_ms:
@@ -467,7 +474,7 @@ def redriven(context: Context, state: JobState) -> JobState:
     return replace(state, run=replace(state.run, phase=_count_again(context, state)))
 
 
-def _count_again(context: Context, state: JobState) -> int:
+def _count_again(context: ApplyContext, state: JobState) -> int:
     """The phase of a run that starts whatever else goes on: it counts where the policy keeps an account."""
     definition, course = _of_run(context, state)
     if definition is None or course is None or definition.overlap == _ALLOW or _counts_too_many(context, course):
@@ -477,11 +484,11 @@ def _count_again(context: Context, state: JobState) -> int:
     return _COUNTED
 
 
-def _counts_too_many(context: Context, course: Course) -> bool:
+def _counts_too_many(context: ApplyContext, course: Course) -> bool:
     return len(course.runs) >= _ADOPTED_MAX and context.group_state.format >= 2
 
 
-def _start_buffered(context: Context, definition: Definition, course: Course) -> None:
+def _start_buffered(context: ApplyContext, definition: Definition, course: Course) -> None:
     _drop_late_buffered(context, definition, course)
     if not course.buffered:
         return
@@ -493,7 +500,7 @@ def _start_buffered(context: Context, definition: Definition, course: Course) ->
     flows.begin_if_due(context, _start(context, before, before.run, _COUNTED))
 
 
-def _drop_late_buffered(context: Context, definition: Definition, course: Course) -> None:
+def _drop_late_buffered(context: ApplyContext, definition: Definition, course: Course) -> None:
     if not course.buffered:
         return
     before = _state(context, course.buffered)
@@ -505,12 +512,12 @@ def _drop_late_buffered(context: Context, definition: Definition, course: Course
         _leave(context, definition, course, before, before.fire_at_ms, int(Reason.MISSED_DEADLINE))
 
 
-def _is_too_late(context: Context, definition: Definition, due_ms: int, allowed_ms: int) -> bool:
+def _is_too_late(context: ApplyContext, definition: Definition, due_ms: int, allowed_ms: int) -> bool:
     deadline_ms = definition.starting_deadline_ms
     return deadline_ms >= 0 and context.stamp_ms - due_ms > max(deadline_ms, allowed_ms)
 
 
-def _replace_runs(context: Context, definition: Definition, course: Course) -> None:
+def _replace_runs(context: ApplyContext, definition: Definition, course: Course) -> None:
     """Every run that is going ends now; one that was fired at this very instant does not count as started, nor does one that waits
     for their end since the policy was `buffer_one`."""
     going, course.runs = course.runs, []
@@ -532,14 +539,14 @@ def _replace_runs(context: Context, definition: Definition, course: Course) -> N
             cancel_job(context, before, actor=actor, detail="replaced by a later run")
 
 
-def _cancel_later(context: Context, command: Cancel) -> None:
+def _cancel_later(context: ApplyContext, command: Cancel) -> None:
     """Leave a cancellation to a later entry. The row lets the next leader propose it if this one does not get to."""
     if context.group_state.format >= 2:
         context.txn.put(keys.SCHEDULES, keys.pending_cancel_key(context.group, command.job_id), msgspec.msgpack.encode(command))
     context.effects.append(CancelLeft(command))
 
 
-def forget_pending_cancel(context: Context, job_id: bytes) -> None:
+def forget_pending_cancel(context: ApplyContext, job_id: bytes) -> None:
     """Delete the row of `_cancel_later`, if there is one: the cancellation is being applied, whatever its outcome."""
     key = keys.pending_cancel_key(context.group, job_id)
     if context.group_state.format >= 2 and context.txn.get(keys.SCHEDULES, key) is not None:
@@ -549,7 +556,7 @@ def forget_pending_cancel(context: Context, job_id: bytes) -> None:
 # --- runs by hand ---------------------------------------------------------------------------------------------------------------
 
 
-def start_run(context: Context, command: StartRun) -> Reply:
+def start_run(context: ApplyContext, command: StartRun) -> Reply:
     """A run now, or at a time of its own."""
     if (existing := context.txn.state(command.job_id)) is not None:
         return created_again(existing, command.fingerprint)
@@ -581,7 +588,7 @@ def start_run(context: Context, command: StartRun) -> Reply:
     return Reply(state=flows.begin_if_due(context, state))
 
 
-def _refusal_by_hand(context: Context, definition: Definition, course: Course) -> Reply | None:
+def _refusal_by_hand(context: ApplyContext, definition: Definition, course: Course) -> Reply | None:
     if definition.overlap == _FORBID and course.runs:
         return Reply(
             "concurrency-limit", f"a run of {definition.name} is in progress and overlap is forbid; wait for it to finish, or cancel it"
@@ -597,7 +604,7 @@ def _refusal_by_hand(context: Context, definition: Definition, course: Course) -
     return None
 
 
-def _free_phase(context: Context, definition: Definition, course: Course) -> int:
+def _free_phase(context: ApplyContext, definition: Definition, course: Course) -> int:
     """The phase of a run that starts now and that nothing forbids."""
     if definition.overlap == _ALLOW:
         return _FREE
@@ -606,7 +613,7 @@ def _free_phase(context: Context, definition: Definition, course: Course) -> int
     return _BUFFERED if definition.overlap == _BUFFER_ONE and course.runs else _COUNTED
 
 
-def run_held(context: Context, command: RunNow, before: JobState) -> Reply:
+def run_held(context: ApplyContext, command: RunNow, before: JobState) -> Reply:
     """`:run` of a run that is held: it starts now, and where it was the next one its successor stands."""
     run = before.run
     assert run is not None
@@ -637,7 +644,7 @@ def run_held(context: Context, command: RunNow, before: JobState) -> Reply:
     return Reply(state=flows.begin_if_due(context, after))
 
 
-def _run_at_once(context: Context, command: RunNow, before: JobState, run: Run) -> JobState:
+def _run_at_once(context: ApplyContext, command: RunNow, before: JobState, run: Run) -> JobState:
     after = replace(
         before,
         fire_at_ms=context.stamp_ms,
@@ -653,7 +660,7 @@ def _run_at_once(context: Context, command: RunNow, before: JobState, run: Run) 
     return after
 
 
-def move(context: Context, before: JobState, successor: Successor | None) -> Run | None:
+def move(context: ApplyContext, before: JobState, successor: Successor | None) -> Run | None:
     """A run gets a time of its own, at which overlap is decided; None: the command is outdated."""
     run = before.run
     assert run is not None
@@ -667,7 +674,7 @@ def move(context: Context, before: JobState, successor: Successor | None) -> Run
     return replace(run, phase=_SET)
 
 
-def take_away(context: Context, before: JobState, successor: Successor | None) -> bool:
+def take_away(context: ApplyContext, before: JobState, successor: Successor | None) -> bool:
     """Before a held run is cancelled or moved: its place in the schedule's course is given up. False: the command is outdated."""
     run = before.run
     if run is None or run.phase not in (_NEXT, _BUFFERED):
@@ -690,7 +697,7 @@ def take_away(context: Context, before: JobState, successor: Successor | None) -
 
 
 def _succeeds(
-    context: Context, definition: Definition | None, course: Course | None, before: JobState, successor: Successor | None
+    context: ApplyContext, definition: Definition | None, course: Course | None, before: JobState, successor: Successor | None
 ) -> bool:
     """Whether the successor that came with a command was computed from what is so now."""
     return (
@@ -704,7 +711,7 @@ def _succeeds(
     )
 
 
-def backfill(context: Context, command: Backfill) -> Reply:
+def backfill(context: ApplyContext, command: Backfill) -> Reply:
     """A run for each instant without a job, subject to overlap; `counts` says what became of them."""
     definition, course = _find(context, command.tenant, command.name, command.version)
     if definition is None or course is None:
@@ -738,7 +745,7 @@ def backfill_room(definition: Definition, course: Course, wanted: int) -> int:
 
 
 def _leave(
-    context: Context, definition: Definition, course: Course, before: JobState | None, at_ms: int, reason: int, *, record: bool = True
+    context: ApplyContext, definition: Definition, course: Course, before: JobState | None, at_ms: int, reason: int, *, record: bool = True
 ) -> None:
     """An occurrence does not run: one that has a job is SKIPPED, any other is a record."""
     if before is not None and reason != Reason.SHADOW:
@@ -757,7 +764,15 @@ def _leave(
 
 
 def _leave_out(
-    context: Context, definition: Definition, course: Course, first_ms: int, last_ms: int, count: int, reason: int, *, alone: bool = False
+    context: ApplyContext,
+    definition: Definition,
+    course: Course,
+    first_ms: int,
+    last_ms: int,
+    count: int,
+    reason: int,
+    *,
+    alone: bool = False,
 ) -> None:
     """Record occurrences without rows; the record before is extended where it says the same and no job lies in between. `alone`: of
     one that had been moved, which comes after later ones; theirs goes on without it."""
@@ -773,7 +788,7 @@ def _leave_out(
     _count_skipped(context, definition, course, reason, count, first_ms, last_ms)
 
 
-def _make_room_for_record(context: Context, definition: Definition, course: Course) -> None:
+def _make_room_for_record(context: ApplyContext, definition: Definition, course: Course) -> None:
     course.skip_row_count += 1
     if course.skip_row_count > SKIP_ROWS_MAX:
         prefix = keys.skips_prefix(context.group, definition.schedule_id)
@@ -782,13 +797,15 @@ def _make_room_for_record(context: Context, definition: Definition, course: Cour
             course.skip_row_count -= 1
 
 
-def _count_skipped(context: Context, definition: Definition, course: Course, reason: int, count: int, first_ms: int, last_ms: int) -> None:
+def _count_skipped(
+    context: ApplyContext, definition: Definition, course: Course, reason: int, count: int, first_ms: int, last_ms: int
+) -> None:
     course.skipped += [0] * (len(Reason) - len(course.skipped))
     course.skipped[reason] += count
     context.effects.append(OccurrencesSkipped(definition.tenant, definition.name, reason, count, first_ms, last_ms))
 
 
-def _skip_job(context: Context, before: JobState, reason: int) -> None:
+def _skip_job(context: ApplyContext, before: JobState, reason: int) -> None:
     assert before.run is not None
     error = msgspec.json.encode({"code": REASONS[reason], "message": _WHY[Reason(reason)]})
     after = replace(
@@ -798,7 +815,7 @@ def _skip_job(context: Context, before: JobState, reason: int) -> None:
     context.finish("skip", before, after, error=error)
 
 
-def cancel_job(context: Context, before: JobState, *, actor: str, detail: str = "") -> JobState:
+def cancel_job(context: ApplyContext, before: JobState, *, actor: str, detail: str = "") -> JobState:
     """Any job that has not finished, and is not being cancelled."""
     if _has_begun_as_flow(before):
         return flows.cancel(context, before, actor=actor, detail=detail)
@@ -813,7 +830,7 @@ def _has_begun_as_flow(state: JobState) -> bool:
 # --- the waiting occurrence -----------------------------------------------------------------------------------------------------
 
 
-def _insert_next(context: Context, definition: Definition, course: Course, following: NextRun, *, earliest_ms: int = 0) -> None:
+def _insert_next(context: ApplyContext, definition: Definition, course: Course, following: NextRun, *, earliest_ms: int = 0) -> None:
     """Write the one next occurrence; there is none before."""
     assert course.next_at_ms == -1
     context.txn.put_course(definition.tenant, definition.name, course)
@@ -832,7 +849,7 @@ def _insert_next(context: Context, definition: Definition, course: Course, follo
     course.next_at_ms, course.next_fire_at_ms, course.next_job = following.at_ms, fire_at_ms, job_id
 
 
-def _insert_successor(context: Context, definition: Definition, course: Course, before: JobState, following: NextRun) -> None:
+def _insert_successor(context: ApplyContext, definition: Definition, course: Course, before: JobState, following: NextRun) -> None:
     """Write the occurrence that follows `before`.
 
     If windows overlap, its own place in the window may have passed while `before` was waiting. That must not count as lateness, so
@@ -841,17 +858,17 @@ def _insert_successor(context: Context, definition: Definition, course: Course, 
     _insert_next(context, definition, course, following, earliest_ms=earliest_ms)
 
 
-def _is_taken(context: Context, schedule_id: bytes, following: NextRun, *, besides: bytes = b"") -> bool:
+def _is_taken(context: ApplyContext, schedule_id: bytes, following: NextRun, *, besides: bytes = b"") -> bool:
     """Whether the occurrence has a job already: backfilled, or run before the clock was set back."""
     is_other = following.at_ms != -1 and occurrence_id(schedule_id, following.at_ms) != besides
     return is_other and _has_job(context, schedule_id, following.at_ms)
 
 
-def _has_job(context: Context, schedule_id: bytes, at_ms: int) -> bool:
+def _has_job(context: ApplyContext, schedule_id: bytes, at_ms: int) -> bool:
     return context.txn.state(occurrence_id(schedule_id, at_ms)) is not None
 
 
-def _take_next(context: Context, course: Course) -> JobState:
+def _take_next(context: ApplyContext, course: Course) -> JobState:
     """The waiting occurrence, no longer the next one."""
     before = _state(context, course.next_job)
     invariant(before.run is not None and before.run.phase == _NEXT, "one_next_occurrence", at_ms=course.next_at_ms)
@@ -859,12 +876,12 @@ def _take_next(context: Context, course: Course) -> JobState:
     return before
 
 
-def _withdraw_next(context: Context, course: Course) -> None:
+def _withdraw_next(context: ApplyContext, course: Course) -> None:
     if course.next_at_ms != -1:
         withdraw(context, _take_next(context, course))
 
 
-def withdraw(context: Context, before: JobState) -> None:
+def withdraw(context: ApplyContext, before: JobState) -> None:
     """Its rows go, as though never made, so that the same instant can be inserted again."""
     job_row = context.job_row(before)
     context.drop_job(before)
@@ -874,12 +891,12 @@ def withdraw(context: Context, before: JobState) -> None:
     context.forget("withdraw", before, job_row)
 
 
-def _is_due(context: Context, definition: Definition, course: Course) -> bool:
+def _is_due(context: ApplyContext, definition: Definition, course: Course) -> bool:
     """The waiting occurrence has come and was not decided yet: a change now would lose it."""
     return not definition.paused and course.next_at_ms != -1 and course.next_fire_at_ms <= context.stamp_ms
 
 
-def _adopt_runs(context: Context, course: Course) -> None:
+def _adopt_runs(context: ApplyContext, course: Course) -> None:
     """Runs that were fired under `allow` and go on are counted from now on."""
     for key in context.txn.newest(keys.SCHEDULES, keys.runs_prefix(context.group, course.schedule_id), _ADOPTED_MAX):
         _, job_id = keys.parse_run_key(key)
@@ -892,12 +909,12 @@ def _adopt_runs(context: Context, course: Course) -> None:
         course.runs.append(job_id)
 
 
-def _definition(context: Context, tenant: str, name: str) -> Definition | None:
+def _definition(context: ApplyContext, tenant: str, name: str) -> Definition | None:
     row = context.txn.get(keys.SCHEDULES, keys.definition_key(context.group, tenant, name))
     return None if row is None else decode_definition(row)
 
 
-def _course(context: Context, definition: Definition) -> Course:
+def _course(context: ApplyContext, definition: Definition) -> Course:
     course = context.txn.course(definition.tenant, definition.name)
     if course is None:
         invariant(False, "course_of_schedule", schedule=definition.name)
@@ -905,7 +922,7 @@ def _course(context: Context, definition: Definition) -> Course:
     return course
 
 
-def _find(context: Context, tenant: str, name: str, version: int) -> tuple[Definition | None, Course | None]:
+def _find(context: ApplyContext, tenant: str, name: str, version: int) -> tuple[Definition | None, Course | None]:
     """Both, where the definition stands at this version."""
     definition = _definition(context, tenant, name)
     if definition is None or definition.version != version:
@@ -913,7 +930,7 @@ def _find(context: Context, tenant: str, name: str, version: int) -> tuple[Defin
     return definition, _course(context, definition)
 
 
-def _of_run(context: Context, state: JobState) -> tuple[Definition | None, Course | None]:
+def _of_run(context: ApplyContext, state: JobState) -> tuple[Definition | None, Course | None]:
     """The schedule a run belongs to; none where it was deleted, also if another has its name now."""
     run = state.run
     assert run is not None
@@ -923,7 +940,7 @@ def _of_run(context: Context, state: JobState) -> tuple[Definition | None, Cours
     return definition, _course(context, definition)
 
 
-def _state(context: Context, job_id: bytes) -> JobState:
+def _state(context: ApplyContext, job_id: bytes) -> JobState:
     state = context.txn.state(job_id)
     if state is None:
         invariant(False, "state_of_run")

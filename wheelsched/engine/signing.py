@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from wheelsched.engine.context import Context
+from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.tenants import has_tenant
 from wheelsched.model import keys
 from wheelsched.model.commands import PutSigningKey, Reply
 from wheelsched.model.signing import SigningKey, SigningRow, decode_signing, encode_signing, live_keys, signing_row_key
 
 
-def put_signing_key(context: Context, command: PutSigningKey) -> Reply:
+def put_signing_key(context: ApplyContext, command: PutSigningKey) -> Reply:
     """A new key signs from now on, the one before it too for the overlap. `counts`: when the newest was made; `replayed`: it was there."""
     if not has_tenant(context, command.tenant):
         return Reply("not-found", f"tenant {command.tenant} not found")  # a later one of that name would inherit the key

@@ -5,14 +5,14 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from wheelsched.core.limits import SINKS_MAX
-from wheelsched.engine.context import Context
+from wheelsched.engine.context import ApplyContext
 from wheelsched.model import keys
 from wheelsched.model.commands import DropSink, NoteSinkProgress, PutSink, Reply
 from wheelsched.model.effects import SinkChanged
 from wheelsched.model.events import PROGRESS, SINKS, decode_sink, encode, key_of, name_in
 
 
-def put_sink(context: Context, command: PutSink) -> Reply:
+def put_sink(context: ApplyContext, command: PutSink) -> Reply:
     """`count` 1: it is new. One that exists keeps its start."""
     key, sink = key_of(context.group, SINKS, command.tenant, command.name), command.sink
     row = context.txn.get(keys.META, key)
@@ -29,7 +29,7 @@ def put_sink(context: Context, command: PutSink) -> Reply:
     return Reply(count=int(row is None))
 
 
-def drop_sink(context: Context, command: DropSink) -> Reply:
+def drop_sink(context: ApplyContext, command: DropSink) -> Reply:
     key = key_of(context.group, SINKS, command.tenant, command.name)
     if context.txn.get(keys.META, key) is None:
         return Reply("not-found", f"sink {command.name} not found")
@@ -39,7 +39,7 @@ def drop_sink(context: Context, command: DropSink) -> Reply:
     return Reply()
 
 
-def note_progress(context: Context, command: NoteSinkProgress) -> Reply:
+def note_progress(context: ApplyContext, command: NoteSinkProgress) -> Reply:
     key = key_of(context.group, PROGRESS, command.tenant, command.name)
     if command.progress is None:
         context.txn.delete(keys.META, key)
@@ -48,12 +48,12 @@ def note_progress(context: Context, command: NoteSinkProgress) -> Reply:
     return Reply()
 
 
-def drop_sinks_of(context: Context, tenant: str) -> None:
+def drop_sinks_of(context: ApplyContext, tenant: str) -> None:
     """A tenant that is deleted is sent nothing more."""
     for name in _names(context, tenant, SINKS_MAX):
         drop_sink(context, DropSink(tenant, name))
 
 
-def _names(context: Context, tenant: str, limit: int) -> list[str]:
+def _names(context: ApplyContext, tenant: str, limit: int) -> list[str]:
     prefix = key_of(context.group, SINKS, tenant)
     return [name_in(key, 1) for key, _ in context.txn.scan(keys.META, prefix, keys.prefix_end(prefix), limit)]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from wheelsched.engine.context import Context
+from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.events import wipe_feed
 from wheelsched.engine.purge import forget_finished
 from wheelsched.engine.quotas import wipe_minutes
@@ -16,7 +16,7 @@ from wheelsched.model.rows import decode_definition, decode_done
 from wheelsched.model.signing import signing_row_key
 
 
-def wipe_tenant(context: Context, command: WipeTenant) -> Reply:
+def wipe_tenant(context: ApplyContext, command: WipeTenant) -> Reply:
     """Remove the next `limit` schedules, jobs and finished jobs, or, of the meta group, queues, tokens and then the tenant itself. `count`
     says how many; fewer than asked for: nothing is left."""
     count = 0
@@ -30,7 +30,7 @@ def wipe_tenant(context: Context, command: WipeTenant) -> Reply:
     return Reply(count=count)
 
 
-def _wipe_schedules(context: Context, tenant: str, limit: int) -> int:
+def _wipe_schedules(context: ApplyContext, tenant: str, limit: int) -> int:
     prefix = keys.definitions_prefix(context.group, tenant)
     rows = context.txn.scan(keys.SCHEDULES, prefix, keys.prefix_end(prefix), limit)
     for _, row in rows:
@@ -38,7 +38,7 @@ def _wipe_schedules(context: Context, tenant: str, limit: int) -> int:
     return len(rows)
 
 
-def _wipe_jobs(context: Context, tenant: str, limit: int) -> int:
+def _wipe_jobs(context: ApplyContext, tenant: str, limit: int) -> int:
     """A worker that has one of them hears of it as of a lease that is over."""
     prefix = keys.counts_prefix(context.group, tenant)
     rows = context.txn.scan(keys.INDEX, prefix, keys.prefix_end(prefix), limit)
@@ -49,7 +49,7 @@ def _wipe_jobs(context: Context, tenant: str, limit: int) -> int:
     return len(rows)
 
 
-def _wipe_history(context: Context, tenant: str, limit: int) -> int:
+def _wipe_history(context: ApplyContext, tenant: str, limit: int) -> int:
     prefix = keys.counts_prefix(context.group, tenant)
     rows = context.txn.scan(keys.DONE, prefix, keys.prefix_end(prefix), limit)
     for key, row in rows:
@@ -58,7 +58,7 @@ def _wipe_history(context: Context, tenant: str, limit: int) -> int:
     return len(rows)
 
 
-def _wipe_last_starts(context: Context, tenant: str, limit: int) -> int:
+def _wipe_last_starts(context: ApplyContext, tenant: str, limit: int) -> int:
     prefix = last_starts_prefix(context.group, tenant)
     rows = context.txn.scan(keys.META, prefix, keys.prefix_end(prefix), limit)
     for key, _ in rows:
@@ -66,7 +66,7 @@ def _wipe_last_starts(context: Context, tenant: str, limit: int) -> int:
     return len(rows)
 
 
-def _wipe_settings(context: Context, tenant: str, limit: int) -> int:
+def _wipe_settings(context: ApplyContext, tenant: str, limit: int) -> int:
     txn = context.txn
     prefix = keys.queue_row_key(tenant, "")
     queues = txn.scan(keys.META, prefix, keys.prefix_end(prefix), limit)

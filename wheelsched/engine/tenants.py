@@ -8,7 +8,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from wheelsched.core.limits import TOKENS_MAX
-from wheelsched.engine.context import Context
+from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.sinks import drop_sinks_of
 from wheelsched.model import keys, tenants
 from wheelsched.model.commands import CreateToken, DropTenant, NoteTokensUsed, PutTenant, Reply, RevokeToken, RotateToken
@@ -16,7 +16,7 @@ from wheelsched.model.effects import TenantChanged, TokenChanged
 from wheelsched.model.tenants import TenantRow, TokenRow, has_expired, token_key
 
 
-def put_tenant(context: Context, command: PutTenant) -> Reply:
+def put_tenant(context: ApplyContext, command: PutTenant) -> Reply:
     """Make a tenant, or change it. `count` of the reply is 1 where it was made, `replayed` where nothing changed."""
     tenant = command.tenant
     existing = _tenant(context, tenant)
@@ -32,7 +32,7 @@ def put_tenant(context: Context, command: PutTenant) -> Reply:
     return Reply(count=int(existing is None))
 
 
-def drop_tenant(context: Context, command: DropTenant) -> Reply:
+def drop_tenant(context: ApplyContext, command: DropTenant) -> Reply:
     """Once more: the same answer, for as long as something is left of it."""
     assert command.tenant != tenants.DEFAULT
     existing = _tenant(context, command.tenant)
@@ -45,12 +45,12 @@ def drop_tenant(context: Context, command: DropTenant) -> Reply:
     return Reply()
 
 
-def _put_tenant(context: Context, tenant: str, row: TenantRow) -> None:
+def _put_tenant(context: ApplyContext, tenant: str, row: TenantRow) -> None:
     context.txn.put(keys.META, tenants.tenant_key(tenant), tenants.encode(row))
     context.effects.append(TenantChanged(tenant))
 
 
-def create_token(context: Context, command: CreateToken) -> Reply:
+def create_token(context: ApplyContext, command: CreateToken) -> Reply:
     """Repeated because its answer was lost, it changes nothing: nobody draws the same 256 bits twice."""
     tenant, now_ms = command.tenant, context.stamp_ms
     if _token(context, tenant, command.digest) is not None:
@@ -66,7 +66,7 @@ def create_token(context: Context, command: CreateToken) -> Reply:
     return Reply()
 
 
-def rotate_token(context: Context, command: RotateToken) -> Reply:
+def rotate_token(context: ApplyContext, command: RotateToken) -> Reply:
     """A token of the same name, scopes and queues; the old one ends after the overlap, or earlier if it was to."""
     tenant, now_ms = command.tenant, context.stamp_ms
     if _token(context, tenant, command.digest) is not None:
@@ -92,7 +92,7 @@ def rotate_token(context: Context, command: RotateToken) -> Reply:
     return Reply()
 
 
-def revoke_token(context: Context, command: RevokeToken) -> Reply:
+def revoke_token(context: ApplyContext, command: RevokeToken) -> Reply:
     if _token(context, command.tenant, command.digest) is None:
         return _no_token(command.digest)
     _drop(context, command.tenant, command.digest)
@@ -100,7 +100,7 @@ def revoke_token(context: Context, command: RevokeToken) -> Reply:
     return Reply()
 
 
-def note_tokens_used(context: Context, command: NoteTokensUsed) -> Reply:
+def note_tokens_used(context: ApplyContext, command: NoteTokensUsed) -> Reply:
     """Several nodes may tell of the same hour, and one of an earlier one late."""
     for tenant, digest in command.tokens:
         row = _token(context, tenant, digest)
@@ -109,18 +109,18 @@ def note_tokens_used(context: Context, command: NoteTokensUsed) -> Reply:
     return Reply()
 
 
-def has_tenant(context: Context, tenant: str) -> bool:
+def has_tenant(context: ApplyContext, tenant: str) -> bool:
     """Whether it is there, and not being deleted."""
     row = _tenant(context, tenant)
     return tenant == tenants.DEFAULT if row is None else not row.deleted_at_ms
 
 
-def _tenant(context: Context, tenant: str) -> TenantRow | None:
+def _tenant(context: ApplyContext, tenant: str) -> TenantRow | None:
     row = context.txn.get(keys.META, tenants.tenant_key(tenant))
     return None if row is None else tenants.decode_tenant(row)
 
 
-def _token(context: Context, tenant: str, digest: bytes) -> TokenRow | None:
+def _token(context: ApplyContext, tenant: str, digest: bytes) -> TokenRow | None:
     """The token, unless it has expired."""
     data = context.txn.get(keys.META, token_key(tenant, digest))
     row = None if data is None else tenants.decode_token(data)
@@ -131,7 +131,7 @@ def _no_token(digest: bytes) -> Reply:
     return Reply("not-found", f"token {tenants.format_token_id(digest)} not found")
 
 
-def _make_room(context: Context, tenant: str) -> Reply | None:
+def _make_room(context: ApplyContext, tenant: str) -> Reply | None:
     """Forget the tenant's expired tokens; the refusal of one more, where it has as many as it may."""
     prefix = tenants.tokens_prefix(tenant)
     rows = context.txn.scan(keys.META, prefix, keys.prefix_end(prefix), 2 * TOKENS_MAX)
@@ -144,11 +144,11 @@ def _make_room(context: Context, tenant: str) -> Reply | None:
     return Reply("quota-exceeded", f"{whose} {TOKENS_MAX} tokens, which is the limit; revoke an unused one")
 
 
-def _put(context: Context, tenant: str, digest: bytes, row: TokenRow) -> None:
+def _put(context: ApplyContext, tenant: str, digest: bytes, row: TokenRow) -> None:
     context.txn.put(keys.META, token_key(tenant, digest), tenants.encode(row))
     context.effects.append(TokenChanged(tenant, digest))
 
 
-def _drop(context: Context, tenant: str, digest: bytes) -> None:
+def _drop(context: ApplyContext, tenant: str, digest: bytes) -> None:
     context.txn.delete(keys.META, token_key(tenant, digest))
     context.effects.append(TokenChanged(tenant, digest))

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final, Protocol
 
 from wheelsched.core.ids import ID_BYTES
-from wheelsched.engine.job_cache import NEAR_MS, Book, RowReader
+from wheelsched.engine.job_cache import NEAR_MS, JobCache, RowReader
 from wheelsched.model import keys
 from wheelsched.model.rows import JobState, QueueCounts, decode_counts, decode_course, decode_state, encode_row, job_key_of
 from wheelsched.model.schedules import Course
@@ -48,11 +48,11 @@ class Transaction:
     )
 
     def __init__(
-        self, group: int, reader: StateReader, kept_counts: dict[tuple[str, str], QueueCounts] | None = None, book: Book | None = None
+        self, group: int, reader: StateReader, kept_counts: dict[tuple[str, str], QueueCounts] | None = None, book: JobCache | None = None
     ) -> None:
         """`kept_counts` and `book` are kept by the caller from entry to entry, and brought up to date here."""
         self.group = group
-        self.book = book or Book()
+        self.book = book or JobCache()
         self._reader = reader
         self._counts: dict[tuple[str, str], QueueCounts] = {}
         self._courses: dict[tuple[str, str], Course | None] = {}

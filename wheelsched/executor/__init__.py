@@ -6,7 +6,7 @@ decides which call is begun when (places, breakers, caps); here is decided how a
 What it promises:
 
 - Every call ends as one row of the table in `outcomes.py`, within the job's `timeout_s`, whatever the receiver does.
-- No connection to an address that may not be called, judged where it is dialled (`addresses.py`, `Caller._socket`).
+- No connection to an address that may not be called, judged where it is dialled (`addresses.py`, `CallbackSender._socket`).
 - A secret goes to the host in whose folder it lies, and over TLS only (`hosts.py`).
 - No receiver and no name server holds up the calls of others: nothing is shared between tenants but the loop (`names.py`).
 - One bad job or batch fails alone and never ends the process (`runtime/containment.py`).

@@ -14,14 +14,14 @@ from wheelsched.client.encoding import decode, encode_json
 from wheelsched.client.transport import Repeat
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas.callbacks import OutgoingCall
-from wheelsched.executor.caller import Caller
-from wheelsched.executor.outcomes import INTERNAL_ERROR, HttpAnswer, NoAnswer, requested_wait_s
+from wheelsched.executor.caller import CallbackSender
+from wheelsched.executor.outcomes import INTERNAL_ERROR, HttpResponse, NoResponse, requested_wait_s
 from wheelsched.runtime.containment import Contained
 
 _AGAIN_S: Final = 0.5
 
 
-async def send_batches(client: AsyncClient, caller: Caller) -> None:
+async def send_batches(client: AsyncClient, caller: CallbackSender) -> None:
     """Take, call and report, until cancelled."""
 
     async def send(number: int, raw: msgspec.Raw) -> None:
@@ -41,8 +41,8 @@ async def send_batches(client: AsyncClient, caller: Caller) -> None:
             await asyncio.sleep(_AGAIN_S)
 
 
-def _report(number: int, came: HttpAnswer | NoAnswer) -> bytes:
-    if isinstance(came, NoAnswer):
+def _report(number: int, came: HttpResponse | NoResponse) -> bytes:
+    if isinstance(came, NoResponse):
         return encode_json({"number": number, "error": f"{came.trouble}: {came.text[:200]}"})
     error = "" if came.status < 300 else f"http-status: the server returned {came.status}"
     wait_s = requested_wait_s(came, now_s=time.time()) or 0

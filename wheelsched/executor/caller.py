@@ -27,9 +27,9 @@ from wheelsched.core.schemas.jobs import SecretHeader
 from wheelsched.executor.addresses import Network, is_address, may_be_called, plain_host
 from wheelsched.executor.blobs import BlobBody, BlobSource, BlobUnavailable
 from wheelsched.executor.connections import HEADER_BYTES_MAX, BoundedConnector
-from wheelsched.executor.dns import Names
-from wheelsched.executor.host_secrets import Hosts, HostSecrets, SecretMissing, system_tls
-from wheelsched.executor.outcomes import BODY_BYTES_MAX, HttpAnswer, NoAnswer, Trouble
+from wheelsched.executor.dns import DnsResolver
+from wheelsched.executor.host_secrets import HostSecrets, HostSecretStore, SecretMissing, system_tls
+from wheelsched.executor.outcomes import BODY_BYTES_MAX, HttpResponse, NoResponse, Trouble
 from wheelsched.executor.protocol import ClaimedCallback
 from wheelsched.webhooks import Signer
 
@@ -61,7 +61,7 @@ class AddressRefused(OSError):
     """No connection is made to this address."""
 
 
-class Caller:
+class CallbackSender:
     """Makes calls until it is closed; on the loop it was entered on. `allowed`: see `addresses.may_be_called`;
     `connections_max`: with those that are kept for the next call."""
 
@@ -69,8 +69,8 @@ class Caller:
         self,
         *,
         allowed: Sequence[Network],
-        hosts: Hosts,
-        names: Names,
+        hosts: HostSecretStore,
+        names: DnsResolver,
         blobs: BlobSource | None = None,
         proxy: str = "",
         version: str = "",
@@ -131,7 +131,7 @@ class Caller:
         progress.is_dialled = True
         return socket.socket(family=family, type=kind, proto=protocol)
 
-    async def call(self, job: OutgoingCall) -> HttpAnswer | NoAnswer:
+    async def call(self, job: OutgoingCall) -> HttpResponse | NoResponse:
         """Make the call, within the job's `timeout_s` from now. Raises CancelledError alone: whatever happens is an end of the attempt."""
         progress = _Progress(job.tenant)
         _PROGRESS.set(progress)
@@ -139,17 +139,17 @@ class Caller:
             async with asyncio.timeout(job.timeout_s):
                 return await self._call(job, progress)
         except SecretMissing as error:
-            return NoAnswer("secret-missing", str(error))
+            return NoResponse("secret-missing", str(error))
         except Exception as error:
             if progress.is_signing_blob or isinstance(error.__cause__, BlobUnavailable):
-                return NoAnswer(
+                return NoResponse(
                     "blob-unavailable", f"{job.payload_ref} cannot be read: {str(error.__cause__ or error) or 'the read timed out'}"
                 )
             if progress.refused and not progress.is_dialled:
                 return _refused(progress.refused)
             return _no_answer(error, job, progress.status)
 
-    async def _call(self, job: OutgoingCall, progress: _Progress) -> HttpAnswer | NoAnswer:
+    async def _call(self, job: OutgoingCall, progress: _Progress) -> HttpResponse | NoResponse:
         place = _place_of(job.target.url)
         if place.address and not self._may_be_called(place.address):
             return _refused(place.address)  # with a proxy, nobody else looks
@@ -237,7 +237,7 @@ def _job_headers(job: ClaimedCallback) -> dict[str, str]:
 
 
 class _Resolver(AbstractResolver):
-    def __init__(self, names: Names) -> None:
+    def __init__(self, names: DnsResolver) -> None:
         self._names = names
 
     async def resolve(self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET) -> list[ResolveResult]:
@@ -266,7 +266,7 @@ async def _prevent_retry(request: aiohttp.ClientRequest, handler: aiohttp.Client
         raise _NotRetried(error) from None
 
 
-async def _exchange(session: aiohttp.ClientSession, request: dict[str, Any], progress: _Progress) -> HttpAnswer | NoAnswer:
+async def _exchange(session: aiohttp.ClientSession, request: dict[str, Any], progress: _Progress) -> HttpResponse | NoResponse:
     try:
         response = await session.request(**request)
     except _NotRetried as carried:
@@ -275,7 +275,7 @@ async def _exchange(session: aiohttp.ClientSession, request: dict[str, Any], pro
         status = response.status
         if not 200 <= status <= 599:
             response.close()
-            return NoAnswer("invalid-answer", f"the server returned {status}, which is not a valid final HTTP status")
+            return NoResponse("invalid-answer", f"the server returned {status}, which is not a valid final HTTP status")
         progress.status = status
         body = bytearray()
         while len(body) < BODY_BYTES_MAX and (part := await response.content.read(BODY_BYTES_MAX - len(body))):
@@ -283,7 +283,7 @@ async def _exchange(session: aiohttp.ClientSession, request: dict[str, Any], pro
         if not response.content.at_eof():
             response.close()  # what else comes is not waited for
         headers = response.headers
-        return HttpAnswer(
+        return HttpResponse(
             status,
             bytes(body),
             _plain(headers.get("Content-Type")),
@@ -297,42 +297,42 @@ def _plain(value: str | None) -> str | None:
     return None if value is None else value[:200].encode(errors="replace").decode()
 
 
-def _refused(address: str) -> NoAnswer:
-    return NoAnswer("address-refused", f"{address} is not a public address; add it to executor.allow_networks to allow it")
+def _refused(address: str) -> NoResponse:
+    return NoResponse("address-refused", f"{address} is not a public address; add it to executor.allow_networks to allow it")
 
 
-def _no_answer(error: Exception, job: OutgoingCall, status: int | None) -> NoAnswer:
+def _no_answer(error: Exception, job: OutgoingCall, status: int | None) -> NoResponse:
     match error:
         case aiohttp.ConnectionTimeoutError():
-            return NoAnswer("connection", f"the connection attempt timed out after {CONNECT_S:g} s")
+            return NoResponse("connection", f"the connection attempt timed out after {CONNECT_S:g} s")
         case TimeoutError():
-            return NoAnswer("timeout", f"the response was not complete after {job.timeout_s:g} s (timeout_s)", status)
+            return NoResponse("timeout", f"the response was not complete after {job.timeout_s:g} s (timeout_s)", status)
         case aiohttp.ClientConnectorCertificateError(certificate_error=cause):
-            return NoAnswer("tls", f"the server's certificate was rejected: {getattr(cause, 'verify_message', cause)}")
+            return NoResponse("tls", f"the server's certificate was rejected: {getattr(cause, 'verify_message', cause)}")
         case aiohttp.ClientConnectorError(os_error=cause):
             trouble: Trouble = "connection"
             if isinstance(error, aiohttp.ClientConnectorDNSError):
                 trouble = "dns"
             elif isinstance(error, aiohttp.ClientSSLError):
                 # Its errno is OpenSSL's, which the system would read as "Operation not permitted".
-                return NoAnswer(
+                return NoResponse(
                     "tls", f"the TLS handshake with {error.host}:{error.port} failed: {getattr(cause, 'reason', None) or cause}"
                 )
             why = os.strerror(cause.errno) if cause.errno is not None and cause.errno > 0 else cause.strerror or str(cause)
-            return NoAnswer(trouble, f"cannot connect to {error.host}:{error.port}: {why}")
+            return NoResponse(trouble, f"cannot connect to {error.host}:{error.port}: {why}")
         case aiohttp.ClientHttpProxyError():
-            return NoAnswer("connection", f"the proxy returned {error.status} {error.message}")
+            return NoResponse("connection", f"the proxy returned {error.status} {error.message}")
         case aiohttp.ClientResponseError():
-            return NoAnswer("invalid-answer", f"the response is not valid HTTP: {' '.join(error.message.split())[:200]}")
+            return NoResponse("invalid-answer", f"the response is not valid HTTP: {' '.join(error.message.split())[:200]}")
         case aiohttp.ClientPayloadError():
-            return NoAnswer("connection", "the connection closed before the response was complete", status)
+            return NoResponse("connection", "the connection closed before the response was complete", status)
         case aiohttp.ServerDisconnectedError():
-            return NoAnswer("connection", f"the connection was closed without {'a' if _is_silent(error) else 'a complete'} response")
+            return NoResponse("connection", f"the connection was closed without {'a' if _is_silent(error) else 'a complete'} response")
         case aiohttp.ClientError() | OSError():
-            return NoAnswer("connection", f"the connection was lost: {error}", status)
+            return NoResponse("connection", f"the connection was lost: {error}", status)
     # Ours. It ends this attempt and no other.
     log.error("callback_failed", idempotency_key=job.idempotency_key, exc_info=error)
-    return NoAnswer("internal", f"the request could not be sent: {error}", status)
+    return NoResponse("internal", f"the request could not be sent: {error}", status)
 
 
 def _is_silent(error: aiohttp.ClientError) -> bool:

@@ -37,7 +37,7 @@ def look_up(host: str) -> Addresses:
     return tuple((family, f"{at[0]}%{at[3]}" if len(at) == 4 and at[3] else str(at[0])) for family, _, _, _, at in found)
 
 
-class Names:
+class DnsResolver:
     def __init__(self, lookup: Lookup = look_up, *, threads: int = THREADS) -> None:
         self._lookup = lookup
         self._threads = threads

@@ -53,7 +53,7 @@ class HostSecrets:
 _NOTHING: Final = HostSecrets()
 
 
-class Hosts:
+class HostSecretStore:
     def __init__(self, folder: str, *, now_s: Callable[[], float] = time.monotonic) -> None:
         self._folder = Path(folder) if folder else None
         self._now_s = now_s

@@ -31,7 +31,7 @@ _WITH_RETRY_AFTER: Final = (429, 503)
 _NOT_THE_RECEIVER: Final = ("address-refused", "secret-missing", "blob-unavailable", "internal")
 
 
-class HttpAnswer(msgspec.Struct, frozen=True):
+class HttpResponse(msgspec.Struct, frozen=True):
     """What a receiver said. `body`: all of it, or the first `BODY_BYTES_MAX`; `retry_after`: the values of each such header."""
 
     status: int
@@ -41,7 +41,7 @@ class HttpAnswer(msgspec.Struct, frozen=True):
     retry_after: Sequence[str] = ()
 
 
-class NoAnswer(msgspec.Struct, frozen=True):
+class NoResponse(msgspec.Struct, frozen=True):
     """Why there is none. `status`: where one came, and then not the rest."""
 
     trouble: Trouble
@@ -54,7 +54,7 @@ class NoAnswer(msgspec.Struct, frozen=True):
         return self.message.encode(errors="replace").decode()
 
 
-INTERNAL_ERROR: Final = NoAnswer("internal", "the executor failed unexpectedly; see the node's log for the reason")
+INTERNAL_ERROR: Final = NoResponse("internal", "the executor failed unexpectedly; see the node's log for the reason")
 
 
 class CallReport(Completion, frozen=True):
@@ -72,9 +72,9 @@ class CallReport(Completion, frozen=True):
         return said
 
 
-def end_of(token: str, came: HttpAnswer | NoAnswer, *, retry_on: Collection[int], now_s: float, jitter: float) -> CallReport:
+def end_of(token: str, came: HttpResponse | NoResponse, *, retry_on: Collection[int], now_s: float, jitter: float) -> CallReport:
     """The end of the attempt `token`. `now_s`: Unix seconds, for a Retry-After with a date; `jitter`: 0 to 1."""
-    if isinstance(came, NoAnswer):
+    if isinstance(came, NoResponse):
         return _unanswered(token, came)
     status = came.status
     if 200 <= status < 300:
@@ -96,7 +96,7 @@ def end_of(token: str, came: HttpAnswer | NoAnswer, *, retry_on: Collection[int]
     return CallReport(token, outcome, error=error, http_status=status, endpoint="alive")
 
 
-def _unanswered(token: str, came: NoAnswer) -> CallReport:
+def _unanswered(token: str, came: NoResponse) -> CallReport:
     error = _error(came.trouble, came.text, came)
     endpoint: Endpoint | None = None if came.trouble in _NOT_THE_RECEIVER else "failure"
     # A secret may be written later; an address does not become another one.
@@ -105,7 +105,7 @@ def _unanswered(token: str, came: NoAnswer) -> CallReport:
     return CallReport(token, outcome, error=error, http_status=came.status, endpoint=endpoint, has_timed_out=has_timed_out)
 
 
-def requested_wait_s(came: HttpAnswer, *, now_s: float) -> int | None:
+def requested_wait_s(came: HttpResponse, *, now_s: float) -> int | None:
     """Return the seconds that a 429 or 503 response asks the sender to wait, if any."""
     return retry_after(came.retry_after, now_s=now_s) if came.status in _WITH_RETRY_AFTER else None
 
@@ -135,12 +135,12 @@ def _text(body: bytes) -> str:
     return codecs.getincrementaldecoder("utf-8")("replace").decode(body[:KEPT_BYTES_MAX], final=not is_cut)
 
 
-def _error(kind: str, message: str, came: HttpAnswer | NoAnswer) -> dict[str, Any]:
+def _error(kind: str, message: str, came: HttpResponse | NoResponse) -> dict[str, Any]:
     """{"type", "message", "http_status"?, "body"?}, with as much of the body as fits into an error."""
     error: dict[str, Any] = {"type": kind, "message": message[:1_000]}
     if came.status is not None:
         error["http_status"] = came.status
-    if isinstance(came, HttpAnswer) and came.body:
+    if isinstance(came, HttpResponse) and came.body:
         room = ERROR_BYTES_MAX - len(msgspec.json.encode(error | {"body": ""}))
         text = _text(came.body)
         while (over := len(msgspec.json.encode(text)) - 2 - room) > 0:

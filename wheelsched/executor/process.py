@@ -17,9 +17,9 @@ from wheelsched import tracing
 from wheelsched.client import AsyncClient
 from wheelsched.executor.addresses import networks
 from wheelsched.executor.blobs import BlobSource
-from wheelsched.executor.caller import Caller
-from wheelsched.executor.dns import Names
-from wheelsched.executor.host_secrets import Hosts
+from wheelsched.executor.caller import CallbackSender
+from wheelsched.executor.dns import DnsResolver
+from wheelsched.executor.host_secrets import HostSecretStore
 from wheelsched.executor.protocol import ExecutorSettings, NodeTransport
 from wheelsched.executor.runner import Executor
 from wheelsched.runtime.logs import setup_logs
@@ -52,11 +52,11 @@ def run(line: bytes) -> None:
 
 
 async def _run(settings: ExecutorSettings) -> None:
-    hosts = Hosts(settings.secrets_dir)
-    caller = Caller(
+    hosts = HostSecretStore(settings.secrets_dir)
+    caller = CallbackSender(
         allowed=networks(settings.allow_networks),
         hosts=hosts,
-        names=Names(),
+        names=DnsResolver(),
         blobs=BlobSource(settings.socket),
         proxy=settings.proxy,
         version=settings.version,

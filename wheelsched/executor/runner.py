@@ -18,7 +18,7 @@ from wheelsched.core.errors import InvalidRequest, NotFound, StaleLease, Wheelsc
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import LEASE_MS_DEFAULT, LEASE_S_MIN
 from wheelsched.executor.batches import send_batches
-from wheelsched.executor.caller import Caller
+from wheelsched.executor.caller import CallbackSender
 from wheelsched.executor.outcomes import INTERNAL_ERROR, CallReport, end_of
 from wheelsched.executor.protocol import ClaimedCallback, ExecutorSettings, UnreadableCallback, claim_callbacks
 from wheelsched.runtime.containment import Contained
@@ -50,7 +50,7 @@ class _Call:
 class Executor:
     """`run` claims and calls until `stop`. The node decides which calls are begun; here only how many at most."""
 
-    def __init__(self, settings: ExecutorSettings, client: AsyncClient, caller: Caller) -> None:
+    def __init__(self, settings: ExecutorSettings, client: AsyncClient, caller: CallbackSender) -> None:
         self._settings = settings
         self._client = client
         self._caller = caller

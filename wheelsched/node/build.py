@@ -14,13 +14,13 @@ import msgspec
 import structlog
 
 from wheelsched import __version__
-from wheelsched.cluster.membership.bootstrap import BootstrapAnswers, bootstrap
+from wheelsched.cluster.membership.bootstrap import BootstrapHandler, bootstrap
 from wheelsched.cluster.membership.identity import LocalIdentity, check_alone
-from wheelsched.cluster.membership.placement import Founding
-from wheelsched.cluster.membership.service import MembershipParts, use_members
+from wheelsched.cluster.membership.placement import InitialCluster
+from wheelsched.cluster.membership.service import MembershipService, use_members
 from wheelsched.cluster.membership.table import MemberTable
-from wheelsched.cluster.replication.multi_raft import RaftReplicas
-from wheelsched.cluster.replication.peers import Nobody
+from wheelsched.cluster.replication.multi_raft import MultiRaft
+from wheelsched.cluster.replication.peers import NoPeers
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.transport import Handlers, Transport, follow_tls, make_transport
 from wheelsched.core.clock import Clock, Rng
@@ -32,10 +32,10 @@ from wheelsched.model import keys
 from wheelsched.model.formats import offered_format
 from wheelsched.node.canaries import Canaries
 from wheelsched.node.clock_guard import ClockGuard
-from wheelsched.node.components import Network, Parts
+from wheelsched.node.components import Components, Network
 from wheelsched.node.gauges import Gauges
 from wheelsched.node.node import Node
-from wheelsched.node.peer_handler import Gate
+from wheelsched.node.peer_handler import PeerHandler
 from wheelsched.node.virtual_time import CLOCK_KEY
 from wheelsched.raft import make_configuration
 from wheelsched.runtime.clock import GuardedClock, OffsetClock, RealClock, VirtualClock
@@ -87,13 +87,13 @@ async def open_alone(
         clock, rng = clock or _open_clock(settings, opened), rng or random.Random(secrets.randbits(256))
         groups = _groups(settings)
 
-        def make_replicas(node: Parts) -> RaftReplicas:
-            return RaftReplicas(
+        def make_replicas(node: Components) -> MultiRaft:
+            return MultiRaft(
                 opened,
                 RaftLog(opened, groups),
                 clock,
                 rng,
-                Nobody(),
+                NoPeers(),
                 ALONE_ID,
                 groups,
                 first_configuration=lambda _group: make_configuration((ALONE_ID,)),
@@ -123,9 +123,9 @@ async def open_member(settings: Settings, *, without: Collection[str] = ()) -> N
         _check_format(store, settings)
         identity = LocalIdentity.open(store, settings, rng)
         if identity.was_alone:
-            await identity.found(Founding.of(settings, alone=True))
+            await identity.found(InitialCluster.of(settings, alone=True))
             log.info("cluster_of_one", node=identity.name, advice="add the others with `wheelsched cluster add`, then start them")
-        gate = Gate(BootstrapAnswers(identity, settings))
+        gate = PeerHandler(BootstrapHandler(identity, settings))
         handlers = Handlers(
             on_raft=gate.on_raft,
             on_request=format0.answering_sources(store, gate.on_request),
@@ -161,7 +161,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = ()) -> N
             follow_tls(transport, node.files, settings.cluster.tls)
         await node.start()
         node.join(
-            MembershipParts(
+            MembershipService(
                 store,
                 identity,
                 transport,
@@ -199,8 +199,8 @@ def _member(
 ) -> Node:
     groups = _groups(settings)
 
-    def make_replicas(node: Parts) -> RaftReplicas:
-        return RaftReplicas(
+    def make_replicas(node: Components) -> MultiRaft:
+        return MultiRaft(
             store,
             RaftLog(store, groups, joining=identity.joining(groups)),
             clock,

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from wheelsched.cluster.membership.service import MembershipParts
-from wheelsched.cluster.replication import RaftReplicas
-from wheelsched.cluster.routing.router import Leaders, Request, nobody
+from wheelsched.cluster.membership.service import MembershipService
+from wheelsched.cluster.replication import MultiRaft
+from wheelsched.cluster.routing.router import LeaderRouter, Request, nobody
 from wheelsched.cluster.transport.transport import PeerStatistics
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.settings import Settings
@@ -20,42 +20,42 @@ from wheelsched.model.effects import Effect
 from wheelsched.model.formats import offered_format
 from wheelsched.node.clock_guard import ClockGuard
 from wheelsched.node.upgrade import FormatUpgrade
-from wheelsched.node.virtual_time import Timed, TimeTravel
+from wheelsched.node.virtual_time import TimedWork, VirtualTimeDriver
 from wheelsched.runtime.clock import VirtualClock
-from wheelsched.runtime.files import Files
+from wheelsched.runtime.files import FileWatcher
 from wheelsched.runtime.lag import LoopLag
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.remote.allowances import Allowances
 from wheelsched.scheduler.remote.claims import RemoteClaims
 from wheelsched.scheduler.remote.offers import CLAIM_NOW
-from wheelsched.services.attempts import Attempts
-from wheelsched.services.backup.service import Backups, read_at_leaders
+from wheelsched.services.attempts import AttemptService
+from wheelsched.services.backup.service import BackupService, read_at_leaders
 from wheelsched.services.blobs.archive import Archive
-from wheelsched.services.blobs.service import Blobs
-from wheelsched.services.callbacks.signing import Signing
+from wheelsched.services.blobs.service import BlobService
+from wheelsched.services.callbacks.signing import SigningKeys
 from wheelsched.services.callbacks.targets import TargetAdmin
 from wheelsched.services.diagnostics.dead_letters import DeadLetterGroups
-from wheelsched.services.diagnostics.overview import Overviews
-from wheelsched.services.diagnostics.wait_reasons import Waits
-from wheelsched.services.events.alerts import Alerts
-from wheelsched.services.events.reader import Feed
-from wheelsched.services.events.retention import FeedUpkeep
-from wheelsched.services.events.sinks import Sinks
-from wheelsched.services.forecast import Forecasts
-from wheelsched.services.job_selection import Selections
-from wheelsched.services.jobs import Jobs
-from wheelsched.services.queues import QueueAdmin
+from wheelsched.services.diagnostics.overview import OverviewService
+from wheelsched.services.diagnostics.wait_reasons import WaitReasons
+from wheelsched.services.events.alerts import TroubleMonitor
+from wheelsched.services.events.reader import FeedReader
+from wheelsched.services.events.retention import FeedRetention
+from wheelsched.services.events.sinks import SinkService
+from wheelsched.services.forecast import ForecastService
+from wheelsched.services.job_selection import JobSelector
+from wheelsched.services.jobs import JobService
+from wheelsched.services.queues import QueueService
 from wheelsched.services.results import Results
-from wheelsched.services.schedules import Schedules
+from wheelsched.services.schedules import ScheduleService
 from wheelsched.services.tenants.audit import AuditLog
-from wheelsched.services.tenants.auth import Access
+from wheelsched.services.tenants.auth import AccessControl
 from wheelsched.services.tenants.quotas import Quotas
-from wheelsched.services.tenants.service import Tenants
-from wheelsched.services.time_zones import Zones
+from wheelsched.services.tenants.service import TenantService
+from wheelsched.services.time_zones import TimeZoneService
 from wheelsched.services.workers import Workers
 from wheelsched.store import Store
-from wheelsched.store.scan_bounds import RangeHeads
+from wheelsched.store.scan_bounds import ScanBounds
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ class Network:
     on_format: Callable[[int], None] = lambda _format: None
 
 
-class Parts:
+class Components:
     """A new part is made in `__init__`. If it works by itself it is named in `chores`; if a virtual clock is to move it, in `timed`;
     if it follows the log, in the `on_` methods."""
 
@@ -84,7 +84,7 @@ class Parts:
         rng: Rng,
         metrics: Metrics,
         read_zones: Callable[[], ZoneData],
-        make_replicas: Callable[[Parts], RaftReplicas],
+        make_replicas: Callable[[Components], MultiRaft],
         network: Network | None = None,
     ) -> None:
         """`make_replicas(parts)` gives the groups, which call the `on_` methods. `network` None: the node is alone."""
@@ -96,10 +96,10 @@ class Parts:
         self.metrics = metrics
         self.network = network
         self.group_count = settings.cluster.group_count
-        self.heads = RangeHeads(store)
-        self.files = Files()
+        self.heads = ScanBounds(store)
+        self.files = FileWatcher()
         self.lag = LoopLag()
-        self.membership: MembershipParts | None = None  # of one that is not alone: set before it runs
+        self.membership: MembershipService | None = None  # of one that is not alone: set before it runs
         self.executor_restarts: Callable[[], int] = lambda: 0
         self._started = False
 
@@ -120,19 +120,21 @@ class Parts:
             weight_of=self._weight_of,
         )
         request, peers = (network.request, network.peers) if network is not None else (nobody, tuple)
-        leaders = self.leaders = Leaders(replicas, clock, self.group_count, lambda: dispatcher.led, request, peers)
+        leaders = self.leaders = LeaderRouter(replicas, clock, self.group_count, lambda: dispatcher.led, request, peers)
         on_format = network.on_format if network is not None else lambda _format: None
         self.upgrade = FormatUpgrade(offered_format(settings), store, replicas, leaders, on_format)
 
         # work/
-        jobs = self.jobs = Jobs(store, self.heads, replicas, dispatcher, leaders, clock)
-        queues = self.queues = QueueAdmin(store, dispatcher, jobs, leaders, clock)
-        self.schedules = Schedules(store, replicas, dispatcher, leaders, clock, rng, record_queue=queues.note, complete=jobs.record_of)
+        jobs = self.jobs = JobService(store, self.heads, replicas, dispatcher, leaders, clock)
+        queues = self.queues = QueueService(store, dispatcher, jobs, leaders, clock)
+        self.schedules = ScheduleService(
+            store, replicas, dispatcher, leaders, clock, rng, record_queue=queues.note, complete=jobs.record_of
+        )
         self.results = Results(jobs, leaders)
         self.workers = Workers(store, dispatcher.leases, leaders, clock)
-        self.forecasts = Forecasts(store, dispatcher.timetable, leaders)
-        self.zones = Zones(store, dispatcher, leaders, read_zones, interval_s=settings.scheduler.zone_check_interval_s)
-        attempts = Attempts(replicas, dispatcher, queues, leaders, rng, metrics)
+        self.forecasts = ForecastService(store, dispatcher.timetable, leaders)
+        self.zones = TimeZoneService(store, dispatcher, leaders, read_zones, interval_s=settings.scheduler.zone_check_interval_s)
+        attempts = AttemptService(replicas, dispatcher, queues, leaders, rng, metrics)
         self.claim = attempts.claim
         self.give_back = attempts.give_back
         self.heartbeat_many = attempts.heartbeat_many
@@ -140,33 +142,33 @@ class Parts:
 
         # callbacks/, blobs/, backup/
         self.targets = TargetAdmin(dispatcher.callbacks, leaders, clock)
-        self.signing = Signing(store, clock, leaders.propose_meta, leaders.catch_up)
-        self.blobs = Blobs(settings, store, replicas, leaders, clock, rng, lambda: dispatcher.on_hold)
+        self.signing = SigningKeys(store, clock, leaders.propose_meta, leaders.catch_up)
+        self.blobs = BlobService(settings, store, replicas, leaders, clock, rng, lambda: dispatcher.on_hold)
         self.archive = Archive(settings, dispatcher, store, replicas, clock, rng) if settings.archive.url else None
         dispatcher.purging = self.archive or dispatcher.purging
-        self.backups = Backups(settings, store, clock, rng, read_at_leaders(store, leaders), cluster_id=self._cluster_id)
+        self.backups = BackupService(settings, store, clock, rng, read_at_leaders(store, leaders), cluster_id=self._cluster_id)
 
         # tenancy/
         tell_meta = partial(leaders.propose_later, keys.META_GROUP)
-        self.access = Access(store, clock, settings, self.files, catch_up=leaders.catch_up, tell=tell_meta)
-        self.tenants = Tenants(store, self.access, leaders, self.blobs.sweep, clock)
+        self.access = AccessControl(store, clock, settings, self.files, catch_up=leaders.catch_up, tell=tell_meta)
+        self.tenants = TenantService(store, self.access, leaders, self.blobs.sweep, clock)
         self.audit = AuditLog(store, leaders)
         self.quotas = Quotas(leaders, self.access, dispatcher)
 
         # insight/
-        self.selections = Selections(store, replicas, jobs, leaders)
-        self.waits = Waits(dispatcher, jobs, queues, leaders, clock)
+        self.selections = JobSelector(store, replicas, jobs, leaders)
+        self.waits = WaitReasons(dispatcher, jobs, queues, leaders, clock)
         self.dead_letters = DeadLetterGroups(dispatcher, jobs, queues, leaders)
-        self.overviews = Overviews(store, dispatcher, queues, leaders, clock, name_of=self._name_of, is_clock_off=self._is_clock_off)
+        self.overviews = OverviewService(store, dispatcher, queues, leaders, clock, name_of=self._name_of, is_clock_off=self._is_clock_off)
 
         # feed/
-        self.feed = Feed(store, replicas, leaders, clock)
-        self.sinks = Sinks(store, self.feed, dispatcher, leaders, self.signing, rng, cluster=settings.cluster.name)
-        alerts = Alerts(store, dispatcher, leaders, self.sinks, clock, queues.trouble)
-        feed_upkeep = FeedUpkeep(store, dispatcher, leaders, alerts, clock, keep_s=settings.feed.keep_s)
+        self.feed = FeedReader(store, replicas, leaders, clock)
+        self.sinks = SinkService(store, self.feed, dispatcher, leaders, self.signing, rng, cluster=settings.cluster.name)
+        alerts = TroubleMonitor(store, dispatcher, leaders, self.sinks, clock, queues.trouble)
+        feed_upkeep = FeedRetention(store, dispatcher, leaders, alerts, clock, keep_s=settings.feed.keep_s)
 
-        timed = (Timed(self.blobs.turn), Timed(feed_upkeep.turn, feed_upkeep.stops), Timed(self.quotas.forget_counts))
-        self.time_travel = TimeTravel(clock, store, dispatcher, timed)
+        timed = (TimedWork(self.blobs.turn), TimedWork(feed_upkeep.turn, feed_upkeep.stops), TimedWork(self.quotas.forget_counts))
+        self.time_travel = VirtualTimeDriver(clock, store, dispatcher, timed)
         # Each is a task of this name for as long as the node runs; one that raises ends the node.
         self.chores: dict[str, Callable[[], Coroutine[Any, Any, None]]] = {
             "dispatcher": dispatcher.run,

@@ -15,7 +15,7 @@ from wheelsched.model.tenants import SYSTEM
 from wheelsched.node.node import Node
 from wheelsched.runtime.metrics import OTHER, Labels, Samples
 from wheelsched.runtime.tls import certificate_end_s
-from wheelsched.scheduler.queues import QueueMemory
+from wheelsched.scheduler.queues import QueueState
 from wheelsched.store.scanning import scan_slices
 
 _UNFINISHED: Final = ("SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "CANCEL_REQUESTED")
@@ -125,7 +125,7 @@ class Gauges:
             yield None
         yield from ((name, all_labels, value) for (name, all_labels), value in others.items())
 
-    def _of_jobs(self, queue: QueueMemory, labels: Labels) -> Iterator[tuple[str, tuple[str, ...], float]]:
+    def _of_jobs(self, queue: QueueState, labels: Labels) -> Iterator[tuple[str, tuple[str, ...], float]]:
         scheduled, queued, running, retrying, dead = queue.sums()
         cancelling = queue.cancelling if running else 0
         for status, count in zip(_UNFINISHED, (scheduled, queued, running - cancelling, retrying, cancelling), strict=True):
@@ -135,7 +135,7 @@ class Gauges:
         if (oldest_ms := self._dispatcher.backlog.oldest_ms(queue)) is not None:
             yield "queue_oldest_age_seconds", labels, self._age_s(oldest_ms)
 
-    def _of_claims(self, queue: QueueMemory, labels: Labels) -> Samples:
+    def _of_claims(self, queue: QueueState, labels: Labels) -> Samples:
         yield "queue_paused", labels, queue.settings.paused
         # Callbacks need no worker: none is missed where they are all that waits.
         if queue.ready_count or not queue.has_callbacks:

@@ -13,22 +13,22 @@ from msgspec.structs import replace
 
 from wheelsched import __version__
 from wheelsched.cluster.membership.admin import ClusterAdmin
-from wheelsched.cluster.membership.reconciler import Removed
+from wheelsched.cluster.membership.reconciler import NodeRemoved
 from wheelsched.cluster.membership.reports import Health
-from wheelsched.cluster.membership.service import MembershipParts
-from wheelsched.cluster.membership.single_node import ClusterOfOne
-from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.membership.service import MembershipService
+from wheelsched.cluster.membership.single_node import SingleNodeAdmin
+from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.replication.fast_path import with_groups
 from wheelsched.cluster.routing.router import LOOK_AGAIN_S
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import Unavailable
-from wheelsched.core.ids import Neighbours, new_job_id
+from wheelsched.core.ids import PartitionPicker, new_job_id
 from wheelsched.core.settings import LimitSettings, Settings
 from wheelsched.cron import ZoneData
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, ReleaseHold, Reply
-from wheelsched.node.components import Network, Parts
+from wheelsched.node.components import Components, Network
 from wheelsched.node.self_check import release_workers, stay_fit, watch_disk
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.services.diagnostics.overview import HELD
@@ -44,7 +44,7 @@ SETTLE_S: Final = 0.5
 log = structlog.get_logger()
 
 
-class Node(Parts):
+class Node(Components):
     """`api` calls its parts. What concerns one job or schedule is done by the node that leads its group (`leaders`), all else by any.
 
     Milliseconds and bytes in and out. What changes state raises `Unavailable` before anything was accepted, or `OutcomeUnknown` after;
@@ -58,15 +58,15 @@ class Node(Parts):
         rng: Rng,
         metrics: Metrics,
         read_zones: Callable[[], ZoneData],
-        make_replicas: Callable[[Parts], RaftReplicas],
+        make_replicas: Callable[[Components], MultiRaft],
         network: Network | None = None,
     ) -> None:
         super().__init__(settings, store, clock, rng, metrics, read_zones, make_replicas, network)
-        self._alone = ClusterOfOne(
+        self._alone = SingleNodeAdmin(
             settings, self.replicas, (*range(self.group_count), keys.META_GROUP), clock, release=__version__, health=self.health
         )
         self._draining = False
-        self._neighbours = Neighbours(rng)
+        self._neighbours = PartitionPicker(rng)
         self._stop = asyncio.Event()
         self.removed = ""  # why the node is no member any more, and ended by itself
         self.started_at_s = time.time()
@@ -74,13 +74,13 @@ class Node(Parts):
         if network is not None:
             self.chores |= {"fitness": partial(stay_fit, self), "polls": partial(release_workers, self), "membership": self._keep_members}
 
-    def join(self, membership: MembershipParts) -> None:
+    def join(self, membership: MembershipService) -> None:
         """Who else belongs to the cluster; before `run`."""
         self.membership = membership
         self.leaders.serve_raw(membership.METHODS, lambda _sender, method, body: membership.answer(method, body))
 
     @property
-    def cluster(self) -> ClusterAdmin | ClusterOfOne:
+    def cluster(self) -> ClusterAdmin | SingleNodeAdmin:
         """Members, groups and their changes."""
         return self._alone if self.membership is None else self.membership.admin
 
@@ -163,7 +163,7 @@ class Node(Parts):
         if self.membership is not None:
             try:
                 await self.membership.run()
-            except Removed as removed:
+            except NodeRemoved as removed:
                 log.error("node_removed", reason=str(removed))
                 self.removed = str(removed)
                 self.leaders.is_left = True

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
-from wheelsched.cluster.membership.bootstrap import BootstrapAnswers
-from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.membership.bootstrap import BootstrapHandler
+from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.core.errors import Unavailable
 from wheelsched.node.node import Node
 from wheelsched.raft import AnyMessage
@@ -16,8 +16,8 @@ from wheelsched.raft import AnyMessage
 PIECES_MAX: Final = 4
 
 
-class Gate:
-    def __init__(self, bootstrap: BootstrapAnswers) -> None:
+class PeerHandler:
+    def __init__(self, bootstrap: BootstrapHandler) -> None:
         self.bootstrap = bootstrap
         self.node: Node | None = None
         self._incoming: dict[tuple[int, int, int], _Incoming] = {}
@@ -31,7 +31,7 @@ class Gate:
             self.node.replicas.report_unreachable(node)
 
     async def on_request(self, sender: int, method: str, body: bytes) -> bytes:
-        if method in BootstrapAnswers.METHODS:
+        if method in BootstrapHandler.METHODS:
             return await self.bootstrap.answer(method, body, None if self.node is None else self.node.leaders.catch_up)
         if self.node is None:
             raise Unavailable("the node is starting; retry shortly", retry_after_s=1)
@@ -66,7 +66,7 @@ class _Incoming:
         self._pieces: asyncio.Queue[bytes | None] = asyncio.Queue(PIECES_MAX)
         self._taking: asyncio.Task[bool] | None = None
 
-    def start(self, replicas: RaftReplicas, sender: int, group: int, snapshot_id: int) -> None:
+    def start(self, replicas: MultiRaft, sender: int, group: int, snapshot_id: int) -> None:
         self._taking = asyncio.create_task(
             replicas.take_snapshot(sender, group, snapshot_id, self._chunks()), name=f"snapshot of group {group}"
         )

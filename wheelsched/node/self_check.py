@@ -8,8 +8,8 @@ from typing import Final
 
 import structlog
 
-from wheelsched.cluster.routing.reachability import Standing
-from wheelsched.node.components import Parts
+from wheelsched.cluster.routing.reachability import Connectivity
+from wheelsched.node.components import Components
 from wheelsched.store.fail_stop import exit_now
 
 UPKEEP_INTERVAL_S: Final = 0.25
@@ -26,7 +26,7 @@ HAND_OVER_AGAIN_S: Final = 2.0
 log = structlog.get_logger()
 
 
-async def stay_fit(node: Parts) -> None:
+async def stay_fit(node: Components) -> None:
     """A node whose clock is wrong hands over what it leads, again whenever it was elected nevertheless; and so does one whose disk
     hangs or whose link is slow: the others need it for nothing. Where all are slow, that comes once in ten seconds.
 
@@ -47,13 +47,13 @@ async def stay_fit(node: Parts) -> None:
         if is_slow:
             again_ms = now_ms + SLOW_AGAIN_MS
         is_clock_off = guard is not None and guard.is_off and node.dispatcher.led
-        if (is_slow or is_clock_off or node.leaders.reach.standing is Standing.BEHIND) and await node.replicas.hand_over():
+        if (is_slow or is_clock_off or node.leaders.reach.standing is Connectivity.BEHIND) and await node.replicas.hand_over():
             # A group takes nothing while it is being handed over, and behind a slow link that may fail again and again.
             await asyncio.sleep(HAND_OVER_AGAIN_S)
         await asyncio.sleep(FITNESS_LOOK_S)
 
 
-async def release_workers(node: Parts) -> None:
+async def release_workers(node: Components) -> None:
     """End the long polls of a node that is cut off, so that their workers move to another node."""
     while True:
         if node.leaders.reach.is_cut_off:
@@ -61,7 +61,7 @@ async def release_workers(node: Parts) -> None:
         await asyncio.sleep(UPKEEP_INTERVAL_S)
 
 
-async def watch_disk(node: Parts, stop: Callable[[], None]) -> None:
+async def watch_disk(node: Components, stop: Callable[[], None]) -> None:
     """Disk space, and the heads of ranges that lost rows."""
     while True:
         node.store.check_disk()

@@ -15,9 +15,9 @@ from typing import Final
 import structlog
 
 from wheelsched.cluster.membership.table import MemberTable
-from wheelsched.cluster.replication import RaftReplicas
-from wheelsched.cluster.routing.router import Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.replication import MultiRaft
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.model.commands import RaiseFormat
 from wheelsched.model.effects import Effect, FormatRaised
@@ -28,7 +28,7 @@ from wheelsched.store import Store
 log = structlog.get_logger()
 
 # A format 1 release does not know this call, so a node that does not answer is taken to offer no more than that.
-OFFERED: Final[Call[int]] = Call("format_offered", tuple[()], int, is_safe=True)
+OFFERED: Final[Rpc[int]] = Rpc("format_offered", tuple[()], int, is_safe=True)
 # The wait between attempts doubles: a new cluster is ready within moments, while a rolling upgrade may take days.
 RETRY_MIN_S, RETRY_MAX_S = 0.05, 1.0
 
@@ -36,7 +36,7 @@ RETRY_MIN_S, RETRY_MAX_S = 0.05, 1.0
 class FormatUpgrade:
     """Proposes `RaiseFormat` for the groups that this node leads. `on_format(format)` is called with the cluster's format when it rises."""
 
-    def __init__(self, offered: int, store: Store, replicas: RaftReplicas, leaders: Leaders, on_format: Callable[[int], None]) -> None:
+    def __init__(self, offered: int, store: Store, replicas: MultiRaft, leaders: LeaderRouter, on_format: Callable[[int], None]) -> None:
         self._offered = offered
         self._store = store
         self._replicas = replicas

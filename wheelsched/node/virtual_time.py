@@ -19,7 +19,7 @@ CLOCK_KEY: Final = b"C"  # raft_meta: last instant of a virtual clock
 STANDSTILL_STEPS_MAX: Final = 100_000
 
 
-class Timed(NamedTuple):
+class TimedWork(NamedTuple):
     """Work beside the dispatcher's that is due by the node's clock. `turn()` does what it is time for, wherever the clock stops: at
     its goal, and at the instants before it that any `stops(to_ms)` names."""
 
@@ -27,8 +27,8 @@ class Timed(NamedTuple):
     stops: Callable[[int], Iterable[int]] = lambda _to_ms: ()
 
 
-class TimeTravel:
-    def __init__(self, clock: Clock, store: Store, dispatcher: Dispatcher, timed: Sequence[Timed]) -> None:
+class VirtualTimeDriver:
+    def __init__(self, clock: Clock, store: Store, dispatcher: Dispatcher, timed: Sequence[TimedWork]) -> None:
         self._clock = clock
         self._store = store
         self._dispatcher = dispatcher

@@ -20,7 +20,7 @@ T = TypeVar("T")
 log = structlog.get_logger(__name__)
 
 
-class Followed(Generic[T]):
+class WatchedFile(Generic[T]):
     """`value`: what was last made of the files without a fault. Read it anew for each use."""
 
     def __init__(self, paths: Sequence[str], make: Callable[[], T]) -> None:
@@ -53,16 +53,16 @@ class Followed(Generic[T]):
         return [_content(path) for path in self.paths]
 
 
-class Files:
+class FileWatcher:
     """All that one node follows."""
 
     def __init__(self) -> None:
-        self._followed: list[Followed[Any]] = []
+        self._followed: list[WatchedFile[Any]] = []
         self._wanted = asyncio.Event()
 
-    def follow(self, paths: Sequence[str], make: Callable[[], T]) -> Followed[T]:
+    def follow(self, paths: Sequence[str], make: Callable[[], T]) -> WatchedFile[T]:
         """What `make` reads from the files, now and after each change. Raises what `make` does, OSError or ValueError, the first time."""
-        followed = Followed(paths, make)
+        followed = WatchedFile(paths, make)
         self._followed.append(followed)
         return followed
 

@@ -93,7 +93,7 @@ _VERSION: Final = 0xA0
 _GENERALIZED_TIME: Final = 0x18
 
 
-class TlsDoor:
+class TlsAcceptor:
     """Makes the protocols of a listener that speaks TLS; those of `make` are made once a client has greeted.
 
     Who has not greeted yet is anybody, and holds an open file all the same: there may be `room()` of them, and beyond that the one who has

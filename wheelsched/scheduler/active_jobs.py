@@ -13,17 +13,19 @@ from wheelsched.model import keys
 from wheelsched.model.rows import place_of
 from wheelsched.model.states import LEASED, Status
 from wheelsched.scheduler.leases import Leases
-from wheelsched.scheduler.loader import Loader
+from wheelsched.scheduler.loader import TimerLoader
 from wheelsched.scheduler.timers import Timers
 
 # Looked at before others get their turn: about a millisecond.
 _AT_ONCE = 2_000
 
 
-class Places:
+class ActiveJobs:
     """Of the groups that this node leads."""
 
-    def __init__(self, leases: Leases, timers: Timers, loader: Loader, watermark_ms: Callable[[int], int], *, group_count: int) -> None:
+    def __init__(
+        self, leases: Leases, timers: Timers, loader: TimerLoader, watermark_ms: Callable[[int], int], *, group_count: int
+    ) -> None:
         self._leases = leases
         self._timers = timers
         self._loader = loader

@@ -10,8 +10,8 @@ from wheelsched.core.ids import group_of_serial
 from wheelsched.model import keys
 from wheelsched.model.rows import CALLBACK_SHELF, TIMER, JobState, decode_state, shelf_of
 from wheelsched.model.states import Status, due_at_ms, status_of
-from wheelsched.scheduler.callback_targets import Targets
-from wheelsched.scheduler.queues import QueueMemory
+from wheelsched.scheduler.callback_targets import CallbackTargets
+from wheelsched.scheduler.queues import QueueState
 from wheelsched.store import Store
 
 _READS_AT_ONCE: Final = 100
@@ -22,7 +22,7 @@ Head = tuple[int, int, bool]  # when it became due, its lane, whether it is a ca
 
 class Backlog:
     def __init__(
-        self, store: Store, targets: Targets, watermark_ms: Callable[[int], int], on_stale: Callable[[], None], *, group_count: int
+        self, store: Store, targets: CallbackTargets, watermark_ms: Callable[[int], int], on_stale: Callable[[], None], *, group_count: int
     ) -> None:
         self._on_stale = on_stale
         self._store = store
@@ -30,11 +30,11 @@ class Backlog:
         self._watermark_ms = watermark_ms
         self._group_count = group_count
 
-    def oldest_ms(self, queue: QueueMemory) -> int | None:
+    def oldest_ms(self, queue: QueueState) -> int | None:
         """When the job became due that has waited longest, as far as one look tells."""
         return min((due_ms for due_ms, _, _ in self._look(queue)[0]), default=None)
 
-    async def heads(self, queue: QueueMemory) -> list[Head]:
+    async def heads(self, queue: QueueState) -> list[Head]:
         """The first job of each ready queue. After a cancel of many, thousands of stale records may lie in front of it."""
         while True:
             heads, dropped = self._look(queue)
@@ -43,7 +43,7 @@ class Backlog:
             if dropped < _READS_AT_ONCE:
                 return heads
 
-    def _look(self, queue: QueueMemory) -> tuple[list[Head], int]:
+    def _look(self, queue: QueueState) -> tuple[list[Head], int]:
         """The heads that were found, and how many records were dropped on the way, whose jobs have moved on."""
         heads: list[Head] = []
         dropped = 0
@@ -64,7 +64,7 @@ class Backlog:
             self._on_stale()
         return heads, dropped
 
-    async def count_ahead(self, queue: QueueMemory, job: JobState, most: int) -> int:
+    async def count_ahead(self, queue: QueueState, job: JobState, most: int) -> int:
         """Jobs of its kind that come before a QUEUED one by lane, priority and time; about `most` at most."""
         own = (job.lane, shelf_of(job), job.fire_at_ms, job.serial)
         ahead: list[tuple[int, tuple[int, int]]] = []
@@ -93,6 +93,6 @@ class Backlog:
         return None
 
 
-def _has_no_stale(queue: QueueMemory) -> bool:
+def _has_no_stale(queue: QueueState) -> bool:
     """Whether there is one record for each QUEUED job."""
     return not queue.has_callbacks and queue.ready_count == sum(queue.queued)

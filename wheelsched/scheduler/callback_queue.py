@@ -21,11 +21,11 @@ from typing import Final, NamedTuple, Protocol
 from wheelsched.core.schemas.callbacks import decode_target, origin_of
 from wheelsched.model.rows import CALLBACK_SHELF, TIMER, TIMER_BYTES, ClaimedJob, JobState, decode_spec, shelf_of_word, split_job
 from wheelsched.model.states import Lane
-from wheelsched.scheduler.callback_targets import PACE_MS, HeldPlace, Host, Target, Targets
-from wheelsched.scheduler.circuit_breaker import BreakerState, Endpoint
-from wheelsched.scheduler.claim_lookup import Found
+from wheelsched.scheduler.callback_targets import PACE_MS, CallbackSlot, CallbackTargets, Host, Target
+from wheelsched.scheduler.circuit_breaker import BreakerState, TargetHealth
+from wheelsched.scheduler.claim_lookup import ReservedJob
 from wheelsched.scheduler.parked import Place
-from wheelsched.scheduler.queues import PRIORITY_COUNT, QueueMemory, Taken, TakenCallbacks
+from wheelsched.scheduler.queues import PRIORITY_COUNT, CallbackReservation, QueueState, Reservation
 from wheelsched.scheduler.structures import DeficitRoundRobin, PriorityShares
 
 # Queues that one claim looks at, in turn: a few hundred microseconds.
@@ -34,44 +34,46 @@ SWEEP_S: Final = 1.0
 _FEW: Final = 16  # jobs that are put aside in a quarter of a millisecond
 
 
-class Claiming(Protocol):
+class CallbackClaimer(Protocol):
     """What claims do for callbacks as for any job (`claims.Claims`)."""
 
     @property
     def is_open(self) -> bool: ...
 
-    async def claim_callbacks(self, reserved: list[tuple[QueueMemory, Taken]], worker: str) -> list[ClaimedJob]: ...
+    async def claim_callbacks(self, reserved: list[tuple[QueueState, Reservation]], worker: str) -> list[ClaimedJob]: ...
 
-    def arm_rate(self, queue: QueueMemory) -> None: ...
+    def arm_rate(self, queue: QueueState) -> None: ...
 
-    def serve(self, queue: QueueMemory) -> None: ...
+    def serve(self, queue: QueueState) -> None: ...
 
 
 class _Choice(NamedTuple):
     """What may be taken of a queue in one claim."""
 
-    queue: QueueMemory
+    queue: QueueState
     room: list[int]  # one number, which all lanes and priorities take from
-    taken: TakenCallbacks
+    taken: CallbackReservation
 
 
-class Callbacks:
+class CallbackQueue:
     """The callbacks of all queues of this node, and the calls that are under way."""
 
-    def __init__(self, claims: Claiming, places: int, weight_of: Callable[[str], int], give_way: Callable[[], Awaitable[None]]) -> None:
-        """`places`: calls at once; `weight_of(tenant)`: its part of them while others want some, too; `give_way` as of `Firing`."""
+    def __init__(
+        self, claims: CallbackClaimer, places: int, weight_of: Callable[[str], int], give_way: Callable[[], Awaitable[None]]
+    ) -> None:
+        """`places`: calls at once; `weight_of(tenant)`: its part of them while others want some, too; `give_way` as of `FireLoop`."""
         self._claims = claims
         self._weight_of = weight_of
         self.give_way = give_way
         self._loop = asyncio.get_running_loop()
-        self.targets = Targets(places, self.now_ms)
+        self.targets = CallbackTargets(places, self.now_ms)
         # By tenant, queues some of whose callbacks are ready, perhaps. Apart, for one that may begin no more calls may have thousands.
-        self._ready: dict[str, dict[QueueMemory, None]] = {}
+        self._ready: dict[str, dict[QueueState, None]] = {}
         self._turns = (DeficitRoundRobin(), DeficitRoundRobin())  # by lane
         self._shares: dict[str, PriorityShares] = {}  # by tenant
         self._waiters: dict[asyncio.Future[None], None] = {}
-        self._chosen: dict[bytes, HeldPlace] = {}  # by job: their claims are on their way through the log
-        self._calls: dict[tuple[bytes, int], HeldPlace] = {}  # by job and fencing token: handed out
+        self._chosen: dict[bytes, CallbackSlot] = {}  # by job: their claims are on their way through the log
+        self._calls: dict[tuple[bytes, int], CallbackSlot] = {}  # by job and fencing token: handed out
         self._in_turn: set[str] = set()  # tenants whose next look takes from each queue in turn
         self._in_vain: Counter[str] = Counter()  # of the last look, by tenant: how many more jobs were not let through than were
         self._resting: set[str] = set()
@@ -115,7 +117,7 @@ class Callbacks:
         """See `queues.Calling`."""
         return bool(self._waiters) and self.targets.tenant_room(tenant) > 0
 
-    def on_room(self, queue: QueueMemory) -> None:
+    def on_room(self, queue: QueueState) -> None:
         """Callbacks of a queue became ready, or may be taken again."""
         if queue.callback_count:
             self._ready.setdefault(queue.tenant, {})[queue] = None
@@ -160,7 +162,7 @@ class Callbacks:
 
     # Whose turn it is.
 
-    def _take(self, jobs_max: int) -> list[tuple[QueueMemory, Taken]]:
+    def _take(self, jobs_max: int) -> list[tuple[QueueState, Reservation]]:
         if not self._claims.is_open or not self._ready or self._is_draining:
             return []
         self._judge_look()
@@ -205,13 +207,13 @@ class Callbacks:
                 continue
             room = queue.callback_room()
             if room > 0:
-                by_tenant.setdefault(queue.tenant, []).append(_Choice(queue, [room], TakenCallbacks.under(queue.epoch)))
+                by_tenant.setdefault(queue.tenant, []).append(_Choice(queue, [room], CallbackReservation.under(queue.epoch)))
             elif not queue.own_room():  # under a tenant's cap it stays: the next place is for the oldest job of all its queues
                 self._forget(queue)  # whatever gives it room tells `on_room`
                 self._claims.arm_rate(queue)
         return by_tenant
 
-    def _next_queues(self, tenants: Iterable[str]) -> list[QueueMemory]:
+    def _next_queues(self, tenants: Iterable[str]) -> list[QueueState]:
         """`QUEUES_LOOKED_AT` at most, as many of each tenant; they go behind the others."""
         queues = []
         looked_at = list(islice(tenants, QUEUES_LOOKED_AT))
@@ -222,7 +224,7 @@ class Callbacks:
                 queues.append(queue)
         return queues
 
-    def _forget(self, queue: QueueMemory) -> None:
+    def _forget(self, queue: QueueState) -> None:
         ready = self._ready[queue.tenant]
         del ready[queue]
         if not ready:
@@ -239,7 +241,7 @@ class Callbacks:
 
     # Whether a target may be called: asked by `claims.py` for each job whose row was found.
 
-    def let_through(self, queue: QueueMemory, found: Found) -> bool:
+    def let_through(self, queue: QueueState, found: ReservedJob) -> bool:
         """Hold a place for the job's call; False where it was put aside instead."""
         if found.job_id in self._chosen:
             return True  # a record that is there twice: one of the two is refused by the log
@@ -264,7 +266,7 @@ class Callbacks:
     def on_unclaimed(self, job_id: bytes) -> None:
         """Nothing became of a job that was let through."""
         if (call := self._chosen.pop(job_id, None)) is not None:
-            self._end(call, Endpoint.UNKNOWN)
+            self._end(call, TargetHealth.UNKNOWN)
 
     def on_claimed(self, state: JobState) -> None:
         """It is leased."""
@@ -279,7 +281,7 @@ class Callbacks:
     # How calls end.
 
     def end(
-        self, job_id: bytes, fencing: int, endpoint: Endpoint = Endpoint.UNKNOWN, *, retry_after_ms: int = -1, error: str = ""
+        self, job_id: bytes, fencing: int, endpoint: TargetHealth = TargetHealth.UNKNOWN, *, retry_after_ms: int = -1, error: str = ""
     ) -> tuple[bool, int]:
         """A call is over, or will not be made: (whether its attempt counts, how many ms it took). Told twice, nothing more happens."""
         call = self._calls.pop((job_id, fencing), None)
@@ -287,7 +289,7 @@ class Callbacks:
             return True, 0
         return self._end(call, endpoint, retry_after_ms, error), self.now_ms() - call.began_at_ms
 
-    def _end(self, call: HeldPlace, endpoint: Endpoint, retry_after_ms: int = -1, error: str = "") -> bool:
+    def _end(self, call: CallbackSlot, endpoint: TargetHealth, retry_after_ms: int = -1, error: str = "") -> bool:
         epochs = [(breaker, breaker.epoch) for breaker in (call.target.breaker, call.target.host.breaker)]
         counts = self.targets.end(call, endpoint, retry_after_ms=retry_after_ms, error=error)
         for breaker, epoch in epochs:
@@ -303,7 +305,7 @@ class Callbacks:
         self._let_back()
 
     def reset(self, tenant: str, name: str) -> Host | None:
-        """See `Targets.reset`."""
+        """See `CallbackTargets.reset`."""
         found = self.targets.reset(tenant, name)
         self._let_back_soon()
         return found
@@ -322,11 +324,11 @@ class Callbacks:
             self._wake()  # a tenant may have room that had none
 
 
-def _url_of(found: Found) -> str:
+def _url_of(found: ReservedJob) -> str:
     return decode_target(decode_spec(split_job(found.row)[0]).target).url
 
 
-def _ready_in(queue: QueueMemory, lane: int) -> tuple[int, int, int]:
+def _ready_in(queue: QueueState, lane: int) -> tuple[int, int, int]:
     """Callbacks at hand by priority."""
     critical, default, bulk = (len(queue.ready_queue(lane, CALLBACK_SHELF + priority)) for priority in range(PRIORITY_COUNT))
     return critical, default, bulk

@@ -28,9 +28,9 @@ from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.schemas.callbacks import Origin
 from wheelsched.model.rows import CALLBACK_SHELF, TIMER_BYTES
 from wheelsched.model.states import Lane
-from wheelsched.scheduler.circuit_breaker import FAILING_AFTER_MS, FAILURES_MAX, Breaker, BreakerState, Endpoint
+from wheelsched.scheduler.circuit_breaker import FAILING_AFTER_MS, FAILURES_MAX, BreakerState, CircuitBreaker, TargetHealth
 from wheelsched.scheduler.parked import Parked, Place
-from wheelsched.scheduler.queues import PRIORITY_COUNT, QueueMemory
+from wheelsched.scheduler.queues import PRIORITY_COUNT, QueueState
 from wheelsched.scheduler.structures import PriorityShares
 
 # A target is known for so long after its last call. One that failed then is for as long as that would keep jobs waiting.
@@ -72,7 +72,7 @@ class Host:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.breaker = Breaker()
+        self.breaker = CircuitBreaker()
         self.routes: dict[str, Target] = {}
         self.failed: set[str] = set()
         self.in_flight = 0
@@ -96,7 +96,7 @@ class Host:
         return sum(route.in_flight > 0 or route.key in self.failed for route in self.routes.values()) < SUSPECT_ROUTES_MAX
 
     @property
-    def worst_breaker(self) -> Breaker:
+    def worst_breaker(self) -> CircuitBreaker:
         return max((self.breaker, *(route.breaker for route in self.routes.values())), key=lambda one: (one.state, one.failures))
 
 
@@ -127,12 +127,12 @@ class Target:
         self.key = self.pattern = ""
         self.failed_urls: tuple[str, ...] = ()
         self.has_responded = False  # to the call that ended last
-        self.breaker = Breaker()
+        self.breaker = CircuitBreaker()
         self.answers = answers
         self.in_flight = 0
         self.parked = Parked()
         # Jobs that were let back and not looked at since. What is let back a second time meanwhile would be put aside again, and
-        # again: a thousand calls that end one by one would bring back half a million jobs. A guess, forgotten by `Targets.sweep`.
+        # again: a thousand calls that end one by one would bring back half a million jobs. A guess, forgotten by `CallbackTargets.sweep`.
         self.returning = 0
         self.shares = PriorityShares()
         self.called_at_ms = called_at_ms
@@ -142,7 +142,7 @@ class Target:
         return self.tenant, self.answers
 
 
-class HeldPlace:
+class CallbackSlot:
     """A place that is held, from the moment in which a job is chosen to the report of how its call ended."""
 
     __slots__ = ("began_at_ms", "epoch", "host_epoch", "is_trial", "target", "url")
@@ -155,7 +155,7 @@ class HeldPlace:
         self.began_at_ms = began_at_ms
 
 
-class Targets:
+class CallbackTargets:
     """All targets that were called lately, are under way, or are waited for."""
 
     def __init__(self, places: int, now_ms: Callable[[], int]) -> None:
@@ -175,8 +175,8 @@ class Targets:
         self._parked_count = 0
         # When the first was due that is put aside of a queue, and where. There may be as many targets as jobs, so all of them are gone
         # through in rounds: the other one is that which the round makes.
-        self._oldest: dict[QueueMemory, tuple[int, Target, Place]] = {}
-        self._next_oldest: dict[QueueMemory, tuple[int, Target, Place]] = {}
+        self._oldest: dict[QueueState, tuple[int, Target, Place]] = {}
+        self._next_oldest: dict[QueueState, tuple[int, Target, Place]] = {}
         self._left_in_round = 0
         self._last_tenant, self._alone_from_ms = "", 0
         self._paced: Counter[str] = Counter()  # calls by tenant since `next_step`
@@ -228,7 +228,7 @@ class Targets:
         self._known[target] = None
         return target
 
-    def begin(self, tenant: str, origin: Origin, url: str = "") -> HeldPlace | None:
+    def begin(self, tenant: str, origin: Origin, url: str = "") -> CallbackSlot | None:
         """Hold a place for a call, until `end`; None where the target has no room."""
         target = self._route(tenant, origin, url)
         if target.returning:
@@ -237,7 +237,7 @@ class Targets:
         if self._room(target) <= 0:
             return None
         now_ms = target.called_at_ms = self._now_ms()
-        host, call = target.host, HeldPlace(target, url, now_ms)
+        host, call = target.host, CallbackSlot(target, url, now_ms)
         # After a day of failures attempts count again. A breaker in that state overrides the other, which would keep jobs waiting.
         if host.breaker.state is not BreakerState.FAILING:
             call.epoch = target.breaker.begin()
@@ -317,8 +317,8 @@ class Targets:
             return left
         return min(left, max(UNPACED - held, PACE_CALLS + self._answered[target.tenant] - self._paced[target.tenant]))
 
-    def end(self, call: HeldPlace, endpoint: Endpoint, *, retry_after_ms: int = -1, error: str = "") -> bool:
-        """The call is over; False where its attempt is not to count (`Breaker.end`)."""
+    def end(self, call: CallbackSlot, endpoint: TargetHealth, *, retry_after_ms: int = -1, error: str = "") -> bool:
+        """The call is over; False where its attempt is not to count (`CircuitBreaker.end`)."""
         target, host = call.target, call.target.host
         self._hold(target, -1)
         if error:
@@ -326,16 +326,16 @@ class Targets:
         now_ms = target.called_at_ms = self._now_ms()
         counts = target.breaker.end(call.epoch, endpoint, now_ms, retry_after_ms)
         counts &= host.breaker.end(call.host_epoch, endpoint, now_ms, retry_after_ms)
-        if endpoint is Endpoint.FAILURE:
+        if endpoint is TargetHealth.FAILURE:
             counts &= not call.is_trial
             host.failed.add(target.key)
             target.has_responded = False
             target.failed_urls = (*target.failed_urls[1 - FAILURES_MAX :], call.url)
-        elif endpoint is not Endpoint.UNKNOWN:
+        elif endpoint is not TargetHealth.UNKNOWN:
             host.failed.clear()
             target.failed_urls, target.has_responded = (), True
             for breaker, epoch in ((target.breaker, call.epoch), (host.breaker, call.host_epoch)):
-                if epoch == _BYPASSED and (call.is_trial or endpoint is Endpoint.SUCCESS) and breaker.state is not BreakerState.CLOSED:
+                if epoch == _BYPASSED and (call.is_trial or endpoint is TargetHealth.SUCCESS) and breaker.state is not BreakerState.CLOSED:
                     breaker.reset()
         if target in self._known:  # else its tenant is gone
             self._known[target] = self._known.pop(target)  # those called last stand last
@@ -359,10 +359,10 @@ class Targets:
         host.failed.discard(shared.key)
         self._unsorted.append(shared)
 
-    def _judge(self, target: Target, endpoint: Endpoint) -> None:
+    def _judge(self, target: Target, endpoint: TargetHealth) -> None:
         """Whether it answers. Its calls under way count as what it is now."""
         answers = target.answers
-        if endpoint in (Endpoint.SUCCESS, Endpoint.ALIVE):
+        if endpoint in (TargetHealth.SUCCESS, TargetHealth.ALIVE):
             answers = True
         elif target.breaker.failures >= DOUBTED_AFTER:
             answers = False
@@ -414,12 +414,12 @@ class Targets:
             if place.queue not in oldest:
                 oldest[place.queue] = (target.parked.first(place)[0], target, place)
 
-    def let_back(self) -> list[QueueMemory]:
+    def let_back(self) -> list[QueueState]:
         """Let jobs return to their queues whose targets have room again; the queues that got some."""
         if not self._touched and not self._behind:
             return []
         touched, self._touched = self._touched, {}
-        queues: dict[QueueMemory, None] = {}
+        queues: dict[QueueState, None] = {}
         while self._unsorted:
             self._let_back_all(self._unsorted.pop(), queues)
         for host in {target.host: None for target in touched}:
@@ -436,13 +436,13 @@ class Targets:
                 self._behind[line] = behind
         return list(queues)
 
-    def _let_back_all(self, target: Target, queues: dict[QueueMemory, None]) -> None:
+    def _let_back_all(self, target: Target, queues: dict[QueueState, None]) -> None:
         for place in list(target.parked):
             self._parked_count -= target.parked.let_back(place, len(target.parked[place]) // TIMER_BYTES)
             queues[place.queue] = None
         self._parked.pop(target, None)
 
-    def _let_back(self, target: Target, queues: dict[QueueMemory, None]) -> bool:
+    def _let_back(self, target: Target, queues: dict[QueueState, None]) -> bool:
         if not target.parked:
             return False
         promised = sum(route.returning for route in target.host.routes.values()) - target.returning
@@ -468,7 +468,7 @@ class Targets:
         return count > 0
 
     @staticmethod
-    def _let_back_probe(target: Target, queues: dict[QueueMemory, None]) -> int:
+    def _let_back_probe(target: Target, queues: dict[QueueState, None]) -> int:
         """The job that has waited longest, of each place in turn: one that breaks its receiver goes behind the others."""
         for place in list(target.parked):
             if place.queue.may_take():
@@ -480,7 +480,7 @@ class Targets:
         return 0
 
     @staticmethod
-    def _let_back_lane(target: Target, lane: int, room: int, queues: dict[QueueMemory, None]) -> int:
+    def _let_back_lane(target: Target, lane: int, room: int, queues: dict[QueueState, None]) -> int:
         """By priority shares, then those first whose first job was due first. What its queue holds back stays where it is: it would
         keep the others waiting."""
         parked = target.parked
@@ -511,7 +511,7 @@ class Targets:
         self._left_in_round, self._next_oldest = 0, {}
         self._find_oldest(len(self._parked))
 
-    def oldest_parked(self, queue: QueueMemory, due_at_ms: Callable[[int, tuple[int, int]], int | None]) -> tuple[int, int] | None:
+    def oldest_parked(self, queue: QueueState, due_at_ms: Callable[[int, tuple[int, int]], int | None]) -> tuple[int, int] | None:
         """(when it was due, lane) of the job that has waited longest among those put aside of a queue, known within a second for each
         `SWEPT` targets. What has moved on is dropped on the way: `due_at_ms(lane, (fire_at, serial))` is None of that."""
         for _ in range(DROPPED):
@@ -537,7 +537,7 @@ class Targets:
             self._touched[target] = None
         self._expected.clear()
 
-    def has_parked(self, queue: QueueMemory) -> bool:
+    def has_parked(self, queue: QueueState) -> bool:
         """Whether jobs of a queue are put aside, or were within a second."""
         return queue in self._oldest
 

@@ -26,7 +26,7 @@ class BreakerState(IntEnum):
     FAILING = 3
 
 
-class Endpoint(IntEnum):
+class TargetHealth(IntEnum):
     """What the end of a call says about its target."""
 
     UNKNOWN = 0  # nothing: the target was not reached on purpose, or nobody heard how it ended
@@ -35,7 +35,7 @@ class Endpoint(IntEnum):
     FAILURE = 3
 
 
-class Breaker:
+class CircuitBreaker:
     """Of one target. Each call begins with `begin` and ends with `end`."""
 
     __slots__ = ("_down_since_ms", "_is_probed", "_open_count", "_retry_after", "epoch", "failures", "opens_at_ms", "state", "window")
@@ -75,26 +75,26 @@ class Breaker:
         self._is_probed = self.state is BreakerState.PROBING
         return self.epoch
 
-    def end(self, epoch: int, endpoint: Endpoint, now_ms: int, retry_after_ms: int = -1) -> bool:
+    def end(self, epoch: int, endpoint: TargetHealth, now_ms: int, retry_after_ms: int = -1) -> bool:
         """A call ended; False where its attempt is not to count, for it was a probe that failed."""
         if epoch != self.epoch:
             return True
         if self.state is BreakerState.PROBING:
             return self._end_probe(endpoint, now_ms, retry_after_ms)
-        if endpoint is Endpoint.FAILURE:
+        if endpoint is TargetHealth.FAILURE:
             self._fail(now_ms, retry_after_ms)
-        elif endpoint is not Endpoint.UNKNOWN:
+        elif endpoint is not TargetHealth.UNKNOWN:
             self.failures, self._down_since_ms = 0, -1
-            if endpoint is Endpoint.SUCCESS:
+            if endpoint is TargetHealth.SUCCESS:
                 if self.state is BreakerState.FAILING:
                     self._close()
                 self.window += 1
         return True
 
-    def _end_probe(self, endpoint: Endpoint, now_ms: int, retry_after_ms: int) -> bool:
-        if endpoint is Endpoint.UNKNOWN:
+    def _end_probe(self, endpoint: TargetHealth, now_ms: int, retry_after_ms: int) -> bool:
+        if endpoint is TargetHealth.UNKNOWN:
             self._is_probed = False  # the next one tells
-        elif endpoint is Endpoint.FAILURE:
+        elif endpoint is TargetHealth.FAILURE:
             self.failures += 1
             self._note_retry_after(now_ms, retry_after_ms)
             self._open(now_ms)

@@ -12,7 +12,7 @@ import msgspec
 
 from wheelsched._native import compiled
 from wheelsched.core.ids import group_of_serial
-from wheelsched.engine.job_cache import Book, Page
+from wheelsched.engine.job_cache import CachedJob, JobCache
 from wheelsched.model import keys
 from wheelsched.model.rows import TIMER, ClaimedJob, JobSpec, JobState, split_job
 from wheelsched.store import Store
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from wheelsched.scheduler.schedule_limits import Cap
 
 
-class Found(msgspec.Struct, frozen=True, gc=False):
+class ReservedJob(msgspec.Struct, frozen=True, gc=False):
     """A reserved record with its row."""
 
     job_id: bytes
@@ -35,16 +35,16 @@ class Found(msgspec.Struct, frozen=True, gc=False):
 Records = Sequence[tuple[int, bytes]]  # by lane, packed
 
 
-def find(store: Store, book: Book, taken: Records, group_count: int) -> tuple[dict[int, list[Found]], list[Found], int]:
+def find(store: Store, book: JobCache, taken: Records, group_count: int) -> tuple[dict[int, list[ReservedJob]], list[ReservedJob], int]:
     """(the jobs of reserved records by group, those that may have a cap, how many records are stale: their rows are gone)."""
     # Jobs that are found and put aside make no entry, which would trim it. First, for a page that went later would pass for a stale record.
     book.trim()
     if seeks := seeks_of(taken, book.by_serial, group_count):
         book.add_rows(store, store.find(keys.JOBS, seeks))
-    return found_in(taken, book.by_serial, group_count, Found)
+    return found_in(taken, book.by_serial, group_count, ReservedJob)
 
 
-def seeks_of(taken: Records, pages: dict[int, Page], group_count: int, /) -> list[bytes]:
+def seeks_of(taken: Records, pages: dict[int, CachedJob], group_count: int, /) -> list[bytes]:
     """How the keys begin of the jobs that have no page, sorted."""
     return sorted(
         keys.job_seek(group_of_serial(serial, group_count), lane, fire_at_ms, serial)
@@ -55,10 +55,10 @@ def seeks_of(taken: Records, pages: dict[int, Page], group_count: int, /) -> lis
 
 
 def found_in(
-    taken: Records, pages: dict[int, Page], group_count: int, kind: type[Found], /
-) -> tuple[dict[int, list[Found]], list[Found], int]:
-    by_group: dict[int, list[Found]] = {}
-    runs: list[Found] = []
+    taken: Records, pages: dict[int, CachedJob], group_count: int, kind: type[ReservedJob], /
+) -> tuple[dict[int, list[ReservedJob]], list[ReservedJob], int]:
+    by_group: dict[int, list[ReservedJob]] = {}
+    runs: list[ReservedJob] = []
     stale = 0
     for lane, records in taken:
         for fire_at_ms, serial, version, word in TIMER.iter_unpack(records):
@@ -72,7 +72,7 @@ def found_in(
 
 
 def hand_over(
-    founds: Sequence[Found],
+    founds: Sequence[ReservedJob],
     states: Sequence[JobState | None],
     rank: int,
     decode_spec: Callable[[bytes], JobSpec],

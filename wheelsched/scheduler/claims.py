@@ -2,7 +2,7 @@
 
 Records are reserved in the same turn in which they are looked at, so no two claims see one job; the log decides in the end, by
 version. A long poll is a `Waiter` in the queues it names: new ready jobs go to waiters at once, new waiters to what is ready at once.
-What is ready and has no waiter here is offered to the other nodes, where there are any (`Elsewhere`).
+What is ready and has no waiter here is offered to the other nodes, where there are any (`RemoteClaimHook`).
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from typing import Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from wheelsched.cluster.replication import Batch, RaftReplicas
+from wheelsched.cluster.replication import Batch, MultiRaft
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.model.commands import AnyCommand, Claim, Release, Reply
 from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec, shelf_of_word
-from wheelsched.scheduler.claim_lookup import Found, find, hand_over
-from wheelsched.scheduler.queues import QueueMemory, Taken, TenantCap, Waiter
+from wheelsched.scheduler.claim_lookup import ReservedJob, find, hand_over
+from wheelsched.scheduler.queues import QueueState, Reservation, TenantCap, Waiter
 from wheelsched.scheduler.schedule_limits import Cap, Caps
 from wheelsched.store import Store
 
@@ -35,25 +35,25 @@ _PARKED_AT_ONCE: Final = 256
 class _Part(NamedTuple):
     """What one claim takes out of one queue and group."""
 
-    queue: QueueMemory
-    found: list[Found]
+    queue: QueueState
+    found: list[ReservedJob]
 
 
 _Flight = tuple["asyncio.Future[list[Reply]]", list[_Part]]  # what was proposed together, and what it is for
 
 
-class Elsewhere(Protocol):
+class RemoteClaimHook(Protocol):
     """The other nodes of a cluster, as claims know them."""
 
     def on_wait(self, waiter: Waiter) -> None:
         """A long poll begins to wait."""
         ...
 
-    def on_surplus(self, queue: QueueMemory) -> None:
-        """Jobs are ready, nobody waits for them here, and another node wants some (`QueueMemory.wanted_elsewhere`)."""
+    def on_surplus(self, queue: QueueState) -> None:
+        """Jobs are ready, nobody waits for them here, and another node wants some (`QueueState.wanted_elsewhere`)."""
         ...
 
-    def serve_starved(self, queue: QueueMemory) -> None:
+    def serve_starved(self, queue: QueueState) -> None:
         """Jobs are ready and another node wants some: the one that has waited too long comes before the waiters here."""
         ...
 
@@ -62,14 +62,14 @@ class Elsewhere(Protocol):
         ...
 
 
-class Calls(Protocol):
+class CallbackHook(Protocol):
     """Who has callbacks called (`callbacks.Callbacks`), as claims know it."""
 
-    def on_room(self, queue: QueueMemory) -> None:
+    def on_room(self, queue: QueueState) -> None:
         """Callbacks of a queue became ready, or may be taken again."""
         ...
 
-    def let_through(self, queue: QueueMemory, found: Found) -> bool:
+    def let_through(self, queue: QueueState, found: ReservedJob) -> bool:
         """Whether a callback may be claimed; else it was put aside. Each that may ends with one of the next two."""
         ...
 
@@ -90,7 +90,7 @@ class Claims:
     """Claims of one node; none before `open`."""
 
     def __init__(
-        self, store: Store, replicas: RaftReplicas, group_count: int, caps: Caps, on_started: Callable[[QueueMemory, list[JobState]], None]
+        self, store: Store, replicas: MultiRaft, group_count: int, caps: Caps, on_started: Callable[[QueueState, list[JobState]], None]
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._store = store
@@ -102,10 +102,10 @@ class Claims:
         self._is_opened = self._is_withheld = False
         self._draining = False
         self.waiter_count = 0
-        self._fresh: dict[QueueMemory, None] = {}  # jobs of them became ready in this turn of the loop
-        self._rate_timers: dict[QueueMemory, asyncio.TimerHandle] = {}
-        self.elsewhere: Elsewhere | None = None  # None: this node is alone
-        self.calls: Calls | None = None  # set before anything is claimed
+        self._fresh: dict[QueueState, None] = {}  # jobs of them became ready in this turn of the loop
+        self._rate_timers: dict[QueueState, asyncio.TimerHandle] = {}
+        self.elsewhere: RemoteClaimHook | None = None  # None: this node is alone
+        self.calls: CallbackHook | None = None  # set before anything is claimed
 
     def open(self) -> None:
         """Hand out jobs from now on."""
@@ -125,7 +125,7 @@ class Claims:
         """Hand out nothing until `admit`, opened or not."""
         self._is_withheld, self._open = True, False
 
-    def admit(self, queues: Iterable[QueueMemory]) -> None:
+    def admit(self, queues: Iterable[QueueState]) -> None:
         """The end of `withhold`: hand out what is ready, where opened."""
         self._is_withheld, self._open = False, self._is_opened
         for queue in queues:
@@ -133,7 +133,7 @@ class Claims:
                 self.serve(queue)
 
     async def claim(
-        self, queues: Sequence[QueueMemory], *, jobs_max: int, lease_ms: int | None, wait_ms: int, worker: str
+        self, queues: Sequence[QueueState], *, jobs_max: int, lease_ms: int | None, wait_ms: int, worker: str
     ) -> list[ClaimedJob]:
         """Up to `jobs_max` jobs, in order of preference of the queues; waits up to `wait_ms` for the first."""
         deadline = self._loop.time() + wait_ms / 1000
@@ -153,7 +153,7 @@ class Claims:
             if handed := await self._claim(reserved, lease_ms=lease_ms, worker=worker):
                 return handed
 
-    def _reserve(self, queues: Sequence[QueueMemory], jobs_max: int) -> list[tuple[QueueMemory, Taken]]:
+    def _reserve(self, queues: Sequence[QueueState], jobs_max: int) -> list[tuple[QueueState, Reservation]]:
         if not self._open:
             return []
         reserved = []
@@ -167,8 +167,8 @@ class Claims:
         return reserved
 
     async def _wait(
-        self, queues: Sequence[QueueMemory], jobs_max: int, lease_ms: int | None, worker: str, deadline: float
-    ) -> tuple[QueueMemory, Taken] | list[ClaimedJob] | None:
+        self, queues: Sequence[QueueState], jobs_max: int, lease_ms: int | None, worker: str, deadline: float
+    ) -> tuple[QueueState, Reservation] | list[ClaimedJob] | None:
         if deadline <= self._loop.time():
             return None
         waiter = Waiter(queues, jobs_max, lease_ms, worker)
@@ -202,26 +202,26 @@ class Claims:
         elif not waiter.future.done():
             waiter.future.set_result(None)
 
-    def drain(self, queues: Sequence[QueueMemory]) -> None:
+    def drain(self, queues: Sequence[QueueState]) -> None:
         """Answer every long poll with nothing and let none wait any more: the node is stopping."""
         self._draining = True
         for queue in queues:
             for waiter in list(queue.waiters):
                 self._time_out(waiter)
 
-    def serve(self, queue: QueueMemory) -> None:
+    def serve(self, queue: QueueState) -> None:
         """New ready jobs, or room for more: give them to whoever waits, in order of arrival; then to the other nodes.
 
         Waiters here come first, for nothing has to travel; so a job never waits while a worker of any node does, but workers of other
         nodes may wait while those here are quicker. Not for ever: a node that has waited for a second gets the next job
-        (`Elsewhere.serve_starved`), so each gets one a second at least while there are any.
+        (`RemoteClaimHook.serve_starved`), so each gets one a second at least while there are any.
         """
         if queue.tenant_cap is not None:
             self._serve_in_turn(queue.tenant_cap, queue)
         elif self._open:
             self._serve(queue)
 
-    def _serve_in_turn(self, cap: TenantCap, queue: QueueMemory) -> None:
+    def _serve_in_turn(self, cap: TenantCap, queue: QueueState) -> None:
         """Room of a tenant goes first to the queues that found none: else a busy one would keep its places for ever."""
         cap.recount(queue)
         if not self._open:
@@ -238,7 +238,7 @@ class Claims:
         self._serve(queue)
         self._serve(cap)  # other nodes may wait for what is left
 
-    def _serve(self, queue: QueueMemory) -> None:
+    def _serve(self, queue: QueueState) -> None:
         if queue.is_recalled and queue.sharing is not None:
             queue.sharing.on_freed(queue)
         if queue.has_callbacks and self.calls is not None:
@@ -259,7 +259,7 @@ class Claims:
         if queue.wanted_elsewhere and self.elsewhere is not None and queue.ready_count:
             self.elsewhere.on_surplus(queue)
 
-    def serve_soon(self, queue: QueueMemory) -> None:
+    def serve_soon(self, queue: QueueState) -> None:
         """`serve`, when this turn of the loop is over: jobs of one instant become ready group by group, and who waits for one is to get
         the first of all."""
         if not self._fresh:
@@ -273,20 +273,20 @@ class Claims:
 
     # For waiters of other nodes.
 
-    def take_for_offer(self, queue: QueueMemory, jobs_max: int) -> Taken:
+    def take_for_offer(self, queue: QueueState, jobs_max: int) -> Reservation:
         """Reserve ready jobs to offer them to another node; ends with `claim_taken` or `put_back`."""
         if not self._open:
-            return Taken.under(queue.epoch)
+            return Reservation.under(queue.epoch)
         taken = queue.take(jobs_max)
         if not taken:
             self.arm_rate(queue)
         return taken
 
-    async def claim_taken(self, queue: QueueMemory, taken: Taken, *, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
+    async def claim_taken(self, queue: QueueState, taken: Reservation, *, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
         """Claim what was reserved; fewer, or none, where jobs have moved on. Raises as `claim`."""
         return await self._claim([(queue, taken)], lease_ms=lease_ms, worker=worker)
 
-    async def claim_callbacks(self, reserved: list[tuple[QueueMemory, Taken]], worker: str) -> list[ClaimedJob]:
+    async def claim_callbacks(self, reserved: list[tuple[QueueState, Reservation]], worker: str) -> list[ClaimedJob]:
         """Claim callbacks that were reserved, under their queues' leases: those whose targets may be called. Raises as `claim`."""
         return await self._claim(reserved, lease_ms=None, worker=worker)
 
@@ -307,37 +307,37 @@ class Claims:
 
     # What holds a queue back.
 
-    def on_settings(self, queue: QueueMemory) -> None:
+    def on_settings(self, queue: QueueState) -> None:
         """The queue's settings changed: how long its old rate would have held it back says nothing any more."""
         if (timer := self._rate_timers.pop(queue, None)) is not None:
             timer.cancel()
         self.serve(queue)
 
-    def arm_rate(self, queue: QueueMemory) -> None:
+    def arm_rate(self, queue: QueueState) -> None:
         """Where a rate holds the queue back, look again when it allows the next job."""
         wait_ms = queue.rate_wait_ms()
         if wait_ms is None or queue in self._rate_timers or not (queue.ready_count or queue.callback_count):
             return
         self._rate_timers[queue] = self._loop.call_later(wait_ms / 1000, self._rate_allows, queue)
 
-    def _rate_allows(self, queue: QueueMemory) -> None:
+    def _rate_allows(self, queue: QueueState) -> None:
         self._rate_timers.pop(queue, None)
         self.serve(queue)
 
-    def put_back(self, queue: QueueMemory, taken: Taken) -> None:
+    def put_back(self, queue: QueueState, taken: Reservation) -> None:
         """Records that were reserved and not claimed go back where they were, and to whoever waits for them."""
         self._put_back(queue, taken)
         self.serve(queue)
 
     @staticmethod
-    def _put_back(queue: QueueMemory, taken: Taken) -> None:
+    def _put_back(queue: QueueState, taken: Reservation) -> None:
         for lane, records in taken:
             # One `take` gives records of one shelf.
             queue.put_back(lane, shelf_of_word(TIMER.unpack_from(records)[3]), records)
 
     # From reserved to leased.
 
-    async def _claim(self, reserved: list[tuple[QueueMemory, Taken]], *, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
+    async def _claim(self, reserved: list[tuple[QueueState, Reservation]], *, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
         commands: list[tuple[int, AnyCommand]] = []
         parts: list[_Part] = []
         for queue, taken in reserved:
@@ -437,7 +437,7 @@ class Claims:
                 if part.queue.has_callbacks and self.calls is not None:
                     self.calls.on_unclaimed(found.job_id)
 
-    def _serve_all(self, reserved: list[tuple[QueueMemory, Taken]]) -> None:
+    def _serve_all(self, reserved: list[tuple[QueueState, Reservation]]) -> None:
         """What was reserved and is not leased left room under caps: somebody else may wait for it."""
         for queue, _ in reserved:
             self.serve(queue)
@@ -447,7 +447,7 @@ class Claims:
         self._end_reservations(parts)
         handed: list[ClaimedJob] = []
         order: list[tuple[int, int]] = []
-        started: dict[QueueMemory, list[JobState]] = {}  # in order of preference, as the parts are
+        started: dict[QueueState, list[JobState]] = {}  # in order of preference, as the parts are
         for part, reply in zip(parts, replies, strict=True):
             queue, of_group = part.queue, part.found
             started.setdefault(queue, []).extend(filter(None, reply.states))
@@ -463,7 +463,7 @@ class Claims:
             self._on_started(queue, states)
         return handed if len(handed) < 2 else [handed[place] for place in sorted(range(len(handed)), key=order.__getitem__)]
 
-    def _note_calls(self, founds: Sequence[Found], states: Sequence[JobState | None]) -> None:
+    def _note_calls(self, founds: Sequence[ReservedJob], states: Sequence[JobState | None]) -> None:
         assert self.calls is not None
         for found, state in zip(founds, states, strict=True):
             if state is None:
@@ -471,7 +471,7 @@ class Claims:
             else:
                 self.calls.on_claimed(state)
 
-    def _find(self, queue: QueueMemory, taken: Taken) -> dict[int, list[Found]]:
+    def _find(self, queue: QueueState, taken: Reservation) -> dict[int, list[ReservedJob]]:
         """The jobs of reserved records that may be claimed, by group."""
         by_group, runs, stale = find(self._store, self._replicas.book, taken, self._group_count)
         if stale or runs or taken.are_callbacks:
@@ -479,8 +479,8 @@ class Claims:
         return by_group
 
     def _filter(
-        self, queue: QueueMemory, taken: Taken, by_group: dict[int, list[Found]], runs: list[Found], stale: int
-    ) -> dict[int, list[Found]]:
+        self, queue: QueueState, taken: Reservation, by_group: dict[int, list[ReservedJob]], runs: list[ReservedJob], stale: int
+    ) -> dict[int, list[ReservedJob]]:
         """Drop stale records and apply breakers and caps. Tasks that a cap parks are replaced by the next ones in the queue."""
         self._drop_stale(queue, taken, stale)
         if taken.are_callbacks:
@@ -499,7 +499,7 @@ class Claims:
                 by_group.setdefault(group, []).extend(of_group)
         return by_group
 
-    def _drop_stale(self, queue: QueueMemory, taken: Taken, count: int) -> None:
+    def _drop_stale(self, queue: QueueState, taken: Reservation, count: int) -> None:
         for _ in range(count):
             queue.drop_reserved()
         if count:
@@ -509,7 +509,7 @@ class Claims:
             if taken.are_callbacks and self.calls is not None:
                 self.calls.on_stale()
 
-    def _pass_caps(self, queue: QueueMemory, runs: list[Found], by_group: dict[int, list[Found]], *, are_callbacks: bool) -> int:
+    def _pass_caps(self, queue: QueueState, runs: list[ReservedJob], by_group: dict[int, list[ReservedJob]], *, are_callbacks: bool) -> int:
         """Add the jobs that their caps let through to `by_group`, and return how many others there were."""
         parked: list[tuple[Cap, bytes]] = []
         for found in runs:
@@ -525,7 +525,7 @@ class Claims:
                 self.calls.on_unclaimed(job_id)
         return len(parked)
 
-    def _let_through(self, queue: QueueMemory, founds: Sequence[Found]) -> list[Found]:
+    def _let_through(self, queue: QueueState, founds: Sequence[ReservedJob]) -> list[ReservedJob]:
         """Those callbacks whose targets may be called; the others were put aside."""
         assert self.calls is not None
         through = [found for found in founds if self.calls.let_through(queue, found)]

@@ -12,23 +12,23 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
 
-from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.replication import MultiRaft
 from wheelsched.core.ids import format_job_id
 from wheelsched.model import keys
 from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import JobState, decode_state, shelf_of
 from wheelsched.model.schedules import Phase
 from wheelsched.model.states import LEASED, Lane, Status, due_at_ms, status_of
-from wheelsched.scheduler.callback_targets import Targets
+from wheelsched.scheduler.callback_targets import CallbackTargets
 from wheelsched.scheduler.key_limits import LargeKeys
 from wheelsched.scheduler.leases import Leases
-from wheelsched.scheduler.loader import Loader
+from wheelsched.scheduler.loader import TimerLoader
 from wheelsched.scheduler.occurrences import Occurrences
-from wheelsched.scheduler.queues import Queues
+from wheelsched.scheduler.queues import QueueRegistry
 from wheelsched.scheduler.schedule_limits import Caps
 from wheelsched.scheduler.timers import Timers
 from wheelsched.store import Store
-from wheelsched.store.scan_bounds import RangeHeads
+from wheelsched.store.scan_bounds import ScanBounds
 
 SLICE_ROWS = 200
 # The sweep pauses between slices so that it takes a few percent of a core at most.
@@ -39,19 +39,19 @@ GRACE_MS = 5_000
 log = structlog.get_logger()
 
 
-class Audit:
+class ConsistencyCheck:
     def __init__(
         self,
         store: Store,
-        heads: RangeHeads,
-        replicas: RaftReplicas,
+        heads: ScanBounds,
+        replicas: MultiRaft,
         timers: Timers,
-        queues: Queues,
+        queues: QueueRegistry,
         caps: Caps,
         large_keys: LargeKeys,
-        targets: Targets,
+        targets: CallbackTargets,
         leases: Leases,
-        loader: Loader,
+        loader: TimerLoader,
         occurrences: Occurrences,
         *,
         led: Sequence[int],

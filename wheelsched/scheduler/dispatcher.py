@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from wheelsched._native import compiled
-from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.replication import MultiRaft
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import PARTITION_COUNT, group_of, schedule_partition
@@ -53,30 +53,30 @@ from wheelsched.model.tenants import SYSTEM, tenant_key
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler import early_claim
-from wheelsched.scheduler.active_jobs import Places
+from wheelsched.scheduler.active_jobs import ActiveJobs
 from wheelsched.scheduler.backlog import Backlog
-from wheelsched.scheduler.callback_queue import Callbacks
+from wheelsched.scheduler.callback_queue import CallbackQueue
 from wheelsched.scheduler.claims import Claims
-from wheelsched.scheduler.consistency_check import Audit
-from wheelsched.scheduler.entry_budget import FanOut
-from wheelsched.scheduler.firing import Firing
+from wheelsched.scheduler.consistency_check import ConsistencyCheck
+from wheelsched.scheduler.entry_budget import EntryBudget
+from wheelsched.scheduler.firing import FireLoop
 from wheelsched.scheduler.key_limits import KeyReader, LargeKeys
 from wheelsched.scheduler.leases import Lease, Leases
-from wheelsched.scheduler.loader import Loader
+from wheelsched.scheduler.loader import TimerLoader
 from wheelsched.scheduler.occurrences import Occurrences
-from wheelsched.scheduler.queues import QueueMemory, Queues
-from wheelsched.scheduler.retention import Purging
+from wheelsched.scheduler.queues import QueueRegistry, QueueState
+from wheelsched.scheduler.retention import JobPurger
 from wheelsched.scheduler.schedule_limits import Caps
 from wheelsched.scheduler.structures import split_by_queue
 from wheelsched.scheduler.suspended_leases import SuspendedLeases
-from wheelsched.scheduler.timers import Due, Special, Timers, pack
+from wheelsched.scheduler.timers import DueTimers, TimerDetails, Timers, pack
 from wheelsched.scheduler.timetable import Timetable
 from wheelsched.store import Store
-from wheelsched.store.scan_bounds import RangeHeads
+from wheelsched.store.scan_bounds import ScanBounds
 from wheelsched.store.scanning import scan_rows
 
 T = TypeVar("T")
-Ready = tuple[list[tuple[JobState, QueueMemory]], list[tuple[JobState, QueueMemory]]]  # by lane
+Ready = tuple[list[tuple[JobState, QueueState]], list[tuple[JobState, QueueState]]]  # by lane
 
 # Looked up once, for every command passes here: an enum member costs 0.1 us a time.
 _CANCEL_REQUESTED, _DEAD, _DISCARDED = int(Status.CANCEL_REQUESTED), int(Status.DEAD), int(Status.DISCARDED)
@@ -111,8 +111,8 @@ class Dispatcher:
     def __init__(
         self,
         store: Store,
-        heads: RangeHeads,
-        replicas: RaftReplicas,
+        heads: ScanBounds,
+        replicas: MultiRaft,
         clock: Clock,
         rng: Rng,
         settings: SchedulerSettings,
@@ -134,9 +134,9 @@ class Dispatcher:
         self.on_hold = False
         self.led: list[int] = []  # groups, ascending; the parts look at this very list
         self._led_terms: dict[int, int] = {}  # by group in `led`
-        self.queues = Queues(clock, settings.ready_queue_max, self._last_start_ms)
+        self.queues = QueueRegistry(clock, settings.ready_queue_max, self._last_start_ms)
         self.timers = Timers(group_count, clock.wall_ms())
-        replicas.commands_max = FanOut(store, replicas.book, self.timers.flows).commands_max
+        replicas.commands_max = EntryBudget(store, replicas.book, self.timers.flows).commands_max
         self._suspended: SuspendedLeases[Lease] = SuspendedLeases(clock, replicas.term_of, group_count)
         self.leases = Leases(clock, rng, self._propose, self._suspended, is_virtual=isinstance(clock, VirtualClock))
         self.key_reader = KeyReader(
@@ -145,9 +145,9 @@ class Dispatcher:
         self.caps = Caps(self._read_limit, self._count_runs, self.key_reader.new_cap, group_count=group_count)
         self._large_keys = LargeKeys(store, replicas.book, self.caps, self.key_reader, group_count=group_count)
         self.claims = Claims(store, replicas, group_count, self.caps, self._on_started)
-        self.callbacks = self.claims.calls = Callbacks(self.claims, places, weight_of, lambda: self.firing.give_way())
+        self.callbacks = self.claims.calls = CallbackQueue(self.claims, places, weight_of, lambda: self.firing.give_way())
         self.queues.calling = self.callbacks
-        self.loader = Loader(
+        self.loader = TimerLoader(
             store,
             heads,
             replicas.book,
@@ -164,7 +164,7 @@ class Dispatcher:
             on_callback=self.callbacks.are_there.set,
             parks=self._large_keys.parks,
         )
-        self.places = Places(self.leases, self.timers, self.loader, replicas.watermark_ms, group_count=group_count)
+        self.places = ActiveJobs(self.leases, self.timers, self.loader, replicas.watermark_ms, group_count=group_count)
         self.backlog = Backlog(store, self.callbacks.targets, replicas.watermark_ms, self._on_stale, group_count=group_count)
         self.timetable = Timetable(store, zones, group_count=group_count)
         self.occurrences = Occurrences(
@@ -176,7 +176,7 @@ class Dispatcher:
             group_of_schedule=self.group_of_schedule,
             by_itself=not isinstance(clock, VirtualClock),
         )
-        self.firing = Firing(
+        self.firing = FireLoop(
             clock,
             self.timers,
             replicas,
@@ -186,7 +186,7 @@ class Dispatcher:
             on_named=self._hold_again,
             occurrences=self.occurrences,
         )
-        self.audit = Audit(
+        self.audit = ConsistencyCheck(
             store,
             heads,
             replicas,
@@ -203,7 +203,7 @@ class Dispatcher:
             repair=self._repair,
             give_way=self.firing.give_way,
         )
-        self.purging = Purging(self.queues, store, replicas, clock, led=self.led, interval_s=settings.purge_interval_s)
+        self.purging = JobPurger(self.queues, store, replicas, clock, led=self.led, interval_s=settings.purge_interval_s)
         self._lane_prefixes = [[keys.job_range(group, lane, 0)[:3] for group in range(group_count)] for lane in Lane]
 
     # Start, stop, start again.
@@ -247,7 +247,7 @@ class Dispatcher:
             queue.forget_group(group, partitions)
         self.callbacks.targets.forget_parked(partitions)
 
-    def _count_rows(self, group: int, sign: int) -> list[QueueMemory]:
+    def _count_rows(self, group: int, sign: int) -> list[QueueState]:
         """Add the group's jobs to the counts of their queues, or subtract them. Return those queues."""
         queues = []
         for key, row in scan_rows(self._store, keys.COUNTS, keys.group_prefix(group), size=1_000):
@@ -326,7 +326,7 @@ class Dispatcher:
         """Bring memory in step with one applied entry. Synchronous, so that nobody sees half of it."""
         ready: Ready = ([], [])
         packed: tuple[list[bytes], list[bytes]] = ([], [])  # those of many, by lane
-        touched: dict[QueueMemory, None] = {}
+        touched: dict[QueueState, None] = {}
         if group in self._led_terms:
             self.loader.cover_watermark(group)
         for effect in effects:
@@ -359,7 +359,7 @@ class Dispatcher:
             self.claims.serve(queue)
 
     def _jobs_changed(
-        self, group: int, change: JobsChanged, ready: Ready, packed: tuple[list[bytes], list[bytes]], touched: dict[QueueMemory, None]
+        self, group: int, change: JobsChanged, ready: Ready, packed: tuple[list[bytes], list[bytes]], touched: dict[QueueState, None]
     ) -> None:
         if _ROWS is not None and not self.loader.is_reading:
             if not change.befores and (change.afters[0].run is None or not change.afters[0].job_key):
@@ -372,7 +372,7 @@ class Dispatcher:
             self._job_changed(group, change.cause, before, after, ready, touched)
 
     def _job_changed(
-        self, group: int, cause: str, before: JobState | None, after: JobState | None, ready: Ready, touched: dict[QueueMemory, None]
+        self, group: int, cause: str, before: JobState | None, after: JobState | None, ready: Ready, touched: dict[QueueState, None]
     ) -> None:
         if cause == "adopt":
             return  # the lease goes on as it is
@@ -430,7 +430,7 @@ class Dispatcher:
         for state in odd:
             self._enter(group, None, state, self.queues.ensure(state.tenant, state.queue), watermark_ms, ready)
 
-    def _moved(self, group: int, change: JobsChanged, touched: dict[QueueMemory, None]) -> None:
+    def _moved(self, group: int, change: JobsChanged, touched: dict[QueueState, None]) -> None:
         """As `_job_changed` for jobs that were claimed or have succeeded, with what they share done once."""
         is_claim = change.cause == "claim"
         for tenant, name, before_status, after_status, priority, lane, count, grown_bytes in change.tallies:
@@ -462,9 +462,9 @@ class Dispatcher:
         cause: str,
         before: JobState,
         after: JobState | None,
-        queue: QueueMemory,
+        queue: QueueState,
         watermark_ms: int,
-        touched: dict[QueueMemory, None],
+        touched: dict[QueueState, None],
     ) -> None:
         """Take an unfinished job out of where its former state had put it."""
         if before.status in _LEASED:
@@ -484,14 +484,14 @@ class Dispatcher:
             self._heads.note_deleted(keys.JOBS, self._lane_prefixes[before.lane][group])
             self._heads.note_deleted(keys.INDEX, queue.index_prefix(group))
 
-    def _leave_waiting(self, group: int, before: JobState, queue: QueueMemory, watermark_ms: int) -> None:
+    def _leave_waiting(self, group: int, before: JobState, queue: QueueState, watermark_ms: int) -> None:
         if status_of(before, watermark_ms) is _QUEUED:
             queue.leave_queued(group, before.priority)
         else:
             self.timers.cancel(group, before)
             self.firing.withdraw(group, before.lane, before.fire_at_ms, before.serial, before.version)
 
-    def _enter(self, group: int, before: JobState | None, after: JobState, queue: QueueMemory, watermark_ms: int, ready: Ready) -> None:
+    def _enter(self, group: int, before: JobState | None, after: JobState, queue: QueueState, watermark_ms: int, ready: Ready) -> None:
         """Put an unfinished job where its new state belongs."""
         if after.callback:
             self.callbacks.are_there.set()
@@ -515,7 +515,7 @@ class Dispatcher:
         if after.start_deadline_ms >= 0 and after.attempt == 0 and after.fire_at_ms < self.timers.loaded_ms[after.lane][group]:
             self.leases.watch_start(after.job_id, after.fire_at_ms + after.start_deadline_ms)
 
-    def _note_new_rows(self, group: int, after: JobState, queue: QueueMemory) -> None:
+    def _note_new_rows(self, group: int, after: JobState, queue: QueueState) -> None:
         """Job and index rows came: a head beyond them moves back."""
         prefix = self._lane_prefixes[after.lane][group]
         if self._heads.lower_bound(keys.JOBS, prefix) is not prefix:
@@ -533,7 +533,7 @@ class Dispatcher:
         self._set_settings(queue, decode_queue(row))
         self.claims.on_settings(queue)
 
-    def _set_settings(self, queue: QueueMemory, settings: QueueSettings) -> None:
+    def _set_settings(self, queue: QueueState, settings: QueueSettings) -> None:
         key_limit = queue.settings.max_concurrency_per_key
         queue.set_settings(settings)
         if key_limit == settings.max_concurrency_per_key:
@@ -566,7 +566,7 @@ class Dispatcher:
         if self._large_keys.changed:
             self._unpark_keys()
 
-    def _on_swept(self, swept: Sequence[Due]) -> None:
+    def _on_swept(self, swept: Sequence[DueTimers]) -> None:
         if self.claims.waiter_count and self.claims.is_open:
             for queue in early_claim.lay_out(swept, self._replicas.book, self.queues):
                 self.claims.serve(queue)
@@ -574,7 +574,7 @@ class Dispatcher:
     def _on_fired(self, group: int, lane: int, records: bytes) -> None:
         self._ready(group, lane, records, is_fired=True)
 
-    def _hold_again(self, group: int, named: Sequence[Special]) -> None:
+    def _hold_again(self, group: int, named: Sequence[TimerDetails]) -> None:
         rows = self._store.multiget(keys.STATE, [keys.state_key(group, special.job_id) for special in named])
         for special, row in zip(named, rows, strict=True):
             state = None if row is None else decode_state(row)
@@ -597,7 +597,7 @@ class Dispatcher:
         # The limit of a schedule of flows counts flows (`engine/flow_slots.py`), not the leases of their tasks.
         return -1 if decode_spec(definition.spec).graph else definition.max_concurrency
 
-    def _last_start_ms(self, queue: QueueMemory) -> int:
+    def _last_start_ms(self, queue: QueueState) -> int:
         return latest_start_ms(self._store.multiget(keys.META, [last_start_key(group, queue.tenant, queue.name) for group in self.led]))
 
     def _count_runs(self, tenant: str, schedule: str) -> int | None:
@@ -662,7 +662,7 @@ class Dispatcher:
                 await asyncio.sleep(0)
         return busy
 
-    def _refill_slice(self, queue: QueueMemory, lane: int, shelf: int) -> None:
+    def _refill_slice(self, queue: QueueState, lane: int, shelf: int) -> None:
         mark = queue.ready_queue(lane, shelf).spilled_from
         if mark is None:
             return  # read by the other caller meanwhile
@@ -673,7 +673,7 @@ class Dispatcher:
 
     # What is counted and seen.
 
-    def _on_started(self, queue: QueueMemory, states: list[JobState]) -> None:
+    def _on_started(self, queue: QueueState, states: list[JobState]) -> None:
         """Attempts were handed out: the first one says how late a job is."""
         if not states:
             return
@@ -697,7 +697,7 @@ class Dispatcher:
             queue.activity.lateness.add(started_at_ms, late_ms, count)
             hour.lateness[lane].add(started_at_ms, late_ms, count)
 
-    def _count(self, before: JobState | None, after: JobState | None, queue: QueueMemory) -> None:
+    def _count(self, before: JobState | None, after: JobState | None, queue: QueueState) -> None:
         if before is None:
             self._metrics.jobs_created += 1
         if after is None or before is None:
@@ -730,7 +730,7 @@ class Dispatcher:
             audit_repairs=self._metrics.audit_repairs,
         )
 
-    def depth(self, queue: QueueMemory) -> dict[Status, tuple[int, int, int]]:
+    def depth(self, queue: QueueState) -> dict[Status, tuple[int, int, int]]:
         """Jobs by seen status and priority. QUEUED is what the ready queues hold, the rest of the waiting ones is SCHEDULED."""
         cells = queue.cells
         rows = {status: cells[part] for status, part in _CELLS.items()}

@@ -10,20 +10,20 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from wheelsched.engine import Book
+from wheelsched.engine import JobCache
 from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, shelf_of
-from wheelsched.scheduler.queues import UNLIMITED, QueueMemory, Queues
-from wheelsched.scheduler.timers import Due
+from wheelsched.scheduler.queues import UNLIMITED, QueueRegistry, QueueState
+from wheelsched.scheduler.timers import DueTimers
 
 # Records are looked at one by one here. Where more are due at once, the second wait is the least of what they wait for.
 _BYTES_MAX: Final = 16 * TIMER_BYTES
 
 
-def lay_out(swept: Sequence[Due], book: Book, queues: Queues) -> list[QueueMemory]:
+def lay_out(swept: Sequence[DueTimers], book: JobCache, queues: QueueRegistry) -> list[QueueState]:
     """Put copies into those ready queues whose waiters take them all; returns these, to be served at once."""
     if sum([len(due.records) for due in swept]) > _BYTES_MAX:
         return []
-    by_queue: dict[QueueMemory, list[tuple[JobState, bytes]]] = {}
+    by_queue: dict[QueueState, list[tuple[JobState, bytes]]] = {}
     for due in swept:
         for record in TIMER.iter_unpack(due.records):
             page = book.by_serial.get(record[1])
@@ -38,7 +38,7 @@ def lay_out(swept: Sequence[Due], book: Book, queues: Queues) -> list[QueueMemor
     return free
 
 
-def still_waiting(records: bytes, book: Book) -> bytes:
+def still_waiting(records: bytes, book: JobCache) -> bytes:
     """Records that were fired, without those of jobs that had their head start."""
     if len(records) > _BYTES_MAX:
         return records

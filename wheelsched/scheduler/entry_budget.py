@@ -15,7 +15,7 @@ from typing import Any, Final
 from wheelsched.cluster.replication.proposals import Proposal, ProposalRun
 from wheelsched.core.ids import key_digest
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX, FLOW_TASKS_MAX, REPLACED_JOBS_MAX
-from wheelsched.engine import Book
+from wheelsched.engine import JobCache
 from wheelsched.model import commands as c
 from wheelsched.model import keys
 from wheelsched.model.flows import task_queues
@@ -35,7 +35,7 @@ _SCAN: Final = 10
 _BY_COMMAND: Final[dict[type[c.Command], Callable[[Any], float]]] = {
     c.CreateFlow: lambda command: command.width,
     c.Claim: lambda command: len(command.jobs) * _ROW,
-    c.Fire: lambda command: len(command.held) / 2,  # `Firing` limits the flows among them
+    c.Fire: lambda command: len(command.held) / 2,  # `FireLoop` limits the flows among them
     c.Purge: lambda command: command.limit / 2,
     c.WipeTenant: lambda command: command.limit,
     c.TrimFeed: lambda command: len(command.tenants),
@@ -63,8 +63,8 @@ CONSTANT_WORK: Final = frozenset(
 _WEIGHED_WITHOUT_FLOWS: Final = WEIGHED - {*_ENDS}
 
 
-class FanOut:
-    def __init__(self, store: Store, book: Book, flows: RunningFlows) -> None:
+class EntryBudget:
+    def __init__(self, store: Store, book: JobCache, flows: RunningFlows) -> None:
         self._store = store
         self._book = book
         self._flows = flows

@@ -7,17 +7,17 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
-from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.replication import MultiRaft
 from wheelsched.core.clock import Clock
 from wheelsched.core.limits import FLOW_TASKS_MAX
 from wheelsched.model.commands import Fire
 from wheelsched.model.rows import TIMER_BYTES, TIMER_KEY
 from wheelsched.runtime.alarm import alarm
 from wheelsched.runtime.clock import VirtualClock
-from wheelsched.scheduler.inflight import PATIENCE_S, Flights
+from wheelsched.scheduler.inflight import PATIENCE_S, InflightProposals
 from wheelsched.scheduler.occurrences import OUTAGE_MS, Occurrences
-from wheelsched.scheduler.timers import Due, Special, Timers
-from wheelsched.scheduler.wakeup import Waking
+from wheelsched.scheduler.timers import DueTimers, TimerDetails, Timers
+from wheelsched.scheduler.wakeup import Wakeup
 
 HELD_MAX = 100  # held jobs named by one command
 IDLE_MS = 1_000
@@ -37,7 +37,7 @@ class _Pending(NamedTuple):
     records: bytes
 
 
-class Firing:
+class FireLoop:
     """Fires this node's groups. `on_ready(group, lane, packed records)` takes what has become QUEUED; `on_step_back()` is awaited when the
     wall clock was set back, and must load the wheels anew; `on_named(group, held)` is told which held jobs were named, and sets the
     timers again of those that are still held: a Fire whose stamp fell before their time does nothing. What schedules are to decide
@@ -47,12 +47,12 @@ class Firing:
         self,
         clock: Clock,
         timers: Timers,
-        replicas: RaftReplicas,
+        replicas: MultiRaft,
         *,
-        on_swept: Callable[[Sequence[Due]], None],
+        on_swept: Callable[[Sequence[DueTimers]], None],
         on_ready: Callable[[int, int, bytes], None],
         on_step_back: Callable[[], Awaitable[None]],
-        on_named: Callable[[int, Sequence[Special]], None],
+        on_named: Callable[[int, Sequence[TimerDetails]], None],
         occurrences: Occurrences,
     ) -> None:
         self._clock = clock
@@ -65,14 +65,16 @@ class Firing:
         self._occurrences = occurrences
         self._swept_ms = clock.wall_ms()
         self._pending: dict[int, deque[_Pending]] = {}
-        self._unnamed: dict[int, list[Special]] = {}  # by group: held jobs that were swept, to be fired by name
-        self._flows: dict[int, deque[Special]] = {}  # the same of flows, which take turns
+        self._unnamed: dict[int, list[TimerDetails]] = {}  # by group: held jobs that were swept, to be fired by name
+        self._flows: dict[int, deque[TimerDetails]] = {}  # the same of flows, which take turns
         self._lock = asyncio.Lock()
         self._next_ms = 0
         self._gives_way_ms = GIVE_WAY_MS
         self.on_hold = False
-        self.waking = Waking(clock)
-        self._flights: Flights[list[Special]] = Flights(replicas, on_late=self.waking.wake)  # with the held jobs that each names
+        self.waking = Wakeup(clock)
+        self._flights: InflightProposals[list[TimerDetails]] = InflightProposals(
+            replicas, on_late=self.waking.wake
+        )  # with the held jobs that each names
         self.swept_at_mono_ms = clock.mono_ms()
 
     def wake(self, due_ms: int) -> None:
@@ -213,7 +215,7 @@ class Firing:
             self._pending.setdefault(group, deque()).append(_Pending(now_ms, lane, records))
 
     @staticmethod
-    def _fire_held(held: list[Special]) -> list[Fire]:
+    def _fire_held(held: list[TimerDetails]) -> list[Fire]:
         """Naming a held job clears its mark; the watermark is left alone."""
         return [
             Fire(0, [(special.job_id, special.version) for special in held[start : start + HELD_MAX]])

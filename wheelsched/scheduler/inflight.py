@@ -28,7 +28,7 @@ class _Flight(Generic[Cargo]):
     is_late: bool = False
 
 
-class Landed(NamedTuple, Generic[Cargo]):
+class ProposalOutcome(NamedTuple, Generic[Cargo]):
     """What became of a flight: its replies, or why there are none (its group is led elsewhere, the outcome is unknown)."""
 
     group: int
@@ -36,7 +36,7 @@ class Landed(NamedTuple, Generic[Cargo]):
     replies: list[Reply] | Exception
 
 
-class Flights(Generic[Cargo]):
+class InflightProposals(Generic[Cargo]):
     """What one part of the dispatcher has proposed and not heard of, at most one flight a group; `on_late()` is told when one lands that
     nobody waits for any more."""
 
@@ -75,7 +75,7 @@ class Flights(Generic[Cargo]):
             for flight in flights:
                 flight.is_late = not flight.future.done()
 
-    def take_landed(self) -> list[Landed[Cargo]]:
+    def take_landed(self) -> list[ProposalOutcome[Cargo]]:
         """All that has landed, each flight once."""
         landed = []
         for group, flight in [(group, flight) for group, flight in self._flights.items() if flight.future.done()]:
@@ -83,7 +83,7 @@ class Flights(Generic[Cargo]):
             error = flight.future.exception()
             if error is not None and not isinstance(error, Exception):
                 raise error
-            landed.append(Landed(group, flight.cargo, flight.future.result() if error is None else error))
+            landed.append(ProposalOutcome(group, flight.cargo, flight.future.result() if error is None else error))
         return landed
 
     def forget(self, group: int) -> Cargo | None:

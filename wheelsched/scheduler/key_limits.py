@@ -12,12 +12,12 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from wheelsched.core.ids import PARTITION_COUNT, group_of, group_of_serial, key_digest
-from wheelsched.engine import Book
+from wheelsched.engine import JobCache
 from wheelsched.model import job_keys, keys
 from wheelsched.model.job_keys import FRESH, RETRIES, KeyRow
 from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, decode_state, place_of, shelf_of
 from wheelsched.model.states import Priority
-from wheelsched.scheduler.queues import QueueMemory
+from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.schedule_limits import Cap, Caps, cap_name
 from wheelsched.scheduler.structures import without_partitions
 from wheelsched.scheduler.timers import pack
@@ -48,7 +48,7 @@ class KeyReader:
         self._will_read = will_read
         self._group_count = group_count
 
-    def new_cap(self, queue: QueueMemory, state: JobState) -> KeyCap:
+    def new_cap(self, queue: QueueState, state: JobState) -> KeyCap:
         return KeyCap(self, queue, state, group_of(state.job_id, self._group_count))
 
     def row_of(self, state: JobState) -> KeyRow:
@@ -83,7 +83,7 @@ class KeyCap(Cap):
 
     __slots__ = ("_digest", "_has_parked", "_queue", "_reader", "_reserved_ids", "unparked")
 
-    def __init__(self, reader: KeyReader, queue: QueueMemory, state: JobState, group: int) -> None:
+    def __init__(self, reader: KeyReader, queue: QueueState, state: JobState, group: int) -> None:
         super().__init__(cap_name(state), group)
         self._reader = reader
         self._queue = queue
@@ -103,7 +103,7 @@ class KeyCap(Cap):
     def count_leased(self) -> int:
         return self._row().leased
 
-    def reserve(self, queue: QueueMemory, state: JobState, record: bytes) -> bool:
+    def reserve(self, queue: QueueState, state: JobState, record: bytes) -> bool:
         if TIMER.unpack(record)[2] != state.version:
             return False  # a stale record
         self.unparked.discard(state.job_id)
@@ -127,10 +127,10 @@ class KeyCap(Cap):
     def is_reserved(self, job_id: bytes) -> bool:
         return job_id in self._reserved_ids
 
-    def park(self, queue: QueueMemory, state: JobState, record: bytes) -> None:
+    def park(self, queue: QueueState, state: JobState, record: bytes) -> None:
         self._has_parked = True
 
-    def unpark(self) -> list[QueueMemory]:
+    def unpark(self) -> list[QueueState]:
         return [self._queue] if self._has_parked and self._unpark(UNPARKED_MAX) else []
 
     def forget_parked(self) -> None:
@@ -166,7 +166,7 @@ class KeyCap(Cap):
 
 
 class _Unsorted(NamedTuple):
-    queue: QueueMemory
+    queue: QueueState
     group: int
     lane: int
     shelf: int
@@ -180,7 +180,7 @@ class LargeKeys:
     So if a sample of a batch shows a large key, the records of that partition are set aside and sorted in the background.
     """
 
-    def __init__(self, store: Store, book: Book, caps: Caps, reader: KeyReader, *, group_count: int) -> None:
+    def __init__(self, store: Store, book: JobCache, caps: Caps, reader: KeyReader, *, group_count: int) -> None:
         self._store = store
         self._book = book
         self._caps = caps
@@ -195,7 +195,7 @@ class LargeKeys:
             cap.unparked.discard(state.job_id)
             self.changed[cap] = None
 
-    def parks(self, queue: QueueMemory, state: JobState) -> bool:
+    def parks(self, queue: QueueState, state: JobState) -> bool:
         """Park a QUEUED job if its key is large, and return whether it was parked. Call `unpark_changed` before the turn ends."""
         if queue.settings.max_concurrency_per_key < 0 or not state.job_key:
             return False
@@ -210,11 +210,11 @@ class LargeKeys:
         self.changed[cap] = None
         return True
 
-    def unpark_changed(self) -> list[QueueMemory]:
+    def unpark_changed(self) -> list[QueueState]:
         caps, self.changed = self.changed, {}
         return [queue for cap in caps for queue in self._caps.unpark(cap)]
 
-    def without_large_keys(self, queue: QueueMemory, lane: int, shelf: int, records: bytes) -> bytes:
+    def without_large_keys(self, queue: QueueState, lane: int, shelf: int, records: bytes) -> bytes:
         """Return the records that may enter a ready queue now, and set the others aside. Call `unpark_changed` before the turn ends."""
         for _ in range(_SAMPLES_MAX):
             middle = len(records) // TIMER_BYTES // 2 * TIMER_BYTES
@@ -230,7 +230,7 @@ class LargeKeys:
             records = others
         return records
 
-    def sort_slice(self) -> QueueMemory | None:
+    def sort_slice(self) -> QueueState | None:
         """Park or make ready some of the records that were set aside. Return their queue, or None if there are no more."""
         if not self._unsorted:
             return None

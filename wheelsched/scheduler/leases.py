@@ -18,7 +18,7 @@ from wheelsched.model.commands import AnyCommand, Expire
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import Outcome, Status
 from wheelsched.scheduler.suspended_leases import SuspendedLeases
-from wheelsched.scheduler.wakeup import Waking
+from wheelsched.scheduler.wakeup import Wakeup
 
 # Waking up this late means that the process stood still: heartbeats sent meanwhile are still in the sockets, so read them first.
 STALL_MS = 250
@@ -81,7 +81,7 @@ class Leases:
         self._unstarted: dict[bytes, int] = {}  # start deadlines (wall ms) of jobs that wait
         self._starts: list[tuple[int, bytes]] = []  # heap of (wall ms, job id), possibly outdated
         self.on_hold = False
-        self.waking = Waking(clock)
+        self.waking = Wakeup(clock)
 
     def __len__(self) -> int:
         return len(self._leases)

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from wheelsched.core.clock import Clock
-from wheelsched.engine import Book
+from wheelsched.engine import JobCache
 from wheelsched.model import keys
 from wheelsched.model.rows import (
     CALLBACK_SHELF,
@@ -28,11 +28,11 @@ from wheelsched.model.rows import (
 )
 from wheelsched.model.states import LEASED, Lane, Status, due_at_ms, status_of
 from wheelsched.scheduler.leases import Lease, Leases
-from wheelsched.scheduler.queues import QueueMemory, Queues
+from wheelsched.scheduler.queues import QueueRegistry, QueueState
 from wheelsched.scheduler.timers import Timers, pack
-from wheelsched.scheduler.wakeup import Waking
+from wheelsched.scheduler.wakeup import Wakeup
 from wheelsched.store import Rows, Store
-from wheelsched.store.scan_bounds import RangeHeads
+from wheelsched.store.scan_bounds import ScanBounds
 
 SLICE_ROWS = 500
 # Rows carry payloads: with large ones a slice is fewer rows, so that no turn reads much more than this.
@@ -48,18 +48,18 @@ Range = tuple[bytes, bytes]  # keys of a group and lane still to be read: start 
 Mark = tuple[int, int]  # (fire_at ms, serial): where a ready queue's records go on, on disk
 
 
-class Loader:
+class TimerLoader:
     """Keeps the wheels of the groups in `led` filled up to the horizon. `on_ready(group, lane, packed records)` takes what is found due;
     `on_rebuilt(group)` is told when all that has fired is in memory, every lease among it."""
 
     def __init__(
         self,
         store: Store,
-        heads: RangeHeads,
-        book: Book,
+        heads: ScanBounds,
+        book: JobCache,
         clock: Clock,
         timers: Timers,
-        queues: Queues,
+        queues: QueueRegistry,
         leases: Leases,
         *,
         led: Sequence[int],
@@ -69,7 +69,7 @@ class Loader:
         on_rebuilt: Callable[[int], None],
         on_timers: Callable[[], None],
         on_callback: Callable[[], None],
-        parks: Callable[[QueueMemory, JobState], bool],
+        parks: Callable[[QueueState, JobState], bool],
     ) -> None:
         self._store = store
         self._heads = heads
@@ -94,7 +94,7 @@ class Loader:
         self._has_new_group = False  # its marks have to move before `run` reads on
         self._slice_count = 0
         self._last_slice: dict[tuple[int, int], int] = {}  # by (lane, group): `_slice_count` when `run` last read from it
-        self.waking = Waking(clock)
+        self.waking = Wakeup(clock)
 
     def start(self, group: int) -> None:
         """Nothing of the group is in memory: all rows are to be read, those at or under its watermark by `rebuild_lane`, the others by
@@ -297,7 +297,7 @@ class Loader:
         job_ids = [keys.parse_job_key(key)[4] for key, _ in rows]
         states = self._store.multiget(keys.STATE, [keys.state_key(group, job_id) for job_id in job_ids])
         watermark = self._watermark_ms(group)
-        ready: list[tuple[JobState, QueueMemory]] = []
+        ready: list[tuple[JobState, QueueState]] = []
         for row in states:
             if row is None:
                 continue
@@ -331,7 +331,7 @@ class Loader:
 
     # Spilled ready queues: read again from the queue's own range of `index`.
 
-    def refill(self, queue: QueueMemory, lane: int, shelf: int, mark: Mark, rows_max: int) -> tuple[bytes, Mark | None]:
+    def refill(self, queue: QueueState, lane: int, shelf: int, mark: Mark, rows_max: int) -> tuple[bytes, Mark | None]:
         """Ready records of one queue and shelf from the mark on, and the mark to go on from; None when everything up to the
         watermarks has been read."""
         found: list[tuple[Mark, int]] = []
@@ -352,7 +352,7 @@ class Loader:
         return b"".join(TIMER.pack(at_ms, low, version, word) for (at_ms, low), version in sorted(found)), complete_below
 
     def _refill_group(
-        self, group: int, queue: QueueMemory, lane: int, shelf: int, mark: Mark, rows_max: int
+        self, group: int, queue: QueueState, lane: int, shelf: int, mark: Mark, rows_max: int
     ) -> tuple[list[tuple[Mark, int]], Mark | None]:
         prefix = keys.queue_prefix(group, queue.tenant, queue.name)
         start = prefix + mark[0].to_bytes(8, "big") + mark[1].to_bytes(8, "big")

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.replication import MultiRaft
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import Unavailable
 from wheelsched.engine.schedules import OUTDATED
@@ -24,10 +24,10 @@ from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Cancel
 from wheelsched.model.rows import TIMER, JobState, decode_course, decode_definition, decode_state
 from wheelsched.model.schedules import Course, Definition, Overlap, Phase
-from wheelsched.scheduler.inflight import PATIENCE_S, Flights
-from wheelsched.scheduler.timers import Special, Timers
+from wheelsched.scheduler.inflight import PATIENCE_S, InflightProposals
+from wheelsched.scheduler.timers import TimerDetails, Timers
 from wheelsched.scheduler.timetable import Timetable
-from wheelsched.scheduler.wakeup import Waking
+from wheelsched.scheduler.wakeup import Wakeup
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 
@@ -51,7 +51,7 @@ log = structlog.get_logger()
 @dataclass(slots=True)
 class _Waiting:
     group: int
-    special: Special
+    special: TimerDetails
     tries: int = 0
     has_rested: bool = False
 
@@ -62,7 +62,7 @@ class Occurrences:
     def __init__(
         self,
         store: Store,
-        replicas: RaftReplicas,
+        replicas: MultiRaft,
         clock: Clock,
         timers: Timers,
         timetable: Timetable,
@@ -83,9 +83,9 @@ class Occurrences:
         self._retries: deque[_Waiting] = deque()
         self._resting: deque[tuple[int, _Waiting]] = deque()  # (mono ms when it is tried again, what could not be decided)
         self._named: set[bytes] = set()  # job ids of all these but the swept, and of what is under way
-        self._waking = Waking(clock)
+        self._waking = Wakeup(clock)
         self._turn = asyncio.Lock()
-        self._flights: Flights[list[_Waiting]] = Flights(replicas, on_late=self._waking.wake)
+        self._flights: InflightProposals[list[_Waiting]] = InflightProposals(replicas, on_late=self._waking.wake)
         self.on_hold = False
         self._began_mono_ms = 0
         self._began_ms: dict[int, int] = {}  # by group: what was due before was missed

@@ -6,14 +6,14 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from wheelsched.model.rows import TIMER, TIMER_BYTES
-from wheelsched.scheduler.queues import QueueMemory
+from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.structures import without_partitions
 
 
 class Place(NamedTuple):
-    """Where a ready record lies: see `QueueMemory.ready_queue`."""
+    """Where a ready record lies: see `QueueState.ready_queue`."""
 
-    queue: QueueMemory
+    queue: QueueState
     lane: int
     shelf: int
 

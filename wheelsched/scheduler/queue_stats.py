@@ -80,7 +80,7 @@ class MovingCount:
         return max((count for _, last_ms, count in self._buckets[-2:] if last_ms >= from_ms), default=0)
 
 
-class Activity:
+class QueueStats:
     """Of one queue. Instants are 0 for never."""
 
     __slots__ = ("deaths", "last_claim_at_ms", "last_dead_id", "last_error", "lateness", "no_room_at_ms", "starts")
@@ -95,7 +95,7 @@ class Activity:
         self.last_error = ""
 
 
-class LastHour:
+class HourlySeries:
     """Of one tenant: `SERIES` in steps, 7 KB; and lateness by lane."""
 
     def __init__(self) -> None:

@@ -16,7 +16,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.model import keys
 from wheelsched.model.rows import CALLBACK_SHELF, TIMER_BYTES, ClaimedJob, QueueSettings
 from wheelsched.model.states import LANES, Status
-from wheelsched.scheduler.queue_stats import Activity, LastHour
+from wheelsched.scheduler.queue_stats import HourlySeries, QueueStats
 from wheelsched.scheduler.strict_rate import NEVER_STARTED, StrictBucket
 from wheelsched.scheduler.structures import PriorityShares, ReadyQueue, without_partitions
 
@@ -27,8 +27,8 @@ UNLIMITED: Final = 1 << 30
 _HELD_BACK_COUNTED: Final = 256
 
 
-class Taken(list[tuple[int, bytes]]):
-    """(lane, packed records) that were reserved. `epoch`: under which of `QueueMemory.epoch` they were."""
+class Reservation(list[tuple[int, bytes]]):
+    """(lane, packed records) that were reserved. `epoch`: under which of `QueueState.epoch` they were."""
 
     __slots__ = ("epoch",)
     epoch: int
@@ -42,34 +42,34 @@ class Taken(list[tuple[int, bytes]]):
         return taken
 
 
-class TakenCallbacks(Taken):
+class CallbackReservation(Reservation):
     """The same of callbacks."""
 
     __slots__ = ()
     are_callbacks = True
 
 
-class Sharing(Protocol):
+class LimitSharingHook(Protocol):
     """Who shares the caps of queues with the other nodes of a cluster, as queues know it."""
 
-    def on_settings(self, queue: QueueMemory) -> None:
+    def on_settings(self, queue: QueueState) -> None:
         """The queue's settings changed."""
         ...
 
-    def on_no_room(self, queue: QueueMemory) -> None:
+    def on_no_room(self, queue: QueueState) -> None:
         """Jobs are ready and asked for, and the share of this node is used up."""
         ...
 
-    def on_freed(self, queue: QueueMemory) -> None:
+    def on_freed(self, queue: QueueState) -> None:
         """A job may have ended of a queue whose room others wait for (`is_recalled`)."""
         ...
 
-    def on_started(self, queue: QueueMemory) -> None:
+    def on_started(self, queue: QueueState) -> None:
         """Jobs have started under a strict rate, whose bucket does not refill until the coordinator knows."""
         ...
 
 
-class Calling(Protocol):
+class CallbackListener(Protocol):
     """Who takes the callbacks of all queues, as queues know it."""
 
     def wants(self, tenant: str) -> bool:
@@ -77,11 +77,11 @@ class Calling(Protocol):
         ...
 
 
-def _never_started(_queue: QueueMemory) -> int:
+def _never_started(_queue: QueueState) -> int:
     return 0
 
 
-class QueueMemory:
+class QueueState:
     """What the leader knows of one queue of one tenant. `number` is this process's number of it, carried by timers."""
 
     __slots__ = (
@@ -123,7 +123,7 @@ class QueueMemory:
         "wanted_elsewhere",
     )
 
-    def __init__(self, tenant: str, name: str, number: int, clock: Clock, ready_max: int, spilling: dict[QueueMemory, None]) -> None:
+    def __init__(self, tenant: str, name: str, number: int, clock: Clock, ready_max: int, spilling: dict[QueueState, None]) -> None:
         """`spilling`: where a queue puts itself down when a ready queue of it spills."""
         self.tenant = tenant
         self.name = name
@@ -141,12 +141,12 @@ class QueueMemory:
         self.waiters: dict[Waiter, None] = {}  # in order of arrival
         self.places = 0  # jobs that they take, all together
         self.wanted_elsewhere = 0  # nodes with waiters that jobs of this one may be offered to
-        self.activity = Activity()
+        self.activity = QueueStats()
         self._ready: list[ReadyQueue | None] = [None] * (2 * PRIORITY_COUNT)  # tasks
         self.has_callbacks = False  # or ever had any
         self._callbacks: list[ReadyQueue | None] = []
         self._is_odd_for_callbacks = False  # whose turn it is where room can not be halved
-        self.calling: Calling | None = None
+        self.calling: CallbackListener | None = None
         self._ready_max = ready_max
         self._spilling = spilling
         self._shares = PriorityShares(self.settings.weights)
@@ -157,11 +157,11 @@ class QueueMemory:
         # Under a strict rate, a single node uses `_bucket`. A node of a cluster returns the tokens that expired, which may be a day's.
         self._bucket: StrictBucket | None = None
         self._stale_tokens = 0
-        self.last_start_ms: Callable[[QueueMemory], int] = _never_started  # reads it from the led groups' rows; 0: none
+        self.last_start_ms: Callable[[QueueState], int] = _never_started  # reads it from the led groups' rows; 0: none
         # In a cluster a cap is shared out: of `max_concurrency` this node may use `allowance`, of the rate the tokens it was given. Both
-        # hold for the groups that it led when it was given them (`Sharing`); with every change of those a new `epoch` begins, and what
+        # hold for the groups that it led when it was given them (`LimitSharingHook`); with every change of those a new `epoch` begins, and what
         # was reserved in the one before is not claimed any more.
-        self.sharing: Sharing | None = None  # None: this node is alone, and the caps are its own
+        self.sharing: LimitSharingHook | None = None  # None: this node is alone, and the caps are its own
         self.allowance = UNLIMITED
         self.epoch = 0
         self.is_recalled = False  # other nodes wait for what ends here
@@ -435,7 +435,7 @@ class QueueMemory:
         self._reserve(len(records) // TIMER_BYTES)
         return records
 
-    def take(self, jobs_max: int) -> Taken:
+    def take(self, jobs_max: int) -> Reservation:
         """Reserve up to `jobs_max` ready tasks: (lane, packed records), precise before flexible, then by priority shares, then
         by fire_at. Each reservation ends with the answer to its claim, or by `put_back` or `drop_reserved`."""
         room = self.own_room()
@@ -446,7 +446,7 @@ class QueueMemory:
         if self.has_callbacks:
             room = self._part_of(room, callbacks=False)
         wanted = min(jobs_max, room)
-        taken = Taken()
+        taken = Reservation()
         taken.epoch = self.epoch
         for lane in LANES:
             if wanted <= 0:
@@ -454,7 +454,7 @@ class QueueMemory:
             wanted -= self._take_lane(lane, wanted, taken)
         return taken
 
-    def _take_lane(self, lane: int, wanted: int, taken: Taken) -> int:
+    def _take_lane(self, lane: int, wanted: int, taken: Reservation) -> int:
         queues = self._ready[lane * PRIORITY_COUNT : (lane + 1) * PRIORITY_COUNT]
         if not any(queues):
             return 0
@@ -544,7 +544,7 @@ class QueueMemory:
         self.activity.last_claim_at_ms = self._clock.wall_ms()
 
 
-class TenantCap(QueueMemory):
+class TenantCap(QueueState):
     """A tenant's `max_concurrency`, as a queue without name or jobs that has running and reserved what all its queues have. So a cluster
     shares it out as it does a queue's.
 
@@ -553,12 +553,12 @@ class TenantCap(QueueMemory):
 
     __slots__ = ("_counted", "_queues", "_running", "held_back")
 
-    def __init__(self, tenant: str, clock: Clock, queues: Callable[[str], Collection[QueueMemory]]) -> None:
+    def __init__(self, tenant: str, clock: Clock, queues: Callable[[str], Collection[QueueState]]) -> None:
         super().__init__(tenant, "", -1, clock, 0, {})
         self.tenant_cap = self
-        self.held_back: dict[QueueMemory, None] = {}  # queues that found too little room, in the order of their turns
+        self.held_back: dict[QueueState, None] = {}  # queues that found too little room, in the order of their turns
         self._queues = queues
-        self._counted: dict[QueueMemory, tuple[int, int]] = {}
+        self._counted: dict[QueueState, tuple[int, int]] = {}
         self._running = 0
 
     @property
@@ -573,7 +573,7 @@ class TenantCap(QueueMemory):
     def wanting_count(self) -> int:
         return sum(min(queue.wanting_count, queue.own_room()) for queue in itertools.islice(self.held_back, _HELD_BACK_COUNTED))
 
-    def room_for(self, queue: QueueMemory, wanted: int) -> int:
+    def room_for(self, queue: QueueState, wanted: int) -> int:
         """How many more may run. Where that is less than wanted, the queue is served when there is more."""
         room = self.own_room()
         if room < wanted:
@@ -582,7 +582,7 @@ class TenantCap(QueueMemory):
                 self.sharing.on_no_room(self)
         return room
 
-    def recount(self, queue: QueueMemory) -> None:
+    def recount(self, queue: QueueState) -> None:
         if queue is not self:
             running, reserved = self._counted.get(queue, (0, 0))
             now = self._counted[queue] = queue.running, queue.reserved
@@ -607,7 +607,7 @@ class Waiter:
 
     _numbers = itertools.count()
 
-    def __init__(self, queues: Sequence[QueueMemory], jobs_max: int, lease_ms: int | None, worker: str) -> None:
+    def __init__(self, queues: Sequence[QueueState], jobs_max: int, lease_ms: int | None, worker: str) -> None:
         self.queues = queues
         self.jobs_max = jobs_max
         self.lease_ms = lease_ms
@@ -616,7 +616,7 @@ class Waiter:
         self.is_promised = False  # another node claims for it
         self.is_late = False  # its time ended meanwhile
         self.is_standing = False
-        self.future: asyncio.Future[tuple[QueueMemory, Taken] | list[ClaimedJob] | None] = asyncio.get_running_loop().create_future()
+        self.future: asyncio.Future[tuple[QueueState, Reservation] | list[ClaimedJob] | None] = asyncio.get_running_loop().create_future()
         self._stand()
 
     def _stand(self) -> None:
@@ -642,43 +642,43 @@ class Waiter:
                 queue.waiters[later] = None
 
 
-class Queues:
+class QueueRegistry:
     """All queues this node has seen, by name and by number."""
 
-    def __init__(self, clock: Clock, ready_max: int, last_start_ms: Callable[[QueueMemory], int] = _never_started) -> None:
+    def __init__(self, clock: Clock, ready_max: int, last_start_ms: Callable[[QueueState], int] = _never_started) -> None:
         self._clock = clock
         self._last_start_ms = last_start_ms
         self._ready_max = ready_max
-        self._by_name: dict[tuple[str, str], QueueMemory] = {}
-        self._by_tenant: dict[str, dict[str, QueueMemory]] = {}
-        self._by_number: list[QueueMemory | None] = []
-        self.hours: defaultdict[str, LastHour] = defaultdict(LastHour)  # by tenant
+        self._by_name: dict[tuple[str, str], QueueState] = {}
+        self._by_tenant: dict[str, dict[str, QueueState]] = {}
+        self._by_number: list[QueueState | None] = []
+        self.hours: defaultdict[str, HourlySeries] = defaultdict(HourlySeries)  # by tenant
         self._tenant_caps: dict[str, TenantCap] = {}
         # Those with jobs on disk alone, and maybe some that had: whoever refills looks at these, for all of them may be 100,000.
-        self._spilling: dict[QueueMemory, None] = {}
-        self._sharing: Sharing | None = None
-        self.calling: Calling | None = None  # set before there is any queue
+        self._spilling: dict[QueueState, None] = {}
+        self._sharing: LimitSharingHook | None = None
+        self.calling: CallbackListener | None = None  # set before there is any queue
 
-    def share(self, sharing: Sharing) -> None:
+    def share(self, sharing: LimitSharingHook) -> None:
         """From now on caps and rates are those of a cluster: this node starts only what it is allowed to."""
         self._sharing = sharing
         for queue in (*self, *self._tenant_caps.values()):
             self._begin_sharing(queue, sharing)
 
     @staticmethod
-    def _begin_sharing(queue: QueueMemory, sharing: Sharing) -> None:
+    def _begin_sharing(queue: QueueState, sharing: LimitSharingHook) -> None:
         queue.sharing, queue.allowance = sharing, 0
         queue.drop_tokens()
         sharing.on_settings(queue)
 
-    def get(self, tenant: str, name: str) -> QueueMemory | None:
+    def get(self, tenant: str, name: str) -> QueueState | None:
         return self._by_name.get((tenant, name))
 
-    def get_capped(self, tenant: str, name: str) -> QueueMemory | None:
+    def get_capped(self, tenant: str, name: str) -> QueueState | None:
         """A queue; without a name, the tenant's cap."""
         return self.get(tenant, name) if name else self._tenant_caps.get(tenant)
 
-    def cap_tenant(self, tenant: str, max_concurrency: int) -> list[QueueMemory]:
+    def cap_tenant(self, tenant: str, max_concurrency: int) -> list[QueueState]:
         """Set a tenant's cap, -1 for none; returns the queues that the one before held back."""
         cap = self._tenant_caps.get(tenant)
         if max_concurrency == (-1 if cap is None else cap.settings.max_concurrency):
@@ -695,16 +695,16 @@ class Queues:
         cap.set_settings(QueueSettings(max_concurrency=max_concurrency))
         return list(cap.held_back)
 
-    def ensure(self, tenant: str, name: str) -> QueueMemory:
+    def ensure(self, tenant: str, name: str) -> QueueState:
         queue = self._by_name.get((tenant, name))
         if queue is None:
-            queue = QueueMemory(tenant, name, len(self._by_number), self._clock, self._ready_max, self._spilling)
+            queue = QueueState(tenant, name, len(self._by_number), self._clock, self._ready_max, self._spilling)
             queue.last_start_ms = self._last_start_ms
             queue.calling, queue.tenant_cap = self.calling, self._tenant_caps.get(tenant)
             self._by_name[(tenant, name)] = self._by_tenant.setdefault(tenant, {})[name] = queue
             self._by_number.append(queue)
             if tenant not in self.hours:
-                self.hours[tenant] = LastHour()
+                self.hours[tenant] = HourlySeries()
             if self._sharing is not None:
                 self._begin_sharing(queue, self._sharing)
         return queue
@@ -719,20 +719,20 @@ class Queues:
                 del self._by_tenant[tenant]
                 del self.hours[tenant]
 
-    def of_tenant(self, tenant: str) -> Collection[QueueMemory]:
+    def of_tenant(self, tenant: str) -> Collection[QueueState]:
         return self._by_tenant.get(tenant, {}).values()
 
-    def by_number(self, number: int) -> QueueMemory | None:
+    def by_number(self, number: int) -> QueueState | None:
         """Return None if the queue was deleted with its tenant."""
         return self._by_number[number]
 
-    def spilled(self) -> list[QueueMemory]:
+    def spilled(self) -> list[QueueState]:
         """Queues with QUEUED jobs on disk alone. O(of them)."""
         for queue in [queue for queue in self._spilling if not queue.is_spilled]:
             del self._spilling[queue]
         return list(self._spilling)
 
-    def __iter__(self) -> Iterator[QueueMemory]:
+    def __iter__(self) -> Iterator[QueueState]:
         return iter(self._by_name.values())
 
     def __len__(self) -> int:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.replication import MultiRaft
 from wheelsched.core.clock import Clock
 from wheelsched.core.limits import DEAD_RETENTION_MS, KEEP_KEYED_MS
 from wheelsched.model import keys
@@ -21,9 +21,9 @@ from wheelsched.model.commands import Purge
 from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import JobState, decode_done
 from wheelsched.model.states import FINAL, Status
-from wheelsched.scheduler.inflight import Flights
-from wheelsched.scheduler.queues import QueueMemory, Queues
-from wheelsched.scheduler.wakeup import Waking
+from wheelsched.scheduler.inflight import InflightProposals
+from wheelsched.scheduler.queues import QueueRegistry, QueueState
+from wheelsched.scheduler.wakeup import Wakeup
 from wheelsched.store import Rows, Store
 
 SLICE_JOBS = 100
@@ -56,13 +56,13 @@ class _Look:
     at_ms: int = 0
 
 
-class Purging:
+class JobPurger:
     """The finished jobs of all groups in `led`. `services/blobs/archive.py` writes them down first."""
 
     is_thorough = False  # `SLICES_MAX` does not count
 
     def __init__(
-        self, queues: Queues, store: Store, replicas: RaftReplicas, clock: Clock, *, led: Sequence[int], interval_s: float
+        self, queues: QueueRegistry, store: Store, replicas: MultiRaft, clock: Clock, *, led: Sequence[int], interval_s: float
     ) -> None:
         self._queues = queues
         self._store = store
@@ -71,12 +71,12 @@ class Purging:
         self._interval_ms = int(interval_s * 1000)
         self.on_hold = False
         self._next_ms = 0
-        self._looks: dict[QueueMemory, _Look] = {}
+        self._looks: dict[QueueState, _Look] = {}
         self._begun: set[int] = set()  # groups of which no queue has been looked at
         self._stretches: dict[tuple[int, int, int], list[_Stretch]] = {}  # by (group, queue's number, status), from the beginning on
-        self._flights: Flights[None] = Flights(replicas, on_late=lambda: None)
+        self._flights: InflightProposals[None] = InflightProposals(replicas, on_late=lambda: None)
         self._turn = asyncio.Lock()
-        self._waking = Waking(clock)
+        self._waking = Wakeup(clock)
 
     def begin(self, group: int) -> None:
         """The group is led from now on."""
@@ -123,7 +123,7 @@ class Purging:
         self._looks.clear()
         self._stretches.clear()
 
-    def _groups_to_look_at(self, queue: QueueMemory, begun: set[int], now_ms: int) -> list[int]:
+    def _groups_to_look_at(self, queue: QueueState, begun: set[int], now_ms: int) -> list[int]:
         look = self._looks.get(queue)
         retention_ms = queue.settings.retention_ms
         if look is None:
@@ -137,7 +137,7 @@ class Purging:
         look.at_ms = now_ms + min(retention_ms, KEEP_KEYED_MS)
         return list(self._led)
 
-    async def _look(self, queue: QueueMemory, groups: Sequence[int], now_ms: int) -> int:
+    async def _look(self, queue: QueueState, groups: Sequence[int], now_ms: int) -> int:
         """Remove what is over, and note when to come again; returns how many jobs were removed."""
         look = self._looks[queue]
         removed = 0
@@ -150,7 +150,7 @@ class Purging:
                     look.at_ms = min(look.at_ms, at_ms)
         return removed
 
-    async def _purge(self, group: int, queue: QueueMemory, status: Status, now_ms: int) -> tuple[int, int]:
+    async def _purge(self, group: int, queue: QueueState, status: Status, now_ms: int) -> tuple[int, int]:
         """Remove what is over of one range: how many jobs that were, and when the first of the others may be."""
         retention_ms = self._retention_ms(queue, status)
         prefix = keys.done_prefix(group, queue.tenant, queue.name, status)
@@ -206,7 +206,7 @@ class Purging:
         return removed
 
     @staticmethod
-    def _retention_ms(queue: QueueMemory, status: Status) -> int:
+    def _retention_ms(queue: QueueState, status: Status) -> int:
         if status == Status.DEAD:
             return max(DEAD_RETENTION_MS, queue.settings.retention_ms)
         # A discarded job's key is refused until its row's own `keep_until`.

@@ -8,16 +8,16 @@ from collections.abc import Iterable
 
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import status_of
-from wheelsched.scheduler.queues import QueueMemory
+from wheelsched.scheduler.queues import QueueState
 
 
 class RunningFlows:
     """Of the groups that this node leads."""
 
     def __init__(self) -> None:
-        self._flows: defaultdict[int, dict[bytes, tuple[JobState, QueueMemory]]] = defaultdict(dict)  # by group and job id
+        self._flows: defaultdict[int, dict[bytes, tuple[JobState, QueueState]]] = defaultdict(dict)  # by group and job id
 
-    def add(self, group: int, state: JobState, queue: QueueMemory) -> None:
+    def add(self, group: int, state: JobState, queue: QueueState) -> None:
         self.remove(group, state.job_id)
         self._flows[group][state.job_id] = (state, queue)
         _count(state, queue, 1)
@@ -37,6 +37,6 @@ class RunningFlows:
         return [state for group in groups for state, _ in self._flows[group].values()]
 
 
-def _count(state: JobState, queue: QueueMemory, more: int) -> None:
+def _count(state: JobState, queue: QueueState, more: int) -> None:
     cell = (status_of(state, 0), state.priority)
     queue.flows[cell] = queue.flows.get(cell, 0) + more

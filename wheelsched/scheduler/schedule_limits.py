@@ -14,7 +14,7 @@ from collections.abc import Callable, Hashable
 from wheelsched.core.ids import group_of
 from wheelsched.model.rows import JobState, shelf_of
 from wheelsched.scheduler.parked import Parked, Place
-from wheelsched.scheduler.queues import UNLIMITED, QueueMemory
+from wheelsched.scheduler.queues import UNLIMITED, QueueState
 
 
 class Cap(ABC):
@@ -41,10 +41,10 @@ class Cap(ABC):
         """Return how many of its jobs are leased, or None while that is not known."""
 
     @abstractmethod
-    def park(self, queue: QueueMemory, state: JobState, record: bytes) -> None: ...
+    def park(self, queue: QueueState, state: JobState, record: bytes) -> None: ...
 
     @abstractmethod
-    def unpark(self) -> list[QueueMemory]:
+    def unpark(self) -> list[QueueState]:
         """Return parked jobs to their ready queues if there is room, and return those queues."""
 
     @abstractmethod
@@ -56,7 +56,7 @@ class Cap(ABC):
         leased = self.count_leased()
         return 0 if leased is None else self.limit - leased - self.reserved
 
-    def reserve(self, queue: QueueMemory, state: JobState, record: bytes) -> bool:
+    def reserve(self, queue: QueueState, state: JobState, record: bytes) -> bool:
         """Let a job through to its claim, or park it and return False.
 
         Jobs are reserved even without a limit, because one that is set later must count the claims that are under way.
@@ -106,10 +106,10 @@ class ScheduleCap(Cap):
     def count_leased(self) -> int | None:
         return self._count_runs()
 
-    def park(self, queue: QueueMemory, state: JobState, record: bytes) -> None:
+    def park(self, queue: QueueState, state: JobState, record: bytes) -> None:
         self._parked.add(Place(queue, state.lane, shelf_of(state)), record)
 
-    def unpark(self) -> list[QueueMemory]:
+    def unpark(self) -> list[QueueState]:
         room = self.room() if self._parked else 0
         # A run that is let back reserves nothing, and its queue may have no worker. So every place gets as many runs as there is room for,
         # and those that are claimed too late are parked again.
@@ -135,7 +135,7 @@ class Caps:
         self,
         read_limit: Callable[[str, str], int],
         count_runs: Callable[[str, str], int | None],
-        new_key_cap: Callable[[QueueMemory, JobState], Cap],
+        new_key_cap: Callable[[QueueState, JobState], Cap],
         *,
         group_count: int,
     ) -> None:
@@ -153,7 +153,7 @@ class Caps:
         """Return a job's cap if it is in memory."""
         return self._caps.get(cap_name(state))
 
-    def ensure(self, queue: QueueMemory, state: JobState) -> Cap | None:
+    def ensure(self, queue: QueueState, state: JobState) -> Cap | None:
         """Return a job's cap, or None if it has neither a schedule nor a key. The caller must park or reserve a job, or call `unpark`."""
         name = cap_name(state)
         if name is None or name in self._caps:
@@ -168,36 +168,36 @@ class Caps:
         self._caps[name] = cap
         return cap
 
-    def reserve(self, cap: Cap, queue: QueueMemory, state: JobState, record: bytes) -> bool:
+    def reserve(self, cap: Cap, queue: QueueState, state: JobState, record: bytes) -> bool:
         """Return whether a job may be claimed. Each True must be followed by `unreserve`."""
         is_reserved = cap.reserve(queue, state, record)
         self._forget_idle(cap)
         return is_reserved
 
-    def unreserve(self, cap: Cap, job_id: bytes) -> list[QueueMemory]:
+    def unreserve(self, cap: Cap, job_id: bytes) -> list[QueueState]:
         """Note that a job's claim was applied, or came to nothing."""
         cap.unreserve(job_id)
         return self.unpark(cap)
 
-    def unpark(self, cap: Cap | None) -> list[QueueMemory]:
+    def unpark(self, cap: Cap | None) -> list[QueueState]:
         if cap is None:
             return []
         queues = cap.unpark()
         self._forget_idle(cap)
         return queues
 
-    def on_definition(self, tenant: str, schedule: str) -> list[QueueMemory]:
+    def on_definition(self, tenant: str, schedule: str) -> list[QueueState]:
         """Note that a schedule changed, and perhaps its limit."""
         cap = self._of_schedules.get((tenant, schedule))
         if cap is not None:
             cap.definition_limit = self.read_limit(tenant, schedule)
         return self.unpark(cap)
 
-    def unpark_runs(self) -> list[QueueMemory]:
+    def unpark_runs(self) -> list[QueueState]:
         """Unpark the runs of every schedule that has room."""
         return [queue for cap in list(self._of_schedules.values()) if cap.has_parked for queue in self.unpark(cap)]
 
-    def unpark_all(self) -> list[QueueMemory]:
+    def unpark_all(self) -> list[QueueState]:
         """Unpark jobs wherever there is room. This takes time in proportion to the number of caps."""
         return [queue for cap in list(self._caps.values()) if cap.has_parked for queue in self.unpark(cap)]
 

@@ -15,7 +15,7 @@ from wheelsched.model.flows import is_parked_flow, is_running_flow
 from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, JobState, timer_word
 from wheelsched.model.schedules import Phase
 from wheelsched.model.states import Status, due_at_ms
-from wheelsched.scheduler.queues import QueueMemory
+from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.running_flows import RunningFlows
 from wheelsched.scheduler.structures import TimingWheel, WheelSet
 
@@ -35,27 +35,27 @@ _PRECISE, _RETRIES, _FLEXIBLE = range(3)
 LANE_OF_RANK = (0, 0, 1)
 
 
-class Special(NamedTuple):
+class TimerDetails(NamedTuple):
     """A timer that is not simply its job's `fire_at`."""
 
     job_id: bytes
     version: int
     fire_at_ms: int
     priority: int
-    queue: QueueMemory
+    queue: QueueState
     retry: bool
     serial: int
     width: int = 0  # of a flow: how many tasks start with it
 
 
-class Due(NamedTuple):
+class DueTimers(NamedTuple):
     """What a sweep found for one group and lane: records to ready once the watermark covers them, held jobs to fire by name, and
     the packed records of occurrences, which need their successors to fire."""
 
     group: int
     lane: int
     records: bytes
-    held: list[Special]
+    held: list[TimerDetails]
     occurrences: bytes
 
 
@@ -70,8 +70,8 @@ class Timers:
         self._wheels = WheelSet(len(LANE_OF_RANK) * group_count, now_ms)
         self._precise = [self._wheels.wheel(group) for group in range(group_count)]
         self.precise_swept_ms = 0  # when one of those was due last
-        self._special: list[dict[int, Special]] = [{} for _ in range(group_count)]
-        self._next: list[dict[int, Special]] = [{} for _ in range(group_count)]
+        self._special: list[dict[int, TimerDetails]] = [{} for _ in range(group_count)]
+        self._next: list[dict[int, TimerDetails]] = [{} for _ in range(group_count)]
         self.loaded_ms: list[list[int]] = [[0] * group_count, [0] * group_count]
         self.flows = RunningFlows()
 
@@ -112,7 +112,7 @@ class Timers:
     def hand_ms(self) -> int:
         return self._wheels.hand_ms
 
-    def add(self, group: int, state: JobState, queue: QueueMemory) -> None:
+    def add(self, group: int, state: JobState, queue: QueueState) -> None:
         """Set the timer of a waiting job if it falls before the loaded mark."""
         if is_running_flow(state):
             self.flows.add(group, state, queue)
@@ -126,7 +126,7 @@ class Timers:
             self._forget_special(group, state.serial)
             retry = kind == KIND_RETRY
             width = 0 if run is None else run.flow_width
-            special = Special(state.job_id, state.version, state.fire_at_ms, state.priority, queue, retry, state.serial, width)
+            special = TimerDetails(state.job_id, state.version, state.fire_at_ms, state.priority, queue, retry, state.serial, width)
             if run is not None and run.phase == _NEXT:
                 self._next[group][state.serial] = special
                 kind = KIND_NEXT
@@ -171,14 +171,14 @@ class Timers:
         if special is not None and special.retry:
             special.queue.retrying[special.priority] -= 1
 
-    def special(self, group: int, serial: int) -> Special | None:
+    def special(self, group: int, serial: int) -> TimerDetails | None:
         return self._special[group].get(serial) or self._next[group].get(serial)
 
-    def specials(self, group: int) -> list[Special]:
+    def specials(self, group: int) -> list[TimerDetails]:
         """Retries whose time has not come, and held jobs."""
         return [*self._special[group].values(), *self._next[group].values()]
 
-    def take_next(self, group: int, records: bytes) -> list[Special]:
+    def take_next(self, group: int, records: bytes) -> list[TimerDetails]:
         """The occurrences that swept records are of, but for those that have moved on; their timers are gone."""
         table = self._next[group]
         taken = []
@@ -196,7 +196,7 @@ class Timers:
         """The same without retries and flexible jobs."""
         return min([deadline for wheel in self._precise if (deadline := wheel.next_deadline()) >= 0], default=None)
 
-    def sweep(self, now_ms: int) -> tuple[list[Due], bool]:
+    def sweep(self, now_ms: int) -> tuple[list[DueTimers], bool]:
         """Everything due by `now_ms` within the budget, and whether there is more."""
         # Special ones are looked up one by one, some 5 us each: a sweep of 32,768 of them held the loop for a third of a second.
         are_few = sum(map(len, self._special)) <= SWEEP_SPECIALS_MAX
@@ -207,14 +207,14 @@ class Timers:
         found = [self._resolve(index, records) for index, records in swept]
         return found, self._wheels.hand_ms < now_ms
 
-    def _resolve(self, index: int, records: bytes) -> Due:
+    def _resolve(self, index: int, records: bytes) -> DueTimers:
         """Turn records of retries into records of their rows, and set held jobs apart."""
         rank, group = divmod(index, self._group_count)
         lane, table = LANE_OF_RANK[rank], self._special[group]
         if not table and not self._next[group]:
-            return Due(group, lane, records, [], b"")
+            return DueTimers(group, lane, records, [], b"")
         plain: list[bytes] = []
-        held: list[Special] = []
+        held: list[TimerDetails] = []
         occurrences: list[bytes] = []
         # Record by record a full sweep took 33 ms; by runs of one kind it takes what the special ones cost.
         for run in _RUNS_OF_KIND.finditer(records[_WORD_AT :: TIMER.size].translate(_KINDS)):
@@ -226,9 +226,9 @@ class Timers:
                 occurrences.append(part)
             else:
                 self._look_up(group, part, plain, held)
-        return Due(group, lane, b"".join(plain), held, b"".join(occurrences))
+        return DueTimers(group, lane, b"".join(plain), held, b"".join(occurrences))
 
-    def _look_up(self, group: int, records: bytes, plain: list[bytes], held: list[Special]) -> None:
+    def _look_up(self, group: int, records: bytes, plain: list[bytes], held: list[TimerDetails]) -> None:
         table = self._special[group]
         for _, serial, version, word in TIMER.iter_unpack(records):
             special = table.get(serial)
@@ -242,7 +242,7 @@ class Timers:
                 plain.append(TIMER.pack(special.fire_at_ms, serial, version, word & ~7 | KIND_JOB))
 
 
-def pack(states: Sequence[tuple[JobState, QueueMemory]]) -> bytes:
+def pack(states: Sequence[tuple[JobState, QueueState]]) -> bytes:
     """Ready records of QUEUED jobs."""
     return b"".join(
         TIMER.pack(state.fire_at_ms, state.serial, state.version, timer_word(queue.number, state.priority, KIND_JOB, state.callback))

@@ -10,7 +10,7 @@ from wheelsched.core.clock import Clock
 _LOOK_AGAIN_S = 1.0
 
 
-class Waking:
+class Wakeup:
     """One waiter. A wake-up before the wait is kept, so none is lost."""
 
     def __init__(self, clock: Clock) -> None:

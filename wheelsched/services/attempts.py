@@ -6,10 +6,10 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from wheelsched.cluster.replication import RaftReplicas, propose_each
+from wheelsched.cluster.replication import MultiRaft, propose_each
 from wheelsched.cluster.replication.fast_path import with_groups
-from wheelsched.cluster.routing.router import AGAIN, NO_LEADER, Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.routing.router import AGAIN, NO_LEADER, LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Rng
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.ids import format_job_id, group_of
@@ -18,14 +18,14 @@ from wheelsched.model.rows import ClaimedJob
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.leases import Beat, HeartbeatReply, Lease
-from wheelsched.services.queues import QueueAdmin
+from wheelsched.services.queues import QueueService
 
-HEARTBEAT: Final[Call[list[HeartbeatReply]]] = Call("heartbeat", tuple[list[Beat], str], list[HeartbeatReply], is_safe=True)
+HEARTBEAT: Final[Rpc[list[HeartbeatReply]]] = Rpc("heartbeat", tuple[list[Beat], str], list[HeartbeatReply], is_safe=True)
 
 
-class Attempts:
+class AttemptService:
     def __init__(
-        self, replicas: RaftReplicas, dispatcher: Dispatcher, queues: QueueAdmin, leaders: Leaders, rng: Rng, metrics: Metrics
+        self, replicas: MultiRaft, dispatcher: Dispatcher, queues: QueueService, leaders: LeaderRouter, rng: Rng, metrics: Metrics
     ) -> None:
         self._replicas = replicas
         self._dispatcher = dispatcher

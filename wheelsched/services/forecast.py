@@ -17,8 +17,8 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from wheelsched.cluster.routing.router import Leaders
-from wheelsched.cluster.routing.rpc import Call, encode
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc, encode
 from wheelsched.core.errors import PayloadTooLarge
 from wheelsched.cron import Timing
 from wheelsched.model import keys
@@ -43,14 +43,14 @@ T = TypeVar("T")
 Due = defaultdict[int, Counter[str]]  # jobs by start of the minute and queue
 
 # Each minute's jobs by queue are packed by themselves: a day of 1,000 queues is too much to pack or unpack in one turn of the loop.
-FORECAST: Call[list[tuple[int, bytes]]] = Call("forecast", tuple[list[int], str, int, int], list[tuple[int, bytes]], is_safe=True)
+FORECAST: Rpc[list[tuple[int, bytes]]] = Rpc("forecast", tuple[list[int], str, int, int], list[tuple[int, bytes]], is_safe=True)
 _unpack: Final = msgspec.msgpack.Decoder(dict[str, int]).decode
 
 
-class Forecasts:
+class ForecastService:
     """What will be due in all groups."""
 
-    def __init__(self, store: Store, timetable: Timetable, leaders: Leaders) -> None:
+    def __init__(self, store: Store, timetable: Timetable, leaders: LeaderRouter) -> None:
         self._store = store
         self._timetable = timetable
         self._leaders = leaders

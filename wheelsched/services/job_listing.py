@@ -20,10 +20,10 @@ from wheelsched.model import job_keys, keys
 from wheelsched.model.rows import decode_counts, is_job_of, label_bytes
 from wheelsched.model.states import FINAL, Lane, Status
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.queues import QueueMemory
+from wheelsched.scheduler.queues import QueueState
 from wheelsched.services.views import JobFilter
 from wheelsched.store import Rows, Store
-from wheelsched.store.scan_bounds import RangeHeads
+from wheelsched.store.scan_bounds import ScanBounds
 
 _STRETCH_MIN, _STRETCH_MAX = 8, 256
 # A stretch is as long as comes to this: rows hold payloads and results.
@@ -59,7 +59,7 @@ class Listing:
     """What it finds are candidates: whoever reads their rows sees whether they match. Yields to the loop while it reads."""
 
     def __init__(
-        self, store: Store, heads: RangeHeads, dispatcher: Dispatcher, watermark_ms: Callable[[int], int], group_count: int
+        self, store: Store, heads: ScanBounds, dispatcher: Dispatcher, watermark_ms: Callable[[int], int], group_count: int
     ) -> None:
         self._group_count = group_count
         self._store = store
@@ -175,7 +175,7 @@ class Listing:
                         yield keys.INDEX, prefix, start, end
             await asyncio.sleep(0)  # each range may begin with thousands of deleted rows
 
-    async def _is_cheaper_by_time(self, wanted: JobFilter, queues: Sequence[QueueMemory]) -> bool:
+    async def _is_cheaper_by_time(self, wanted: JobFilter, queues: Sequence[QueueState]) -> bool:
         """`jobs` has two ranges a group, and the labels, but the jobs of all queues and tenants: whether passing over all of those would
         cost less than the seeks that it saves."""
         if len(queues) <= len(Lane) and not wanted.labels:
@@ -195,13 +195,13 @@ class Listing:
                     if any(cells[of_status]):
                         yield keys.DONE, prefix + letter, span.start, span.end
 
-    async def _holding(self, wanted: JobFilter, cells: Sequence[slice]) -> list[QueueMemory]:
+    async def _holding(self, wanted: JobFilter, cells: Sequence[slice]) -> list[QueueState]:
         """The wanted queues that have such jobs at this node."""
         known = self._dispatcher.queues
         queues = list(filter(None, [known.get(wanted.tenant, wanted.queue)]) if wanted.queue else known.of_tenant(wanted.tenant))
         return [queue async for some in in_slices(queues, 1_000) for queue in some if any(any(queue.cells[part]) for part in cells)]
 
-    async def _counts(self, group: int, queues: Sequence[QueueMemory]) -> AsyncIterator[tuple[bytes, list[int]]]:
+    async def _counts(self, group: int, queues: Sequence[QueueState]) -> AsyncIterator[tuple[bytes, list[int]]]:
         """Prefixes of those that hold jobs in a group, each with its counts: they spare the seeks in ranges with nothing in them."""
         for start in range(0, len(queues), _QUEUES_AT_ONCE):
             prefixes = [queue.index_prefix(group) for queue in queues[start : start + _QUEUES_AT_ONCE]]
@@ -211,5 +211,5 @@ class Listing:
             await asyncio.sleep(0)
 
 
-async def _count_unfinished(queues: Sequence[QueueMemory]) -> int:
+async def _count_unfinished(queues: Sequence[QueueState]) -> int:
     return sum([sum(queue.cells[_UNFINISHED_CELLS]) async for some in in_slices(queues, 2_000) for queue in some])

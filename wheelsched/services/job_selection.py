@@ -9,16 +9,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.routing.paging import in_slices, merged
-from wheelsched.cluster.routing.router import Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.ids import group_of, order_of
 from wheelsched.model import keys
 from wheelsched.model.rows import JobState, decode_attempt, place_of
 from wheelsched.model.states import FINAL, Status, due_at_ms
 from wheelsched.services.job_listing import Span
-from wheelsched.services.jobs import Jobs
+from wheelsched.services.jobs import JobService
 from wheelsched.services.views import JobFilter
 from wheelsched.store import Store
 
@@ -33,14 +33,14 @@ Mark = tuple[int, int, int, int]  # `order`, `event_count`, `watermark_ms` and `
 _Page = tuple[list[bytes], bytes | None]  # places, and the one to go on after
 _Named = dict[bytes, tuple[str, Status]]
 
-MARKS: Final[Call[dict[int, Mark]]] = Call("bulk_marks", tuple[list[int]], dict[int, Mark], is_safe=True)
-CHOOSE: Final[Call[_Page]] = Call("bulk_choose", tuple[JobFilter, list[int], list[Mark], bytes | None, int], _Page, is_safe=True)
-COUNT: Final[Call[tuple[int, bool]]] = Call("bulk_count", tuple[JobFilter, int, Mark, bytes | None, int], tuple[int, bool], is_safe=True)
-LOOK_UP: Final[Call[_Named]] = Call("bulk_look_up", tuple[str, list[int], list[bytes]], _Named, is_safe=True)
+MARKS: Final[Rpc[dict[int, Mark]]] = Rpc("bulk_marks", tuple[list[int]], dict[int, Mark], is_safe=True)
+CHOOSE: Final[Rpc[_Page]] = Rpc("bulk_choose", tuple[JobFilter, list[int], list[Mark], bytes | None, int], _Page, is_safe=True)
+COUNT: Final[Rpc[tuple[int, bool]]] = Rpc("bulk_count", tuple[JobFilter, int, Mark, bytes | None, int], tuple[int, bool], is_safe=True)
+LOOK_UP: Final[Rpc[_Named]] = Rpc("bulk_look_up", tuple[str, list[int], list[bytes]], _Named, is_safe=True)
 
 
-class Selections:
-    def __init__(self, store: Store, replicas: RaftReplicas, jobs: Jobs, leaders: Leaders) -> None:
+class JobSelector:
+    def __init__(self, store: Store, replicas: MultiRaft, jobs: JobService, leaders: LeaderRouter) -> None:
         self._store = store
         self._replicas = replicas
         self._jobs = jobs

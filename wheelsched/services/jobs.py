@@ -8,10 +8,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from wheelsched.cluster.replication import RaftReplicas
-from wheelsched.cluster.routing.paging import Room, merged
-from wheelsched.cluster.routing.router import Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.replication import MultiRaft
+from wheelsched.cluster.routing.paging import PageBudget, merged
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.core.ids import format_job_id, group_of, key_digest
 from wheelsched.core.invariants import invariant
@@ -37,7 +37,7 @@ from wheelsched.services.error_summary import error_group, error_pattern
 from wheelsched.services.job_listing import Listing, Span
 from wheelsched.services.views import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
-from wheelsched.store.scan_bounds import RangeHeads
+from wheelsched.store.scan_bounds import ScanBounds
 
 # Jobs looked at for one page at most: what has no index (labels) is filtered on the way, and a page may then be short.
 LOOKED_AT_MAX: Final = 5_000
@@ -46,12 +46,12 @@ TRANSITIONS_MAX: Final = 10_000
 HISTORY_ERROR_BYTES_MAX: Final = 2 * 1024 * 1024
 _JOBS_AT_ONCE: Final = 50
 
-LIST_JOBS: Call[JobPage] = Call("list_jobs", tuple[JobFilter, list[int], bytes | None, int], JobPage, is_safe=True)
+LIST_JOBS: Rpc[JobPage] = Rpc("list_jobs", tuple[JobFilter, list[int], bytes | None, int], JobPage, is_safe=True)
 
 
-class Jobs:
+class JobService:
     def __init__(
-        self, store: Store, heads: RangeHeads, replicas: RaftReplicas, dispatcher: Dispatcher, leaders: Leaders, clock: Clock
+        self, store: Store, heads: ScanBounds, replicas: MultiRaft, dispatcher: Dispatcher, leaders: LeaderRouter, clock: Clock
     ) -> None:
         self._store = store
         self._replicas = replicas
@@ -193,7 +193,7 @@ class Jobs:
         """The next `limit` matching jobs after `cursor`, or as many as one answer holds."""
         self._leaders.require(*groups)
         jobs: list[JobRecord] = []
-        room = Room()
+        room = PageBudget()
         # One more, to know whether it is the last page; and far more where that was not enough.
         for count in (limit + limit // 8 + 1, LOOKED_AT_MAX):
             places = await self.listing.first(wanted, groups, cursor, count)

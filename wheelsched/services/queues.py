@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 from wheelsched.cluster.routing.paging import in_slices
-from wheelsched.cluster.routing.router import Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import NotFound, QuotaExceeded
 from wheelsched.core.ids import group_of
@@ -22,9 +22,9 @@ from wheelsched.model.rows import JobSpec, QueueSettings, decode_queue, encode_r
 from wheelsched.model.states import Status
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.queue_stats import Quantiles
-from wheelsched.scheduler.queues import QueueMemory
+from wheelsched.scheduler.queues import QueueState
 from wheelsched.services.error_summary import error_pattern
-from wheelsched.services.jobs import Jobs
+from wheelsched.services.jobs import JobService
 from wheelsched.services.trouble import LATELY_MS, Load, Trouble, trouble_of
 from wheelsched.services.views import QueueView
 from wheelsched.store import Store
@@ -41,13 +41,13 @@ _RATE_SPAN_MS_MIN: Final = 10_000
 # A call whose answer is only good to have.
 GLANCE_MS: Final = 500
 
-QUEUE_VIEWS: Call[list[QueueView]] = Call("queue_views", tuple[str, list[str]], list[QueueView], is_safe=True)
-QUEUE_LOADS: Call[list[Load]] = Call("queue_loads", tuple[str], list[Load], is_safe=True)
-QUEUE_NAMES: Call[list[str]] = Call("queue_names", tuple[str, str, str, int], list[str], is_safe=True)
+QUEUE_VIEWS: Rpc[list[QueueView]] = Rpc("queue_views", tuple[str, list[str]], list[QueueView], is_safe=True)
+QUEUE_LOADS: Rpc[list[Load]] = Rpc("queue_loads", tuple[str], list[Load], is_safe=True)
+QUEUE_NAMES: Rpc[list[str]] = Rpc("queue_names", tuple[str, str, str, int], list[str], is_safe=True)
 
 
-class QueueAdmin:
-    def __init__(self, store: Store, dispatcher: Dispatcher, jobs: Jobs, leaders: Leaders, clock: Clock) -> None:
+class QueueService:
+    def __init__(self, store: Store, dispatcher: Dispatcher, jobs: JobService, leaders: LeaderRouter, clock: Clock) -> None:
         self._store = store
         self._dispatcher = dispatcher
         self._jobs = jobs
@@ -106,7 +106,7 @@ class QueueAdmin:
                 for name in (command.queue, *task_queues(command.spec)):
                     self.note(command.tenant, name)
 
-    def claimed_from(self, tenant: str, names: Iterable[str]) -> list[QueueMemory]:
+    def claimed_from(self, tenant: str, names: Iterable[str]) -> list[QueueState]:
         """The queues of a claim, from which they exist as well."""
         found = []
         for name in dict.fromkeys(names):
@@ -149,7 +149,7 @@ class QueueAdmin:
             loads += [await self._load(queue, now_ms) for queue in queues]
         return loads
 
-    async def _load(self, queue: QueueMemory, now_ms: int) -> Load:
+    async def _load(self, queue: QueueState, now_ms: int) -> Load:
         activity = queue.activity
         load = Load(
             queue.name, max(sum(queue.queued), 0), queue.running, len(queue.waiters), activity.last_claim_at_ms, activity.starts.last_at_ms
@@ -169,7 +169,7 @@ class QueueAdmin:
             load.last_death = activity.deaths.last_at_ms, self._last_error(queue) if activity.last_dead_id else activity.last_error
         return load
 
-    def _last_error(self, queue: QueueMemory) -> str:
+    def _last_error(self, queue: QueueState) -> str:
         """What the last job died of; read once, when somebody asks. Not of a flow, which quotes a task's, whose queue may be private."""
         activity = queue.activity
         job_id, activity.last_dead_id = activity.last_dead_id, b""
@@ -178,7 +178,7 @@ class QueueAdmin:
             activity.last_error = "" if record is None or is_flow(record.state) else error_pattern(record.error)
         return activity.last_error
 
-    async def _ask_all(self, call: Call[Result], *arguments: Any) -> list[Result]:
+    async def _ask_all(self, call: Rpc[Result], *arguments: Any) -> list[Result]:
         """Every leader, for the jobs; and whoever else answers at once, for workers may wait there."""
         found = await self._leaders.ask_all(call, lambda _: arguments)
         leading = set(map(self._leaders.leader_of, range(self._group_count)))
@@ -218,7 +218,7 @@ class QueueAdmin:
         queues = [queue for name in names if (queue := self._dispatcher.queues.get(tenant, name)) is not None]
         return [await self._view(queue) async for some in in_slices(queues, _VIEWS_AT_ONCE) for queue in some]
 
-    async def _view(self, queue: QueueMemory) -> QueueView:
+    async def _view(self, queue: QueueState) -> QueueView:
         now_ms = self._clock.wall_ms()
         starts, first_at_ms = queue.activity.starts.read(now_ms)
         return QueueView(

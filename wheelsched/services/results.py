@@ -7,21 +7,21 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
-from wheelsched.cluster.routing.router import CALL_MS, NO_LEADER, Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.routing.router import CALL_MS, NO_LEADER, LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.errors import NotLeader
 from wheelsched.core.ids import group_of
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.rows import is_final
-from wheelsched.services.jobs import Jobs
+from wheelsched.services.jobs import JobService
 
-WAIT_FOR_END: Final[Call[None]] = Call("wait_for_end", tuple[str, bytes, int], None, is_safe=True)
+WAIT_FOR_END: Final[Rpc[None]] = Rpc("wait_for_end", tuple[str, bytes, int], None, is_safe=True)
 
 
 class Results:
     """Lets any node wait for the end of any job. The nodes that receive the requests limit their number (`api/handlers/results.py`)."""
 
-    def __init__(self, jobs: Jobs, leaders: Leaders) -> None:
+    def __init__(self, jobs: JobService, leaders: LeaderRouter) -> None:
         self._jobs = jobs
         self._leaders = leaders
         self.waiters: dict[bytes, dict[asyncio.Future[None], None]] = {}  # by job id, in order of arrival

@@ -13,10 +13,10 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
-from wheelsched.cluster.replication import RaftReplicas
-from wheelsched.cluster.routing.paging import Room, merged
-from wheelsched.cluster.routing.router import Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.replication import MultiRaft
+from wheelsched.cluster.routing.paging import PageBudget, merged
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core import limits
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, InvalidSchedule, NotFound, OutcomeUnknown, Unavailable
@@ -69,20 +69,20 @@ _RECORDS_AT_ONCE: Final = 4
 log = structlog.get_logger()
 
 
-LIST_SCHEDULES: Call[tuple[list[ScheduleRecord], str | None]] = Call(
+LIST_SCHEDULES: Rpc[tuple[list[ScheduleRecord], str | None]] = Rpc(
     "list_schedules", tuple[str, list[int], str, str, str, int, int], tuple[list[ScheduleRecord], str | None], is_safe=True
 )
 
 
-class Schedules:
+class ScheduleService:
     """A definition is checked by `preview`, which raises `InvalidSchedule` (pointers from /cron, /time_zone … on); `put` relies on it."""
 
     def __init__(
         self,
         store: Store,
-        replicas: RaftReplicas,
+        replicas: MultiRaft,
         dispatcher: Dispatcher,
-        leaders: Leaders,
+        leaders: LeaderRouter,
         clock: Clock,
         rng: Rng,
         *,
@@ -274,7 +274,7 @@ class Schedules:
         self._leaders.require(*groups)
         sources = [self._definitions(group, tenant, prefix, after) for group in groups]
         records: list[ScheduleRecord] = []
-        room = Room()
+        room = PageBudget()
         for looked_at, definition in enumerate(heapq.merge(*sources, key=lambda definition: definition.name)):
             if looked_at % 100 == 99:
                 await asyncio.sleep(0)
@@ -394,7 +394,7 @@ class Schedules:
         rows = self._store.scan_back(keys.SCHEDULES, prefix, end, limit)
         jobs: list[JobRecord] = []
         is_last = len(rows) < limit
-        room = Room()
+        room = PageBudget()
         for place, (key, _) in enumerate(rows):
             state_row = self._store.get(keys.STATE, keys.state_key(group, keys.parse_run_key(key)[1]))
             record = None if state_row is None else self._complete(decode_state(state_row))

@@ -12,8 +12,8 @@ from typing import Final
 
 import structlog
 
-from wheelsched.cluster.routing.router import Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.errors import InvalidSchedule, OutcomeUnknown, Unavailable
 from wheelsched.cron import ZoneData
 from wheelsched.model import keys
@@ -31,15 +31,17 @@ SETTLE_S: Final = 2.0
 _TRIES_MAX: Final = 50
 _SCAN: Final = 200
 
-RELOAD_ZONES: Final[Call[ZonesReloaded]] = Call("reload_zones", tuple[()], ZonesReloaded, is_safe=True)
+RELOAD_ZONES: Final[Rpc[ZonesReloaded]] = Rpc("reload_zones", tuple[()], ZonesReloaded, is_safe=True)
 
 log = structlog.get_logger()
 
 
-class Zones:
+class TimeZoneService:
     """Keeps a node's timetable and the waiting occurrences of its groups by the newest data."""
 
-    def __init__(self, store: Store, dispatcher: Dispatcher, leaders: Leaders, read: Callable[[], ZoneData], *, interval_s: float) -> None:
+    def __init__(
+        self, store: Store, dispatcher: Dispatcher, leaders: LeaderRouter, read: Callable[[], ZoneData], *, interval_s: float
+    ) -> None:
         """`read` gives the data as it is installed now."""
         self._store = store
         self._timetable = dispatcher.timetable

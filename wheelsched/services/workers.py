@@ -9,8 +9,8 @@ from typing import Final
 import msgspec
 
 from wheelsched.cluster.routing.paging import in_slices
-from wheelsched.cluster.routing.router import Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.model import keys
 from wheelsched.model.effects import Effect, TenantChanged
@@ -33,7 +33,7 @@ class SeenWorker(msgspec.Struct, array_like=True):
     last_seen_at_ms: int = 0
 
 
-LIST_WORKERS: Final[Call[list[SeenWorker]]] = Call(
+LIST_WORKERS: Final[Rpc[list[SeenWorker]]] = Rpc(
     "list_workers", tuple[str, tuple[str, ...] | None, str, int], list[SeenWorker], is_safe=True
 )
 
@@ -41,7 +41,7 @@ LIST_WORKERS: Final[Call[list[SeenWorker]]] = Call(
 class Workers:
     """Keeps nothing on disk: after a restart, a worker appears again with its next claim, or at once if it holds a lease."""
 
-    def __init__(self, store: Store, leases: Leases, leaders: Leaders, clock: Clock) -> None:
+    def __init__(self, store: Store, leases: Leases, leaders: LeaderRouter, clock: Clock) -> None:
         self._store = store
         self._leases = leases
         self._leaders = leaders

@@ -42,7 +42,7 @@ def exit_now(message: str) -> NoReturn:
     os._exit(EXIT_STORAGE_FAILED)
 
 
-class Failure:
+class FailStop:
     """The latch: the first failure is reported and calls `fatal`, once; everything after it is refused."""
 
     def __init__(self, fatal: Callable[[str], NoReturn]) -> None:

@@ -14,20 +14,20 @@ from typing import NoReturn
 from wheelsched.model.keys import FAMILIES, prefix_end
 from wheelsched.store import Rows, StoreStatistics
 from wheelsched.store.errors import StoreFailed
-from wheelsched.store.fail_stop import Failure, Faults, NoFaults, exit_now
-from wheelsched.store.write_buffer import WritesBehind
+from wheelsched.store.fail_stop import FailStop, Faults, NoFaults, exit_now
+from wheelsched.store.write_buffer import WriteBuffer
 
 CHUNK_ROWS = 512
 
 _Batch = tuple[dict[str, dict[bytes, bytes | None]], tuple[tuple[str, bytes, bytes], ...]]
 
 
-class MemoryStore(WritesBehind):
+class MemoryStore(WriteBuffer):
     """Implements `Store`. Tests may set `disk_free_bytes`, `writable` and `must_stop`; `check_disk` leaves them alone."""
 
     def __init__(self, *, fatal: Callable[[str], NoReturn] = exit_now, faults: Faults | None = None) -> None:
         super().__init__()
-        self._failure = Failure(fatal)
+        self._failure = FailStop(fatal)
         self._faults = faults or NoFaults()
         self._families = {family: SortedRows() for family in FAMILIES}
         self._synced = self._image()

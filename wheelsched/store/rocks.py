@@ -29,11 +29,11 @@ from wheelsched.store import Rows, StoreStatistics, wal
 from wheelsched.store.directory import IDENTITY_KEY, DataDirectory, DirectoryIdentity
 from wheelsched.store.disk import DiskSpace, measure_disk
 from wheelsched.store.errors import StoreCorrupt, StoreError, StoreFailed, StoreRefused
-from wheelsched.store.fail_stop import Failure, Faults, NoFaults, exit_now
+from wheelsched.store.fail_stop import FailStop, Faults, NoFaults, exit_now
 from wheelsched.store.mark import SyncedMark
 from wheelsched.store.syncer import Syncer
 from wheelsched.store.tombstones import HISTORY_FAMILIES, RANGE_ROWS_MIN, RANGES_PER_MEMTABLE, EmptySpans, attempt_keys_in
-from wheelsched.store.write_buffer import WritesBehind
+from wheelsched.store.write_buffer import WriteBuffer
 
 MIB = 1024 * 1024
 # RocksDB knows no range without an end. No key of ours is as long as this one and full of 0xff.
@@ -46,7 +46,7 @@ DEFAULT_IDENTITY = DirectoryIdentity()
 _REMEDY = "Restore a backup, or move {} away and replace this node (`wheelsched cluster replace`)"
 
 
-class RocksStore(WritesBehind):
+class RocksStore(WriteBuffer):
     """Implements `Store`. `identity` is checked against what the directory says it is."""
 
     def __init__(
@@ -64,7 +64,7 @@ class RocksStore(WritesBehind):
 
         Raises `StoreRefused` (in use, foreign, unknown format), `StoreCorrupt`, `StoreError`. Nothing is repaired silently."""
         super().__init__()
-        self._failure = Failure(fatal)
+        self._failure = FailStop(fatal)
         self._faults = faults or NoFaults()
         self._cache = rocksdict.Cache(settings.block_cache_mib * MIB)
         # Not allowed to stall: a stalled write would hold the GIL and with it the whole process.
@@ -137,7 +137,7 @@ class RocksStore(WritesBehind):
     def _scan(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
         """At most `limit` rows with start <= key < end (end empty: no bound), ascending. 8 µs and 0.7 µs a row.
 
-        Deleted rows from `start` to the first live one cost 0.2 µs each: begin at `RangeHeads.lower_bound`. In the history
+        Deleted rows from `start` to the first live one cost 0.2 µs each: begin at `ScanBounds.lower_bound`. In the history
         families they are skipped here."""
         spans = self._empty_spans.get(family)
         if spans is None:

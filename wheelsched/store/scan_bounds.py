@@ -27,7 +27,7 @@ class _Head:
     deleted: int = 0  # since the last look
 
 
-class RangeHeads:
+class ScanBounds:
     """Lower bounds by (family, prefix); used for `jobs` by (group, lane) and for `index` by (group, tenant, queue).
 
     Rules: (1) a put under a prefix is noted before the next `trim`, (2) `trim` is called while no batch that was built waits to

@@ -11,7 +11,7 @@ from contextlib import suppress
 from queue import SimpleQueue
 
 from wheelsched.store.errors import StoreFailed
-from wheelsched.store.fail_stop import Failure
+from wheelsched.store.fail_stop import FailStop
 
 SYNCS_REMEMBERED = 256
 
@@ -19,7 +19,7 @@ SYNCS_REMEMBERED = 256
 class Syncer:
     """Calls `flush` (blocking; an fsync) for those who await `sync`. A failure is latched and never turned into an answer."""
 
-    def __init__(self, flush: Callable[[], None], failure: Failure, on_sync_s: Callable[[float], None] | None = None) -> None:
+    def __init__(self, flush: Callable[[], None], failure: FailStop, on_sync_s: Callable[[float], None] | None = None) -> None:
         """`on_sync_s` is told how long each flush took, on the syncer's thread."""
         self._flush, self._failure = flush, failure
         self._on_sync_s = on_sync_s

@@ -41,7 +41,7 @@ class _Waiting:
         self.entry_count = self.size = 0
 
 
-class WritesBehind(ABC):
+class WriteBuffer(ABC):
     """The reads and writes of `Store`, over those of a database. One thread."""
 
     def __init__(self) -> None:

@@ -20,7 +20,7 @@ _CHECK_BYTES: Final = 8
 _WaitS = Annotated[float, msgspec.Meta(ge=0, le=WAIT_S_MAX)]
 
 
-class Seal:
+class CursorCodec:
     """Makes and opens the cursors of one listing: a position and a checksum over it, the cluster and the filter.
 
     The checksum tells a mistake from a cursor, not friend from foe: a position names nothing that its tenant may not list, since the
@@ -63,7 +63,7 @@ def _foreign(cursor: str) -> InvalidRequest:
     return invalid("?cursor", f"cursor {shown(cursor)} is invalid or belongs to a different list or filter; start again without a cursor")
 
 
-def position_of(query: Query, seal: Seal) -> bytes | None:
+def position_of(query: Query, seal: CursorCodec) -> bytes | None:
     return seal.open(query["cursor"][0]) if "cursor" in query else None
 
 

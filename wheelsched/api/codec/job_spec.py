@@ -26,7 +26,7 @@ PRIORITIES: Final = {"critical": 0, "default": 1, "bulk": 2}
 DELAY_MS_MAX: Final = limits.DELAY_S_MAX * 1000
 
 
-class Spec(NamedTuple):
+class ParsedSpec(NamedTuple):
     """What most jobs of a queue share, and how an answer shows it: members `timing`, from `retry` to `labels`, and `target`."""
 
     window_ms: int
@@ -45,7 +45,7 @@ def check_queues(request: Request, queue: str, spec: bytes) -> None:
             request.check_queue(name)
 
 
-def content_of(node: Node, tenant: str, model: shapes.JobTemplate, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, Spec]:
+def content_of(node: Node, tenant: str, model: shapes.JobTemplate, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, ParsedSpec]:
     """(priority, payload, spec): what a job is, apart from its time."""
     shapes.check_name(model.queue, "/queue", "queue")
     priority, payload, spec = _content(node, model, traceparent, faults)
@@ -68,7 +68,7 @@ def _graph(node: Node, tenant: str, tasks: bytes) -> bytes:
     return flows.graph_of(tasks, read_content)
 
 
-def _content(node: Node, model: shapes.JobContent, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, Spec]:
+def _content(node: Node, model: shapes.JobContent, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, ParsedSpec]:
     window_ms = instants.to_ms(model.timing.window_s) if isinstance(model.timing, Flexible) else 0
     payload = payload_of(node, model)
     priority = PRIORITIES[given(model.priority, "default")]
@@ -134,16 +134,16 @@ def too_large(field: str, size: int, most: int) -> PayloadTooLarge:
     return PayloadTooLarge(detail, errors=({"pointer": "/" + field.replace(".", "/"), "detail": detail},))
 
 
-def shown(spec: JobSpec) -> Spec:
+def shown(spec: JobSpec) -> ParsedSpec:
     """A spec with its row and its words in an answer."""
-    return Spec(spec.window_ms, encode_spec(spec), spec, *responses.spec_words(spec))
+    return ParsedSpec(spec.window_ms, encode_spec(spec), spec, *responses.spec_words(spec))
 
 
 _DEFAULTS: Final = JobSpec()
 PLAIN: Final = shown(_DEFAULTS)
 
 
-def _spec(model: shapes.JobContent, window_ms: int, traceparent: str, faults: list[Fault]) -> Spec:
+def _spec(model: shapes.JobContent, window_ms: int, traceparent: str, faults: list[Fault]) -> ParsedSpec:
     if (
         model.retry is UNSET
         and model.timeout_s is UNSET
@@ -160,7 +160,7 @@ def _spec(model: shapes.JobContent, window_ms: int, traceparent: str, faults: li
     return spec if model.retry is UNSET else spec._replace(names_retry=True)
 
 
-def with_default_retry(spec: Spec, default: RetryDefault | None) -> Spec:
+def with_default_retry(spec: ParsedSpec, default: RetryDefault | None) -> ParsedSpec:
     """Return `spec` with its queue's default retry policy, unless it has its own. A flow is not retried itself; its tasks are."""
     if default is None or spec.names_retry or spec.spec.graph:
         return spec

@@ -12,7 +12,7 @@ _BYTES_MAX: Final = 32 * 1024 * 1024
 _ANSWERS_MAX: Final = 4_096
 
 
-class AnswerCache:
+class ResponseCache:
     def __init__(self) -> None:
         self._bodies: dict[Hashable, bytes] = {}
         self._making: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()

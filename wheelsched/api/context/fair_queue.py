@@ -8,7 +8,7 @@ costs an addition.
 **Probes, heartbeats and completions never wait behind other work.** A late probe gets the node killed, and a late heartbeat or completion
 makes a job run twice. Three things keep the rule, and `tests/unit/test_urgent_requests.py` checks them for every route:
 
-1. Each `RequestLane` has its own `Turns`. Outside `RequestLane.WORK` a small request takes no turn,
+1. Each `RequestLane` has its own `FairQueue`. Outside `RequestLane.WORK` a small request takes no turn,
    and a batch waits only for batches of its own kind.
 2. Turns ration the event loop, so a request that only waits gives its turn up: at once if it waits for a group to elect a leader, and
    after `HOLD_S_MAX` whatever it waits for.
@@ -51,12 +51,12 @@ class RequestLane(IntEnum):
     COMPLETIONS = 3
 
 
-class Turn:
+class FairQueueSlot:
     """A request's share of the loop. It ends with its `with` block, or earlier if the request only waits."""
 
     __slots__ = ("_turns", "began_s", "size")
 
-    def __init__(self, turns: Turns, size: int, began_s: float) -> None:
+    def __init__(self, turns: FairQueue, size: int, began_s: float) -> None:
         self._turns, self.size, self.began_s = turns, size, began_s
 
     def __enter__(self) -> None:
@@ -70,7 +70,7 @@ class Turn:
         self._turns.end(self)
 
 
-class Turns:
+class FairQueue:
     """`weight(tenant)`: its part of what the node does while others wait, too. A request of at most `free_items_max` items never waits."""
 
     def __init__(
@@ -82,7 +82,7 @@ class Turns:
         on_waited_s: Callable[[float], None] = lambda _: None,
     ) -> None:
         self._free_items_max = free_items_max
-        self._held: dict[Turn, None] = {}  # oldest first
+        self._held: dict[FairQueueSlot, None] = {}  # oldest first
         self._overdue_timer: asyncio.TimerHandle | None = None  # only set while requests wait
         self._weight = weight
         self._on_waited_s = on_waited_s
@@ -97,13 +97,13 @@ class Turns:
     def _loop(self) -> asyncio.AbstractEventLoop:
         return asyncio.get_running_loop()  # a system call before Python 3.12
 
-    def try_take(self, tenant: str, size: int) -> Turn | None:
+    def try_take(self, tenant: str, size: int) -> FairQueueSlot | None:
         """Return a turn for `size` items, or None if the request would have to wait for it."""
         if size <= self._free_items_max:
-            return Turn(self, 0, 0.0)
+            return FairQueueSlot(self, 0, 0.0)
         return self._hold(size) if self.enter(tenant, size) else None
 
-    async def take(self, tenant: str, size: int) -> Turn:
+    async def take(self, tenant: str, size: int) -> FairQueueSlot:
         """Wait for a turn for `size` items."""
         turn = self.try_take(tenant, size)
         if turn is None:
@@ -111,14 +111,14 @@ class Turns:
             turn = self._hold(size)
         return turn
 
-    def end(self, turn: Turn) -> None:
+    def end(self, turn: FairQueueSlot) -> None:
         """End a turn, unless it has ended already."""
         if turn in self._held:
             del self._held[turn]
             self.leave(turn.size)
 
-    def _hold(self, size: int) -> Turn:
-        turn = Turn(self, size, self._loop.time())
+    def _hold(self, size: int) -> FairQueueSlot:
+        turn = FairQueueSlot(self, size, self._loop.time())
         self._held[turn] = None
         return turn
 

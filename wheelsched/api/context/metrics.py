@@ -12,7 +12,7 @@ from wheelsched.runtime.metrics import Histogram, Samples
 _BOUNDS_S: Final = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1, 5, 10, 60)
 
 
-class CallCounter:
+class RouteCounter:
     __slots__ = ("seconds", "statuses")
 
     def __init__(self) -> None:
@@ -26,7 +26,7 @@ class CallCounter:
 
 
 @dataclass(frozen=True, slots=True)
-class Statistics:
+class ConnectionStatistics:
     """`connections` open now; the others since the start. `given_back`: jobs whose answer did not arrive."""
 
     connections: int
@@ -35,7 +35,7 @@ class Statistics:
     given_back: int
 
 
-class Counters:
+class RequestMetrics:
     """Calls by route, and what the server counts of connections."""
 
     __slots__ = ("_calls", "_routes", "connections", "given_back", "refused_connections", "unrouted")
@@ -43,19 +43,19 @@ class Counters:
     def __init__(self, routes: Sequence[tuple[str, str]]) -> None:
         """`routes`: method and path of each."""
         self._routes = routes
-        self._calls = [CallCounter() for _ in routes]
+        self._calls = [RouteCounter() for _ in routes]
         # Calls of no route: unknown paths, methods a path does not have, lines that could not be read.
-        self.unrouted = CallCounter()
+        self.unrouted = RouteCounter()
         self.connections = 0
         self.refused_connections = 0
         self.given_back = 0
 
-    def of(self, route_index: int) -> CallCounter:
+    def of(self, route_index: int) -> RouteCounter:
         return self._calls[route_index] if route_index >= 0 else self.unrouted
 
-    def statistics(self) -> Statistics:
+    def statistics(self) -> ConnectionStatistics:
         requests = sum(sum(call.statuses.values()) for call in (*self._calls, self.unrouted))
-        return Statistics(self.connections, requests, self.refused_connections, self.given_back)
+        return ConnectionStatistics(self.connections, requests, self.refused_connections, self.given_back)
 
     def samples(self) -> Samples:
         for labels, call in (*zip(self._routes, self._calls, strict=True), (("", ""), self.unrouted)):

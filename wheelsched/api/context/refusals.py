@@ -18,7 +18,7 @@ _QUOTAS: Final = ("creates_per_s", "max_pending", "max_stored_bytes", "max_due_p
 log = structlog.get_logger(__name__)
 
 
-class Refusals:
+class RejectionMetrics:
     def __init__(self) -> None:
         self.by_code = Counter({Unauthenticated.code: 0, Forbidden.code: 0})
         self.by_quota = Counter(dict.fromkeys(_QUOTAS, 0))

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.api.context.shared_state import Front
+from wheelsched.api.context.shared_state import SharedState
 from wheelsched.core.errors import Forbidden
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.audit import NOBODY, Author
@@ -24,7 +24,7 @@ class Request(msgspec.Struct, gc=False):
     """`name` is the decoded `{…}` of the path, "" where it has none; `query` maps each name to its values in order. `tenant`: whose things
     it is about; empty, of the few calls that may concern several: all."""
 
-    front: Front
+    front: SharedState
     method: str
     path: str
     headers: Mapping[str, str]

@@ -6,16 +6,16 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from wheelsched.api.context.cache import AnswerCache
-from wheelsched.api.context.fair_queue import URGENT_ITEMS_MAX, RequestLane, Turns
-from wheelsched.api.context.metrics import Counters
-from wheelsched.api.context.refusals import Refusals
+from wheelsched.api.context.cache import ResponseCache
+from wheelsched.api.context.fair_queue import URGENT_ITEMS_MAX, FairQueue, RequestLane
+from wheelsched.api.context.metrics import RequestMetrics
+from wheelsched.api.context.refusals import RejectionMetrics
 from wheelsched.core.clock import Clock
-from wheelsched.core.ids import Orders
-from wheelsched.services.tenants.auth import Access
+from wheelsched.core.ids import CreationOrder
+from wheelsched.services.tenants.auth import AccessControl
 
 
-class Front:
+class SharedState:
     """`lanes`: whose call is next, by `RequestLane`; `turns` is that of `RequestLane.WORK`.
     `orders`: places in the order of creation. `document()`: the bytes of `/openapi.json`.
     `ask(request, method, path, body)`: the response to another request on behalf of one, wherever it is answered (`passing.py`)."""
@@ -38,18 +38,23 @@ class Front:
     ask: Callable[..., Awaitable[Any]]
 
     def __init__(
-        self, clock: Clock, counters: Counters, document: Callable[[], bytes], access: Access, on_waited_s: Callable[[float], None]
+        self,
+        clock: Clock,
+        counters: RequestMetrics,
+        document: Callable[[], bytes],
+        access: AccessControl,
+        on_waited_s: Callable[[float], None],
     ) -> None:
-        self.orders = Orders(clock)
-        self.turns = Turns(access.weight_of, on_waited_s=on_waited_s)
+        self.orders = CreationOrder(clock)
+        self.turns = FairQueue(access.weight_of, on_waited_s=on_waited_s)
         self.lanes = [
-            self.turns if lane is RequestLane.WORK else Turns(access.weight_of, free_items_max=URGENT_ITEMS_MAX) for lane in RequestLane
+            self.turns if lane is RequestLane.WORK else FairQueue(access.weight_of, free_items_max=URGENT_ITEMS_MAX) for lane in RequestLane
         ]
         # Of calls that may wait for an object store: one that hangs holds up no others.
-        self.store_turns = Turns(access.weight_of)
-        self.cache = AnswerCache()
+        self.store_turns = FairQueue(access.weight_of)
+        self.cache = ResponseCache()
         self.counters = counters
-        self.refusals = Refusals()
+        self.refusals = RejectionMetrics()
         self.document = document
         self.draining = False
         self.result_waits = Counter[str]()  # by tenant, the requests that wait for a job to finish

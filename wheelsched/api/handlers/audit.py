@@ -63,7 +63,7 @@ async def list_entries(node: Node, request: Request) -> Response:
         jobs.bound_of(query, "to", 1 << 62),
     )
     limit = cursors.limit_of(query)
-    seal = cursors.Seal(node.settings.cluster.name, "audit", repr(wanted))
+    seal = cursors.CursorCodec(node.settings.cluster.name, "audit", repr(wanted))
     rows, after = await node.audit.page(wanted, after=cursors.position_of(query, seal) or b"", limit=limit)
     return ok(AuditPage(entries=[_entry(row) for row in rows], next_cursor=seal.cursor(after)))
 

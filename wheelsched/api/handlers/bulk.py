@@ -155,7 +155,7 @@ async def _by_itself(request: Request, command: _Command) -> Reply:
 
 async def _named(node: Node, request: Request, verb: _Verb, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
     names = list(dict.fromkeys(given(model.job_ids, ())))
-    seal = cursors.Seal(node.settings.cluster.name, verb.name, repr((request.tenant, names)))
+    seal = cursors.CursorCodec(node.settings.cluster.name, verb.name, repr((request.tenant, names)))
     start = _position(seal, model, int) or 0
     end = len(names) if model.dry_run is True else start + given(model.limit, BATCH_ITEMS_MAX)
     known = await node.selections.look_up(request.tenant, list(filter(None, map(ids.parse_job_id, names[start:end]))))
@@ -169,7 +169,7 @@ async def _named(node: Node, request: Request, verb: _Verb, model: BulkRequest) 
 
 async def _filtered(node: Node, request: Request, verb: _Verb, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
     wanted = _filter(node, request, verb, given(model.filter, BulkFilter()))
-    seal = cursors.Seal(node.settings.cluster.name, verb.name, wanted)
+    seal = cursors.CursorCodec(node.settings.cluster.name, verb.name, wanted)
     marks, after = _position(seal, model, tuple[list[Mark], bytes]) or (await node.selections.marks(), None)
     if len(marks) != node.settings.cluster.group_count:
         raise _foreign()
@@ -181,7 +181,7 @@ async def _filtered(node: Node, request: Request, verb: _Verb, model: BulkReques
     return job_ids, BulkResult(matched=len(job_ids), is_exact=True, changed=0, refused={}, next_cursor=next_cursor)
 
 
-def _position(seal: cursors.Seal, model: BulkRequest, kind: type[T]) -> T | None:
+def _position(seal: cursors.CursorCodec, model: BulkRequest, kind: type[T]) -> T | None:
     try:
         return msgspec.msgpack.decode(seal.open(model.cursor), type=kind) if isinstance(model.cursor, str) else None
     except (InvalidRequest, msgspec.DecodeError):

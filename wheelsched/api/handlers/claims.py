@@ -15,7 +15,7 @@ from wheelsched.api.context.fair_queue import RequestLane
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.handlers import attempts
 from wheelsched.api.handlers.attempts import End
-from wheelsched.cluster.routing.reachability import Standing
+from wheelsched.cluster.routing.reachability import Connectivity
 from wheelsched.core.errors import PayloadTooLarge, Unauthenticated, Unavailable, WheelschedError
 from wheelsched.core.limits import REQUEST_BYTES_MAX
 from wheelsched.core.schemas import jobs as shapes
@@ -53,7 +53,7 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: sha
             f"the body has {len(request.body)} bytes, but the limit is {REQUEST_BYTES_MAX} for a claim without completions"
         )
     reach = node.leaders.reach
-    if reach.standing is Standing.BEHIND:
+    if reach.standing is Connectivity.BEHIND:
         raise _cut_off(node)
     wait_ms, jobs_max, worker = ms_of(model.wait_s, 0), given(model.max, 1), given(model.worker, "")
     if model.worker is not UNSET:
@@ -137,7 +137,7 @@ async def _claim_beside(node: Node, claim: Claim, completing: Coroutine[None, No
 
 
 async def _poll(node: Node, request: Request, claim: Claim, wait_ms: int) -> list[ClaimedJob]:
-    """Wait for work, but neither past the end of this node (`Front.end_polls` lets every waiting call answer empty-handed at once) nor past
+    """Wait for work, but neither past the end of this node (`SharedState.end_polls` lets every waiting call answer empty-handed at once) nor past
     that of the caller's token."""
     polls = node.access.polls
     jobs: list[ClaimedJob] = []

@@ -16,7 +16,7 @@ from wheelsched.api.codec import credentials, flows, job_keys, responses
 from wheelsched.api.codec.batch_items import decode_envelope, in_turns, refused, results_json
 from wheelsched.api.codec.fast_path import BATCHES
 from wheelsched.api.codec.idempotency import checked_key, digest_for_keys, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
-from wheelsched.api.codec.job_spec import DELAY_MS_MAX, PLAIN, Spec, check_queues, content_of, shown, time_of, with_default_retry
+from wheelsched.api.codec.job_spec import DELAY_MS_MAX, PLAIN, ParsedSpec, check_queues, content_of, shown, time_of, with_default_retry
 from wheelsched.api.context.outcomes import after_change
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.handlers import blobs, earlier
@@ -56,17 +56,17 @@ _decode_members: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 # A longer one is decoded item by item, other connections in between; a scan of this is about a millisecond.
 _SCAN_BYTES_MAX: Final = 1024 * 1024
 # Specs of jobs seen lately, by the bytes of the members they come from, so that each is decoded and encoded once.
-_specs: dict[bytes, Spec] = {b"": PLAIN}
+_specs: dict[bytes, ParsedSpec] = {b"": PLAIN}
 _SPECS_MAX: Final = 4_096
 # A scanned item with an idempotency key has eight fields. These run in C, so they add no instructions per job.
 _has_key, _key_of_item = (8).__eq__, itemgetter(6)
 
 
-class Draft(msgspec.Struct, gc=False):
+class PendingCreate(msgspec.Struct, gc=False):
     """A create on its way to the log, and what its answer needs."""
 
     command: Create
-    spec: Spec
+    spec: ParsedSpec
 
 
 async def create(node: Node, request: Request) -> Response:
@@ -80,7 +80,7 @@ async def create(node: Node, request: Request) -> Response:
     return await _created(node, request, draft, replies[0])
 
 
-async def _lone_draft(node: Node, request: Request) -> Draft:
+async def _lone_draft(node: Node, request: Request) -> PendingCreate:
     """Read in one pass as an item of a batch is, where nothing about it is unusual."""
     body, order, item, key = request.body, request.front.orders.take(), None, header_key(request)
     if key.startswith('"'):
@@ -103,9 +103,9 @@ async def create_batch(node: Node, request: Request) -> Response:
         raise InvalidRequest("the Idempotency-Key header does not apply to a batch; give each job its own idempotency_key")
     strict_json.check_utf8(request.body)
     drafts = await _scanned(node, request) or await _decoded(node, request)
-    good = [draft.command for draft in drafts if type(draft) is Draft]
+    good = [draft.command for draft in drafts if type(draft) is PendingCreate]
     if _apply_default_retries(node, request.tenant, drafts, good):
-        good = [draft.command for draft in drafts if type(draft) is Draft]
+        good = [draft.command for draft in drafts if type(draft) is PendingCreate]
     if not _ARE_PLAIN.issuperset(map(type, good)):
         return await _batch_in_turns(node, request, drafts, good)
     replied = await _propose(node, request, good) if good else []
@@ -115,10 +115,10 @@ async def create_batch(node: Node, request: Request) -> Response:
     replies: list[Reply | None] = []
     results: list[bytes | None] = []
     for index, draft in enumerate(drafts):
-        reply = next(given) if type(draft) is Draft else None
+        reply = next(given) if type(draft) is PendingCreate else None
         replies.append(reply)
         is_new = reply is not None and not reply.refusal and not reply.replayed
-        if BATCHES is not None and is_new and type(draft) is Draft and draft.command.payload:
+        if BATCHES is not None and is_new and type(draft) is PendingCreate and draft.command.payload:
             results.append(None)  # written with its likes below
             continue
         if index % _ITEMS_AT_ONCE == _ITEMS_AT_ONCE - 1:
@@ -127,7 +127,7 @@ async def create_batch(node: Node, request: Request) -> Response:
     return Response(200, results_json(results) if BATCHES is None else BATCHES.created_json(drafts, replies, results))
 
 
-def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[Draft | WheelschedError], commands: list[Create]) -> bool:
+def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[PendingCreate | WheelschedError], commands: list[Create]) -> bool:
     """Give each draft that names no retry policy the default of its queue. Return False if none of the queues has one.
 
     This comes after decoding, because decoded specs are cached and shared by all queues.
@@ -135,9 +135,9 @@ def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[Draft | Whe
     defaults = {queue: node.queues.settings(tenant, queue).retry for queue in set(map(_queue_of, commands))}
     if not any(defaults.values()):
         return False
-    changed: dict[tuple[str, bytes], Spec] = {}
+    changed: dict[tuple[str, bytes], ParsedSpec] = {}
     for draft in drafts:
-        if isinstance(draft, Draft) and not draft.spec.names_retry:
+        if isinstance(draft, PendingCreate) and not draft.spec.names_retry:
             queue, row = key = draft.command.queue, draft.spec.row
             if key not in changed:
                 changed[key] = with_default_retry(draft.spec, defaults[queue])
@@ -154,11 +154,11 @@ async def _propose(node: Node, request: Request, creates: list[Create], *, in_tu
     return await earlier.replay_creates(request.body, creates, replies, node.propose_many) if earlier.has_reused_key(replies) else replies
 
 
-async def _batch_in_turns(node: Node, request: Request, drafts: list[Draft | WheelschedError], creates: list[Create]) -> Response:
+async def _batch_in_turns(node: Node, request: Request, drafts: list[PendingCreate | WheelschedError], creates: list[Create]) -> Response:
     replies = iter(await _propose(node, request, creates, in_turns=True))
     results = []
     for draft in drafts:
-        results.append(encode(await _result(node, request, draft, next(replies) if type(draft) is Draft else None)))
+        results.append(encode(await _result(node, request, draft, next(replies) if type(draft) is PendingCreate else None)))
         await asyncio.sleep(0)
     return Response(200, results_json(results))
 
@@ -182,7 +182,7 @@ async def admit(node: Node, request: Request, keyed_ids: list[bytes | None], tas
         raise
 
 
-async def _scanned(node: Node, request: Request) -> list[Draft | WheelschedError] | None:
+async def _scanned(node: Node, request: Request) -> list[PendingCreate | WheelschedError] | None:
     """The items of a body in which nothing is unusual but single items; None for another body."""
     if (
         BATCHES is None
@@ -208,16 +208,16 @@ async def _scanned(node: Node, request: Request) -> list[Draft | WheelschedError
         draft = items[place] = _item_draft(node, request, body, spread_ms, order + place)
         if b'"tasks"' in body:
             await asyncio.sleep(0)  # as much work as many jobs
-        elif key and isinstance(draft, Draft) and not request.traceparent:
+        elif key and isinstance(draft, PendingCreate) and not request.traceparent:
             _keep_spec(key, draft.spec)
     await _check_blobs(node, request, items, [place for place, _ in odd])
     new_ids = node.new_job_ids(request.tenant, sizes.count(6))
     marked_digest = digest_for_keys(node, map(_key_of_item, compress(items, map(_has_key, sizes))))
-    BATCHES.draft_many(items, new_ids, request.tenant, spread_ms, order, Create, Draft, ids.keyed_job_id, marked_digest)
+    BATCHES.draft_many(items, new_ids, request.tenant, spread_ms, order, Create, PendingCreate, ids.keyed_job_id, marked_digest)
     return items
 
 
-def _keep_spec(members: bytes, spec: Spec) -> None:
+def _keep_spec(members: bytes, spec: ParsedSpec) -> None:
     if has_body(spec.spec.target):
         return  # the compiled path would not reject a payload beside it
     if len(_specs) >= _SPECS_MAX:
@@ -228,7 +228,7 @@ def _keep_spec(members: bytes, spec: Spec) -> None:
 
 def _trace(items: list[Any], traceparent: str) -> None:
     """Give every job that was read its request's trace."""
-    traced: dict[tuple[bytes, bool], Spec] = {}
+    traced: dict[tuple[bytes, bool], ParsedSpec] = {}
     for place, item in enumerate(items):
         if len(item) != 2:
             spec = item[5]
@@ -237,12 +237,12 @@ def _trace(items: list[Any], traceparent: str) -> None:
             items[place] = (*item[:5], traced[key], *item[6:])
 
 
-async def _decoded(node: Node, request: Request) -> list[Draft | WheelschedError]:
+async def _decoded(node: Node, request: Request) -> list[PendingCreate | WheelschedError]:
     """The items of any body, decoded one by one."""
     batch = await decode_envelope(shapes.JobBatch, request.body, _BATCH_OPAQUE)
     shapes.check_item_count(batch.jobs, "jobs")
     spread_ms = ms_of(batch.spread_s, 0)
-    drafts: list[Draft | WheelschedError] = []
+    drafts: list[PendingCreate | WheelschedError] = []
     async for _, body in in_turns(batch.jobs, _ITEMS_AT_ONCE):
         drafts.append(_item_draft(node, request, body, spread_ms, request.front.orders.take()))
         if b'"tasks"' in body:
@@ -251,16 +251,16 @@ async def _decoded(node: Node, request: Request) -> list[Draft | WheelschedError
     return drafts
 
 
-async def _check_blobs(node: Node, request: Request, items: list[Draft | WheelschedError], places: Iterable[int]) -> None:
+async def _check_blobs(node: Node, request: Request, items: list[PendingCreate | WheelschedError], places: Iterable[int]) -> None:
     """Refuse those of these items that name a blob which is not there."""
-    specs = {place: item.spec.row for place in places if isinstance(item := items[place], Draft) and named_by(item.spec.row)}
+    specs = {place: item.spec.row for place in places if isinstance(item := items[place], PendingCreate) and named_by(item.spec.row)}
     if specs:
         refusals = await blobs.refusals(node, request.tenant, list(specs.values()))
         for place, spec in specs.items():
             items[place] = refusals.get(spec, items[place])
 
 
-def _item_draft(node: Node, request: Request, body: bytes, spread_ms: int, order: int) -> Draft | WheelschedError:
+def _item_draft(node: Node, request: Request, body: bytes, spread_ms: int, order: int) -> PendingCreate | WheelschedError:
     if len(body) > limits.REQUEST_BYTES_MAX:
         # As where it is sent alone: nothing of it is looked at.
         return PayloadTooLarge(f"the job has {len(body)} bytes, but the limit is {limits.REQUEST_BYTES_MAX}; store its payload elsewhere")
@@ -278,7 +278,7 @@ def _item_draft(node: Node, request: Request, body: bytes, spread_ms: int, order
         return error
 
 
-async def _result(node: Node, request: Request, draft: Draft | WheelschedError, reply: Reply | None) -> shapes.JobResult:
+async def _result(node: Node, request: Request, draft: PendingCreate | WheelschedError, reply: Reply | None) -> shapes.JobResult:
     """What became of an item: an error, or the job that was made, perhaps by its key before."""
     if isinstance(draft, WheelschedError):
         return refused(shapes.JobResult, draft, request.request_id)
@@ -294,7 +294,7 @@ async def _result(node: Node, request: Request, draft: Draft | WheelschedError, 
     return shapes.JobResult(status=response.status, job=cast(Any, msgspec.Raw(response.body)))
 
 
-def _draft(node: Node, request: Request, model: JobCreate, body: bytes, key: str, *, spread_ms: int, order: int) -> Draft:
+def _draft(node: Node, request: Request, model: JobCreate, body: bytes, key: str, *, spread_ms: int, order: int) -> PendingCreate:
     """The command of one job, everything checked that can be without its group."""
     faults: list[Fault] = []
     priority, payload, spec = content_of(node, request.tenant, model, request.traceparent, faults)
@@ -308,8 +308,8 @@ def _draft(node: Node, request: Request, model: JobCreate, body: bytes, key: str
 
 
 def _new_draft(
-    node: Node, request: Request, item: tuple[str, int, int, int, bytes, Spec], body: bytes, key: str, spread_ms: int, order: int
-) -> Draft:
+    node: Node, request: Request, item: tuple[str, int, int, int, bytes, ParsedSpec], body: bytes, key: str, spread_ms: int, order: int
+) -> PendingCreate:
     queue, priority, run_at_ms, delay_ms, payload, spec = item
     check_queues(request, queue, spec.row)
     tenant = request.tenant
@@ -330,10 +330,10 @@ def _new_draft(
     )
     if spec.spec.graph:
         command = replace(CreateFlow(*astuple(command)), width=decode_graph(spec.spec.graph).width)
-    return Draft(command, spec)
+    return PendingCreate(command, spec)
 
 
-async def _created(node: Node, request: Request, draft: Draft, reply: Reply) -> Response:
+async def _created(node: Node, request: Request, draft: PendingCreate, reply: Reply) -> Response:
     """The job: 201, or 200 where its key made it before. Raises what refused it."""
     if reply.refusal == QuotaExceeded.code:
         raise node.quotas.minute_is_full(request.tenant, reply.detail)

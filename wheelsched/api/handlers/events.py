@@ -33,7 +33,7 @@ async def read(node: Node, request: Request) -> Response:
     query, loop = request.query, asyncio.get_running_loop()
     wanted, limit, until_s = _filter(query), cursors.limit_of(query), loop.time() + cursors.wait_s_of(query)
     # Not by the cluster's name: another one's cursor is expired, and no mistake.
-    seal = cursors.Seal("", "events", request.tenant)
+    seal = cursors.CursorCodec("", "events", request.tenant)
     positions = dict(enumerate(await _start(node, query, seal)))
     pause_s = _LOOK_S_FIRST
     while True:
@@ -64,7 +64,7 @@ async def _page(node: Node, request: Request, positions: dict[int, Position], wa
     return events, True
 
 
-async def _start(node: Node, query: cursors.Query, seal: cursors.Seal) -> list[Position]:
+async def _start(node: Node, query: cursors.Query, seal: cursors.CursorCodec) -> list[Position]:
     group_count = node.settings.cluster.group_count
     if "cursor" not in query:
         if query.get("from") == ["now"]:

@@ -92,13 +92,13 @@ async def list_jobs(node: Node, request: Request) -> Response:
     query = request.query
     wanted = _filter(node, request)
     limit = cursors.limit_of(query)
-    seal = cursors.Seal(node.settings.cluster.name, "jobs", wanted)
+    seal = cursors.CursorCodec(node.settings.cluster.name, "jobs", wanted)
     position = cursors.position_of(query, seal)
     found = await node.jobs.page(wanted, cursor=position, limit=limit)
     return await page_of(node, request, found, seal, is_basic=wanted.is_basic)
 
 
-async def page_of(node: Node, request: Request, page: JobPage, seal: cursors.Seal, *, is_basic: bool = False) -> Response:
+async def page_of(node: Node, request: Request, page: JobPage, seal: cursors.CursorCodec, *, is_basic: bool = False) -> Response:
     shown = [redaction.job(node, request, job, is_basic=is_basic) async for some in in_slices(page.jobs, _SHOWN_AT_ONCE) for job in some]
     return ok(shapes.JobPage(jobs=shown, next_cursor=seal.cursor(page.cursor)))
 

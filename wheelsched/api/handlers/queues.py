@@ -55,7 +55,7 @@ def _shown(node: Node, view: QueueView) -> shapes.Queue:
 async def list_queues(node: Node, request: Request) -> Response:
     tenant, limit = request.tenant, cursors.limit_of(request.query)
     prefix, order = name_in(request, "prefix"), choice_in(request, "order", "name", "trouble")
-    seal = cursors.Seal(node.settings.cluster.name, "queues", f"{tenant} {prefix} {order}")
+    seal = cursors.CursorCodec(node.settings.cluster.name, "queues", f"{tenant} {prefix} {order}")
     after = (cursors.position_of(request.query, seal) or b"").decode()
 
     async def make() -> bytes:
@@ -158,7 +158,7 @@ async def _pause(node: Node, request: Request, paused: bool, note: str = "") -> 
 async def dead_letters(node: Node, request: Request) -> Response:
     wanted = JobFilter(request.tenant, _queue(request), _DEAD)
     limit = cursors.limit_of(request.query)
-    seal = cursors.Seal(node.settings.cluster.name, "dead-letters", wanted)
+    seal = cursors.CursorCodec(node.settings.cluster.name, "dead-letters", wanted)
     position = cursors.position_of(request.query, seal)
     found = await node.jobs.page(wanted, cursor=position, limit=limit)
     if not found.jobs and position is None and await node.queues.view(request.tenant, wanted.queue) is None:

@@ -16,7 +16,7 @@ import msgspec
 
 from wheelsched.api.codec import cursors
 from wheelsched.api.context.request import Request, Response
-from wheelsched.api.context.shared_state import Front
+from wheelsched.api.context.shared_state import SharedState
 from wheelsched.api.handlers import jobs
 from wheelsched.core import limits
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
@@ -67,7 +67,7 @@ async def _wait_once(node: Node, request: Request, job_id: bytes, wait_s: float)
 
 
 @contextmanager
-def _counted(front: Front, tenant: str) -> Iterator[None]:
+def _counted(front: SharedState, tenant: str) -> Iterator[None]:
     """Count a waiting request, or raise `Unavailable`. A tenant leaves as many places free as it holds, so it cannot lock others out."""
     counts = front.result_waits
     if counts[tenant] >= limits.RESULT_WAITS_MAX - counts.total():

@@ -424,7 +424,7 @@ async def list_schedules(node: Node, request: Request) -> Response:
     limit = cursors.limit_of(request.query)
     recent = _recent_of(request)
     # No name holds a blank.
-    seal = cursors.Seal(node.settings.cluster.name, "schedules", f"{request.tenant} {queue} {prefix}")
+    seal = cursors.CursorCodec(node.settings.cluster.name, "schedules", f"{request.tenant} {queue} {prefix}")
     position = cursors.position_of(request.query, seal)
     records, after = await node.schedules.page(
         request.tenant, queue=queue, prefix=prefix, after=position.decode() if position else "", limit=limit, recent=recent
@@ -568,7 +568,7 @@ async def backfill(node: Node, request: Request) -> Response:
 async def list_runs(node: Node, request: Request) -> Response:
     name = name_of(request)
     limit = cursors.limit_of(request.query)
-    seal = cursors.Seal(node.settings.cluster.name, "runs", f"{request.tenant} {name}")
+    seal = cursors.CursorCodec(node.settings.cluster.name, "runs", f"{request.tenant} {name}")
     position = cursors.position_of(request.query, seal)
     while True:
         page = await node.schedules.runs(request.tenant, name, cursor=position, limit=limit)

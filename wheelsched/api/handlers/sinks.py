@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from wheelsched.api.codec import credentials, cursors
 from wheelsched.api.context.request import Request, Response, ok
-from wheelsched.cluster.routing.paging import Room
+from wheelsched.cluster.routing.paging import PageBudget
 from wheelsched.core import limits
 from wheelsched.core.errors import NotFound, QuotaExceeded
 from wheelsched.core.instants import format_instant
@@ -54,8 +54,8 @@ async def delete(node: Node, request: Request) -> Response:
 
 
 async def list_sinks(node: Node, request: Request) -> Response:
-    limit, room = cursors.limit_of(request.query), Room()
-    seal = cursors.Seal(node.settings.cluster.name, "sinks", request.tenant)
+    limit, room = cursors.limit_of(request.query), PageBudget()
+    seal = cursors.CursorCodec(node.settings.cluster.name, "sinks", request.tenant)
     after = cursors.position_of(request.query, seal) or b""
     sinks = node.sinks.of(request.tenant)
     names = sorted(name for name in sinks if name.encode() > after)

@@ -53,7 +53,7 @@ async def get(node: Node, request: Request) -> Response:
 
 async def list_tenants(node: Node, request: Request) -> Response:
     limit = cursors.limit_of(request.query)
-    seal = cursors.Seal(node.settings.cluster.name, "tenants", "")
+    seal = cursors.CursorCodec(node.settings.cluster.name, "tenants", "")
     position = cursors.position_of(request.query, seal)
     tenants, after = await node.tenants.page(after=position.decode() if position else "", limit=limit)
     told = [_told(name, row) for name, row in tenants]

@@ -100,7 +100,7 @@ async def revoke(node: Node, request: Request) -> Response:
 
 async def list_tokens(node: Node, request: Request) -> Response:
     limit = cursors.limit_of(request.query)
-    seal = cursors.Seal(node.settings.cluster.name, "tokens", request.tenant)
+    seal = cursors.CursorCodec(node.settings.cluster.name, "tokens", request.tenant)
     position = cursors.position_of(request.query, seal)
     tokens, after = await node.tenants.tokens(request.tenant, after=position or b"", limit=limit)
     return ok(TokenPage(tokens=[TokenInfo(**_told(token)) for token in tokens], next_cursor=seal.cursor(after)))

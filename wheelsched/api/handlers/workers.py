@@ -10,7 +10,7 @@ from wheelsched.node import Node
 
 
 async def list_workers(node: Node, request: Request) -> Response:
-    seal = cursors.Seal(node.settings.cluster.name, "workers", request.tenant)
+    seal = cursors.CursorCodec(node.settings.cluster.name, "workers", request.tenant)
     after = (cursors.position_of(request.query, seal) or b"").decode(errors="replace")
     found, has_more = await node.workers.page(request.tenant, request.caller.queues, after=after, limit=cursors.limit_of(request.query))
     workers = [

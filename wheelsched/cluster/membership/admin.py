@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from wheelsched.cluster.membership.planner import Picture
-from wheelsched.cluster.membership.reconciler import Membership
-from wheelsched.cluster.membership.reports import GroupReport, Health, Order, OrderKind
+from wheelsched.cluster.membership.planner import PlanInput
+from wheelsched.cluster.membership.reconciler import MembershipReconciler
+from wheelsched.cluster.membership.reports import GroupReport, GroupStep, GroupStepKind, Health
 from wheelsched.cluster.membership.table import MemberChanges, MemberTable, group_name, state_name
 from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable
 from wheelsched.model.audit import NOBODY, Author
@@ -86,7 +86,13 @@ class ClusterAdmin:
     """What `api` asks of a node of several. Changes return when they are recorded; what follows from them `view` shows."""
 
     def __init__(
-        self, table: MemberTable, changes: MemberChanges, membership: Membership, *, own_id: int, offset_ms: Callable[[int], int | None]
+        self,
+        table: MemberTable,
+        changes: MemberChanges,
+        membership: MembershipReconciler,
+        *,
+        own_id: int,
+        offset_ms: Callable[[int], int | None],
     ) -> None:
         """`offset_ms(node)`: how far its clock is ahead of ours."""
         self._table = table
@@ -123,7 +129,7 @@ class ClusterAdmin:
             voters = ", ".join(self._table.name_of(node) for node in seen.voters)
             raise InvalidRequest(f"{name} is not a voter in group {group}; choose one of {voters}")
         if leader != member.raft_id:
-            await self._membership.send(leader, Order(found.group, OrderKind.TRANSFER, member.raft_id))
+            await self._membership.send(leader, GroupStep(found.group, GroupStepKind.TRANSFER, member.raft_id))
 
     # ---- the view
 
@@ -142,15 +148,15 @@ class ClusterAdmin:
             tuple(self._group(row, picture, faults.get(row.group, "")) for row in rows),
         )
 
-    async def _picture(self) -> Picture:
+    async def _picture(self) -> PlanInput:
         table = self._table
         table.refresh()
         if table.cluster is None:
             raise Unavailable("the cluster is still forming; retry in a second", retry_after_s=1)
         reports = await self._membership.reports()
-        return Picture(table.members, table.groups, table.replication_factor, reports)
+        return PlanInput(table.members, table.groups, table.replication_factor, reports)
 
-    def _member(self, row: MemberRow, picture: Picture | None) -> MemberView:
+    def _member(self, row: MemberRow, picture: PlanInput | None) -> MemberView:
         report = picture.reports.get(row.raft_id) if picture is not None else None
         name, leads = row.name, 0
         if picture is not None:
@@ -175,7 +181,7 @@ class ClusterAdmin:
             report.format_max if report is not None else None,
         )
 
-    def _group(self, row: GroupRow, picture: Picture, fault: str) -> GroupView:
+    def _group(self, row: GroupRow, picture: PlanInput, fault: str) -> GroupView:
         name_of = self._table.name_of
         leader, seen = picture.leaders.get(row.group, (0, None))
         change = row.change
@@ -194,7 +200,7 @@ class ClusterAdmin:
             seen.format if seen is not None else None,
         )
 
-    def _replicas(self, row: GroupRow, seen: GroupReport | None, picture: Picture) -> tuple[ReplicaView, ...]:
+    def _replicas(self, row: GroupRow, seen: GroupReport | None, picture: PlanInput) -> tuple[ReplicaView, ...]:
         """As the leader sees them; as recorded, where there is none."""
         voters = {*seen.voters, *seen.outgoing} if seen is not None else set(row.voters)
         members = seen.members() if seen is not None else {*row.voters, *row.learners}

@@ -17,7 +17,7 @@ import msgspec
 import structlog
 
 from wheelsched.cluster.membership.identity import LocalIdentity, lost_data
-from wheelsched.cluster.membership.placement import Founding
+from wheelsched.cluster.membership.placement import InitialCluster
 from wheelsched.cluster.transport.peer import PeerAddress
 from wheelsched.cluster.transport.transport import TransportStatistics
 from wheelsched.core.clock import Clock
@@ -58,7 +58,7 @@ class BootstrapPeers(Protocol):
     def statistics(self) -> TransportStatistics: ...
 
 
-class Question(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class BootstrapRequest(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Asked by a blank node of every other one."""
 
     name: str
@@ -66,7 +66,7 @@ class Question(msgspec.Struct, array_like=True, frozen=True, gc=False):
     incarnation: bytes
 
 
-class BootstrapAnswer(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class BootstrapResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """`cluster_id`: empty of a node that is blank itself. `recorded`: the incarnation met first under the asker's raft id. `founding`: what
     a blank node would make, or what its cluster was made from, None of one that joined. `is_member`: the asker is in the table of members
     and was never bound to another data directory."""
@@ -74,11 +74,11 @@ class BootstrapAnswer(msgspec.Struct, array_like=True, frozen=True, gc=False):
     name: str
     cluster_id: bytes
     recorded: bytes
-    founding: Founding | None
+    founding: InitialCluster | None
     is_member: bool = False
 
 
-class Joined(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class JoinResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """`refusal` empty: the asker is bound to its entry in the table of members, and these are all of them."""
 
     cluster_id: bytes
@@ -102,7 +102,7 @@ class Table(Protocol):
         ...
 
 
-class BootstrapAnswers:
+class BootstrapHandler:
     """This node's side of the questions that blank nodes ask."""
 
     METHODS: Final = frozenset((ASK, JOIN))
@@ -117,7 +117,7 @@ class BootstrapAnswers:
 
         `catch_up()` returns once this node's table is current, or raises `Unavailable`."""
         try:
-            question = msgspec.msgpack.decode(body, type=Question)
+            question = msgspec.msgpack.decode(body, type=BootstrapRequest)
         except msgspec.DecodeError as error:
             raise InvalidRequest(f"the request {method} cannot be decoded: {error}") from error
         if method == JOIN:
@@ -131,7 +131,7 @@ class BootstrapAnswers:
             if catch_up is not None and not table.awaits(question.name, question.raft_id, question.incarnation):
                 await catch_up()
         return msgspec.msgpack.encode(
-            BootstrapAnswer(
+            BootstrapResponse(
                 identity.name,
                 identity.cluster_id,
                 identity.known(question.raft_id),
@@ -140,11 +140,11 @@ class BootstrapAnswers:
             )
         )
 
-    async def _join(self, question: Question) -> Joined:
+    async def _join(self, question: BootstrapRequest) -> JoinResponse:
         if self.table is None or self._identity.is_blank:
             raise Unavailable(f"{self._identity.name} has no member list yet", retry_after_s=1)
         refusal = await self.table.bind(question.name, question.raft_id, question.incarnation)
-        return Joined(self._identity.cluster_id, refusal, tuple(self.table.rows()))
+        return JoinResponse(self._identity.cluster_id, refusal, tuple(self.table.rows()))
 
 
 async def bootstrap(
@@ -159,7 +159,7 @@ async def bootstrap(
 ) -> None:
     """Return when this node belongs to its cluster; at once where it does already.
 
-    `transport` runs, and `BootstrapAnswers` takes its questions. `without`: names that are not waited for, an operator's word that they
+    `transport` runs, and `BootstrapHandler` takes its questions. `without`: names that are not waited for, an operator's word that they
     never took part. `patience_ms`: how long a refusal has to last. Raises `StartRefused`."""
     if not identity.is_blank:
         return
@@ -175,7 +175,7 @@ class _Bootstrap:
     def __init__(
         self,
         identity: LocalIdentity,
-        founding: Founding,
+        founding: InitialCluster,
         transport: BootstrapPeers,
         clock: Clock,
         without: frozenset[str],
@@ -237,18 +237,18 @@ class _Bootstrap:
                 self._done.set()
             return
 
-    async def _ask(self, node: int) -> BootstrapAnswer:
+    async def _ask(self, node: int) -> BootstrapResponse:
         body = await self._transport.request(node, ASK, self._question(), ASK_MS)
         try:
-            return msgspec.msgpack.decode(body, type=BootstrapAnswer)
+            return msgspec.msgpack.decode(body, type=BootstrapResponse)
         except msgspec.DecodeError as error:
             raise Unavailable(f"the response cannot be decoded: {error}") from error
 
     def _question(self) -> bytes:
         identity = self._identity
-        return msgspec.msgpack.encode(Question(identity.name, identity.raft_id, identity.incarnation))
+        return msgspec.msgpack.encode(BootstrapRequest(identity.name, identity.raft_id, identity.incarnation))
 
-    def _is_founder_with(self, answer: BootstrapAnswer) -> bool:
+    def _is_founder_with(self, answer: BootstrapResponse) -> bool:
         """Whether this node may make the cluster that the answering one makes or belongs to; False: it may have to join it.
 
         Raises `StartRefused`."""
@@ -268,7 +268,7 @@ class _Bootstrap:
             )
         return True
 
-    async def _join(self, node: int, answer: BootstrapAnswer) -> bool:
+    async def _join(self, node: int, answer: BootstrapResponse) -> bool:
         """Take the place that was made for this node in a cluster that exists."""
         identity = self._identity
         if identity.restored is not None and answer.cluster_id:
@@ -285,7 +285,7 @@ class _Bootstrap:
                 f"cluster add {identity.name}`, or run `wheelsched cluster replace` if it lost its data"
             )
         body = await self._transport.request(node, JOIN, self._question(), ASK_MS)
-        joined = msgspec.msgpack.decode(body, type=Joined)
+        joined = msgspec.msgpack.decode(body, type=JoinResponse)
         if joined.refusal:
             raise StartRefused(joined.refusal)
         if identity.is_blank:

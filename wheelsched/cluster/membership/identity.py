@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.cluster.membership.placement import Founding
+from wheelsched.cluster.membership.placement import InitialCluster
 from wheelsched.cluster.transport.frames import Hello
 from wheelsched.core.clock import Rng
 from wheelsched.core.settings import Settings, raft_ids
@@ -35,9 +35,9 @@ class IdentityRow(DirectoryIdentity, array_like=True, frozen=True):
 
     cluster_id: bytes = b""
     raft_id: int = 0
-    founding: Founding | None = None
+    founding: InitialCluster | None = None
     known: dict[int, bytes] = msgspec.field(default_factory=dict)
-    restored: Founding | None = None
+    restored: InitialCluster | None = None
 
 
 class LocalIdentity:
@@ -103,17 +103,17 @@ class LocalIdentity:
         return self._row.incarnation
 
     @property
-    def founding(self) -> Founding | None:
+    def founding(self) -> InitialCluster | None:
         return self._row.founding
 
     @property
-    def restored(self) -> Founding | None:
+    def restored(self) -> InitialCluster | None:
         """What its rows were restored for; None of a node that was not."""
         return self._row.restored
 
-    def wanted_founding(self, settings: Settings) -> Founding:
+    def wanted_founding(self, settings: Settings) -> InitialCluster:
         """What this node would make a cluster from."""
-        return Founding.of(settings, origin=self.restored.origin if self.restored is not None else "")
+        return InitialCluster.of(settings, origin=self.restored.origin if self.restored is not None else "")
 
     def _check_restored(self, settings: Settings) -> None:
         # By another list of nodes this one would hold other groups than were written here, and begin those it lacks as empty ones.
@@ -142,7 +142,7 @@ class LocalIdentity:
     # ---- groups
 
     def first_configuration(self, group: int) -> Configuration:
-        """For `RaftReplicas`: a group's members when the cluster was made; nobody where this node was none of them, so that it waits for a
+        """For `MultiRaft`: a group's members when the cluster was made; nobody where this node was none of them, so that it waits for a
         snapshot and neither votes nor stands until it has one."""
         founding = self._row.founding
         configuration = founding.configuration(group) if founding is not None else Configuration()
@@ -183,13 +183,13 @@ class LocalIdentity:
 
     # ---- belonging
 
-    def restore(self, founding: Founding) -> None:
+    def restore(self, founding: InitialCluster) -> None:
         """This node has the rows of its groups for a cluster that is made of them; in the store but not yet durable."""
         assert self.is_blank
         self._row = msgspec.structs.replace(self._row, restored=founding)
         self._write()
 
-    async def found(self, founding: Founding) -> None:
+    async def found(self, founding: InitialCluster) -> None:
         """This node is one of those that the cluster is made of; durable on return."""
         assert self.is_blank and self.raft_id in {node.raft_id for node in founding.nodes}
         self._row = msgspec.structs.replace(self._row, cluster_id=founding.cluster_id, founding=founding)

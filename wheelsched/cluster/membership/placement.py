@@ -22,7 +22,7 @@ META_VOTERS, META_VOTERS_LARGE = 3, 5
 LARGE_FROM_NODES: Final = 5
 
 
-class Founder(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class InitialNode(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A node of the list that a cluster was made from."""
 
     name: str
@@ -31,7 +31,7 @@ class Founder(msgspec.Struct, array_like=True, frozen=True, gc=False):
     peer: str
 
 
-class Founding(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class InitialCluster(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """What a cluster is made from; `nodes` by name. Part of the identity row: fields are only ever appended.
 
     `origin`: of a cluster that is restored the backup's id, and whether it is to start held; empty of one that is made anew."""
@@ -40,15 +40,15 @@ class Founding(msgspec.Struct, array_like=True, frozen=True, gc=False):
     group_count: int
     partition_count: int
     replication_factor: int
-    nodes: tuple[Founder, ...]
+    nodes: tuple[InitialNode, ...]
     origin: str = ""
 
     @classmethod
-    def of(cls, settings: Settings, *, origin: str = "", alone: bool = False) -> Founding:
+    def of(cls, settings: Settings, *, origin: str = "", alone: bool = False) -> InitialCluster:
         """By the list of the settings; `alone`: of this one node, which the others of the list may join later."""
         cluster = settings.cluster
         ids = raft_ids(node.id for node in cluster.nodes)
-        nodes = sorted((Founder(node.id, ids[node.id], node.http, node.peer) for node in cluster.nodes), key=lambda node: node.name)
+        nodes = sorted((InitialNode(node.id, ids[node.id], node.http, node.peer) for node in cluster.nodes), key=lambda node: node.name)
         if alone:
             nodes = [node for node in nodes if node.name == settings.node.id]
         return cls(cluster.name, cluster.group_count, PARTITION_COUNT, cluster.replication_factor, tuple(nodes), origin)
@@ -80,7 +80,7 @@ class Founding(msgspec.Struct, array_like=True, frozen=True, gc=False):
     def preferred_leader(self, group: int) -> int:
         return self.voters(group)[0]
 
-    def differences(self, other: Founding) -> list[str]:
+    def differences(self, other: InitialCluster) -> list[str]:
         """What the two do not agree on, as `cluster.replication_factor 3 and 1`; mine first."""
         found = [
             f"cluster.{field} {mine} and {theirs}"
@@ -99,7 +99,7 @@ class Founding(msgspec.Struct, array_like=True, frozen=True, gc=False):
 _FIELD: Final = {"name": "cluster_name"}
 
 
-def _shown(name: str, node: Founder | None) -> str:
+def _shown(name: str, node: InitialNode | None) -> str:
     return f"without {name}" if node is None else f"{name} at {node.peer} (http {node.http})"
 
 

@@ -13,7 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from wheelsched.cluster.membership.placement import meta_voter_count
-from wheelsched.cluster.membership.reports import GroupReport, NodeReport, Order, OrderKind
+from wheelsched.cluster.membership.reports import GroupReport, GroupStep, GroupStepKind, NodeReport
 from wheelsched.cluster.replication.conf_change import CAUGHT_UP_ENTRIES
 from wheelsched.model.cluster import GroupChange, GroupRow, MemberRow, MemberState
 from wheelsched.model.keys import META_GROUP
@@ -25,7 +25,7 @@ YOUNG_MS: Final = 60_000  # one that just came may go again
 
 
 @dataclass(slots=True)
-class Picture:
+class PlanInput:
     """Everything a plan is made from. `leaders`: by group, the report of the newest term."""
 
     members: Mapping[int, MemberRow]
@@ -87,7 +87,7 @@ def after(row: GroupRow) -> set[int]:
     return voters
 
 
-def loads(picture: Picture, rows: Iterable[GroupRow]) -> dict[int, int]:
+def loads(picture: PlanInput, rows: Iterable[GroupRow]) -> dict[int, int]:
     """Data groups that each node that may be given some holds, or will hold."""
     found = dict.fromkeys(picture.takers(), 0)
     for row in rows:
@@ -101,7 +101,7 @@ def loads(picture: Picture, rows: Iterable[GroupRow]) -> dict[int, int]:
 # ---- which groups change
 
 
-def plan_changes(picture: Picture, *, slots: int) -> list[GroupRow]:
+def plan_changes(picture: PlanInput, *, slots: int) -> list[GroupRow]:
     """Rows with the changes to begin now, at most `slots`: what has to leave first, then what is short of replicas, then balance."""
     rows = dict(picture.groups)
     planned: list[GroupRow] = []
@@ -125,7 +125,7 @@ def plan_changes(picture: Picture, *, slots: int) -> list[GroupRow]:
     return planned
 
 
-def _needed_change(picture: Picture, row: GroupRow, rows: Iterable[GroupRow]) -> GroupChange | None:
+def _needed_change(picture: PlanInput, row: GroupRow, rows: Iterable[GroupRow]) -> GroupChange | None:
     wanted = min(picture.replication_factor, max(1, len(picture.active())))
     free = _least_loaded(picture, rows, but=row.voters)
     # Those that will never be heard again first: with each of them one less may fail.
@@ -146,12 +146,12 @@ def _needed_change(picture: Picture, row: GroupRow, rows: Iterable[GroupRow]) ->
     return None
 
 
-def _least_loaded(picture: Picture, rows: Iterable[GroupRow], *, but: Collection[int]) -> int:
+def _least_loaded(picture: PlanInput, rows: Iterable[GroupRow], *, but: Collection[int]) -> int:
     candidates = [(load, node) for node, load in loads(picture, rows).items() if node not in but]
     return min(candidates)[1] if candidates else 0
 
 
-def _meta_change(picture: Picture, row: GroupRow) -> GroupChange | None:
+def _meta_change(picture: PlanInput, row: GroupRow) -> GroupChange | None:
     """All nodes hold the meta group; some of them vote."""
     takers = picture.takers()
     spare = [node for node in row.learners if node in takers]
@@ -180,7 +180,7 @@ def _meta_change(picture: Picture, row: GroupRow) -> GroupChange | None:
     return None
 
 
-def _balancing_change(picture: Picture, rows: Mapping[int, GroupRow]) -> tuple[GroupChange, GroupRow] | None:
+def _balancing_change(picture: PlanInput, rows: Mapping[int, GroupRow]) -> tuple[GroupChange, GroupRow] | None:
     held = loads(picture, rows.values())
     if len(held) < 2 or any(picture.is_active(node) and node not in held for node in picture.members):
         return None  # while one is away nobody knows for how long
@@ -200,14 +200,14 @@ def _balancing_change(picture: Picture, rows: Mapping[int, GroupRow]) -> tuple[G
     return None
 
 
-def _leader(picture: Picture, group: int) -> int:
+def _leader(picture: PlanInput, group: int) -> int:
     return picture.leaders[group][0] if group in picture.leaders else 0
 
 
 # ---- how a change goes on
 
 
-def next_step(picture: Picture, row: GroupRow) -> Order | GroupRow | None:
+def next_step(picture: PlanInput, row: GroupRow) -> GroupStep | GroupRow | None:
     """The order that brings a group's change on; its row, where the change is behind; None: wait."""
     change = row.change
     assert change is not None
@@ -219,26 +219,26 @@ def next_step(picture: Picture, row: GroupRow) -> Order | GroupRow | None:
     enter, leave = change.enter, change.leave
     if enter and enter not in seen.voters:
         if enter not in seen.learners:
-            return Order(row.group, OrderKind.LEARN, enter)
+            return GroupStep(row.group, GroupStepKind.LEARN, enter)
         if not change.as_learner:
             if not seen.is_level(enter, CAUGHT_UP_ENTRIES):
                 return None
             instead = leave if leave in seen.voters else 0
-            return _hand_over(picture, row, leader, seen, instead) or Order(row.group, OrderKind.PROMOTE, enter, instead)
+            return _hand_over(picture, row, leader, seen, instead) or GroupStep(row.group, GroupStepKind.PROMOTE, enter, instead)
     if leave and leave in seen.voters:
-        return _hand_over(picture, row, leader, seen, leave) or Order(row.group, OrderKind.REMOVE, leave, force=change.force)
+        return _hand_over(picture, row, leader, seen, leave) or GroupStep(row.group, GroupStepKind.REMOVE, leave, force=change.force)
     if leave and leave in seen.learners:
-        return Order(row.group, OrderKind.REMOVE, leave)
+        return GroupStep(row.group, GroupStepKind.REMOVE, leave)
     return settled(picture, row, seen)
 
 
-def _hand_over(picture: Picture, row: GroupRow, leader: int, seen: GroupReport, leave: int) -> Order | None:
+def _hand_over(picture: PlanInput, row: GroupRow, leader: int, seen: GroupReport, leave: int) -> GroupStep | None:
     """A leader that is to leave hands over first: nobody has to wait for an election."""
     if leader != leave:
         return None
     others = [node for node in seen.voters if node != leave]
     to = most_level([node for node in others if picture.may_lead(node)], seen, first=row.preferred) or most_level(others, seen)
-    return Order(row.group, OrderKind.TRANSFER, to) if to else None
+    return GroupStep(row.group, GroupStepKind.TRANSFER, to) if to else None
 
 
 def most_level(nodes: Sequence[int], seen: GroupReport, *, first: int = 0) -> int:
@@ -247,7 +247,7 @@ def most_level(nodes: Sequence[int], seen: GroupReport, *, first: int = 0) -> in
     return min(lags)[2] if lags else 0
 
 
-def settled(picture: Picture, row: GroupRow, seen: GroupReport) -> GroupRow:
+def settled(picture: PlanInput, row: GroupRow, seen: GroupReport) -> GroupRow:
     """The row of a group that is in the middle of nothing."""
     preferred = row.preferred
     if preferred not in seen.voters:
@@ -259,7 +259,7 @@ def settled(picture: Picture, row: GroupRow, seen: GroupReport) -> GroupRow:
     return replace(row, voters=seen.voters, learners=seen.learners, preferred=preferred, change=None)
 
 
-def give_up(picture: Picture, row: GroupRow, *, silent_too_long: bool) -> GroupRow | None:
+def give_up(picture: PlanInput, row: GroupRow, *, silent_too_long: bool) -> GroupRow | None:
     """The row without a change whose newcomer will not come to be; it leaves again if it is a learner by now. None: go on."""
     change = row.change
     assert change is not None
@@ -279,7 +279,7 @@ def give_up(picture: Picture, row: GroupRow, *, silent_too_long: bool) -> GroupR
 # ---- which members become what
 
 
-def plan_members(picture: Picture, incarnations: Mapping[int, bytes]) -> list[MemberRow]:
+def plan_members(picture: PlanInput, incarnations: Mapping[int, bytes]) -> list[MemberRow]:
     """Rows of members whose state follows from what they hold, and of those that moved: a node knows best where it is itself.
     `incarnations`: of founders, which are bound by having been met."""
     changed: list[MemberRow] = []
@@ -300,7 +300,7 @@ def plan_members(picture: Picture, incarnations: Mapping[int, bytes]) -> list[Me
     return changed
 
 
-def _is_held(picture: Picture, node: int) -> bool:
+def _is_held(picture: PlanInput, node: int) -> bool:
     return any(
         node in row.voters or node in row.learners or (row.change is not None and node in (row.change.enter, row.change.leave))
         for row in picture.groups.values()
@@ -310,9 +310,9 @@ def _is_held(picture: Picture, node: int) -> bool:
 # ---- who leads
 
 
-def plan_handovers(picture: Picture) -> list[Order]:
+def plan_handovers(picture: PlanInput) -> list[GroupStep]:
     """Transfers away from nodes that drain, of all their groups at once; of the meta group last, for its leader is who plans."""
-    orders: list[Order] = []
+    orders: list[GroupStep] = []
     for group, (leader, seen) in sorted(picture.leaders.items()):
         if picture.has_to_go(leader) and not seen.outgoing and not seen.transferee:
             row = picture.groups.get(group)
@@ -321,17 +321,17 @@ def plan_handovers(picture: Picture) -> list[Order]:
             takers = [node for node in seen.voters if picture.may_lead(node) and node != leaves]
             to = most_level(takers, seen, first=_preferred(picture, group))
             if to:
-                orders.append(Order(group, OrderKind.TRANSFER, to))
+                orders.append(GroupStep(group, GroupStepKind.TRANSFER, to))
     others = [order for order in orders if order.group != META_GROUP]
     return others or orders
 
 
-def is_uneven(picture: Picture) -> bool:
+def is_uneven(picture: PlanInput) -> bool:
     """Whether led counts differ by more than one, among those that may lead more."""
     return plan_transfer(picture) is not None
 
 
-def plan_transfer(picture: Picture) -> Order | None:
+def plan_transfer(picture: PlanInput) -> GroupStep | None:
     """The transfer that evens the counts of led groups most; None where they are even, or somebody is not level."""
     led = {node: 0 for node in picture.takers() if picture.reports[node].uptime_ms >= YOUNG_MS and picture.may_lead(node)}
     for group, (leader, seen) in picture.leaders.items():
@@ -350,9 +350,9 @@ def plan_transfer(picture: Picture) -> Order | None:
             if seen.is_level(node, LEVEL_ENTRIES):
                 candidate = (led[node] - led[leader], node != _preferred(picture, group), group, node)
                 best = candidate if best is None else min(best, candidate)
-    return None if best is None else Order(best[2], OrderKind.TRANSFER, best[3])
+    return None if best is None else GroupStep(best[2], GroupStepKind.TRANSFER, best[3])
 
 
-def _preferred(picture: Picture, group: int) -> int:
+def _preferred(picture: PlanInput, group: int) -> int:
     row = picture.groups.get(group)
     return row.preferred if row is not None else 0

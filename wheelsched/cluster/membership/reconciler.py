@@ -14,10 +14,10 @@ import msgspec
 import structlog
 
 from wheelsched.cluster.membership.identity import LocalIdentity
-from wheelsched.cluster.membership.placement import Founding
+from wheelsched.cluster.membership.placement import InitialCluster
 from wheelsched.cluster.membership.planner import (
     CHANGES_MAX,
-    Picture,
+    PlanInput,
     give_up,
     is_uneven,
     next_step,
@@ -26,7 +26,7 @@ from wheelsched.cluster.membership.planner import (
     plan_members,
     plan_transfer,
 )
-from wheelsched.cluster.membership.reports import ORDER, REPORT, LocalGroups, NodeReport, Order
+from wheelsched.cluster.membership.reports import ORDER, REPORT, GroupStep, LocalGroups, NodeReport
 from wheelsched.cluster.membership.table import MemberTable, Propose
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
@@ -51,11 +51,11 @@ TRANSFER_PAUSE_MS: Final = 2_000  # until the reports show what a transfer led t
 Ask = Callable[[int, str, bytes, int], Awaitable[bytes]]
 
 
-class Removed(StoreError):
+class NodeRemoved(StoreError):
     """This node was removed from its cluster; it stops."""
 
 
-class Membership:
+class MembershipReconciler:
     """The driver. `run` for the life of the node. What keeps a change from going on is in this node's reports."""
 
     def __init__(
@@ -91,7 +91,7 @@ class Membership:
         self._faults = local.faults
 
     async def run(self) -> None:
-        """Raises `Removed` where this node learns that it was removed."""
+        """Raises `NodeRemoved` where this node learns that it was removed."""
         due_mono_ms = self._clock.mono_ms()
         while True:
             try:
@@ -132,7 +132,7 @@ class Membership:
 
     def _look(self) -> None:
         if reason := self._removed_because():
-            raise Removed(reason)
+            raise NodeRemoved(reason)
         # Others look, too, so it is not what they left unread that counts.
         self._table.refresh()
         if self._table.version == self._told_version:
@@ -141,7 +141,7 @@ class Membership:
         self._on_members(self._table)
         row = self._table.members.get(self._identity.raft_id)
         if row is not None and row.state == MemberState.REMOVED:
-            raise Removed(f"{row.name} was removed from the cluster; its data directory can be deleted")
+            raise NodeRemoved(f"{row.name} was removed from the cluster; its data directory can be deleted")
 
     def _is_busy(self) -> bool:
         table = self._table
@@ -149,9 +149,9 @@ class Membership:
             row.state != MemberState.ACTIVE and not row.is_gone for row in table.live()
         )
 
-    def _picture(self, reports: Mapping[int, NodeReport]) -> Picture:
+    def _picture(self, reports: Mapping[int, NodeReport]) -> PlanInput:
         table = self._table
-        return Picture(table.members, table.groups, table.replication_factor, reports)
+        return PlanInput(table.members, table.groups, table.replication_factor, reports)
 
     # ---- looking
 
@@ -191,7 +191,7 @@ class Membership:
     def _incarnations(self, nodes: Iterable[int]) -> dict[int, bytes]:
         return {node: self._identity.known(node) for node in nodes}
 
-    async def _record(self, picture: Picture) -> bool:
+    async def _record(self, picture: PlanInput) -> bool:
         """Write what is to change now; whether the table is another one."""
         members = plan_members(picture, self._incarnations(picture.members))
         groups = [row for old in picture.groups.values() if (row := self._next_row(picture, old)) is not None]
@@ -210,7 +210,7 @@ class Membership:
         self._look()
         return True
 
-    def _next_row(self, picture: Picture, row: GroupRow) -> GroupRow | None:
+    def _next_row(self, picture: PlanInput, row: GroupRow) -> GroupRow | None:
         """The row of a group whose change is behind, or was given up."""
         if row.change is None:
             self._silent_since.pop(row.group, None)
@@ -223,7 +223,7 @@ class Membership:
         step = next_step(picture, row)
         return step if isinstance(step, GroupRow) else None
 
-    def _is_silent(self, picture: Picture, row: GroupRow, change: GroupChange) -> bool:
+    def _is_silent(self, picture: PlanInput, row: GroupRow, change: GroupChange) -> bool:
         now_ms = self._clock.mono_ms()
         if not change.enter or change.enter in picture.reports:
             self._silent_since.pop(row.group, None)
@@ -243,11 +243,11 @@ class Membership:
 
     # ---- doing
 
-    def _steps(self, picture: Picture) -> list[Order]:
+    def _steps(self, picture: PlanInput) -> list[GroupStep]:
         steps = (next_step(picture, row) for row in picture.groups.values() if row.change is not None)
-        return [step for step in steps if isinstance(step, Order)]
+        return [step for step in steps if isinstance(step, GroupStep)]
 
-    def _transfers(self, picture: Picture) -> list[Order]:
+    def _transfers(self, picture: PlanInput) -> list[GroupStep]:
         """Away from who drains, at once; else one that makes led counts even, once they were uneven for long enough."""
         handovers = plan_handovers(picture)
         if handovers:
@@ -268,10 +268,10 @@ class Membership:
         self._transferred_mono_ms = now_ms
         return [] if order is None else [order]
 
-    async def _order(self, picture: Picture, orders: Iterable[Order]) -> None:
+    async def _order(self, picture: PlanInput, orders: Iterable[GroupStep]) -> None:
         await asyncio.gather(*(self._send(picture.leaders[order.group][0], order) for order in orders))
 
-    async def _send(self, leader: int, order: Order) -> None:
+    async def _send(self, leader: int, order: GroupStep) -> None:
         try:
             await self.send(leader, order)
         except (Unavailable, OutcomeUnknown) as error:
@@ -282,7 +282,7 @@ class Membership:
         else:
             self._faults.pop(order.group, None)
 
-    async def send(self, leader: int, order: Order) -> None:
+    async def send(self, leader: int, order: GroupStep) -> None:
         """Give an order to the node that leads its group. Raises what that answers."""
         if leader == self._identity.raft_id:
             self._local.order(order)
@@ -290,7 +290,7 @@ class Membership:
             await self._ask(leader, ORDER, msgspec.msgpack.encode(order), ASK_MS)
 
 
-def first_rows(founding: Founding, incarnations: Mapping[int, bytes]) -> tuple[list[MemberRow], list[GroupRow]]:
+def first_rows(founding: InitialCluster, incarnations: Mapping[int, bytes]) -> tuple[list[MemberRow], list[GroupRow]]:
     """Members and groups of a new cluster."""
     members = [
         MemberRow(node.raft_id, node.name, node.http, node.peer, int(MemberState.ACTIVE), incarnations.get(node.raft_id, b""))

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.transport.transport import TransportStatistics
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest
@@ -96,18 +96,18 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     format_max: int = 1  # the newest format that the node offers; a format 1 release does not report it
 
 
-class OrderKind(StrEnum):
+class GroupStepKind(StrEnum):
     LEARN = "learn"  # `node` becomes a learner
     PROMOTE = "promote"  # learner `node` becomes a voter, `instead` leaves
     REMOVE = "remove"
     TRANSFER = "transfer"  # `node` is to lead
 
 
-class Order(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class GroupStep(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One step of a group, for the node that leads it."""
 
     group: int
-    kind: OrderKind
+    kind: GroupStepKind
     node: int
     instead: int = 0
     force: bool = False
@@ -124,7 +124,7 @@ class LocalGroups:
 
     def __init__(
         self,
-        replicas: RaftReplicas,
+        replicas: MultiRaft,
         groups: Sequence[int],
         clock: Clock,
         *,
@@ -150,7 +150,7 @@ class LocalGroups:
         if method == REPORT:
             return msgspec.msgpack.encode(self.report())
         try:
-            order = msgspec.msgpack.decode(body, type=Order)
+            order = msgspec.msgpack.decode(body, type=GroupStep)
         except msgspec.DecodeError as error:
             raise InvalidRequest(f"the request cannot be decoded: {error}") from error
         self.order(order)
@@ -197,18 +197,18 @@ class LocalGroups:
             self._replicas.group_state(group).format,
         )
 
-    def order(self, order: Order) -> None:
+    def order(self, order: GroupStep) -> None:
         """Start what was ordered. Raises `NotLeader`, `Unavailable`, `InvalidRequest`: nothing was started."""
         replicas = self._replicas
         if order.group not in self._groups:
             raise InvalidRequest(f"there is no group {order.group}")
         match order.kind:
-            case OrderKind.LEARN:
+            case GroupStepKind.LEARN:
                 replicas.add_learner(order.group, order.node)
-            case OrderKind.PROMOTE:
+            case GroupStepKind.PROMOTE:
                 replicas.promote(order.group, order.node, in_place_of=order.instead or None)
-            case OrderKind.REMOVE:
+            case GroupStepKind.REMOVE:
                 replicas.remove(order.group, order.node, force=order.force)
-            case OrderKind.TRANSFER:
+            case GroupStepKind.TRANSFER:
                 replicas.transfer(order.group, order.node)
         log.info("group_ordered", group=order.group, order=order.kind.value, node=order.node, instead=order.instead)

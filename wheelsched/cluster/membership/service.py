@@ -6,12 +6,12 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from wheelsched.cluster.membership.admin import ClusterAdmin
-from wheelsched.cluster.membership.bootstrap import BootstrapAnswers
+from wheelsched.cluster.membership.bootstrap import BootstrapHandler
 from wheelsched.cluster.membership.identity import LocalIdentity
-from wheelsched.cluster.membership.reconciler import Membership
+from wheelsched.cluster.membership.reconciler import MembershipReconciler
 from wheelsched.cluster.membership.reports import Health, LocalGroups
 from wheelsched.cluster.membership.table import MemberChanges, MemberTable, Propose
-from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.transport.transport import Transport
 from wheelsched.core.clock import Clock
 from wheelsched.core.settings import NodeAddress, Settings, shared_settings
@@ -19,8 +19,8 @@ from wheelsched.model.keys import META_GROUP
 from wheelsched.store import Store
 
 
-class MembershipParts:
-    """`admin` is for `api`; `answer` takes the calls of `METHODS`; `run` goes on for the life of the node and raises `Removed`."""
+class MembershipService:
+    """`admin` is for `api`; `answer` takes the calls of `METHODS`; `run` goes on for the life of the node and raises `NodeRemoved`."""
 
     METHODS: Final = LocalGroups.METHODS
 
@@ -29,11 +29,11 @@ class MembershipParts:
         store: Store,
         identity: LocalIdentity,
         transport: Transport,
-        replicas: RaftReplicas,
+        replicas: MultiRaft,
         groups: Sequence[int],
         clock: Clock,
         propose: Propose,
-        bootstrap: BootstrapAnswers,
+        bootstrap: BootstrapHandler,
         *,
         release: str,
         nodes: Sequence[NodeAddress],
@@ -54,7 +54,7 @@ class MembershipParts:
         self.changes = MemberChanges(
             self.table, propose, clock, is_connected=lambda node: node == identity.raft_id or transport.is_connected(node)
         )
-        self.driver = Membership(
+        self.driver = MembershipReconciler(
             self.table,
             identity,
             self.local,

@@ -8,7 +8,7 @@ from typing import Final, NoReturn
 from wheelsched.cluster.membership.admin import ClusterView, GroupView, MemberView, ReplicaView
 from wheelsched.cluster.membership.reports import Health
 from wheelsched.cluster.membership.table import group_name
-from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.settings import Settings
@@ -19,11 +19,11 @@ from wheelsched.model.keys import META_GROUP
 _REMEDY: Final = "this is a single node with no peer address; add it to cluster.nodes, restart it with its data, then add the other nodes"
 
 
-class ClusterOfOne:
+class SingleNodeAdmin:
     """As `ClusterAdmin`: there is a view, and nothing to change."""
 
     def __init__(
-        self, settings: Settings, replicas: RaftReplicas, groups: Sequence[int], clock: Clock, *, release: str, health: Callable[[], Health]
+        self, settings: Settings, replicas: MultiRaft, groups: Sequence[int], clock: Clock, *, release: str, health: Callable[[], Health]
     ) -> None:
         self._settings = settings
         self._replicas = replicas

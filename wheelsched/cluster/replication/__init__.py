@@ -16,7 +16,7 @@ Read `raft_replicas.py` first: the order of one turn is there.
 """
 
 from wheelsched.cluster.replication.apply import EffectSink
-from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.proposals import Batch, Proposer, propose_each
 
-__all__ = ["Batch", "EffectSink", "Proposer", "RaftReplicas", "propose_each"]
+__all__ = ["Batch", "EffectSink", "MultiRaft", "Proposer", "propose_each"]

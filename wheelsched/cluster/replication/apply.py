@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from wheelsched.cluster.replication.checksums import end_window, fold
-from wheelsched.cluster.replication.proposals import Answered
+from wheelsched.cluster.replication.proposals import AwaitedCommands
 from wheelsched.core.invariants import invariant
-from wheelsched.engine import Book, GroupMachine, Transaction
+from wheelsched.engine import GroupMachine, JobCache, Transaction
 from wheelsched.model import keys
 from wheelsched.model.commands import EntryPayload, Reply
 from wheelsched.model.effects import Effect
@@ -40,14 +40,14 @@ class Member:
         return True
 
 
-class ToApply(msgspec.Struct):
+class PendingEntry(msgspec.Struct):
     """An entry in the log that waits to be durable and then applied. `entry` None: it holds no commands, only its index counts."""
 
     member: Member
     index: int
     term: int
     entry: EntryPayload | None
-    proposals: Sequence[Answered] = ()  # whose commands these are, in their order; empty where nobody here waits
+    proposals: Sequence[AwaitedCommands] = ()  # whose commands these are, in their order; empty where nobody here waits
     configure: Callable[[Puts], None] | None = None  # of a change of configuration: makes it, and adds the row that tells of it
     check: Callable[[], None] | None = None  # of a note: compares the state before it
 
@@ -62,9 +62,9 @@ class Applier:
         self._store = store
         self._log = log
         self._on_effects = on_effects
-        self.book = Book()
+        self.book = JobCache()
 
-    def apply(self, item: ToApply) -> None:
+    def apply(self, item: PendingEntry) -> None:
         """Apply an entry. Its rows and its group's applied index reach the store together; then effects and replies leave."""
         member, window = item.member, self._digest_window
         group, state = member.group, member.state

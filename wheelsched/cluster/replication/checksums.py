@@ -31,7 +31,7 @@ _NAMES: Final = {family: family.encode() for family in keys.STATE_FAMILIES}
 _REST = struct.Struct(">QQQQ")
 
 
-class Note(msgspec.Struct, array_like=True, frozen=True, gc=False, tag="g"):
+class ChecksumNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag="g"):
     """Payload of the leader's note: its checksum of the `window` entries up to `index`."""
 
     index: int
@@ -44,7 +44,7 @@ class ReplicasDiffer(InvariantBroken):
 
 
 _encode_note = msgspec.msgpack.Encoder().encode
-_decode_note = msgspec.msgpack.Decoder(Note).decode
+_decode_note = msgspec.msgpack.Decoder(ChecksumNote).decode
 
 
 def fold(digest: int, writes: Mapping[str, Mapping[bytes, bytes | None]], ranges: Sequence[tuple[str, bytes, bytes]]) -> int:
@@ -78,10 +78,10 @@ def end_window(state: GroupState, window: int) -> None:
 
 def note_of(state: GroupState, window: int) -> bytes:
     """What the leader tells of the last window."""
-    return _encode_note(Note(state.checked_index, window, state.checked_digest))
+    return _encode_note(ChecksumNote(state.checked_index, window, state.checked_digest))
 
 
-def read_note(payload: bytes) -> Note | None:
+def read_note(payload: bytes) -> ChecksumNote | None:
     """The note in an entry that commands nothing; None where it has none, or one of a later release."""
     try:
         return _decode_note(payload) if payload else None
@@ -89,7 +89,7 @@ def read_note(payload: bytes) -> Note | None:
         return None
 
 
-def compare(group: int, state: GroupState, note: Note, window: int) -> None:
+def compare(group: int, state: GroupState, note: ChecksumNote, window: int) -> None:
     """Raise `ReplicasDiffer` where this replica put another checksum aside."""
     if (state.checked_index, window) == (note.index, note.window) and state.checked_digest != note.digest:
         raise ReplicasDiffer(

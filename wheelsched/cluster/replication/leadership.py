@@ -11,8 +11,8 @@ from typing import Final
 
 import structlog
 
-from wheelsched.cluster.replication.proposal_queue import Inboxes
-from wheelsched.cluster.replication.replica import RaftMember, ReadRound
+from wheelsched.cluster.replication.proposal_queue import ProposalQueues
+from wheelsched.cluster.replication.replica import ReadRound, Replica
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown
@@ -27,15 +27,15 @@ LAPSES_WINDOW_MS: Final = 60_000
 log = structlog.get_logger()
 
 
-class Leaderships:
+class LeadershipTracker:
     """`touch(member)`: its core may have work."""
 
     def __init__(
         self,
         clock: Clock,
         settings: ReplicaSettings,
-        inboxes: Inboxes,
-        touch: Callable[[RaftMember], None],
+        inboxes: ProposalQueues,
+        touch: Callable[[Replica], None],
         on_lead: Callable[[int], None],
         on_follow: Callable[[int], None],
     ) -> None:
@@ -55,11 +55,11 @@ class Leaderships:
         """Whether this node is heard, so that nobody else is elected, and answered so late that it holds no lease: it leads in vain."""
         return self._is_long_late and self._clock.mono_ms() - self._late_at_ms < LATE_FOR_MS
 
-    def leads(self, member: RaftMember) -> bool:
+    def leads(self, member: Replica) -> bool:
         """Whether this node may act for the group at this instant, and whoever acts for it here knows."""
         return member.leading and self.may_lead(member)
 
-    def may_lead(self, member: RaftMember) -> bool:
+    def may_lead(self, member: Replica) -> bool:
         leadership = member.raft.leadership
         if leadership is None or leadership.lease_void:
             return False
@@ -67,7 +67,7 @@ class Leaderships:
             return False
         return member.is_alone() or self._clock.mono_ms() < member.lease_until_ms
 
-    def review(self, member: RaftMember) -> None:
+    def review(self, member: Replica) -> None:
         """Notice that a leadership or a lease began or ended, and let go of what ended with it."""
         raft = member.raft
         if raft.leader:
@@ -87,7 +87,7 @@ class Leaderships:
         if self.may_lead(member) != member.leading:
             self._tell(member, not member.leading)
 
-    def _tell(self, member: RaftMember, leading: bool) -> None:
+    def _tell(self, member: Replica, leading: bool) -> None:
         member.leading = leading
         if not member.is_alone():  # else there is nothing to ask about later
             log.info("leads" if leading else "follows", group=member.group, term=member.raft.term, leader=member.leader)
@@ -110,19 +110,19 @@ class Leaderships:
             self._lapses_at_ms = [now_ms]
             log.warning("peers_slow", remedy="this node keeps losing its leader leases; check its CPU limit, load and network")
 
-    def _leave(self, member: RaftMember) -> None:
+    def _leave(self, member: Replica) -> None:
         if member.leading:
             self._tell(member, False)
         self._inboxes.fail(member)
         member.fail_reads(member.not_leader())
         member.fail_change()
 
-    def renew(self, member: RaftMember, now_ms: int) -> None:
+    def renew(self, member: Replica, now_ms: int) -> None:
         """Ask for the round that renews the lease: the heartbeat that carries it is the one that is due now."""
         if member.raft.leadership is not None:
             self.ask(member, ReadRound(member.raft.term, now_ms))
 
-    def count_lost(self, member: RaftMember) -> None:
+    def count_lost(self, member: Replica) -> None:
         """A tick for a former leader that waits for what became of its entries: not for ever, for it may be cut off."""
         if not member.in_log or member.led_term:
             member.lost_ticks = 0
@@ -134,17 +134,17 @@ class Leaderships:
 
     # Reads.
 
-    def ask(self, member: RaftMember, read: ReadRound) -> None:
+    def ask(self, member: Replica, read: ReadRound) -> None:
         member.rounds[read] = None
         member.raft.read_index(read)
 
-    def ask_reads(self, member: RaftMember) -> None:
+    def ask_reads(self, member: Replica) -> None:
         """All reads that came since the last turn share one round."""
         if member.reads and member.raft.leadership is not None:
             waiting, member.reads = member.reads, []
             self.ask(member, ReadRound(member.raft.term, self._clock.mono_ms(), waiting))
 
-    def on_read(self, member: RaftMember, read: ReadRound, index: int) -> None:
+    def on_read(self, member: Replica, read: ReadRound, index: int) -> None:
         """A majority confirmed the leader after the round began; its reads may be answered once `index` is applied."""
         member.rounds.pop(read, None)
         if read.term == member.raft.term and member.raft.leadership is not None:
@@ -168,7 +168,7 @@ class Leaderships:
 
     # Handing over.
 
-    def transfer(self, member: RaftMember, to: int) -> None:
+    def transfer(self, member: Replica, to: int) -> None:
         answer = member.raft.transfer(to)
         if answer is Verdict.NOT_LEADER:
             raise member.not_leader()
@@ -178,7 +178,7 @@ class Leaderships:
         self.review(member)  # a level successor was told to stand at once, and with that the lease is gone
         self._touch(member)
 
-    def _end_transfer(self, member: RaftMember) -> None:
+    def _end_transfer(self, member: Replica) -> None:
         """A transfer ended. Where this node stayed leader after telling the other to stand, its lease is void for as long as the term
         lasts: it has itself elected anew, which takes a round, and its voters' promise to it does not stand in the way."""
         member.transferring = 0
@@ -189,7 +189,7 @@ class Leaderships:
             raft.step(TimeoutNow(member.group, raft.node_id, raft.node_id, raft.term))
             self._touch(member)
 
-    def successor(self, member: RaftMember) -> int:
+    def successor(self, member: Replica) -> int:
         """The most level of the other voters that answer, 0 for none."""
         leadership = member.raft.leadership
         if leadership is None:

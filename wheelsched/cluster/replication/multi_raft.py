@@ -20,24 +20,24 @@ from functools import cached_property, partial
 
 import structlog
 
-from wheelsched.cluster.replication.apply import Applier, EffectSink, ToApply
-from wheelsched.cluster.replication.checksums import Note, compare, note_of, read_note
+from wheelsched.cluster.replication.apply import Applier, EffectSink, PendingEntry
+from wheelsched.cluster.replication.checksums import ChecksumNote, compare, note_of, read_note
 from wheelsched.cluster.replication.compaction import compacted_to, half_of, is_much
 from wheelsched.cluster.replication.conf_change import check_change
 from wheelsched.cluster.replication.fast_path import by_group
-from wheelsched.cluster.replication.leadership import Leaderships
+from wheelsched.cluster.replication.leadership import LeadershipTracker
 from wheelsched.cluster.replication.peers import Peers
-from wheelsched.cluster.replication.proposal_queue import BY_LEASE, Inboxes, fail_all
+from wheelsched.cluster.replication.proposal_queue import BY_LEASE, ProposalQueues, fail_all
 from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, Batch, Proposal, ProposalRun, command_bytes
 from wheelsched.cluster.replication.recovery import load_member
-from wheelsched.cluster.replication.removal import LOOK_MS, Leaving, is_farewell
-from wheelsched.cluster.replication.replica import ConfigurationChange, RaftMember, ReadRound
+from wheelsched.cluster.replication.removal import LOOK_MS, ReplicaRemoval, is_farewell
+from wheelsched.cluster.replication.replica import ConfigurationChange, ReadRound, Replica
 from wheelsched.cluster.replication.settings import GroupStatus, PeerProgress, ReplicaSettings
-from wheelsched.cluster.replication.snapshot_transfer import SnapshotTraffic
+from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX
-from wheelsched.engine import Book
+from wheelsched.engine import JobCache
 from wheelsched.model.commands import AnyCommand, Complete, Create, decode_entry, entry_format
 from wheelsched.model.effects import Effect
 from wheelsched.model.formats import NEWEST_FORMAT
@@ -62,7 +62,7 @@ from wheelsched.store import Store
 from wheelsched.store.format import add_directory_format, directory_format
 from wheelsched.store.raftlog import Puts, RaftLog, Ranges
 
-__all__ = ["RaftReplicas", "ReplicaSettings"]
+__all__ = ["MultiRaft", "ReplicaSettings"]
 
 log = structlog.get_logger()
 
@@ -85,7 +85,7 @@ def _ignore(_group: int) -> None:
     pass
 
 
-class RaftReplicas:
+class MultiRaft:
     """All groups of this node. `on_effects(group, effects)` is called once for each applied entry while this node leads the group, before
     the entry's replies; `on_lead(group)` and `on_follow(group)` where that begins and ends; `on_replaced(group)` where a snapshot took the
     place of all rows of a group, or they were dropped because this node left it. All are plain functions and must not raise."""
@@ -121,15 +121,15 @@ class RaftReplicas:
         self._members = {group: load_member(store, raft_log, group, node_id, self.settings, rng, first_configuration) for group in groups}
         self._is_alone = all(member.is_alone() for member in self._members.values())
         self._applier = Applier(store, raft_log, on_effects=self._give_effects, digest_window=self.settings.digest_window)
-        self._inboxes = Inboxes()
-        self._leaderships = Leaderships(clock, self.settings, self._inboxes, self._touch, on_lead, on_follow)
-        self._snapshots = SnapshotTraffic(store, raft_log, peers, self.settings, self._touch, self._take_in)
-        self._leaving = Leaving(store, raft_log, self.settings, rng, self._send, self._on_left)
+        self._inboxes = ProposalQueues()
+        self._leaderships = LeadershipTracker(clock, self.settings, self._inboxes, self._touch, on_lead, on_follow)
+        self._snapshots = SnapshotTransfers(store, raft_log, peers, self.settings, self._touch, self._take_in)
+        self._leaving = ReplicaRemoval(store, raft_log, self.settings, rng, self._send, self._on_left)
         self._look_ticks = max(LOOK_MS // self.settings.tick_ms, 1)
-        self._inbound: deque[tuple[RaftMember, AnyMessage]] = deque()
+        self._inbound: deque[tuple[Replica, AnyMessage]] = deque()
         self._outbox: dict[int, list[tuple[int, AnyMessage]]] = {}
-        self._dirty: dict[RaftMember, None] = {}  # whose core may have work
-        self._to_apply: deque[ToApply] = deque()
+        self._dirty: dict[Replica, None] = {}  # whose core may have work
+        self._to_apply: deque[PendingEntry] = deque()
         self._wake = asyncio.Event()
         self._idle = asyncio.Event()
         self._idle.set()
@@ -208,7 +208,7 @@ class RaftReplicas:
         return self._inboxes.count
 
     @property
-    def book(self) -> Book:
+    def book(self) -> JobCache:
         return self._applier.book
 
     def leads(self, group: int) -> bool:
@@ -290,7 +290,7 @@ class RaftReplicas:
     def _loop(self) -> asyncio.AbstractEventLoop:
         return asyncio.get_running_loop()  # a system call before Python 3.12
 
-    def _check_leads(self, member: RaftMember, *, by_lease: bool) -> None:
+    def _check_leads(self, member: Replica, *, by_lease: bool) -> None:
         if member.raft.leadership is None:
             raise member.not_leader()
         if by_lease and not self._leaderships.leads(member):
@@ -312,7 +312,7 @@ class RaftReplicas:
             else:
                 self._take_in(member, message)
 
-    def _take_in(self, member: RaftMember, message: AnyMessage) -> None:
+    def _take_in(self, member: Replica, message: AnyMessage) -> None:
         self._inbound.append((member, message))
         self._wake.set()
 
@@ -527,7 +527,7 @@ class RaftReplicas:
                 member.installed.set_result(False)
         self._idle.set()
 
-    def _touch(self, member: RaftMember) -> None:
+    def _touch(self, member: Replica) -> None:
         """Its core may have work."""
         self._dirty[member] = None
         self._wake.set()
@@ -567,11 +567,11 @@ class RaftReplicas:
             self._leaving.look(self._members.values(), now_ms, self._is_at_work)
             self._bound_logs()
 
-    def _is_at_work(self, member: RaftMember) -> bool:
+    def _is_at_work(self, member: Replica) -> bool:
         """Whether its rows are read or written by what is under way."""
         return bool(self._snapshots.sending_from(member.group)) or any(item.member is member for item in self._to_apply)
 
-    def _on_left(self, member: RaftMember) -> None:
+    def _on_left(self, member: Replica) -> None:
         self.book.clear()
         self._written_turn += 1
         self._sync_wanted.set()
@@ -598,7 +598,7 @@ class RaftReplicas:
             if member.inbox:
                 self._inboxes.busy[group] = None
 
-    def _may_fire(self, member: RaftMember) -> bool:
+    def _may_fire(self, member: Replica) -> bool:
         return self.fires_along and self._leaderships.leads(member)
 
     # ---- from the cores to disk and peers
@@ -613,7 +613,7 @@ class RaftReplicas:
             if taken:
                 self._handle(taken)
 
-    def _handle(self, taken: Sequence[tuple[RaftMember, Ready]]) -> None:
+    def _handle(self, taken: Sequence[tuple[Replica, Ready]]) -> None:
         puts: Puts = {RAFT_LOG: {}, RAFT_META: {}}
         ranges: Ranges = []
         written = []
@@ -638,7 +638,7 @@ class RaftReplicas:
         self._await_durable(written)
         self._flush()
 
-    def _note_format(self, member: RaftMember, ready: Ready, puts: Puts) -> None:
+    def _note_format(self, member: Replica, ready: Ready, puts: Puts) -> None:
         """Raise the directory's format in the batch that brings the first entry or snapshot of a newer one."""
         formats = [entry_format(entry.payload) for entry in ready.entries if entry.kind == EntryKind.COMMANDS]
         if ready.snapshot is not None and member.incoming is not None:
@@ -647,7 +647,7 @@ class RaftReplicas:
             self._directory_format = highest
             add_directory_format(self._store, puts, highest)
 
-    def _put(self, member: RaftMember, ready: Ready, puts: Puts, ranges: Ranges) -> None:
+    def _put(self, member: Replica, ready: Ready, puts: Puts, ranges: Ranges) -> None:
         """The rows of one Ready that has any: a new commit index alone goes along with the next entry."""
         group = member.group
         if ready.snapshot is not None:
@@ -659,7 +659,7 @@ class RaftReplicas:
         else:
             self._log.add_hard_state(puts, group, ready.hard_state)
 
-    def _let_go(self, member: RaftMember, ready: Ready) -> None:
+    def _let_go(self, member: Replica, ready: Ready) -> None:
         """What need not wait for the disk."""
         if ready.now:
             # A leader that can speak and not write would stay leader for ever (hashicorp/raft #503, etcd #13527).
@@ -679,7 +679,7 @@ class RaftReplicas:
         started_ms = self._sync_started_ms
         return started_ms is not None and self._clock.mono_ms() - started_ms >= self.settings.election_ms
 
-    def _await_durable(self, written: Sequence[tuple[RaftMember, Ready]]) -> None:
+    def _await_durable(self, written: Sequence[tuple[Replica, Ready]]) -> None:
         """What needs no fsync, and has none to wait for, takes effect at once; the rest when its turn is synced."""
         if any(ready.must_sync for _, ready in written):
             self._written_turn += 1
@@ -702,7 +702,7 @@ class RaftReplicas:
         self._flush()
         self._wake.set()
 
-    def _persist(self, member: RaftMember, ready: Ready) -> None:
+    def _persist(self, member: Replica, ready: Ready) -> None:
         """A Ready is durable: what waited for that leaves now."""
         member.raft.persisted(ready)
         for message in ready.after:
@@ -727,7 +727,7 @@ class RaftReplicas:
 
     # ---- snapshots
 
-    def _overtake(self, member: RaftMember) -> None:
+    def _overtake(self, member: Replica) -> None:
         """What was committed before and is not applied is in the snapshot, and the rows it would change are going."""
         unknown = OutcomeUnknown(f"group {member.group} was replaced by a snapshot during the write; retry with the same idempotency key")
         overtaken = [item for item in self._to_apply if item.member is member]
@@ -754,24 +754,24 @@ class RaftReplicas:
 
     # ---- applying
 
-    def _queue_committed(self, member: RaftMember, entry: Entry) -> None:
+    def _queue_committed(self, member: Replica, entry: Entry) -> None:
         own, lost = member.take_waiting(entry.index, entry.term)
         if lost:
             self._inboxes.fail_in_log(lost, member.not_leader())
         if own is not None:
             self._inboxes.in_log_count -= 1
-            item = ToApply(member, entry.index, entry.term, own.entry, own.proposals)
+            item = PendingEntry(member, entry.index, entry.term, own.entry, own.proposals)
         elif entry.kind == EntryKind.COMMANDS:
-            item = ToApply(member, entry.index, entry.term, decode_entry(entry.payload))
+            item = PendingEntry(member, entry.index, entry.term, decode_entry(entry.payload))
         elif entry.kind == EntryKind.CONFIGURATION:
-            item = ToApply(member, entry.index, entry.term, None, configure=partial(self._configure, member, entry))
+            item = PendingEntry(member, entry.index, entry.term, None, configure=partial(self._configure, member, entry))
         elif (note := read_note(entry.payload)) is not None:
-            item = ToApply(member, entry.index, entry.term, None, check=partial(self._compare, member, note))
+            item = PendingEntry(member, entry.index, entry.term, None, check=partial(self._compare, member, note))
         else:
-            item = ToApply(member, entry.index, entry.term, None)
+            item = PendingEntry(member, entry.index, entry.term, None)
         self._to_apply.append(item)
 
-    def _configure(self, member: RaftMember, entry: Entry, puts: Puts) -> None:
+    def _configure(self, member: Replica, entry: Entry, puts: Puts) -> None:
         before, is_leader = member.raft.configuration, member.raft.leadership is not None
         configuration = member.raft.apply_conf(decode_change(entry.payload))
         if is_leader:
@@ -785,11 +785,11 @@ class RaftReplicas:
             if not change.future.done():
                 change.future.set_result(configuration)
 
-    def _compare(self, member: RaftMember, note: Note) -> None:
+    def _compare(self, member: Replica, note: ChecksumNote) -> None:
         compare(member.group, member.state, note, self.settings.digest_window)
         member.told_digest = max(member.told_digest, note.index)
 
-    def _note_digest(self, member: RaftMember) -> None:
+    def _note_digest(self, member: Replica) -> None:
         """A leader tells the checksum of the window that ended last, once; where that cannot be now, after the next entry."""
         raft, index = member.raft, member.state.checked_index
         if raft.leadership is not None and raft.propose_note(note_of(member.state, self.settings.digest_window)) is Verdict.ACCEPTED:
@@ -807,7 +807,7 @@ class RaftReplicas:
         """Apply the next entry that is committed, and tell its core."""
         item = self._to_apply[0]
         member = item.member
-        assert isinstance(member, RaftMember)
+        assert isinstance(member, Replica)
         # A leadership or lease that ended is let go of before rows change: whoever drops its memory of a group counts by the rows.
         self._review(member)
         self._applier.apply(item)
@@ -822,7 +822,7 @@ class RaftReplicas:
         self._review(member)
         self._compact(member)
 
-    def _review(self, member: RaftMember) -> None:
+    def _review(self, member: Replica) -> None:
         """Look whether a leadership or lease began or ended; of a node that is alone they only begin."""
         if not (self._is_alone and member.leading):
             self._leaderships.review(member)
@@ -832,7 +832,7 @@ class RaftReplicas:
         if self._members[group].leading or group == META_GROUP:
             self._on_effects(group, effects)
 
-    def _compact(self, member: RaftMember) -> None:
+    def _compact(self, member: Replica) -> None:
         group = member.group
         start, held_bytes = self._log.first_index(group) - 1, self._log.bytes_held(group)
         if not is_much(member.state.applied_index - start, held_bytes, self.settings):
@@ -842,7 +842,7 @@ class RaftReplicas:
         if up_to > start:
             self._drop_entries(member, up_to)
 
-    def _drop_entries(self, member: RaftMember, up_to: int) -> None:
+    def _drop_entries(self, member: Replica, up_to: int) -> None:
         ranges, puts = self._log.compact(member.group, up_to)
         self._store.write(puts, ranges)
         member.raft.compacted(up_to)

@@ -10,7 +10,7 @@ from wheelsched.raft import AnyMessage
 
 
 class Peers(Protocol):
-    """Node ids are raft ids. What arrives from others is handed to `RaftReplicas.on_messages` and `RaftReplicas.take_snapshot`."""
+    """Node ids are raft ids. What arrives from others is handed to `MultiRaft.on_messages` and `MultiRaft.take_snapshot`."""
 
     def send(self, node: int, messages: Sequence[tuple[int, AnyMessage]]) -> None:
         """Send (group, message) pairs, in this order if they arrive at all. Never waits; drops what cannot leave soon."""
@@ -25,7 +25,7 @@ class Peers(Protocol):
         ...
 
 
-class Nobody:
+class NoPeers:
     """The peers of a node that is alone."""
 
     def send(self, node: int, messages: Sequence[tuple[int, AnyMessage]]) -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from wheelsched.cluster.replication.proposals import Answered, Proposal, ProposalRun, command_bytes, take_entry
-from wheelsched.cluster.replication.replica import InLog, RaftMember
+from wheelsched.cluster.replication.proposals import AwaitedCommands, Proposal, ProposalRun, command_bytes, take_entry
+from wheelsched.cluster.replication.replica import ProposedEntry, Replica
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.limits import INBOX_BYTES_MAX, INBOX_COMMANDS_MAX
 from wheelsched.model.commands import Claim, EntryPayload, Expire, Fire, Occur, RaiseFormat, encode_entry
@@ -17,7 +17,7 @@ from wheelsched.raft import Verdict
 BY_LEASE: Final = (Fire, Claim, Expire, Occur)
 
 
-class Inboxes:
+class ProposalQueues:
     """Counts what waits in all groups together. A command is in an inbox, then in the log of a leader, then applied or lost."""
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class Inboxes:
         if full and not own:
             raise Unavailable("too many writes are waiting for the disk; retry in a second", retry_after_s=1)
 
-    def add(self, member: RaftMember, proposal: Proposal | ProposalRun, count: int, size: int) -> None:
+    def add(self, member: Replica, proposal: Proposal | ProposalRun, count: int, size: int) -> None:
         if type(proposal) is Proposal and type(proposal.command) is Fire:
             # All groups wait for the slowest Fire of a sweep: one behind 10,000 commands of a flooded group came 78 turns late.
             member.inbox.appendleft(proposal)
@@ -47,7 +47,7 @@ class Inboxes:
         self.bytes += size
         self.busy[member.group] = None
 
-    def cut(self, member: RaftMember, stamp_ms: int, may_fire: Callable[[RaftMember], bool], count_max: int) -> bool:
+    def cut(self, member: Replica, stamp_ms: int, may_fire: Callable[[Replica], bool], count_max: int) -> bool:
         """Propose one entry of what waits in the group's inbox, within the bounds of an entry; whether the core took it. Where a command
         may leave something due, the Fire for it comes along, if it may."""
         inbox = member.inbox
@@ -65,18 +65,18 @@ class Inboxes:
             # A transfer is under way, or too much is not committed: for as long as that lasts it waits here.
             inbox.extendleft(reversed(proposals))
             return False
-        member.in_log[raft.log.last_index, raft.term] = InLog(entry, proposals)
+        member.in_log[raft.log.last_index, raft.term] = ProposedEntry(entry, proposals)
         self.in_log_count += 1
         member.waiting_count -= count
         self.count -= count
         self.bytes -= size
         return True
 
-    def fail(self, member: RaftMember) -> None:
+    def fail(self, member: Replica) -> None:
         """Nothing in the group's inbox will be proposed: this node does not lead it."""
         self._drop(member, member.not_leader())
 
-    def fail_by_lease(self, member: RaftMember) -> None:
+    def fail_by_lease(self, member: Replica) -> None:
         """What was proposed because of memory that is dropped now will not be."""
         waiting = member.drop_inbox()
         dropped = [item for item in waiting if type(item) is Proposal and type(item.command) in BY_LEASE]
@@ -86,7 +86,7 @@ class Inboxes:
         self.count -= len(dropped)
         fail_all(dropped, member.not_leader())
 
-    def _drop(self, member: RaftMember, error: Exception) -> None:
+    def _drop(self, member: Replica, error: Exception) -> None:
         dropped = member.drop_inbox()
         if dropped:
             self.count -= member.waiting_count
@@ -94,17 +94,17 @@ class Inboxes:
             self.bytes -= sum([item.size if isinstance(item, ProposalRun) else command_bytes(item.command) for item in dropped])
             fail_all(dropped, error)
 
-    def fail_in_log(self, lost: Sequence[InLog], error: Exception) -> None:
+    def fail_in_log(self, lost: Sequence[ProposedEntry], error: Exception) -> None:
         self.in_log_count -= len(lost)
         for item in lost:
             fail_all(item.proposals, error)
 
-    def clear(self, member: RaftMember, error: Exception) -> None:
+    def clear(self, member: Replica, error: Exception) -> None:
         """The node ends: everybody is told, wherever their command stands."""
         self._drop(member, error)
         self.fail_in_log(member.take_all_waiting(), error)
 
 
-def fail_all(proposals: Sequence[Answered], error: Exception) -> None:
+def fail_all(proposals: Sequence[AwaitedCommands], error: Exception) -> None:
     for proposal in proposals:
         proposal.lose(error)

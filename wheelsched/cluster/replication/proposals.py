@@ -115,7 +115,7 @@ async def propose_each(replicas: Proposer, commands: Sequence[tuple[int, AnyComm
     return answers
 
 
-class Answered(Protocol):
+class AwaitedCommands(Protocol):
     """Commands in an entry, and who waits for what became of them, if anybody does."""
 
     def answer(self, replies: Sequence[Reply], start: int, /) -> int:

@@ -8,9 +8,9 @@ from functools import partial
 
 import structlog
 
-from wheelsched.cluster.replication.replica import BandedTimeouts, RaftMember, decode_left
+from wheelsched.cluster.replication.replica import BandedTimeouts, Replica, decode_left
 from wheelsched.cluster.replication.settings import ReplicaSettings
-from wheelsched.cluster.replication.snapshots import Copying, described, staged_range
+from wheelsched.cluster.replication.snapshots import SnapshotInstaller, described, staged_range
 from wheelsched.core.clock import Rng
 from wheelsched.model.rows import GroupState
 from wheelsched.raft import Configuration, HardState, Raft, RestoredState, decode_configuration
@@ -28,13 +28,13 @@ def load_member(
     settings: ReplicaSettings,
     rng: Rng,
     first_configuration: Callable[[int], Configuration],
-) -> RaftMember:
+) -> Replica:
     _finish_installing(store, raft_log, group)
     row, left = raft_log.configuration(group), raft_log.left(group)
     configuration = first_configuration(group) if row is None else decode_configuration(row)
     state = raft_log.group_state(group)
     raft, timeouts = make_raft(raft_log, group, node_id, settings, rng, configuration, state)
-    member = RaftMember(group, state, raft, timeouts)
+    member = Replica(group, state, raft, timeouts)
     member.left = None if left is None else decode_left(left)
     return member
 
@@ -78,7 +78,7 @@ def _finish_installing(store: Store, raft_log: RaftLog, group: int) -> None:
         return
     message, state = described(row)
     log.warning("snapshot_installed_again", group=group, index=message.index)
-    copying = Copying(store, group)
+    copying = SnapshotInstaller(store, group)
     while not copying.step():
         pass
     hard = raft_log.hard_state(group)

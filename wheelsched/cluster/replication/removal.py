@@ -25,7 +25,7 @@ import msgspec
 import structlog
 
 from wheelsched.cluster.replication.recovery import make_raft
-from wheelsched.cluster.replication.replica import Left, RaftMember
+from wheelsched.cluster.replication.replica import RemovalRecord, Replica
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.replication.snapshots import state_ranges
 from wheelsched.core.clock import Rng
@@ -55,11 +55,11 @@ _NOBODY: Final = Configuration()
 Send = Callable[[int, int, AnyMessage], None]
 
 
-class Leaving:
+class ReplicaRemoval:
     """`send(node, group, message)`; `on_left(member)`: its rows are gone. One group at a time, and one a second."""
 
     def __init__(
-        self, store: Store, raft_log: RaftLog, settings: ReplicaSettings, rng: Rng, send: Send, on_left: Callable[[RaftMember], None]
+        self, store: Store, raft_log: RaftLog, settings: ReplicaSettings, rng: Rng, send: Send, on_left: Callable[[Replica], None]
     ) -> None:
         self._store = store
         self._log = raft_log
@@ -70,7 +70,7 @@ class Leaving:
 
     # ---- what is said
 
-    def admit(self, member: RaftMember, message: AnyMessage) -> AnyMessage | None:
+    def admit(self, member: Replica, message: AnyMessage) -> AnyMessage | None:
         """What of a message is for the core; the rest is answered here."""
         if member.left is not None:
             return self._admit_of_left(member, member.left, message)
@@ -79,10 +79,10 @@ class Leaving:
             # While a snapshot is being installed the core acts on the configuration of before, and the state is the one of after.
             is_one = state.applied_index == raft.applied_index and not raft.is_installing
             if is_one and not raft.configuration.is_joint:
-                self._bid_farewell(member, Left(state.applied_index, state.applied_term, raft.configuration), message)
+                self._bid_farewell(member, RemovalRecord(state.applied_index, state.applied_term, raft.configuration), message)
         return message
 
-    def _admit_of_left(self, member: RaftMember, left: Left, message: AnyMessage) -> AnyMessage | None:
+    def _admit_of_left(self, member: Replica, left: RemovalRecord, message: AnyMessage) -> AnyMessage | None:
         kind = type(message)
         if kind is VoteRequest:
             return None
@@ -99,7 +99,7 @@ class Leaving:
             return msgspec.structs.replace(message, commit=0)
         return message
 
-    def _bid_farewell(self, member: RaftMember, left: Left, request: PreVoteRequest) -> bool:
+    def _bid_farewell(self, member: Replica, left: RemovalRecord, request: PreVoteRequest) -> bool:
         """Tell who asks for a vote that it was no member then; whether it was told."""
         voters = left.configuration.voters
         if not voters or request.sender in left.configuration.members():
@@ -107,22 +107,22 @@ class Leaving:
         self._send(request.sender, member.group, farewell(member, left, request.sender))
         return True
 
-    def tell_removed(self, member: RaftMember, before: Configuration, index: int, term: int) -> None:
+    def tell_removed(self, member: Replica, before: Configuration, index: int, term: int) -> None:
         """A leader has applied a change: who is no member any more hears it from there, as far as it can be reached."""
         after = member.raft.configuration
         for node in before.members():
             if not after.is_joint and node not in after.members() and node != member.raft.node_id:
-                self._send(node, member.group, farewell(member, Left(index, term, after), node))
+                self._send(node, member.group, farewell(member, RemovalRecord(index, term, after), node))
 
-    def hear(self, member: RaftMember, message: InstallSnapshot) -> None:
+    def hear(self, member: Replica, message: InstallSnapshot) -> None:
         """A farewell."""
         if member.left is None:
-            member.farewell = Left(message.index, message.snap_term, message.conf)
+            member.farewell = RemovalRecord(message.index, message.snap_term, message.conf)
             member.raft.learn_commit(message.index, message.snap_term)
 
     # ---- what is done
 
-    def look(self, members: Iterable[RaftMember], now_ms: int, is_at_work: Callable[[RaftMember], bool]) -> None:
+    def look(self, members: Iterable[Replica], now_ms: int, is_at_work: Callable[[Replica], bool]) -> None:
         """Drop one group that this node left, `leave_ms` after that was known; ask where it may have left. `is_at_work(member)`: its
         rows are read or written by what is under way. To be called once a second, before the cores are asked for work."""
         is_done = False
@@ -140,7 +140,7 @@ class Leaving:
                 self._leave(member, left)
                 is_done = True
 
-    def _ask(self, member: RaftMember, now_ms: int) -> None:
+    def _ask(self, member: Replica, now_ms: int) -> None:
         raft = member.raft
         silent_ms = raft.election_elapsed * self._settings.tick_ms
         if raft.leadership is not None or raft.configuration.is_voter(raft.node_id) or silent_ms < ASK_MS or now_ms < member.asks_at_ms:
@@ -154,7 +154,7 @@ class Leaving:
             )
             self._send(voter, member.group, request)
 
-    def _leave(self, member: RaftMember, left: Left) -> None:
+    def _leave(self, member: Replica, left: RemovalRecord) -> None:
         group, raft = member.group, member.raft
         hard = HardState(raft.term, raft.vote, 0)
         puts: Puts = {}
@@ -169,7 +169,7 @@ class Leaving:
         self._on_left(member)
 
 
-def farewell(member: RaftMember, left: Left, to: int) -> InstallSnapshot:
+def farewell(member: Replica, left: RemovalRecord, to: int) -> InstallSnapshot:
     """What proves to a node that it is no member."""
     raft = member.raft
     return InstallSnapshot(member.group, raft.node_id, to, raft.term, left.index, left.term, left.configuration)
@@ -180,7 +180,7 @@ def is_farewell(message: InstallSnapshot) -> bool:
     return bool(conf.voters) and not conf.is_joint and message.to not in conf.members()
 
 
-def _left(member: RaftMember) -> Left | None:
+def _left(member: Replica) -> RemovalRecord | None:
     """How this node left the group, where that is proven and nobody can count on what it holds."""
     raft = member.raft
     if raft.leadership is not None or raft.is_installing:
@@ -195,10 +195,10 @@ def _left(member: RaftMember) -> Left | None:
     unapplied = raft.log.slice(state.applied_index + 1, raft.log.last_index)
     if any(entry.kind == EntryKind.CONFIGURATION for entry in unapplied):
         return None
-    return Left(state.applied_index, state.applied_term, own)
+    return RemovalRecord(state.applied_index, state.applied_term, own)
 
 
-def _is_at_rest(member: RaftMember) -> bool:
+def _is_at_rest(member: Replica) -> bool:
     """Nothing is on its way to the disk, into rows or to anybody who waits."""
     return not (
         member.leading

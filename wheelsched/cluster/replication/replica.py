@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 
 from wheelsched.cluster.replication.apply import Member
-from wheelsched.cluster.replication.proposals import Answered, Proposal, ProposalRun
-from wheelsched.cluster.replication.snapshots import Copying, IncomingSnapshot
+from wheelsched.cluster.replication.proposals import AwaitedCommands, Proposal, ProposalRun
+from wheelsched.cluster.replication.snapshots import IncomingSnapshot, SnapshotInstaller
 from wheelsched.core.clock import Rng
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, WheelschedError
 from wheelsched.model.commands import EntryPayload
@@ -46,11 +46,11 @@ class BandedTimeouts:
         return int(self._rng.random() * stop)
 
 
-class InLog(msgspec.Struct):
+class ProposedEntry(msgspec.Struct):
     """An entry that this node put into the log as leader, and who waits for it."""
 
     entry: EntryPayload
-    proposals: Sequence[Answered]
+    proposals: Sequence[AwaitedCommands]
 
 
 @dataclass(slots=True, eq=False)
@@ -67,7 +67,7 @@ class Installation:
     """A snapshot on its way into the store, and the Readies that wait behind it."""
 
     ready: Ready
-    copying: Copying
+    copying: SnapshotInstaller
     waiting: list[Ready] = field(default_factory=list)
 
 
@@ -79,7 +79,7 @@ class ConfigurationChange:
     future: asyncio.Future[Configuration]
 
 
-class Left(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class RemovalRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Of a group that a node left: everything up to `index` is committed, and of `configuration`, applied by then, it is no member.
 
     The row `L`: fields are only ever appended."""
@@ -92,12 +92,12 @@ class Left(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return msgspec.msgpack.encode(self)
 
 
-def decode_left(row: bytes) -> Left:
-    return msgspec.msgpack.decode(row, type=Left)
+def decode_left(row: bytes) -> RemovalRecord:
+    return msgspec.msgpack.decode(row, type=RemovalRecord)
 
 
-class RaftMember(Member):
-    """This node's member of one group. Plain bookkeeping; `RaftReplicas` decides."""
+class Replica(Member):
+    """This node's member of one group. Plain bookkeeping; `MultiRaft` decides."""
 
     __slots__ = (
         "acts_from_index",
@@ -133,7 +133,7 @@ class RaftMember(Member):
         self.inbox: deque[Proposal | ProposalRun] = deque()
         self.waiting_count = 0  # commands in it
         # By index and term: after a loss of leadership another entry may take the index, and both may still be open.
-        self.in_log: dict[tuple[int, int], InLog] = {}
+        self.in_log: dict[tuple[int, int], ProposedEntry] = {}
         self.lost_ticks = 0  # since the leadership was lost, while `in_log` is not empty
         self.pending: deque[tuple[int, Ready]] = deque()  # written in a turn of that number, not known to be durable
         self.led_term = 0  # the term in which this node leads, as last seen; 0: it does not
@@ -148,8 +148,8 @@ class RaftMember(Member):
         self.installed: asyncio.Future[bool] | None = None
         self.installation: Installation | None = None
         self.change: ConfigurationChange | None = None
-        self.left: Left | None = None  # it is no member, and blank: see `leaving.py`
-        self.farewell: Left | None = None  # what others say of that
+        self.left: RemovalRecord | None = None  # it is no member, and blank: see `leaving.py`
+        self.farewell: RemovalRecord | None = None  # what others say of that
         self.leaves_at_ms = 0  # when it is to become so; 0: it is a member, or that is not known to be otherwise
         self.asks_at_ms = 0  # not before then, whether it is one
         self.told_digest = 0  # index of the last checksum in the log that was applied or proposed here
@@ -195,18 +195,18 @@ class RaftMember(Member):
 
     # Entries.
 
-    def take_waiting(self, index: int, term: int) -> tuple[InLog | None, list[InLog]]:
+    def take_waiting(self, index: int, term: int) -> tuple[ProposedEntry | None, list[ProposedEntry]]:
         """The entry committed at an index, if it was put there by this node; and those that lost, for certain: others at this index or
         before, and all of an older term, for whatever is committed from here on comes behind it and is of no older one."""
         if not self.in_log:
             return None, []
         found = self.in_log.pop((index, term), None)
-        lost: list[InLog] = []
+        lost: list[ProposedEntry] = []
         if self.in_log and _has_lost(next(iter(self.in_log)), index, term):
             lost = [self.in_log.pop(key) for key in [key for key in self.in_log if _has_lost(key, index, term)]]
         return found, lost
 
-    def take_all_waiting(self) -> list[InLog]:
+    def take_all_waiting(self) -> list[ProposedEntry]:
         waiting = list(self.in_log.values())
         self.in_log.clear()
         return waiting

@@ -11,11 +11,11 @@ import msgspec
 import structlog
 
 from wheelsched.cluster.replication.peers import Peers
-from wheelsched.cluster.replication.replica import Installation, RaftMember, matches
+from wheelsched.cluster.replication.replica import Installation, Replica, matches
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.replication.snapshots import (
-    Copying,
     IncomingSnapshot,
+    SnapshotInstaller,
     SnapshotRefused,
     SnapshotView,
     merge,
@@ -32,7 +32,7 @@ log = structlog.get_logger()
 SNAPSHOTS_MAX: Final = 2  # on their way, in each direction
 
 
-class SnapshotTraffic:
+class SnapshotTransfers:
     """`touch(member)`: its core may have work; `offer(member, message)`: a snapshot is at hand, its message is to be stepped."""
 
     def __init__(
@@ -41,8 +41,8 @@ class SnapshotTraffic:
         raft_log: RaftLog,
         peers: Peers,
         settings: ReplicaSettings,
-        touch: Callable[[RaftMember], None],
-        offer: Callable[[RaftMember, InstallSnapshot], None],
+        touch: Callable[[Replica], None],
+        offer: Callable[[Replica, InstallSnapshot], None],
     ) -> None:
         self._store = store
         self._log = raft_log
@@ -54,12 +54,12 @@ class SnapshotTraffic:
         self._sending: dict[tuple[int, int], tuple[int, asyncio.Future[bool]]] = {}
         self._behind: dict[tuple[int, int], tuple[int, int]] = {}  # the same, arrived: its index, and the log's last one then
         self._incoming_count = 0
-        self.installing: dict[RaftMember, None] = {}
+        self.installing: dict[Replica, None] = {}
         self.is_closed = False
 
     # ---- out
 
-    def send(self, member: RaftMember, message: InstallSnapshot) -> None:
+    def send(self, member: Replica, message: InstallSnapshot) -> None:
         """Read the group as it is applied now, which may be further than when the core asked for it."""
         place = (member.group, message.to)
         if place in self._sending or len(self._sending) >= SNAPSHOTS_MAX or self.is_closed:
@@ -76,7 +76,7 @@ class SnapshotTraffic:
         self._sending[place] = message.index, sent
         sent.add_done_callback(partial(self._on_sent, member, message.to))
 
-    def _on_sent(self, member: RaftMember, node: int, sent: asyncio.Future[bool]) -> None:
+    def _on_sent(self, member: Replica, node: int, sent: asyncio.Future[bool]) -> None:
         index, _ = self._sending.pop((member.group, node))
         ok = not sent.cancelled() and sent.exception() is None and sent.result()
         if not sent.cancelled() and (error := sent.exception()) is not None:
@@ -100,7 +100,7 @@ class SnapshotTraffic:
             if place[0] == group and index < up_to:
                 del self._behind[place]
 
-    def wanted_from(self, member: RaftMember) -> list[int]:
+    def wanted_from(self, member: Replica) -> list[int]:
         """Indexes behind which the group's log is wanted: of snapshots on their way, and of members whose snapshot
         arrived and which do not hold yet what was written while it was on its way. Were that dropped, they would need the next snapshot,
         and after it the next, for ever."""
@@ -117,7 +117,7 @@ class SnapshotTraffic:
 
     # ---- in: arrival
 
-    async def take(self, member: RaftMember, node: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> bool:
+    async def take(self, member: Replica, node: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> bool:
         """Receive one, offer it to the core, and return whether this replica holds it, durably."""
         if member.incoming is not None or self._incoming_count >= SNAPSHOTS_MAX or self.is_closed:
             return False
@@ -151,14 +151,14 @@ class SnapshotTraffic:
             self._offer(member, incoming.message)
         return await asyncio.shield(installed)
 
-    def settle_offer(self, member: RaftMember) -> None:
+    def settle_offer(self, member: Replica) -> None:
         """The core has seen the snapshot: it wants it, or it holds as much already, or its sender is deposed."""
         incoming = member.incoming
         assert incoming is not None, "a snapshot is stepped once, with its rows at hand"
         if not member.raft.is_installing:
             self.end(member, installed=member.raft.commit >= incoming.message.index)
 
-    def end(self, member: RaftMember, *, installed: bool) -> None:
+    def end(self, member: Replica, *, installed: bool) -> None:
         """It is the state now, or will not be."""
         incoming, future = member.incoming, member.installed
         member.incoming = member.installed = None
@@ -170,7 +170,7 @@ class SnapshotTraffic:
 
     # ---- in: installation
 
-    def begin(self, member: RaftMember, ready: Ready, puts: Puts) -> bool:
+    def begin(self, member: Replica, ready: Ready, puts: Puts) -> bool:
         """A Ready brings a snapshot; whether its rows take more than this turn's batch. Then the batch names it (`P`), the Ready and those
         after it wait, and `copy` goes on."""
         incoming, message = member.incoming, ready.snapshot
@@ -185,11 +185,11 @@ class SnapshotTraffic:
         # The promise counts from now on; the commit index only once there is something behind it.
         commit = self._log.hard_state(member.group).commit
         self._log.add_hard_state(puts, member.group, HardState(ready.hard_state.term, ready.hard_state.vote, commit))
-        member.installation = Installation(ready, Copying(self._store, member.group))
+        member.installation = Installation(ready, SnapshotInstaller(self._store, member.group))
         self.installing[member] = None
         return True
 
-    def copy(self, member: RaftMember) -> list[Ready]:
+    def copy(self, member: Replica) -> list[Ready]:
         """Copy one slice; once all is in place, the Readies to be written now, of which the first makes it the state."""
         installation = member.installation
         assert installation is not None
@@ -199,7 +199,7 @@ class SnapshotTraffic:
         del self.installing[member]
         return [installation.ready, *installation.waiting]
 
-    def put(self, member: RaftMember, ready: Ready, puts: Puts, ranges: Ranges) -> None:
+    def put(self, member: Replica, ready: Ready, puts: Puts, ranges: Ranges) -> None:
         """The rows that make a snapshot the group's state, its own included where they are not in place yet."""
         incoming = member.incoming
         assert incoming is not None and ready.snapshot is not None and ready.hard_state is not None

@@ -269,7 +269,7 @@ def described(row: bytes) -> tuple[InstallSnapshot, GroupState]:
     return message, decode_group(header.state)
 
 
-class Copying:
+class SnapshotInstaller:
     """Clears a group's rows and copies the staged ones in their place, a slice at a time; `P` is written before it begins."""
 
     def __init__(self, store: Store, group: int) -> None:

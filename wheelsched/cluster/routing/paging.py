@@ -28,7 +28,7 @@ assert 4 * COMMAND_BYTES_MAX < ANSWER_BYTES_MAX < BODY_BYTES_MAX, "one record fi
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Room:
+class PageBudget:
     """What is left of an answer while its records are gathered."""
 
     __slots__ = ("_left",)

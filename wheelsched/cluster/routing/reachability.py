@@ -3,8 +3,8 @@
 **A node that cannot serve says so, and callers move on.** A node is *cut off* if, for `CUT_OFF_AFTER_S`, some group has had no leader that
 it can reach, and either
 
-- a peer reaches the leaders of more groups (`Standing.BEHIND`), or
-- it reaches no leader at all, or fewer than half of the nodes, so the others may be working without it (`Standing.ISOLATED`).
+- a peer reaches the leaders of more groups (`Connectivity.BEHIND`), or
+- it reaches no leader at all, or fewer than half of the nodes, so the others may be working without it (`Connectivity.ISOLATED`).
 
 A group that has no leader anywhere cuts nobody off: every node misses it alike, and the other groups go on.
 
@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.replication import MultiRaft
 from wheelsched.model.keys import META_GROUP
 
 # One round of gossip may be lost without consequence.
@@ -40,7 +40,7 @@ _NEVER: Final = float("-inf")
 log = structlog.get_logger()
 
 
-class Leads(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class LeaderGossip(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The gossip of one node.
 
     `groups`: the groups with jobs that it leads, with their terms.
@@ -52,7 +52,7 @@ class Leads(msgspec.Struct, array_like=True, frozen=True, gc=False):
     missed_count: int | None = None
 
 
-class Standing(Enum):
+class Connectivity(Enum):
     """How well this node can serve, compared with the others."""
 
     SERVING = "serving"
@@ -60,39 +60,37 @@ class Standing(Enum):
     ISOLATED = "isolated"
 
 
-class Reach:
+class Reachability:
     """Tracks the gossip of the peers and derives this node's `standing` from it. Times are monotonic seconds."""
 
-    def __init__(
-        self, replicas: RaftReplicas, group_count: int, led: Callable[[], Sequence[int]], peers: Callable[[], Sequence[int]]
-    ) -> None:
+    def __init__(self, replicas: MultiRaft, group_count: int, led: Callable[[], Sequence[int]], peers: Callable[[], Sequence[int]]) -> None:
         self._replicas = replicas
         self._groups = frozenset((*range(group_count), META_GROUP))
         self._led = led
         self._peers = peers
-        self._gossip: dict[int, Leads] = {}
+        self._gossip: dict[int, LeaderGossip] = {}
         self._heard_s: dict[int, float] = {}  # when each peer last called this node
         self._answered_s: dict[int, float] = {}  # when each peer last answered this node
         self._first_look_s: float | None = None
         self._worse_since_s: float | None = None
         self.missed_count = len(self._groups)  # groups with no leader that this node can reach
         self._is_starting = True
-        self.standing = Standing.SERVING
+        self.standing = Connectivity.SERVING
         self.unreached: tuple[int, ...] = ()  # peers that calls do not get through to, or do not arrive from
 
     @property
     def is_cut_off(self) -> bool:
-        return self.standing is not Standing.SERVING
+        return self.standing is not Connectivity.SERVING
 
     def reason(self) -> str:
         """Return why callers should use another node, or "" if this one serves as well as any."""
-        if self.standing is Standing.BEHIND:
+        if self.standing is Connectivity.BEHIND:
             return f"this node cannot reach the leaders of {self.missed_count} groups, and another node reaches more of them"
-        if self.standing is Standing.ISOLATED:
+        if self.standing is Connectivity.ISOLATED:
             return f"this node cannot reach {len(self.unreached)} of its peers or the leaders of {self.missed_count} groups"
         return f"{self.missed_count} groups have no leader that this node knows of" if self._is_starting else ""
 
-    def on_gossip(self, node: int, leads: Leads, now_s: float) -> None:
+    def on_gossip(self, node: int, leads: LeaderGossip, now_s: float) -> None:
         self._gossip[node], self._heard_s[node] = leads, now_s
         self._recover(now_s)
 
@@ -117,9 +115,9 @@ class Reach:
         leads_meta = leads.leads_meta if leads.missed_count is not None else self._replicas.leader_of(META_GROUP) == node
         return [group for group, _ in leads.groups] + [META_GROUP] * leads_meta
 
-    def own_gossip(self) -> Leads:
+    def own_gossip(self) -> LeaderGossip:
         replicas = self._replicas
-        return Leads([(group, replicas.term_of(group)) for group in self._led()], replicas.leads(META_GROUP), self.missed_count)
+        return LeaderGossip([(group, replicas.term_of(group)) for group in self._led()], replicas.leads(META_GROUP), self.missed_count)
 
     def look(self, now_s: float) -> None:
         """Bring `standing` up to date."""
@@ -138,21 +136,21 @@ class Reach:
             self._is_starting = False
 
         standing = self._compare(missed, reached, node_count=len(peers) + 1)
-        if standing is Standing.SERVING:
+        if standing is Connectivity.SERVING:
             self._worse_since_s = None
         elif self._worse_since_s is None:
             self._worse_since_s = now_s
         if self._worse_since_s is None or now_s - self._worse_since_s >= CUT_OFF_AFTER_S:
             self._set_standing(standing)
 
-    def _compare(self, missed: Collection[int], reached: Sequence[int], *, node_count: int) -> Standing:
+    def _compare(self, missed: Collection[int], reached: Sequence[int], *, node_count: int) -> Connectivity:
         if not missed:
-            return Standing.SERVING
+            return Connectivity.SERVING
         if any(self._reaches_more(node, missed, reached) for node in reached):
-            return Standing.BEHIND
+            return Connectivity.BEHIND
         if len(missed) == len(self._groups) or 2 * (len(reached) + 1) < node_count:
-            return Standing.ISOLATED
-        return Standing.SERVING
+            return Connectivity.ISOLATED
+        return Connectivity.SERVING
 
     def _reaches_more(self, node: int, missed: Collection[int], reached: Sequence[int]) -> bool:
         if (missed_count := self._gossip[node].missed_count) is not None:
@@ -161,7 +159,7 @@ class Reach:
         up = {self._replicas.node_id, *reached}
         return any(2 * len(up.intersection(voters := self._replicas.configuration(group).voters)) > len(voters) for group in missed)
 
-    def _set_standing(self, standing: Standing) -> None:
+    def _set_standing(self, standing: Connectivity) -> None:
         was_cut_off, self.standing = self.is_cut_off, standing
         if self.is_cut_off and not was_cut_off:
             log.warning("node_cut_off", reason=self.reason(), remedy="check the network between this node and its peers")

@@ -18,10 +18,10 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from wheelsched.cluster.replication import RaftReplicas, propose_each
+from wheelsched.cluster.replication import MultiRaft, propose_each
 from wheelsched.cluster.replication.proposals import command_bytes
-from wheelsched.cluster.routing.reachability import SILENT_AFTER_S, Leads, Reach
-from wheelsched.cluster.routing.rpc import Call, encode
+from wheelsched.cluster.routing.reachability import SILENT_AFTER_S, LeaderGossip, Reachability
+from wheelsched.cluster.routing.rpc import Rpc, encode
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import BY_CODE, NotFound, NotLeader, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.model.commands import AnyCommand, Backfill, Create, CreateFlow, CreateWithKey, Discard, PutSchedule, Reply, StartRun
@@ -55,7 +55,7 @@ Request = Callable[[int, str, bytes, int], Awaitable[bytes]]
 Answerer = Callable[[int, str, bytes], Awaitable[bytes]]
 
 
-class Answer(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class CommandResult(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """What became of one command: its reply, or the error in its place."""
 
     reply: Reply | None
@@ -63,9 +63,9 @@ class Answer(msgspec.Struct, array_like=True, frozen=True, gc=False):
     detail: str = ""
 
 
-LEADS: Final[Call[None]] = Call("leads", tuple[Leads], None, is_safe=True)
-META_INDEX: Final[Call[int]] = Call("meta_index", tuple[()], int, is_safe=True)
-PROPOSE: Final[Call[list[Answer]]] = Call("propose", tuple[list[tuple[int, AnyCommand]]], list[Answer])
+LEADS: Final[Rpc[None]] = Rpc("leads", tuple[LeaderGossip], None, is_safe=True)
+META_INDEX: Final[Rpc[int]] = Rpc("meta_index", tuple[()], int, is_safe=True)
+PROPOSE: Final[Rpc[list[CommandResult]]] = Rpc("propose", tuple[list[tuple[int, AnyCommand]]], list[CommandResult])
 
 
 async def nobody(node: int, method: str, _body: bytes, _timeout_ms: int) -> bytes:
@@ -73,12 +73,12 @@ async def nobody(node: int, method: str, _body: bytes, _timeout_ms: int) -> byte
     raise AssertionError(f"cannot send {method} to node {node}: this is a single node")
 
 
-class Leaders:
+class LeaderRouter:
     """`request(node, method, body, timeout_ms)` as of `peers.Transport`; `peers()`: ids of the other nodes; `led()`: groups led here."""
 
     def __init__(
         self,
-        replicas: RaftReplicas,
+        replicas: MultiRaft,
         clock: Clock,
         group_count: int,
         led: Callable[[], Sequence[int]],
@@ -92,7 +92,7 @@ class Leaders:
         self.peers = peers
         self.own_id = replicas.node_id
         self.is_left = False  # this node was removed, and nobody answers it
-        self.reach = Reach(replicas, group_count, led, peers)
+        self.reach = Reachability(replicas, group_count, led, peers)
         self._told: dict[int, tuple[int, int | None]] = {}  # group -> (term, node); None once that node is silent or gives the group up
         self._calls: dict[asyncio.Timeout, int] = {}  # calls that wait for a response, and the node that each went to
         self._here: dict[str, Callable[..., Awaitable[Any]]] = {}
@@ -127,7 +127,7 @@ class Leaders:
             if term >= self._told.get(group, (0, 0))[0]:
                 self._told[group] = (term, node)
 
-    def _on_gossip(self, node: int, leads: Leads) -> None:
+    def _on_gossip(self, node: int, leads: LeaderGossip) -> None:
         now_s = _now_s()
         if self.reach.silent_s(node, now_s) >= SILENT_AFTER_S:
             self._gossip_wake.set()  # it has just started or come back, and is not ready until it hears from this node
@@ -180,7 +180,7 @@ class Leaders:
 
     async def _tell_leads(self, node: int) -> None:
         """What this node leads, and again what it leads by the time that this was answered."""
-        told: Leads | None = None
+        told: LeaderGossip | None = None
         while told != (leads := self.reach.own_gossip()):
             told = leads
             with suppress(WheelschedError):  # it is told again in a second
@@ -189,7 +189,7 @@ class Leaders:
 
     # What is answered here.
 
-    def serve(self, call: Call[Result], here: Callable[..., Awaitable[Result]]) -> None:
+    def serve(self, call: Rpc[Result], here: Callable[..., Awaitable[Result]]) -> None:
         """`here(*arguments)` answers a call, of this node and of others. Raises `NotLeader` for groups that are led elsewhere."""
 
         async def answer(_sender: int, _method: str, body: bytes) -> bytes:
@@ -240,7 +240,7 @@ class Leaders:
                     raise
             await _wait_for_leader()
 
-    async def ask(self, group: int, call: Call[Result], *arguments: Any) -> Result:
+    async def ask(self, group: int, call: Rpc[Result], *arguments: Any) -> Result:
         """The same of a typed call."""
         return await self.at_leader(
             group, lambda: self._here[call.name](*arguments), lambda node: self.ask_node(node, call, *arguments), is_safe=call.is_safe
@@ -250,7 +250,7 @@ class Leaders:
         """Whether to ask no more."""
         return self.is_left or _now_s() >= until_s
 
-    async def ask_node(self, node: int, call: Call[Result], *arguments: Any, timeout_ms: int = CALL_MS) -> Result:
+    async def ask_node(self, node: int, call: Rpc[Result], *arguments: Any, timeout_ms: int = CALL_MS) -> Result:
         if node == self.own_id:
             result: Result = await self._here[call.name](*arguments)
             return result
@@ -273,7 +273,7 @@ class Leaders:
             self._calls.pop(scope, None)
 
     async def ask_all(
-        self, call: Call[Result], arguments: Callable[[list[int]], tuple[Any, ...]], *, also: Sequence[int] = ()
+        self, call: Rpc[Result], arguments: Callable[[list[int]], tuple[Any, ...]], *, also: Sequence[int] = ()
     ) -> list[Result]:
         """The answers of all nodes that lead groups with jobs, or one of `also`; `arguments(groups)` of each."""
         until_s = _now_s() + PATIENCE_S
@@ -292,7 +292,7 @@ class Leaders:
             await _wait_for_leader()
 
     async def ask_everyone(
-        self, call: Call[Result], *arguments: Any, but: Collection[int | None] = (), timeout_ms: int = 1_000
+        self, call: Rpc[Result], *arguments: Any, but: Collection[int | None] = (), timeout_ms: int = 1_000
     ) -> dict[int, Result]:
         """The answers of all nodes that give one soon, leading or not, by their ids; this node's first."""
 
@@ -341,10 +341,10 @@ class Leaders:
             raise BY_CODE.get(answer.code, WheelschedError)(answer.detail)
         return [answer.reply or _refused(answer) for answer in answers]
 
-    async def _propose_all(self, pairs: Sequence[tuple[int, AnyCommand]]) -> list[Answer]:
+    async def _propose_all(self, pairs: Sequence[tuple[int, AnyCommand]]) -> list[CommandResult]:
         maybe: set[int] = set()
 
-        async def ask(node: int | None, places: list[int]) -> list[Answer]:
+        async def ask(node: int | None, places: list[int]) -> list[CommandResult]:
             answers = await self._propose_to(node, pairs, places)
             if maybe:
                 answers = [
@@ -361,7 +361,7 @@ class Leaders:
         # That nobody leads now does not undo what somebody may have taken before.
         return [_UNKNOWN if place in maybe and answer.code == NOT_LEADER else answer for place, answer in enumerate(answers)]
 
-    async def _propose_to(self, node: int | None, pairs: Sequence[tuple[int, AnyCommand]], places: Sequence[int]) -> list[Answer]:
+    async def _propose_to(self, node: int | None, pairs: Sequence[tuple[int, AnyCommand]], places: Sequence[int]) -> list[CommandResult]:
         if node is None:
             return [_NO_LEADER] * len(places)
         if len(places) > 1 and node != self.own_id and sum(command_bytes(pairs[place][1]) for place in places) > FORWARD_BYTES_MAX:
@@ -374,12 +374,12 @@ class Leaders:
             return [_NO_LEADER] * len(places)
         except WheelschedError as error:
             if not all(_is_safe(pairs[place][1]) for place in places):
-                return [Answer(None, error.code, error.detail)] * len(places)
+                return [CommandResult(None, error.code, error.detail)] * len(places)
             return [_MAYBE] * len(places)
 
-    async def _propose_here(self, pairs: list[tuple[int, AnyCommand]]) -> list[Answer]:
+    async def _propose_here(self, pairs: list[tuple[int, AnyCommand]]) -> list[CommandResult]:
         results = await propose_each(self._replicas, pairs, urgent=_is_urgent(pairs))
-        return [Answer(result) if isinstance(result, Reply) else _failed(result) for result in results]
+        return [CommandResult(result) if isinstance(result, Reply) else _failed(result) for result in results]
 
     async def propose_led(self, group: int, command: AnyCommand) -> Reply:
         """To a group that is led here."""
@@ -441,11 +441,11 @@ class Leaders:
 
 # What came to nothing, or may have: it is asked again.
 AGAIN: Final = frozenset({NOT_LEADER, Unavailable.code, OutcomeUnknown.code})
-_UNKNOWN: Final = Answer(None, OutcomeUnknown.code, "no node responded in time; the request may still have taken effect")
+_UNKNOWN: Final = CommandResult(None, OutcomeUnknown.code, "no node responded in time; the request may still have taken effect")
 # As `_NO_LEADER`, of what was sent before: to be proposed again, which does no harm.
-_MAYBE: Final = Answer(None, NOT_LEADER, "not answered")
+_MAYBE: Final = CommandResult(None, NOT_LEADER, "not answered")
 NO_LEADER: Final = "the job's group has no leader right now; retry in a second"
-_NO_LEADER: Final = Answer(None, NOT_LEADER, NO_LEADER)
+_NO_LEADER: Final = CommandResult(None, NOT_LEADER, NO_LEADER)
 _command_of: Final = itemgetter(1)
 _NEW_WORK: Final = frozenset({Create, CreateFlow, CreateWithKey, PutSchedule})
 
@@ -460,20 +460,20 @@ def _now_s() -> float:
     return asyncio.get_running_loop().time()
 
 
-def _failed(error: Exception) -> Answer:
+def _failed(error: Exception) -> CommandResult:
     if isinstance(error, NotLeader):
-        return Answer(None, NOT_LEADER, error.detail)
+        return CommandResult(None, NOT_LEADER, error.detail)
     if isinstance(error, WheelschedError):
-        return Answer(None, error.code, error.detail)
+        return CommandResult(None, error.code, error.detail)
     raise error
 
 
-def _told(answer: Answer) -> Answer:
+def _told(answer: CommandResult) -> CommandResult:
     """As callers know it: there is no telling them who leads."""
-    return Answer(None, Unavailable.code, answer.detail) if answer.code == NOT_LEADER else answer
+    return CommandResult(None, Unavailable.code, answer.detail) if answer.code == NOT_LEADER else answer
 
 
-def _refused(answer: Answer) -> Reply:
+def _refused(answer: CommandResult) -> Reply:
     return Reply(_told(answer).code, answer.detail)
 
 
@@ -487,6 +487,6 @@ def _is_safe(command: AnyCommand) -> bool:
     return not (isinstance(command, Create) and not command.fingerprint)
 
 
-def _is_gone(command: AnyCommand, answer: Answer) -> bool:
+def _is_gone(command: AnyCommand, answer: CommandResult) -> bool:
     """Of a discard that was sent before: it may be the reason itself why there is no such job."""
     return isinstance(command, Discard) and answer.reply is not None and answer.reply.refusal == NotFound.code

@@ -1,7 +1,7 @@
 """How the nodes of a cluster ask each other: a name, arguments and a result, each typed, in msgpack.
 
 A request that concerns one job or schedule goes to its leader as the HTTP request that it is (`api/forwarding.py`). Typed calls are for what
-is gathered from several nodes: who answers one registers it with `Leaders.serve`.
+is gathered from several nodes: who answers one registers it with `LeaderRouter.serve`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Result = TypeVar("Result")
 _UNREADABLE: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
-class Call(Generic[Result]):
+class Rpc(Generic[Result]):
     """One kind of call. `is_safe`: repeating it does no harm, so that an unknown outcome is asked for again."""
 
     def __init__(self, name: str, arguments: Any, result: Any, *, is_safe: bool = False) -> None:

@@ -15,14 +15,14 @@ HIGH_WATER_BYTES: Final = 1024 * 1024
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
 _GREETING_FRAMES_MAX: Final = 4
 
-OnFrame = Callable[["Wire", int, memoryview], None]
+OnFrame = Callable[["PeerConnection", int, memoryview], None]
 
 
 class ConnectionEnded(Exception):
     """The connection ended; the message says why."""
 
 
-class Wire(asyncio.Protocol):
+class PeerConnection(asyncio.Protocol):
     """A connection. Until `talk` is called its frames are awaited one by one with `next_frame`; from then on they go to `on_frame`.
 
     `on_fault` is called with what a callback raised and nobody handles: the node is broken and must stop. `on_end` is called once, with
@@ -33,8 +33,8 @@ class Wire(asyncio.Protocol):
         *,
         mono_ms: Callable[[], int],
         on_fault: Callable[[BaseException], None],
-        on_end: Callable[[Wire], None],
-        on_made: Callable[[Wire], None] | None = None,
+        on_end: Callable[[PeerConnection], None],
+        on_made: Callable[[PeerConnection], None] | None = None,
     ) -> None:
         self._mono_ms = mono_ms
         self._on_made = on_made
@@ -48,7 +48,7 @@ class Wire(asyncio.Protocol):
         self._out_bytes = 0
         self._flush_due = False
         self._on_frame: OnFrame | None = None
-        self._on_writable: Callable[[Wire], None] | None = None
+        self._on_writable: Callable[[PeerConnection], None] | None = None
         self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._is_closing = False
         self.is_paused = False
@@ -92,7 +92,7 @@ class Wire(asyncio.Protocol):
             await self._inbox_filled
         return self._inbox.popleft()
 
-    def talk(self, version: int, bytes_max: int, on_frame: OnFrame, on_writable: Callable[[Wire], None]) -> None:
+    def talk(self, version: int, bytes_max: int, on_frame: OnFrame, on_writable: Callable[[PeerConnection], None]) -> None:
         """The greeting is over: frames of `version` go to `on_frame` from here on, those that already came among them.
         `on_writable` is asked for more each time the wire writes."""
         self.version, self._reader.bytes_max = version, bytes_max

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import structlog
 
-from wheelsched.cluster.transport.connection import Wire
+from wheelsched.cluster.transport.connection import PeerConnection
 from wheelsched.cluster.transport.errors import Busy
 from wheelsched.cluster.transport.frames import (
     BODY_BYTES_MAX,
@@ -34,13 +34,13 @@ _ANSWER_BYTES_MAX: Final = BODY_BYTES_MAX - 1024
 _TIMEOUT_MS_MAX: Final = 10 * 60_000
 
 
-class PeerCalls:
+class InboundRpcs:
     """Ends with its connection: who asked is then no more, and what it asked for is cancelled."""
 
     def __init__(
         self,
         node: int,
-        wire: Wire,
+        wire: PeerConnection,
         handler: Callable[[int, str, bytes], Awaitable[bytes]],
         start: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]],
         mono_ms: Callable[[], int],

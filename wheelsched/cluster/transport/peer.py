@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from wheelsched.cluster.transport.connection import HIGH_WATER_BYTES, Wire
+from wheelsched.cluster.transport.connection import HIGH_WATER_BYTES, PeerConnection
 from wheelsched.cluster.transport.frames import BODY_BYTES_MAX, FrameKind, encode_raft_batch
 from wheelsched.raft import AnyMessage, Append
 
@@ -58,8 +58,8 @@ class Peer:
         self.address = address
         self.told: tuple[str, int] | None = None  # where it is by its own settings, since it called us
         self._misses = 0
-        self.wire: Wire | None = None  # ours to it, greeted
-        self.accepted: Wire | None = None  # its to us, greeted
+        self.wire: PeerConnection | None = None  # ours to it, greeted
+        self.accepted: PeerConnection | None = None  # its to us, greeted
         self.has_cluster = False  # whether `wire` leads to a member, and not to a blank node
         self.connected = asyncio.Event()
         self.calls: dict[int, PendingCall] = {}
@@ -147,7 +147,7 @@ class Peer:
 
     # ---- to the connection
 
-    def fill(self, wire: Wire) -> int:
+    def fill(self, wire: PeerConnection) -> int:
         """Hand queued frames to the connection, up to what it should hold; how many messages were too large and dropped.
 
         Messages before requests: elections wait for nobody."""
@@ -164,7 +164,7 @@ class Peer:
                 wire.write(FrameKind.REQUEST, frame)
         return dropped
 
-    def _put_messages(self, wire: Wire) -> int:
+    def _put_messages(self, wire: PeerConnection) -> int:
         if self._raft_bytes <= RAFT_FRAME_BYTES:
             batch = list(self._raft)
             self._raft.clear()

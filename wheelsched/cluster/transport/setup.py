@@ -16,7 +16,7 @@ from wheelsched.core.settings import Settings, TlsSettings, peer_listener, raft_
 from wheelsched.core.tokens import secret_of
 from wheelsched.core.userfiles import SMALL_FILE_BYTES_MAX, InputError, read_bytes
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
-from wheelsched.runtime.files import Files
+from wheelsched.runtime.files import FileWatcher
 from wheelsched.runtime.tls import load_authority, load_certificate
 
 SECRET_BYTES_MIN: Final = 16
@@ -74,7 +74,7 @@ def read_tls(settings: TlsSettings) -> Tls:
     return Tls(caller=contexts[0], listener=contexts[1])
 
 
-def follow_tls(transport: Transport, files: Files, settings: TlsSettings) -> None:
+def follow_tls(transport: Transport, files: FileWatcher, settings: TlsSettings) -> None:
     """New certificates and authorities count for connections from then on."""
 
     def take_up() -> None:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import structlog
 
-from wheelsched.cluster.transport.connection import Wire
+from wheelsched.cluster.transport.connection import PeerConnection
 from wheelsched.cluster.transport.frames import (
     CHUNK_BYTES_MAX,
     Abandon,
@@ -38,7 +38,7 @@ SENDER_PATIENCE_MS: Final = 600_000
 RECEIVER_PATIENCE_MS: Final = 60_000
 
 OnChunk = Callable[[int, int, int, int, bytes, bool], Awaitable[bool]]
-Dial = Callable[[int], Awaitable[Wire | None]]
+Dial = Callable[[int], Awaitable[PeerConnection | None]]
 
 
 class Throttle:
@@ -92,7 +92,7 @@ class OutgoingSnapshot:
         self._is_waiting = True  # for one of the slots: its time does not run yet
         self._progress_mono_ms = self._open_mono_ms = mono_ms()  # the last acknowledgement; when a connection was last seen to stand
         self._wake = asyncio.Event()
-        self._wire: Wire | None = None
+        self._wire: PeerConnection | None = None
         result.add_done_callback(lambda _: self._wake.set())
 
     async def run(self) -> None:
@@ -157,7 +157,7 @@ class OutgoingSnapshot:
             self._verdict = False
             self._wake.set()
 
-    async def _send_on(self, wire: Wire) -> None:
+    async def _send_on(self, wire: PeerConnection) -> None:
         """Send on one connection until it ends or there is a verdict."""
         self._wire = wire
         sent = -1  # highest sequence sent on this connection
@@ -203,7 +203,7 @@ class _Incoming:
 
     __slots__ = ("expected", "group", "handled", "heard_mono_ms", "pieces", "sender", "snapshot_id", "stream", "task", "verdict", "wire")
 
-    def __init__(self, sender: int, first: Chunk, wire: Wire) -> None:
+    def __init__(self, sender: int, first: Chunk, wire: PeerConnection) -> None:
         self.sender, self.group, self.snapshot_id, self.stream = sender, first.group, first.snapshot_id, first.stream
         self.wire = wire
         self.expected = 0  # sequence of the next piece
@@ -241,7 +241,7 @@ class IncomingSnapshots:
     def active_count(self) -> int:
         return sum(incoming.verdict is ChunkVerdict.WRITTEN for incoming in self._incoming.values())
 
-    def on_frame(self, wire: Wire, sender: int, kind: int, body: memoryview) -> None:
+    def on_frame(self, wire: PeerConnection, sender: int, kind: int, body: memoryview) -> None:
         """Raises `FrameError`."""
         if kind == FrameKind.CHUNK:
             self._take(wire, sender, decode_body(FrameKind.CHUNK, body, Chunk))
@@ -259,7 +259,7 @@ class IncomingSnapshots:
             elif now_mono_ms - incoming.heard_mono_ms > RECEIVER_PATIENCE_MS:
                 self._forget(incoming, "the sender did not reconnect")
 
-    def _take(self, wire: Wire, sender: int, chunk: Chunk) -> None:
+    def _take(self, wire: PeerConnection, sender: int, chunk: Chunk) -> None:
         key = (sender, chunk.group)
         incoming = self._incoming.get(key)
         if incoming is None or incoming.stream != chunk.stream:
@@ -309,7 +309,7 @@ class IncomingSnapshots:
         incoming.wire.write(FrameKind.CHUNK_ACK, encode_body(ack))
 
     @staticmethod
-    def _answer(wire: Wire, chunk: Chunk, verdict: ChunkVerdict, reason: str) -> None:
+    def _answer(wire: PeerConnection, chunk: Chunk, verdict: ChunkVerdict, reason: str) -> None:
         wire.write(FrameKind.CHUNK_ACK, encode_body(ChunkAck(chunk.group, chunk.stream, chunk.sequence, verdict, reason)))
 
     def _forget(self, incoming: _Incoming, why: str) -> None:

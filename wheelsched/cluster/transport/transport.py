@@ -18,7 +18,7 @@ import msgspec
 import structlog
 
 from wheelsched.cluster.transport.clock_offsets import ClockOffsets
-from wheelsched.cluster.transport.connection import ConnectionEnded, Wire
+from wheelsched.cluster.transport.connection import ConnectionEnded, PeerConnection
 from wheelsched.cluster.transport.errors import Busy, NotConnected
 from wheelsched.cluster.transport.frames import (
     BODY_BYTES_MAX,
@@ -51,14 +51,14 @@ from wheelsched.cluster.transport.handshake import (
     proof_of,
     secret_refusal,
 )
-from wheelsched.cluster.transport.inbound_rpc import PeerCalls, check_request, problem_of
+from wheelsched.cluster.transport.inbound_rpc import InboundRpcs, check_request, problem_of
 from wheelsched.cluster.transport.peer import Peer, PeerAddress, PendingCall
 from wheelsched.cluster.transport.snapshot_stream import IncomingSnapshots, OutgoingSnapshot, Throttle
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import OutcomeUnknown
 from wheelsched.raft import AnyMessage, Append, is_sound
 from wheelsched.runtime.clock import machine_wall_ms
-from wheelsched.runtime.tls import TlsDoor
+from wheelsched.runtime.tls import TlsAcceptor
 
 log = structlog.get_logger(__name__)
 
@@ -168,12 +168,12 @@ class TransportStatistics:
 class _Link:
     """What the transport knows of a connection, beside the wire itself."""
 
-    wire: Wire
+    wire: PeerConnection
     is_caller: bool
     peer: Peer | None = None
     hello: Hello | None = None  # the other side's
     bulk: OutgoingSnapshot | None = None
-    calls: PeerCalls | None = None  # the peer's requests that are under way here
+    calls: InboundRpcs | None = None  # the peer's requests that are under way here
     pings: dict[int, int] = field(default_factory=dict)  # number -> when sent, monotonic
     ping_due_mono_ms: int = 0
     address: str = ""  # of the other end
@@ -205,7 +205,7 @@ class Transport:
         self._options = options
         self._peers: dict[int, Peer] = {}
         self._dialers: dict[int, asyncio.Task[None]] = {}
-        self._links: dict[Wire, _Link] = {}
+        self._links: dict[PeerConnection, _Link] = {}
         self._deadlines: list[tuple[int, int, int]] = []  # (monotonic ms, node, number of the request)
         self._number = 0
         self._server: asyncio.Server | None = None
@@ -247,9 +247,9 @@ class Transport:
                 self._server = server
         return self.port
 
-    def _tls_door(self) -> TlsDoor:
+    def _tls_door(self) -> TlsAcceptor:
         options = self._options
-        return TlsDoor(
+        return TlsAcceptor(
             self._accept, lambda: cast(Tls, self.tls).listener, room=lambda: options.greetings_max, greeting_s=options.greeting_ms / 1_000
         )
 
@@ -499,13 +499,13 @@ class Transport:
         wait_ms = longest_ms // 2 + int(self._rng.random() * (longest_ms / 2))
         await self._clock.sleep_until(self._clock.mono_ms() + wait_ms)
 
-    async def _dial_bulk(self, snapshot: OutgoingSnapshot, attempt: int) -> Wire | None:
+    async def _dial_bulk(self, snapshot: OutgoingSnapshot, attempt: int) -> PeerConnection | None:
         if attempt:
             await self._back_off(attempt)
         peer = self._peers.get(snapshot.node)
         return None if peer is None else await self._dial(peer, snapshot)
 
-    async def _dial(self, peer: Peer, bulk: OutgoingSnapshot | None = None) -> Wire | None:
+    async def _dial(self, peer: Peer, bulk: OutgoingSnapshot | None = None) -> PeerConnection | None:
         """Connect and greet; None where that fails, said once for each reason."""
         host, port = peer.where()
         wire = self._make_wire()
@@ -528,7 +528,7 @@ class Transport:
             raise
         return wire
 
-    async def _connect(self, wire: Wire, host: str, port: int) -> None:
+    async def _connect(self, wire: PeerConnection, host: str, port: int) -> None:
         try:
             async with asyncio.timeout(self._options.connect_ms / 1_000):
                 await asyncio.get_running_loop().create_connection(
@@ -567,10 +567,10 @@ class Transport:
 
     # ---- listening
 
-    def _accept(self) -> Wire:
-        return Wire(mono_ms=self._clock.mono_ms, on_fault=self._fail, on_end=self._on_end, on_made=self._on_made)
+    def _accept(self) -> PeerConnection:
+        return PeerConnection(mono_ms=self._clock.mono_ms, on_fault=self._fail, on_end=self._on_end, on_made=self._on_made)
 
-    def _on_made(self, wire: Wire) -> None:
+    def _on_made(self, wire: PeerConnection) -> None:
         if self._tasks is None:
             wire.abort("this node stops")
             return
@@ -611,7 +611,7 @@ class Transport:
         wire.write(FrameKind.CONFIRM, encode_body(Confirm()))
         self._note_settings(peer, mine, theirs)
         link.peer = peer
-        link.calls = PeerCalls(
+        link.calls = InboundRpcs(
             peer.node, wire, self._handlers.on_request, self._start_task, self._clock.mono_ms, count_max=self._options.calls_max
         )
         if not theirs.bulk:
@@ -671,13 +671,13 @@ class Transport:
         refusal = refusal or self._stranger(theirs)
         self._reject(link.wire, refusal)
 
-    def _reject(self, wire: Wire, refusal: Refusal | None) -> None:
+    def _reject(self, wire: PeerConnection, refusal: Refusal | None) -> None:
         if refusal is not None:
             wire.write(FrameKind.REFUSAL, encode_body(refusal))
             wire.close(refusal.reason)
             raise ConnectionEnded(refusal.reason)
 
-    async def _next(self, wire: Wire, kind: FrameKind, *, is_proven: bool = False) -> bytes:
+    async def _next(self, wire: PeerConnection, kind: FrameKind, *, is_proven: bool = False) -> bytes:
         """The next frame of the greeting. `is_proven`: the other side has shown that it belongs to the cluster; of anybody else a refusal
         is a reason to log and no more."""
         found, body = await wire.next_frame()
@@ -705,10 +705,10 @@ class Transport:
 
     # ---- connections
 
-    def _make_wire(self) -> Wire:
-        return Wire(mono_ms=self._clock.mono_ms, on_fault=self._fail, on_end=self._on_end)
+    def _make_wire(self) -> PeerConnection:
+        return PeerConnection(mono_ms=self._clock.mono_ms, on_fault=self._fail, on_end=self._on_end)
 
-    def _on_end(self, wire: Wire) -> None:
+    def _on_end(self, wire: PeerConnection) -> None:
         link = self._links.pop(wire, None)
         if wire.is_refused:
             self._counts["frames_refused"] += 1
@@ -757,14 +757,14 @@ class Transport:
                 )
         peer.drop_requests()
 
-    def _fill(self, wire: Wire) -> None:
+    def _fill(self, wire: PeerConnection) -> None:
         link = self._links.get(wire)
         if link is not None and link.peer is not None and link.peer.wire is wire:
             self._count_dropped(link.peer, link.peer.fill(wire))
 
     # ---- frames
 
-    def _on_answer(self, wire: Wire, kind: int, body: memoryview) -> None:
+    def _on_answer(self, wire: PeerConnection, kind: int, body: memoryview) -> None:
         """On a connection of ours."""
         link = self._links[wire]
         match kind:
@@ -777,7 +777,7 @@ class Transport:
             case _:
                 self._counts["frames_unknown"] += 1
 
-    def _on_call(self, wire: Wire, kind: int, body: memoryview) -> None:
+    def _on_call(self, wire: PeerConnection, kind: int, body: memoryview) -> None:
         """On a connection of a peer."""
         link = self._links[wire]
         assert link.peer is not None and link.hello is not None and link.calls is not None
@@ -908,7 +908,7 @@ class Transport:
                 )
 
 
-def _check_open(wire: Wire) -> None:
+def _check_open(wire: PeerConnection) -> None:
     """What ended while something was awaited must not be taken for connected: nobody would be told of its end again."""
     if not wire.is_open:
         raise ConnectionEnded(wire.ended_because)

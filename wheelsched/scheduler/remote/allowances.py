@@ -19,15 +19,25 @@ from typing import Any, Final
 import msgspec
 import structlog
 
-from wheelsched.cluster.replication.multi_raft import RaftReplicas
+from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.routing.router import Request
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import NotLeader
 from wheelsched.model.keys import META_GROUP
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.queues import QueueMemory
-from wheelsched.scheduler.remote.coordinator import DONE, TOKENS_AGAIN_MS, TOKENS_MS, Allowed, Coordinator, Given, Name, QueueReport, Report
+from wheelsched.scheduler.queues import QueueState
+from wheelsched.scheduler.remote.coordinator import (
+    DONE,
+    TOKENS_AGAIN_MS,
+    TOKENS_MS,
+    AllowanceResponse,
+    Coordinator,
+    Name,
+    QueueAllowance,
+    QueueReport,
+    UsageReport,
+)
 from wheelsched.scheduler.remote.offers import NO_ANSWER
 
 RENEW_MS: Final = 1_000
@@ -46,9 +56,9 @@ ENTRIES_MAX: Final = 5_000
 
 log = structlog.get_logger()
 
-REPORT_USE: Final[Call[Allowed]] = Call("report_use", tuple[Report], Allowed, is_safe=True)
-META_POSITION: Final[Call[int]] = Call("meta_position", tuple[()], int, is_safe=True)
-ASK_REPORT: Final[Call[None]] = Call("ask_report", tuple[list[tuple[str, str]]], None, is_safe=True)
+REPORT_USE: Final[Rpc[AllowanceResponse]] = Rpc("report_use", tuple[UsageReport], AllowanceResponse, is_safe=True)
+META_POSITION: Final[Rpc[int]] = Rpc("meta_position", tuple[()], int, is_safe=True)
+ASK_REPORT: Final[Rpc[None]] = Rpc("ask_report", tuple[list[tuple[str, str]]], None, is_safe=True)
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -77,14 +87,14 @@ class AllowanceStatistics:
 
 
 class Allowances:
-    """See `dispatch.queues.Sharing`. `request` and `peers` as of `Leaders`."""
+    """See `dispatch.queues.Sharing`. `request` and `peers` as of `LeaderRouter`."""
 
     METHODS: Final = frozenset({REPORT_USE.name, ASK_REPORT.name, META_POSITION.name})
 
     def __init__(
         self,
         dispatcher: Dispatcher,
-        replicas: RaftReplicas,
+        replicas: MultiRaft,
         request: Request,
         peers: Callable[[], Sequence[int]],
         clock: Clock,
@@ -108,8 +118,8 @@ class Allowances:
         self._token = 0
         self._coordinator_id = 0
         self._coordinator: Coordinator | None = None  # this node's, while it is the coordinator
-        self._uses: dict[QueueMemory, _QueueUse] = {}
-        self._due: dict[QueueMemory, int] = {}  # to be reported, and when
+        self._uses: dict[QueueState, _QueueUse] = {}
+        self._due: dict[QueueState, int] = {}  # to be reported, and when
         self._wake = asyncio.Event()
         self._tasks: asyncio.TaskGroup | None = None
         self._reports = self._unanswered = 0
@@ -121,7 +131,7 @@ class Allowances:
 
     # What queues and groups report.
 
-    def on_settings(self, queue: QueueMemory) -> None:
+    def on_settings(self, queue: QueueState) -> None:
         settings = queue.settings
         if settings.max_concurrency < 0 and settings.rate_per_s < 0:
             if self._uses.pop(queue, None) is not None:
@@ -135,7 +145,7 @@ class Allowances:
             queue.allowance, queue.is_recalled = 0, False
         self._report_in(queue, 0)
 
-    def on_no_room(self, queue: QueueMemory) -> None:
+    def on_no_room(self, queue: QueueState) -> None:
         use = self._uses.get(queue)
         if use is None:
             return
@@ -146,7 +156,7 @@ class Allowances:
         elif queue.settings.rate_per_s >= 0 and queue.tokens < 1:
             self._report_at(queue, use.tokens_again_ms)
 
-    def on_freed(self, queue: QueueMemory) -> None:
+    def on_freed(self, queue: QueueState) -> None:
         use = self._uses.get(queue)
         if use is None:
             return
@@ -155,7 +165,7 @@ class Allowances:
         if (queue.allowance <= used < use.reported_used) or (not queue.wanting_count and used < use.reported_used + use.reported_ready):
             self._report_in(queue, FREED_MS)
 
-    def on_started(self, queue: QueueMemory) -> None:
+    def on_started(self, queue: QueueState) -> None:
         if queue in self._uses:
             self._report_in(queue, TOKENS_AGAIN_MS if queue.tokens else 0)
 
@@ -179,10 +189,10 @@ class Allowances:
         self._coordinator = Coordinator(self._rng.getrandbits(62) | 1, self._group_count, self._limits, self._clock.mono_ms(), self._burst)
         return self._coordinator
 
-    def _report_in(self, queue: QueueMemory, in_ms: int) -> None:
+    def _report_in(self, queue: QueueState, in_ms: int) -> None:
         self._report_at(queue, self._clock.mono_ms() + in_ms)
 
-    def _report_at(self, queue: QueueMemory, at_ms: int) -> None:
+    def _report_at(self, queue: QueueState, at_ms: int) -> None:
         if at_ms < self._due.get(queue, 1 << 62):
             self._due[queue] = at_ms
             self._wake.set()
@@ -198,7 +208,7 @@ class Allowances:
         self.on_ask(*ASK_REPORT.decode(body))
         return _encode(None)
 
-    def on_report(self, sender: int, report: Report) -> Allowed:
+    def on_report(self, sender: int, report: UsageReport) -> AllowanceResponse:
         """Raises `NotLeader` where this node is not the coordinator at this instant."""
         if not self._replicas.leads(META_GROUP):
             self._coordinator = None
@@ -316,7 +326,7 @@ class Allowances:
         found_no_room = [queue for queue in due if self._uses[queue].found_no_room]
         led_terms = [(group, self._replicas.term_of(group)) for group in led] if is_new else None
         entries = [self._entry(queue) for queue in due]
-        report = Report(self._token, self._life, self._number, epoch, led_terms, entries)
+        report = UsageReport(self._token, self._life, self._number, epoch, led_terms, entries)
         for queue in due:
             self._due.pop(queue, None)
             self._uses[queue].found_no_room = False
@@ -340,7 +350,7 @@ class Allowances:
                     self._take(queue, entry, given, now_ms)
         return 0
 
-    def _report_again(self, due: Sequence[QueueMemory], found_no_room: Sequence[QueueMemory]) -> None:
+    def _report_again(self, due: Sequence[QueueState], found_no_room: Sequence[QueueState]) -> None:
         for queue in due:
             if queue in self._uses:
                 self._report_in(queue, 0)
@@ -348,12 +358,12 @@ class Allowances:
             if queue in self._uses:
                 self._uses[queue].found_no_room = True
 
-    async def _put(self, coordinator: int, report: Report) -> Allowed:
+    async def _put(self, coordinator: int, report: UsageReport) -> AllowanceResponse:
         if coordinator == self._own_id:
             return self.on_report(coordinator, report)
         return REPORT_USE.decode_result(await self._request(coordinator, REPORT_USE.name, REPORT_USE.encode((report,)), ANSWER_MS))
 
-    def _entry(self, queue: QueueMemory) -> QueueReport:
+    def _entry(self, queue: QueueState) -> QueueReport:
         settings, use = queue.settings, self._uses[queue]
         is_wanted = use.found_no_room or queue.is_asked_for
         ready = min(queue.wanting_count, READY_MAX) if is_wanted and not settings.paused else 0
@@ -364,7 +374,7 @@ class Allowances:
         idle_ms = queue.idle_ms() if settings.strict_burst else None
         return QueueReport(queue.tenant, queue.name, allowance, queue.running, queue.reserved, ready, tokens, returned, idle_ms)
 
-    def _take(self, queue: QueueMemory, entry: QueueReport, given: Given, sent_at_ms: int) -> None:
+    def _take(self, queue: QueueState, entry: QueueReport, given: QueueAllowance, sent_at_ms: int) -> None:
         """Go by an answer."""
         use = self._uses[queue]
         if not given.is_limited:

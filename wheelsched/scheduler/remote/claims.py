@@ -29,7 +29,7 @@ from wheelsched.cluster.routing.rpc import split_to_fit
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.queues import QueueMemory, Waiter
+from wheelsched.scheduler.queues import QueueState, Waiter
 from wheelsched.scheduler.remote.offers import (
     CLAIM_NOW,
     DELIVER,
@@ -40,10 +40,10 @@ from wheelsched.scheduler.remote.offers import (
     WITHDRAW,
     Delivery,
     Grant,
-    Granted,
-    Hint,
     Offer,
+    OfferResponse,
     Offers,
+    ReadyHint,
 )
 
 TICK_MS: Final = 250
@@ -131,7 +131,7 @@ class RemoteClaimStatistics:
 
 
 class RemoteClaims:
-    """The claims of a node that is one of several. `claim` is the same of the groups led here alone; `request` and `peers` as of `Leaders`;
+    """The claims of a node that is one of several. `claim` is the same of the groups led here alone; `request` and `peers` as of `LeaderRouter`;
     `give_back(jobs)` releases leased jobs wherever their groups are led."""
 
     METHODS: Final = frozenset({DEMAND.name, OFFER.name, WITHDRAW.name, DELIVER.name})
@@ -158,12 +158,12 @@ class RemoteClaims:
         self._draining = False
         self._nodes: list[int] = []  # the others; looked up each tick, for a claim comes more often
         # Of the waiters here.
-        self._interest: dict[QueueMemory, int] = {}  # last claim, monotonic
-        self._told: dict[int, dict[QueueMemory, int]] = {}  # node -> places it knows of
-        self._untold: dict[int, dict[QueueMemory, None]] = {}
+        self._interest: dict[QueueState, int] = {}  # last claim, monotonic
+        self._told: dict[int, dict[QueueState, int]] = {}  # node -> places it knows of
+        self._untold: dict[int, dict[QueueState, None]] = {}
         self._telling: set[int] = set()
         self._flush_is_due = False
-        self._hints: dict[QueueMemory, dict[int, _Known]] = {}
+        self._hints: dict[QueueState, dict[int, _Known]] = {}
         self._next_hints: dict[int, asyncio.Future[None]] = {}  # by node: done when the next demand sent to it is answered or lost
         self._round_trip_ms: dict[int, int] = {}  # of the last demand, by node
         self._silent_until_ms: dict[int, int] = {}  # nodes that did not answer the last demand: no claim waits for them until then
@@ -275,7 +275,7 @@ class RemoteClaims:
         return await self._search(wanted, memories)
 
     async def _fill(
-        self, wanted: _Wanted, queues: Sequence[QueueMemory], jobs: list[ClaimedJob], asked: set[int], *, needs_hints: bool
+        self, wanted: _Wanted, queues: Sequence[QueueState], jobs: list[ClaimedJob], asked: set[int], *, needs_hints: bool
     ) -> list[ClaimedJob]:
         """Add to a claim's `jobs` from the nodes not yet `asked`, so that batches do not shrink as the cluster grows."""
         if needs_hints:
@@ -284,7 +284,7 @@ class RemoteClaims:
         more = await self._claim_from(wanted, plan, has_jobs=True) if plan else []
         return wanted.in_order(jobs + more) if more else jobs
 
-    async def _search(self, wanted: _Wanted, queues: Sequence[QueueMemory]) -> list[ClaimedJob]:
+    async def _search(self, wanted: _Wanted, queues: Sequence[QueueState]) -> list[ClaimedJob]:
         """Look on all nodes for a claim that has found nothing so far."""
         await self._refresh_hints(queues, has_jobs=False)
         asked: set[int] = set()
@@ -297,7 +297,7 @@ class RemoteClaims:
         # A share goes only to a node whose jobs a worker is waiting for, so the claim has to be a long poll for a moment.
         return await self._claim_local(wanted, wanted.jobs_max, self._patience_ms(SHARE_MS, SHARE_ROUND_TRIPS))
 
-    def _lacks_share(self, queue: QueueMemory) -> bool:
+    def _lacks_share(self, queue: QueueState) -> bool:
         """Whether some node has ready jobs that it may start only with a share of a cap or rate."""
         if not queue.needs_share:
             return False
@@ -309,7 +309,7 @@ class RemoteClaims:
     def _patience_ms(self, base_ms: int, round_trips: int) -> int:
         return min(base_ms + round_trips * max(self._round_trip_ms.values(), default=0), CLAIM_MS)
 
-    async def _refresh_hints(self, queues: Sequence[QueueMemory], *, has_jobs: bool) -> None:
+    async def _refresh_hints(self, queues: Sequence[QueueState], *, has_jobs: bool) -> None:
         """Ask all nodes what they have ready. A slow node is waited for only while no jobs are in sight, and a silent one not at all."""
         if self._tasks is None:
             return
@@ -326,7 +326,7 @@ class RemoteClaims:
             if late and not has_jobs and not self._plan(queues, 1, set()):
                 await asyncio.wait(late, timeout=RENEW_MS / 1000)
 
-    def _plan(self, queues: Sequence[QueueMemory], count: int, asked: set[int]) -> dict[int, int]:
+    def _plan(self, queues: Sequence[QueueState], count: int, asked: set[int]) -> dict[int, int]:
         """Return how many of `count` jobs to claim from each node not yet `asked`: preferred queues first, then the oldest jobs."""
         now_ms = self._clock.mono_ms()
         plan: dict[int, int] = {}
@@ -352,10 +352,10 @@ class RemoteClaims:
         self.give_back(rest)
         return fitting
 
-    def _known(self, tenant: str, queues: Sequence[str]) -> list[QueueMemory]:
+    def _known(self, tenant: str, queues: Sequence[str]) -> list[QueueState]:
         return [queue for name in queues if (queue := self._queues.get(tenant, name)) is not None]
 
-    def _ahead(self, queues: Sequence[QueueMemory], asked: set[int]) -> int | None:
+    def _ahead(self, queues: Sequence[QueueState], asked: set[int]) -> int | None:
         """A node whose jobs should be taken before those here, by what it said within a second or so: of the first queue that has any,
         in order of preference, the precise ones or those due earlier. Approximate, and enough that no node's jobs are left to age
         because workers ask another one."""
@@ -370,7 +370,7 @@ class RemoteClaims:
             return first[2]
         return None
 
-    def _first_of(self, queue: QueueMemory, now_ms: int, asked: set[int]) -> list[tuple[int, int, int]]:
+    def _first_of(self, queue: QueueState, now_ms: int, asked: set[int]) -> list[tuple[int, int, int]]:
         """(lane, fire_at, node) of those that have something ready."""
         return [
             (known.lane, known.fire_at_ms, node)
@@ -436,10 +436,10 @@ class RemoteClaims:
                 if self._told.get(node, {}).get(queue, 0) <= 0:
                     self._tell_soon(node, queue)
 
-    def on_surplus(self, queue: QueueMemory) -> None:
+    def on_surplus(self, queue: QueueState) -> None:
         self.offers.on_surplus(queue)
 
-    def serve_starved(self, queue: QueueMemory) -> None:
+    def serve_starved(self, queue: QueueState) -> None:
         self.offers.serve_starved(queue)
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
@@ -450,13 +450,13 @@ class RemoteClaims:
 
     # What the waiters here want.
 
-    def _note_interest(self, queue: QueueMemory) -> None:
+    def _note_interest(self, queue: QueueState) -> None:
         if queue not in self._interest:
             for node in self._nodes:
                 self._tell_soon(node, queue)
         self._interest[queue] = self._clock.mono_ms()
 
-    def _tell_soon(self, node: int, queue: QueueMemory) -> None:
+    def _tell_soon(self, node: int, queue: QueueState) -> None:
         """In this turn of the loop, with whatever else comes up in it, and when the call before is answered."""
         self._untold.setdefault(node, {})[queue] = None
         if not self._flush_is_due:
@@ -501,7 +501,7 @@ class RemoteClaims:
         if (waiting := self._next_hints.pop(node, None)) is not None:
             waiting.set_result(None)
 
-    def _take_hints(self, node: int, queues: list[QueueMemory], hints: list[Hint]) -> None:
+    def _take_hints(self, node: int, queues: list[QueueState], hints: list[ReadyHint]) -> None:
         until_ms = self._clock.mono_ms() + HINT_MS
         for queue, hint in zip(queues, hints, strict=False):
             self._hints.setdefault(queue, {})[node] = _Known(hint.ready, hint.lane, hint.fire_at_ms, hint.is_empty, until_ms)
@@ -530,11 +530,11 @@ class RemoteClaims:
 
     # Promises to the waiters here.
 
-    def on_offer(self, sender: int, offer: Offer) -> Granted:
+    def on_offer(self, sender: int, offer: Offer) -> OfferResponse:
         """Promise what another node put aside to who has waited longest. A plain function: a waiter is promised jobs by one node only."""
         queue = self._queues.get(offer.tenant, offer.queue)
         if queue is None or self._draining:
-            return Granted(self._epoch, 0, [])
+            return OfferResponse(self._epoch, 0, [])
         until_ms = self._clock.mono_ms() + PROMISE_MS
         grants: list[Grant] = []
         left = offer.count
@@ -550,7 +550,7 @@ class RemoteClaims:
             left -= jobs_max
             grants.append(Grant(self._promise_number, jobs_max, waiter.lease_ms, waiter.worker))
         self._told.setdefault(sender, {})[queue] = queue.places
-        return Granted(self._epoch, queue.places, grants)
+        return OfferResponse(self._epoch, queue.places, grants)
 
     def on_withdraw(self, sender: int, offer: int) -> None:
         """The answer to an offer came too late, or not at all: nothing will be delivered on it."""

@@ -72,7 +72,7 @@ class QueueReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     idle_ms: int | None = None
 
 
-class Report(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class UsageReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """What a node reports. `token`: the coordinator's, as it was last heard of; `life`: which life of the process it is; `epoch`: counts up
     with every group won or lost, and those are in `led` with their terms; None: as reported before. With `led` come all queues
     that have a cap or a rate."""
@@ -85,7 +85,7 @@ class Report(msgspec.Struct, array_like=True, frozen=True, gc=False):
     entries: list[QueueReport]
 
 
-class Given(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class QueueAllowance(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The allowance from now on, and tokens to add. `again_ms`: when to ask for more of those, 0 for not. `is_wanted`: other nodes have
     jobs waiting for what this one may free. `is_limited` False: coordinator and node do not know of the same limit, for
     settings reach one before the other; ask again."""
@@ -97,10 +97,10 @@ class Given(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_limited: bool = True
 
 
-class Allowed(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class AllowanceResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     token: int
     result: int
-    given: list[Given]
+    given: list[QueueAllowance]
 
 
 class _Allotment:
@@ -506,20 +506,20 @@ class Coordinator:
         ledger = self._ledgers.get((tenant, queue))
         return 0 if ledger is None else ledger.total()
 
-    def on_report(self, node: int, report: Report, now_ms: int) -> Allowed:
+    def on_report(self, node: int, report: UsageReport, now_ms: int) -> AllowanceResponse:
         """Only while nobody else can be the coordinator."""
         if report.token != self.token:
-            return Allowed(self.token, REPORT_ALL, [])
+            return AllowanceResponse(self.token, REPORT_ALL, [])
         known = self._nodes.get(node)
         if known is not None and known.life == report.life and report.number <= known.number:
-            return Allowed(self.token, LATE, [])
+            return AllowanceResponse(self.token, LATE, [])
         if report.led is not None:
             self._leave_unreported(node, report.entries, now_ms)
             known = self._nodes[node] = _Node(report.life, report.number, report.epoch, dict(report.led))
         elif known is None or (known.life, known.epoch) != (report.life, report.epoch):
-            return Allowed(self.token, REPORT_ALL, [])
+            return AllowanceResponse(self.token, REPORT_ALL, [])
         known.number = report.number
-        return Allowed(self.token, DONE, [self._settle(node, known, entry, now_ms) for entry in report.entries])
+        return AllowanceResponse(self.token, DONE, [self._settle(node, known, entry, now_ms) for entry in report.entries])
 
     def _leave_unreported(self, node: int, entries: Iterable[QueueReport], now_ms: int) -> None:
         reported = {(entry.tenant, entry.queue) for entry in entries}
@@ -527,12 +527,12 @@ class Coordinator:
             if name not in reported:
                 ledger.leave(node, now_ms)
 
-    def _settle(self, node: int, known: _Node, entry: QueueReport, now_ms: int) -> Given:
+    def _settle(self, node: int, known: _Node, entry: QueueReport, now_ms: int) -> QueueAllowance:
         name = (entry.tenant, entry.queue)
         cap, rate = self._limits(*name)
         if cap < 0 and rate < 0:
             self._ledgers.pop(name, None)
-            return Given(0, is_limited=False)
+            return QueueAllowance(0, is_limited=False)
         ledger = self._ledgers.get(name)
         burst = self._strict_burst(*name)
         is_unaware = (cap >= 0 and entry.allowance < 0) or (burst > 0 and entry.idle_ms is None)
@@ -547,17 +547,17 @@ class Coordinator:
             else:
                 ledger = self._ledgers[name] = _Ledger(self._group_count, rate, self._began_at_ms, is_capped=cap >= 0)
         if is_unaware:
-            return Given(0, is_limited=False)
+            return QueueAllowance(0, is_limited=False)
         if isinstance(ledger, _StrictLedger):
             ledger.set_strict_rate(rate, burst, now_ms)  # this also fills the bucket before the report changes what is out
         else:
             ledger.set_rate(rate, now_ms)
         allotment = ledger.take_down(node, known.life, known.epoch, known.led, entry, now_ms)
-        given = Given(0)
+        given = QueueAllowance(0)
         if allotment is not None:
             allowance, is_wanted = ledger.give(allotment, cap, now_ms) if cap >= 0 else (0, False)
             allotment.is_recalled = is_wanted
-            given = Given(allowance, is_wanted, *ledger.deal(allotment, entry.tokens, allowance, now_ms))
+            given = QueueAllowance(allowance, is_wanted, *ledger.deal(allotment, entry.tokens, allowance, now_ms))
         self._ask(name, ledger, cap, now_ms)
         return given
 

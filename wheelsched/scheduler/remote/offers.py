@@ -14,12 +14,12 @@ import msgspec
 import structlog
 
 from wheelsched.cluster.routing.router import Request
-from wheelsched.cluster.routing.rpc import Call, split_to_fit
+from wheelsched.cluster.routing.rpc import Rpc, split_to_fit
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.model.rows import TIMER_BYTES, ClaimedJob
 from wheelsched.scheduler.claims import Claims
-from wheelsched.scheduler.queues import QueueMemory, Queues, Taken
+from wheelsched.scheduler.queues import QueueRegistry, QueueState, Reservation
 
 RENEW_MS: Final = 1_000
 DEMAND_MS: Final = 3_000
@@ -43,7 +43,7 @@ log = structlog.get_logger()
 Spawn = Callable[[Coroutine[Any, Any, Any], str], "asyncio.Task[Any] | None"]
 
 
-class Hint(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class ReadyHint(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """What a node has ready in a queue: how many may be taken, and lane and `fire_at` of the first of them, -1 for none.
 
     `is_empty`: the node has no ready job at all, not even one that a cap or rate holds back. Older releases do not send this field.
@@ -73,7 +73,7 @@ class Grant(msgspec.Struct, array_like=True, frozen=True, gc=False):
     worker: str
 
 
-class Granted(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class OfferResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The answer to an offer. `epoch`: which life of the process promised it; `places`: what is still wanted beyond it."""
 
     epoch: int
@@ -88,12 +88,12 @@ class Delivery(msgspec.Struct, array_like=True, frozen=True, gc=False):
     jobs: list[ClaimedJob]
 
 
-CLAIM_NOW: Final[Call[list[ClaimedJob]]] = Call("claim_now", tuple[str, list[str], int, int | None, str], list[ClaimedJob])
-DEMAND: Final[Call[list[Hint]]] = Call("demand", tuple[list[tuple[str, str, int]]], list[Hint], is_safe=True)
-OFFER: Final[Call[Granted]] = Call("offer", tuple[Offer], Granted)
-WITHDRAW: Final[Call[None]] = Call("withdraw", tuple[int], None, is_safe=True)
+CLAIM_NOW: Final[Rpc[list[ClaimedJob]]] = Rpc("claim_now", tuple[str, list[str], int, int | None, str], list[ClaimedJob])
+DEMAND: Final[Rpc[list[ReadyHint]]] = Rpc("demand", tuple[list[tuple[str, str, int]]], list[ReadyHint], is_safe=True)
+OFFER: Final[Rpc[OfferResponse]] = Rpc("offer", tuple[Offer], OfferResponse)
+WITHDRAW: Final[Rpc[None]] = Rpc("withdraw", tuple[int], None, is_safe=True)
 # The promises nobody holds any more; None: made by another life of the process, if at all.
-DELIVER: Final[Call[list[int] | None]] = Call("deliver", tuple[int, list[Delivery]], list[int] | None, is_safe=True)
+DELIVER: Final[Rpc[list[int] | None]] = Rpc("deliver", tuple[int, list[Delivery]], list[int] | None, is_safe=True)
 
 
 class _Demand:
@@ -124,7 +124,7 @@ class Offers:
     def __init__(
         self,
         claims: Claims,
-        queues: Queues,
+        queues: QueueRegistry,
         request: Request,
         clock: Clock,
         spawn: Spawn,
@@ -136,7 +136,7 @@ class Offers:
         self._clock = clock
         self._spawn = spawn
         self._give_back = give_back
-        self._demand: dict[QueueMemory, dict[int, _Demand]] = {}  # the node that was offered something longest ago first
+        self._demand: dict[QueueState, dict[int, _Demand]] = {}  # the node that was offered something longest ago first
         self._number = 0
         self.is_closed = True
         self.made = 0
@@ -148,7 +148,7 @@ class Offers:
         """Queues that other nodes want jobs of."""
         return sum(queue.wanted_elsewhere > 0 for queue in self._demand)
 
-    def on_demand(self, sender: int, wanted: list[tuple[str, str, int]]) -> list[Hint]:
+    def on_demand(self, sender: int, wanted: list[tuple[str, str, int]]) -> list[ReadyHint]:
         """Take down what a node wants, and offer it what is ready at once; what there is beyond that."""
         now_ms = self._clock.mono_ms()
         hints = []
@@ -156,7 +156,7 @@ class Offers:
             # A queue is known by its first job, which may be still to come.
             queue = self._queues.get(tenant, name) if places <= 0 else self._queues.ensure(tenant, name)
             if queue is None:
-                hints.append(Hint(0, is_empty=True))
+                hints.append(ReadyHint(0, is_empty=True))
                 continue
             demand = self._demand.setdefault(queue, {}).setdefault(sender, _Demand())
             demand.want(places, now_ms)
@@ -169,12 +169,12 @@ class Offers:
         return hints
 
     @staticmethod
-    def _hint(queue: QueueMemory) -> Hint:
+    def _hint(queue: QueueState) -> ReadyHint:
         ready = min(queue.ready_count, queue.may_take()) if queue.ready_count else 0
         head = queue.head() if ready else None
-        return Hint(0, is_empty=not (queue.ready_count or queue.reserved)) if head is None else Hint(ready, *head)
+        return ReadyHint(0, is_empty=not (queue.ready_count or queue.reserved)) if head is None else ReadyHint(ready, *head)
 
-    def _note_wanted(self, queue: QueueMemory) -> None:
+    def _note_wanted(self, queue: QueueState) -> None:
         of_nodes = self._demand.get(queue, {})
         queue.wanted_elsewhere = sum(demand.places > 0 and not demand.is_offered for demand in of_nodes.values())
 
@@ -190,7 +190,7 @@ class Offers:
 
     # Offers.
 
-    def on_surplus(self, queue: QueueMemory) -> None:
+    def on_surplus(self, queue: QueueState) -> None:
         """Offer what is ready to the nodes that want it, in turn, an even part to each."""
         now_ms = self._clock.mono_ms()
         while queue.ready_count:
@@ -199,7 +199,7 @@ class Offers:
             if node is None or not self._offer(node, queue, -(-queue.ready_count // len(wanting))):
                 return
 
-    def serve_starved(self, queue: QueueMemory) -> None:
+    def serve_starved(self, queue: QueueState) -> None:
         """One job for the node that has wanted some for longest, where that is too long."""
         now_ms = self._clock.mono_ms()
         starved = [
@@ -210,7 +210,7 @@ class Offers:
         if starved:
             self._offer(min(starved)[1], queue, 1)
 
-    def _offer(self, node: int, queue: QueueMemory, count: int) -> bool:
+    def _offer(self, node: int, queue: QueueState, count: int) -> bool:
         """Put jobs aside for a node and tell it; False where nothing may be taken now."""
         if self.is_closed:
             return False
@@ -226,14 +226,14 @@ class Offers:
         self._spawn(self._carry_out(node, demand, queue, taken), "offer")
         return True
 
-    async def _carry_out(self, node: int, demand: _Demand, queue: QueueMemory, taken: Taken) -> None:
+    async def _carry_out(self, node: int, demand: _Demand, queue: QueueState, taken: Reservation) -> None:
         """From an offer to its delivery."""
         try:
             granted = await self._ask_to_take(node, demand, queue, _count(taken))
         except asyncio.CancelledError:
             self._claims.put_back(queue, taken)
             raise
-        parts: list[tuple[Grant, Taken]] = []
+        parts: list[tuple[Grant, Reservation]] = []
         for grant in granted.grants:
             part, taken = _split(taken, grant.jobs_max)
             parts.append((grant, part))
@@ -242,10 +242,10 @@ class Offers:
         if parts:
             await self._claim_and_deliver(node, granted.epoch, queue, parts)
 
-    async def _ask_to_take(self, node: int, demand: _Demand, queue: QueueMemory, count: int) -> Granted:
+    async def _ask_to_take(self, node: int, demand: _Demand, queue: QueueState, count: int) -> OfferResponse:
         self._number += 1
         number, stated = self._number, demand.stated
-        granted: Granted | None = None
+        granted: OfferResponse | None = None
         try:
             body = OFFER.encode((Offer(number, queue.tenant, queue.name, count),))
             granted = OFFER.decode_result(await self._request(node, OFFER.name, body, OFFER_MS))
@@ -263,7 +263,7 @@ class Offers:
             if granted is not None and granted.grants:
                 demand.since_ms = self._clock.mono_ms()
             self._note_wanted(queue)
-        return granted or Granted(0, 0, [])
+        return granted or OfferResponse(0, 0, [])
 
     async def _withdraw(self, node: int, number: int) -> None:
         with suppress(*NO_ANSWER):  # what it promised ends by itself
@@ -271,7 +271,7 @@ class Offers:
 
     # Deliveries.
 
-    async def _claim_and_deliver(self, node: int, epoch: int, queue: QueueMemory, parts: list[tuple[Grant, Taken]]) -> None:
+    async def _claim_and_deliver(self, node: int, epoch: int, queue: QueueState, parts: list[tuple[Grant, Reservation]]) -> None:
         """Claim for all grants at once, and deliver together what is claimed in the same turn."""
         spawned = [self._spawn(self._claim_for(queue, grant, part), "claim for another node") for grant, part in parts]
         claims = [task for task in spawned if task is not None]
@@ -285,7 +285,7 @@ class Offers:
                 else:
                     await self._deliver(node, epoch, chunk)
 
-    async def _claim_for(self, queue: QueueMemory, grant: Grant, part: Taken) -> Delivery:
+    async def _claim_for(self, queue: QueueState, grant: Grant, part: Reservation) -> Delivery:
         try:
             jobs = await self._claims.claim_taken(queue, part, lease_ms=grant.lease_ms, worker=grant.worker)
         except (Unavailable, OutcomeUnknown):
@@ -323,13 +323,13 @@ class Offers:
                 self.delivered += len(delivery.jobs)
 
 
-def _count(taken: Taken) -> int:
+def _count(taken: Reservation) -> int:
     return sum(len(records) for _, records in taken) // TIMER_BYTES
 
 
-def _split(taken: Taken, count: int) -> tuple[Taken, Taken]:
-    """The first `count` records, and the rest. Each piece keeps one priority, as `QueueMemory.take` gave it."""
-    first, rest = Taken.under(taken.epoch), Taken.under(taken.epoch)
+def _split(taken: Reservation, count: int) -> tuple[Reservation, Reservation]:
+    """The first `count` records, and the rest. Each piece keeps one priority, as `QueueState.take` gave it."""
+    first, rest = Reservation.under(taken.epoch), Reservation.under(taken.epoch)
     for lane, records in taken:
         size = min(count * TIMER_BYTES, len(records))
         count -= size // TIMER_BYTES

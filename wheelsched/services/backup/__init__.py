@@ -12,17 +12,17 @@ Read `files.py` for the format, `taking.py` for a backup of a running cluster, `
 is what a node is asked for one by, and `directories.py` makes the data directories of new nodes.
 """
 
-from wheelsched.services.backup.capture import Slice, Views, take_backup
+from wheelsched.services.backup.capture import ChunkBatch, OpenSnapshots, take_backup
 from wheelsched.services.backup.format import BackupUnusable, GroupEntry, Manifest
 from wheelsched.services.backup.restore import check_target_groups, fill_group, restored_state
 from wheelsched.services.backup.verify import verify
 
 __all__ = [
     "BackupUnusable",
+    "ChunkBatch",
     "GroupEntry",
     "Manifest",
-    "Slice",
-    "Views",
+    "OpenSnapshots",
     "check_target_groups",
     "fill_group",
     "restored_state",

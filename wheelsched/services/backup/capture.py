@@ -36,7 +36,7 @@ _AGAIN_S: Final = 0.5
 log = structlog.get_logger()
 
 
-class Slice(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class ChunkBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The next chunks of a group. `is_last`: there are no more; `is_gone`: the view they come from is closed, begin anew."""
 
     chunks: list[bytes]
@@ -44,7 +44,7 @@ class Slice(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_gone: bool = False
 
 
-Read = Callable[[int, bytes, int], Awaitable[Slice]]
+Read = Callable[[int, bytes, int], Awaitable[ChunkBatch]]
 
 
 @dataclass(slots=True)
@@ -56,7 +56,7 @@ class _View:
     ahead: bytes = b""  # read, and too much for the slice before
 
 
-class Views:
+class OpenSnapshots:
     """The groups of this node that are being read, each as it stood when its first slice was asked for."""
 
     def __init__(self, store: Store, *, view_s: float = VIEW_S) -> None:
@@ -67,13 +67,13 @@ class Views:
     def __len__(self) -> int:
         return len(self._views)
 
-    async def read(self, group: int, reader: bytes, sequence: int) -> Slice:
+    async def read(self, group: int, reader: bytes, sequence: int) -> ChunkBatch:
         """Slice number `sequence` of a group, from 0 on and each once; 0 begins anew. The caller has seen to it that this node leads the
         group. `reader`: a number of the backup's own."""
         place = (reader, group)
         view = self._open(place) if sequence == 0 else self._views.get(place)
         if view is None or view.is_busy or view.next_sequence != sequence:
-            return Slice([], is_gone=True)
+            return ChunkBatch([], is_gone=True)
         view.is_busy = True
         chunks: list[bytes] = []
         size = 0
@@ -93,7 +93,7 @@ class Views:
                 view.timer = asyncio.get_running_loop().call_later(self._view_s, self._forget, place)
             else:
                 del self._views[place]
-        return Slice(chunks, is_last=not chunk)
+        return ChunkBatch(chunks, is_last=not chunk)
 
     def _open(self, place: tuple[bytes, int]) -> _View:
         self._forget(place)

@@ -20,7 +20,7 @@ from typing import Final, NoReturn
 import msgspec
 
 from wheelsched.cluster.membership.identity import LocalIdentity
-from wheelsched.cluster.membership.placement import Founding
+from wheelsched.cluster.membership.placement import InitialCluster
 from wheelsched.core.settings import Settings
 from wheelsched.model.keys import META_GROUP
 from wheelsched.services.backup import BackupUnusable, Manifest, check_target_groups, fill_group, verify
@@ -47,7 +47,7 @@ class RestoredNode:
 
 
 def origin_of(manifest: Manifest, *, hold: bool) -> str:
-    """What `Founding.origin` says of a cluster that is restored. Held or not is part of it: the nodes have to agree on that, too."""
+    """What `InitialCluster.origin` says of a cluster that is restored. Held or not is part of it: the nodes have to agree on that, too."""
     return f"backup {manifest.id}" + (", held" if hold else "")
 
 
@@ -130,7 +130,7 @@ def fill_node(
     held = list(manifest.groups)
     if settings.cluster.nodes:
         identity = LocalIdentity.open(store, settings, random.SystemRandom())
-        founding = Founding.of(settings, origin=origin_of(manifest, hold=hold))
+        founding = InitialCluster.of(settings, origin=origin_of(manifest, hold=hold))
         held = [entry for entry in held if identity.raft_id in founding.configuration(entry.group).members()]
         identity.restore(founding)
     for entry in held:

@@ -14,8 +14,8 @@ from typing import Final, Literal
 import structlog
 
 from wheelsched import __version__
-from wheelsched.cluster.routing.router import Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.addresses import check_store_url
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, Unavailable, WheelschedError
@@ -26,7 +26,7 @@ from wheelsched.core.settings import Settings
 from wheelsched.model import keys
 from wheelsched.runtime.config import data_dir
 from wheelsched.services.backup import Manifest, take_backup
-from wheelsched.services.backup.capture import BackupProgress, Read, Slice, Views
+from wheelsched.services.backup.capture import BackupProgress, ChunkBatch, OpenSnapshots, Read
 from wheelsched.services.backup.object_store import CLAIM, is_url
 from wheelsched.store import Store
 from wheelsched.store.objects import ObjectStore
@@ -35,7 +35,7 @@ RECENT_MAX: Final = 20
 MIB: Final = 1024 * 1024
 DONE_KEY: Final = b"B"  # raft_meta: when this node last finished one
 
-READ_BACKUP: Final[Call[Slice]] = Call("read_backup", tuple[int, bytes, int], Slice)
+READ_BACKUP: Final[Rpc[ChunkBatch]] = Rpc("read_backup", tuple[int, bytes, int], ChunkBatch)
 
 log = structlog.get_logger()
 
@@ -54,11 +54,11 @@ class BackupRecord:
     manifest: Manifest | None = field(default=None, repr=False)
 
 
-def read_at_leaders(store: Store, leaders: Leaders) -> Read:
+def read_at_leaders(store: Store, leaders: LeaderRouter) -> Read:
     """The way to a slice of any group. From now on this node shows those that it leads to the others."""
-    views = Views(store)
+    views = OpenSnapshots(store)
 
-    async def read_here(group: int, reader: bytes, sequence: int) -> Slice:
+    async def read_here(group: int, reader: bytes, sequence: int) -> ChunkBatch:
         leaders.require(group)
         return await views.read(group, reader, sequence)
 
@@ -66,7 +66,7 @@ def read_at_leaders(store: Store, leaders: Leaders) -> Read:
     return lambda group, reader, sequence: leaders.ask(group, READ_BACKUP, group, reader, sequence)
 
 
-class Backups:
+class BackupService:
     """The backups of this node. `read`: a slice of a group, of whoever leads it; `cluster_id()`: empty of a node that is alone."""
 
     def __init__(

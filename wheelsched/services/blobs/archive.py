@@ -17,7 +17,7 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
-from wheelsched.cluster.replication import RaftReplicas
+from wheelsched.cluster.replication import MultiRaft
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import format_job_id, new_job_id
@@ -30,7 +30,7 @@ from wheelsched.model.states import Status
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.containment import Contained
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.retention import Purging
+from wheelsched.scheduler.retention import JobPurger
 from wheelsched.store import Store
 from wheelsched.store.objects import ObjectStore
 
@@ -43,13 +43,13 @@ _LINES_A_TURN: Final = 16
 log = structlog.get_logger()
 
 
-class Archive(Purging):
+class Archive(JobPurger):
     """`line_of(state)`: a job as the API shows it, empty where it has changed since. The API brings it, and nothing is purged before."""
 
     # The next sweep is an hour away: this one goes to the end.
     is_thorough = True
 
-    def __init__(self, settings: Settings, dispatcher: Dispatcher, store: Store, replicas: RaftReplicas, clock: Clock, rng: Rng) -> None:
+    def __init__(self, settings: Settings, dispatcher: Dispatcher, store: Store, replicas: MultiRaft, clock: Clock, rng: Rng) -> None:
         super().__init__(dispatcher.queues, store, replicas, clock, led=dispatcher.led, interval_s=EVERY_S)
         self.line_of: Callable[[JobState], bytes] | None = None
         self.dropped_count = 0

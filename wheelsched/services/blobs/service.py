@@ -12,9 +12,9 @@ from typing import IO, Final, NamedTuple
 
 import structlog
 
-from wheelsched.cluster.replication import RaftReplicas
-from wheelsched.cluster.routing.router import Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.replication import MultiRaft
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable, WheelschedError
 from wheelsched.core.instants import INSTANT_MS_MAX, format_instant
@@ -36,7 +36,7 @@ SWEEP_EVERY_MS: Final = 86_400_000
 SWEEP_AGAIN_MS: Final = 600_000
 LOOK_S: Final = 10.0
 
-NAMED: Final[Call[set[str]]] = Call("blobs_named", tuple[list[int], list[str]], set[str], is_safe=True)
+NAMED: Final[Rpc[set[str]]] = Rpc("blobs_named", tuple[list[int], list[str]], set[str], is_safe=True)
 
 log = structlog.get_logger()
 
@@ -48,15 +48,15 @@ class Download(NamedTuple):
     pieces: AsyncIterator[bytes]
 
 
-class Blobs:
+class BlobService:
     """Calls raise `NotFound` where there is no store, `Unavailable` where it is out of reach."""
 
     def __init__(
         self,
         settings: Settings,
         store: Store,
-        replicas: RaftReplicas,
-        leaders: Leaders,
+        replicas: MultiRaft,
+        leaders: LeaderRouter,
         clock: Clock,
         rng: Rng,
         is_held: Callable[[], bool],

@@ -14,8 +14,8 @@ from wheelsched.model.commands import AnyCommand, Complete, Expire, Release, Rep
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.states import Outcome
 from wheelsched.runtime.metrics import Metrics
-from wheelsched.scheduler.callback_queue import Callbacks
-from wheelsched.scheduler.circuit_breaker import Endpoint
+from wheelsched.scheduler.callback_queue import CallbackQueue
+from wheelsched.scheduler.circuit_breaker import TargetHealth
 from wheelsched.scheduler.leases import Beat, HeartbeatReply
 
 # An executor keeps the lease of each call alive every 15 s, or more often.
@@ -25,7 +25,7 @@ ADDRESS_REFUSED: Final = "address-refused"  # of an error
 _PROBE_MESSAGE_LENGTH_MAX: Final = 100
 
 
-class CallEnd(msgspec.Struct, frozen=True, gc=False):
+class CallbackResult(msgspec.Struct, frozen=True, gc=False):
     """How a call ended. `endpoint`: what that says about its target."""
 
     job_id: bytes
@@ -35,12 +35,12 @@ class CallEnd(msgspec.Struct, frozen=True, gc=False):
     error: bytes  # JSON, as of `Complete`
     result: bytes
     retry_after_ms: int
-    endpoint: Endpoint
+    endpoint: TargetHealth
     kind: str = ""  # `type` of the error
     message: str = ""  # of the error: what an operator is shown of the target
 
 
-class Proposing(Protocol):
+class CommandProposer(Protocol):
     """The node's way to the log, wherever the groups of its commands are led."""
 
     rng: Rng
@@ -55,7 +55,9 @@ class Proposing(Protocol):
 class CallbackService:
     """Callbacks for one executor, and its reports."""
 
-    def __init__(self, proposing: Proposing, callbacks: Callbacks, metrics: Metrics, propose_later: Callable[[Expire], None]) -> None:
+    def __init__(
+        self, proposing: CommandProposer, callbacks: CallbackQueue, metrics: Metrics, propose_later: Callable[[Expire], None]
+    ) -> None:
         """`propose_later`: until it is applied."""
         self._give_back = proposing.give_back
         self._proposing = proposing
@@ -69,7 +71,7 @@ class CallbackService:
         self.request_count = 0  # grows while the executor is responsive
 
     async def claim(self, *, jobs_max: int, wait_ms: int, worker: str) -> list[ClaimedJob]:
-        """See `Callbacks.claim`."""
+        """See `CallbackQueue.claim`."""
         self._end_forgotten()
         jobs = await self._callbacks.claim(jobs_max=jobs_max, wait_ms=wait_ms, worker=worker)
         now_s = time.monotonic()
@@ -96,9 +98,9 @@ class CallbackService:
             for job_id, fencing in [key for key, (_, heard_s) in self._held.items() if now_s - heard_s > SILENT_S_MAX]:
                 self._over(job_id, fencing)
 
-    async def complete_many(self, ends: Sequence[CallEnd]) -> list[Reply]:
+    async def complete_many(self, ends: Sequence[CallbackResult]) -> list[Reply]:
         """Replies in order, as of `Node.complete_many`. A probe that failed is no attempt: its job goes back."""
-        if all(end.endpoint is Endpoint.FAILURE for end in ends):
+        if all(end.endpoint is TargetHealth.FAILURE for end in ends):
             await self._callbacks.give_way()  # they come by the thousand, and what follows is a backoff
         commands: list[AnyCommand] = []
         for end in ends:
@@ -125,7 +127,7 @@ class CallbackService:
         self._metrics.stale_completions += sum(reply.refusal == StaleLease.code for reply in replies)
         return replies
 
-    def _end(self, end: CallEnd) -> bool:
+    def _end(self, end: CallbackResult) -> bool:
         """Whether the attempt counts."""
         self._metrics.callback_addresses_refused += end.kind == ADDRESS_REFUSED
         key = (end.job_id, end.fencing)
@@ -136,7 +138,7 @@ class CallbackService:
         return counts
 
     def _over(
-        self, job_id: bytes, fencing: int, endpoint: Endpoint = Endpoint.UNKNOWN, *, retry_after_ms: int = -1, error: str = ""
+        self, job_id: bytes, fencing: int, endpoint: TargetHealth = TargetHealth.UNKNOWN, *, retry_after_ms: int = -1, error: str = ""
     ) -> bool:
         counts, took_ms = self._callbacks.end(job_id, fencing, endpoint, retry_after_ms=retry_after_ms, error=error)
         if self._held.pop((job_id, fencing), None) is not None:
@@ -172,6 +174,6 @@ class CallbackService:
         self._propose_later(Expire(job_id, attempt, fencing, int(Outcome.LEASE_EXPIRED), self._proposing.rng.getrandbits(32)))
 
 
-def _probe_error(end: CallEnd) -> bytes:
+def _probe_error(end: CallbackResult) -> bytes:
     """Return a failed probe's error without the response body. A job's history keeps the errors of its newest 100 probes."""
     return msgspec.json.encode({"type": end.kind, "message": end.message[:_PROBE_MESSAGE_LENGTH_MAX]})

@@ -14,7 +14,7 @@ from wheelsched.model.signing import KEY_BYTES, SigningKey, decode_signing, live
 from wheelsched.store import Store
 
 
-class Signing:
+class SigningKeys:
     """`propose_meta`: a command of the meta group, through its log; `catch_up`: return when its rows are here."""
 
     def __init__(

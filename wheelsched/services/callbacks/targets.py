@@ -7,10 +7,10 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.cluster.routing.router import Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
-from wheelsched.scheduler.callback_queue import Callbacks
+from wheelsched.scheduler.callback_queue import CallbackQueue
 from wheelsched.scheduler.callback_targets import Host
 from wheelsched.scheduler.circuit_breaker import BreakerState
 
@@ -27,12 +27,12 @@ class TargetView(msgspec.Struct, array_like=True, frozen=True, gc=False):
     next_probe_at_ms: int
 
 
-TARGET_VIEWS: Final[Call[list[TargetView]]] = Call("target_views", tuple[str], list[TargetView], is_safe=True)
-RESET_TARGET: Final[Call[TargetView | None]] = Call("reset_target", tuple[str, str], TargetView | None, is_safe=True)
+TARGET_VIEWS: Final[Rpc[list[TargetView]]] = Rpc("target_views", tuple[str], list[TargetView], is_safe=True)
+RESET_TARGET: Final[Rpc[TargetView | None]] = Rpc("reset_target", tuple[str, str], TargetView | None, is_safe=True)
 
 
 class TargetAdmin:
-    def __init__(self, callbacks: Callbacks, leaders: Leaders, clock: Clock) -> None:
+    def __init__(self, callbacks: CallbackQueue, leaders: LeaderRouter, clock: Clock) -> None:
         self._callbacks = callbacks
         self._leaders = leaders
         self._clock = clock

@@ -11,14 +11,14 @@ from typing import Final
 import msgspec
 
 from wheelsched.cluster.routing.paging import in_slices
-from wheelsched.cluster.routing.router import Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model.states import Status
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.error_summary import error_pattern
 from wheelsched.services.job_listing import Span
-from wheelsched.services.jobs import Jobs
-from wheelsched.services.queues import QueueAdmin
+from wheelsched.services.jobs import JobService
+from wheelsched.services.queues import QueueService
 from wheelsched.services.views import JobFilter
 
 JOBS_MAX: Final = 20_000
@@ -41,13 +41,13 @@ class ErrorGroup(msgspec.Struct, array_like=True, gc=False):
 _Groups = dict[tuple[str, str], ErrorGroup]
 _Part = tuple[list[ErrorGroup], int]  # and how many jobs were looked at
 
-DEAD_COUNT: Final[Call[int]] = Call("dead_count", tuple[JobFilter], int, is_safe=True)
-DEAD_PLACES: Final[Call[list[bytes]]] = Call("dead_places", tuple[JobFilter, list[int], None, int], list[bytes], is_safe=True)
-DEAD_GROUPS: Final[Call[_Part]] = Call("dead_groups", tuple[JobFilter, list[int], Span], _Part, is_safe=True)
+DEAD_COUNT: Final[Rpc[int]] = Rpc("dead_count", tuple[JobFilter], int, is_safe=True)
+DEAD_PLACES: Final[Rpc[list[bytes]]] = Rpc("dead_places", tuple[JobFilter, list[int], None, int], list[bytes], is_safe=True)
+DEAD_GROUPS: Final[Rpc[_Part]] = Rpc("dead_groups", tuple[JobFilter, list[int], Span], _Part, is_safe=True)
 
 
 class DeadLetterGroups:
-    def __init__(self, dispatcher: Dispatcher, jobs: Jobs, queues: QueueAdmin, leaders: Leaders) -> None:
+    def __init__(self, dispatcher: Dispatcher, jobs: JobService, queues: QueueService, leaders: LeaderRouter) -> None:
         self._dispatcher = dispatcher
         self._jobs = jobs
         self._queues = queues

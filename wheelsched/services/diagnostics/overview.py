@@ -13,14 +13,14 @@ from typing import Final
 import msgspec
 
 from wheelsched.cluster.routing.paging import in_slices
-from wheelsched.cluster.routing.router import Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.queue_stats import STEP_COUNT, STEP_MS, LastHour, Quantiles
-from wheelsched.services.queues import QueueAdmin, worst_quantiles
+from wheelsched.scheduler.queue_stats import STEP_COUNT, STEP_MS, HourlySeries, Quantiles
+from wheelsched.services.queues import QueueService, worst_quantiles
 from wheelsched.services.trouble import NEVER, Load, Trouble
 from wheelsched.store import Store
 
@@ -49,13 +49,13 @@ class _Condition(msgspec.Struct, array_like=True, frozen=True):
     lag_ms: int
 
 
-OVERVIEW: Final[Call[_Part]] = Call("overview", tuple[str, int], _Part, is_safe=True)
-CONDITION: Final[Call[_Condition]] = Call("condition", tuple[()], _Condition, is_safe=True)
+OVERVIEW: Final[Rpc[_Part]] = Rpc("overview", tuple[str, int], _Part, is_safe=True)
+CONDITION: Final[Rpc[_Condition]] = Rpc("condition", tuple[()], _Condition, is_safe=True)
 
 
 @dataclass(frozen=True, slots=True)
 class OverviewView:
-    """`jobs` as of `QueueMemory.sums`; `lateness` by lane; `history`: each of `activity.SERIES`, None before any node ran."""
+    """`jobs` as of `QueueState.sums`; `lateness` by lane; `history`: each of `activity.SERIES`, None before any node ran."""
 
     now_ms: int
     oldest_due_at_ms: int
@@ -66,13 +66,13 @@ class OverviewView:
     history: list[list[int | None]]
 
 
-class Overviews:
+class OverviewService:
     def __init__(
         self,
         store: Store,
         dispatcher: Dispatcher,
-        queues: QueueAdmin,
-        leaders: Leaders,
+        queues: QueueService,
+        leaders: LeaderRouter,
         clock: Clock,
         *,
         name_of: Callable[[int], str],
@@ -118,7 +118,7 @@ class Overviews:
     async def _part(self, tenant: str, step: int) -> _Part:
         now_ms = self._clock.wall_ms()
         jobs = await self._take_down(tenant, now_ms // STEP_MS)
-        hour = self._dispatcher.queues.hours.get(tenant) or LastHour()
+        hour = self._dispatcher.queues.hours.get(tenant) or HourlySeries()
         known = max(step - self._first_step + 1, 1)
         history = [values[-known:] for values in hour.read(now_ms // STEP_MS)]
         return _Part(jobs, [lane.quantiles(now_ms) for lane in hour.lateness], history, await self._queues.loads_here(tenant))

@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.cluster.routing.router import NO_LEADER, Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.routing.router import NO_LEADER, LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
@@ -23,8 +23,8 @@ from wheelsched.model.states import FINAL, LEASED, Lane, Outcome, Status, due_at
 from wheelsched.scheduler.circuit_breaker import BreakerState
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.diagnostics.overview import HELD
-from wheelsched.services.jobs import Jobs
-from wheelsched.services.queues import QueueAdmin
+from wheelsched.services.jobs import JobService
+from wheelsched.services.queues import QueueService
 from wheelsched.services.trouble import cap_words, pause_words, rate_words
 from wheelsched.services.views import JobRecord, QueueView
 
@@ -37,7 +37,7 @@ _BETWEEN_CLAIMS_MS: Final = 5_000
 _Reason = tuple[WaitCode, str]
 
 
-class Wait(msgspec.Struct, array_like=True, frozen=True):
+class JobWait(msgspec.Struct, array_like=True, frozen=True):
     """`until_ms`: the instant that it waits for, if it is one."""
 
     queue: str
@@ -48,13 +48,13 @@ class Wait(msgspec.Struct, array_like=True, frozen=True):
     ahead: int
 
 
-WAITING: Final[Call[Wait | None]] = Call("waiting", tuple[str, bytes], Wait | None, is_safe=True)
+WAITING: Final[Rpc[JobWait | None]] = Rpc("waiting", tuple[str, bytes], JobWait | None, is_safe=True)
 # Jobs that come before it; and those of its tenant that run, where that has a cap.
-AHEAD: Final[Call[tuple[int, int]]] = Call("ahead", tuple[JobState], tuple[int, int], is_safe=True)
+AHEAD: Final[Rpc[tuple[int, int]]] = Rpc("ahead", tuple[JobState], tuple[int, int], is_safe=True)
 
 
-class Waits:
-    def __init__(self, dispatcher: Dispatcher, jobs: Jobs, queues: QueueAdmin, leaders: Leaders, clock: Clock) -> None:
+class WaitReasons:
+    def __init__(self, dispatcher: Dispatcher, jobs: JobService, queues: QueueService, leaders: LeaderRouter, clock: Clock) -> None:
         self._dispatcher = dispatcher
         self._jobs = jobs
         self._queues = queues
@@ -64,7 +64,7 @@ class Waits:
         leaders.serve(WAITING, self._read_here)
         leaders.serve(AHEAD, self._ahead_here)
 
-    async def read(self, tenant: str, job_id: bytes) -> Wait | None:
+    async def read(self, tenant: str, job_id: bytes) -> JobWait | None:
         """None: no such job. Where nobody leads, that is the reason, of the job as this node last heard of it."""
         try:
             async with asyncio.timeout(_PATIENCE_S if self._leaders.peers() else None):
@@ -75,7 +75,7 @@ class Waits:
             status = self._jobs.status_here(state)
             return _wait(state, status, [] if status in FINAL else [("no-leader", "the job's group has no reachable leader")])
 
-    async def _read_here(self, tenant: str, job_id: bytes) -> Wait | None:
+    async def _read_here(self, tenant: str, job_id: bytes) -> JobWait | None:
         if (record := await self._jobs.read(tenant, job_id)) is None:
             return None
         state, status = record.state, record.status
@@ -174,7 +174,7 @@ def _is_buffered(state: JobState) -> bool:
     return state.held and state.run is not None and state.run.phase == Phase.BUFFERED
 
 
-def _wait(state: JobState, status: Status, reasons: list[_Reason], ahead: int = 0) -> Wait:
+def _wait(state: JobState, status: Status, reasons: list[_Reason], ahead: int = 0) -> JobWait:
     since_ms = state.updated_at_ms
     if status is Status.QUEUED:
         since_ms = max(since_ms, due_at_ms(state))
@@ -183,4 +183,4 @@ def _wait(state: JobState, status: Status, reasons: list[_Reason], ahead: int = 
     elif status is Status.SCHEDULED and not state.attempt:
         since_ms = state.created_at_ms
     has_instant = status in (Status.SCHEDULED, Status.RETRYING) and not _is_buffered(state) and not is_parked_flow(state)
-    return Wait(state.queue, status, since_ms, due_at_ms(state) if has_instant else None, reasons, ahead)
+    return JobWait(state.queue, status, since_ms, due_at_ms(state) if has_instant else None, reasons, ahead)

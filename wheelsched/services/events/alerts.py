@@ -11,13 +11,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.core.clock import Clock
 from wheelsched.model import events, keys
 from wheelsched.model.commands import TellTrouble
 from wheelsched.model.events import TROUBLE, TroubleRow, key_of
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.services.events.sinks import Sinks
+from wheelsched.services.events.sinks import SinkService
 from wheelsched.services.trouble import Trouble
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_slices
@@ -29,15 +29,15 @@ _AT_ONCE: Final = 200
 _Name = tuple[str, str, str]  # tenant, queue, code
 
 
-class Alerts:
+class TroubleMonitor:
     """`trouble(tenant)`: what is wrong with its queues now."""
 
     def __init__(
         self,
         store: Store,
         dispatcher: Dispatcher,
-        leaders: Leaders,
-        sinks: Sinks,
+        leaders: LeaderRouter,
+        sinks: SinkService,
         clock: Clock,
         trouble: Callable[[str], Awaitable[list[Trouble]]],
     ) -> None:

@@ -11,9 +11,9 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from wheelsched.cluster.replication import RaftReplicas
-from wheelsched.cluster.routing.router import PATIENCE_S, Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.replication import MultiRaft
+from wheelsched.cluster.routing.router import PATIENCE_S, LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import CursorExpired, OutcomeUnknown, Unavailable
 from wheelsched.core.instants import format_instant
@@ -48,12 +48,12 @@ class FeedSlice(msgspec.Struct, array_like=True):
     has_more: bool = False
 
 
-READ: Final[Call[FeedSlice]] = Call("feed_read", tuple[str, dict[int, Position], EventFilter, int], FeedSlice)
-HEADS: Final[Call[dict[int, Position]]] = Call("feed_heads", tuple[list[int]], dict[int, Position])
+READ: Final[Rpc[FeedSlice]] = Rpc("feed_read", tuple[str, dict[int, Position], EventFilter, int], FeedSlice)
+HEADS: Final[Rpc[dict[int, Position]]] = Rpc("feed_heads", tuple[list[int]], dict[int, Position])
 
 
-class Feed:
-    def __init__(self, store: Store, replicas: RaftReplicas, leaders: Leaders, clock: Clock) -> None:
+class FeedReader:
+    def __init__(self, store: Store, replicas: MultiRaft, leaders: LeaderRouter, clock: Clock) -> None:
         self._store = store
         self._replicas = replicas
         self._leaders = leaders
@@ -96,8 +96,8 @@ class Feed:
             await asyncio.sleep(_HAND_OVER_S)
             has_waited = True
 
-    async def ask_leaders(self, call: Call[T], arguments: Callable[[list[int]], tuple[Any, ...]]) -> list[T]:
-        """As `Leaders.ask_all`, but of those that answer now."""
+    async def ask_leaders(self, call: Rpc[T], arguments: Callable[[list[int]], tuple[Any, ...]]) -> list[T]:
+        """As `LeaderRouter.ask_all`, but of those that answer now."""
         by_leader: dict[int, list[int]] = {}
         for group in self._groups:
             if (leader := self._leaders.leader_of(group)) is not None:

@@ -7,14 +7,14 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from wheelsched.cluster.routing.router import Leaders
+from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import WheelschedError
 from wheelsched.model import events, keys
 from wheelsched.model.commands import TrimFeed
 from wheelsched.model.events import EVENTS, key_of
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.services.events.alerts import Alerts
+from wheelsched.services.events.alerts import TroubleMonitor
 from wheelsched.store import Store
 
 _LOOK_EVERY_MS, _TRIM_EVERY_MS = 15_000, 60_000
@@ -24,10 +24,12 @@ _TRIMMED_AT_ONCE: Final = 50  # tenants
 _STOPS_MAX: Final = 240
 
 
-class FeedUpkeep:
+class FeedRetention:
     """`run` on a real clock; a virtual one calls `turn` at each of the `stops`."""
 
-    def __init__(self, store: Store, dispatcher: Dispatcher, leaders: Leaders, alerts: Alerts, clock: Clock, *, keep_s: int) -> None:
+    def __init__(
+        self, store: Store, dispatcher: Dispatcher, leaders: LeaderRouter, alerts: TroubleMonitor, clock: Clock, *, keep_s: int
+    ) -> None:
         self._store = store
         self._dispatcher = dispatcher
         self._leaders = leaders

@@ -21,11 +21,11 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas.callbacks import OutgoingCall, decode_target, origin_of
 from wheelsched.model.events import EventFilter, Position, SinkProgress, SinkRow
 from wheelsched.model.signing import host_secret
-from wheelsched.scheduler.callback_targets import Target, Targets
-from wheelsched.services.callbacks.signing import Signing
+from wheelsched.scheduler.callback_targets import CallbackTargets, Target
+from wheelsched.services.callbacks.signing import SigningKeys
 from wheelsched.services.events.cloudevents import render
 from wheelsched.services.events.outbox import Outbox
-from wheelsched.services.events.reader import SLICE_EVENTS, Feed
+from wheelsched.services.events.reader import SLICE_EVENTS, FeedReader
 
 log = structlog.get_logger()
 
@@ -47,7 +47,7 @@ _RETRY_AFTER_S_MAX: Final = 3_600.0
 _MEDIA_TYPE: Final = "application/cloudevents-batch+json"
 
 
-class Line:
+class ProbeQueue:
     """Where the sinks of a tenant that are down wait for their next call."""
 
     def __init__(self) -> None:
@@ -75,7 +75,7 @@ class Sink:
     row: SinkRow
     places: Target
     doubted: Target
-    line: Line
+    line: ProbeQueue
     answers: bool | None = None
     down_from_s: float = 0.0
     paused_until_s: float = 0.0  # by Retry-After, for all groups
@@ -112,11 +112,17 @@ class _Batch:
     is_full: bool = False
 
 
-class Sender:
+class SinkSender:
     """`on_moved(stream, has_sent)`: its progress has changed."""
 
     def __init__(
-        self, feed: Feed, targets: Targets, signing: Signing, rng: Rng, cluster: str, on_moved: Callable[[Stream, bool], None]
+        self,
+        feed: FeedReader,
+        targets: CallbackTargets,
+        signing: SigningKeys,
+        rng: Rng,
+        cluster: str,
+        on_moved: Callable[[Stream, bool], None],
     ) -> None:
         self._feed = feed
         self._targets = targets

@@ -9,8 +9,8 @@ from typing import Final
 import msgspec
 import structlog
 
-from wheelsched.cluster.routing.router import Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Rng
 from wheelsched.model import events as feed
 from wheelsched.model import keys
@@ -20,9 +20,9 @@ from wheelsched.model.events import PROGRESS, SINKS, SinkProgress, SinkRow, key_
 from wheelsched.runtime.metrics import Samples
 from wheelsched.scheduler.callback_targets import Target
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.services.callbacks.signing import Signing
-from wheelsched.services.events.reader import Feed
-from wheelsched.services.events.sender import GATHER_S, Line, Sender, Sink, Stream
+from wheelsched.services.callbacks.signing import SigningKeys
+from wheelsched.services.events.reader import FeedReader
+from wheelsched.services.events.sender import GATHER_S, ProbeQueue, Sink, SinkSender, Stream
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_slices
 
@@ -47,18 +47,26 @@ class SinkHealth(msgspec.Struct, array_like=True):
         self.error = self.error or other.error
 
 
-HEALTH: Final[Call[dict[str, SinkHealth]]] = Call("sink_health", tuple[str, list[str]], dict[str, SinkHealth])
+HEALTH: Final[Rpc[dict[str, SinkHealth]]] = Rpc("sink_health", tuple[str, list[str]], dict[str, SinkHealth])
 
 
-class Sinks:
+class SinkService:
     def __init__(
-        self, store: Store, events: Feed, dispatcher: Dispatcher, leaders: Leaders, signing: Signing, rng: Rng, *, cluster: str
+        self,
+        store: Store,
+        events: FeedReader,
+        dispatcher: Dispatcher,
+        leaders: LeaderRouter,
+        signing: SigningKeys,
+        rng: Rng,
+        *,
+        cluster: str,
     ) -> None:
         self._store = store
         self._feed = events
         self._dispatcher = dispatcher
         self._leaders = leaders
-        self._sender = Sender(events, dispatcher.callbacks.targets, signing, rng, cluster, self._on_moved)
+        self._sender = SinkSender(events, dispatcher.callbacks.targets, signing, rng, cluster, self._on_moved)
         self.outbox = self._sender.outbox
         self._sinks: dict[str, dict[str, Sink]] = {}  # by tenant and name
         self._news: dict[tuple[str, int], None] = {}  # (tenant, group) that may have events to send
@@ -122,7 +130,7 @@ class Sinks:
     def _add(self, tenant: str, name: str, row: SinkRow) -> None:
         sinks = self._sinks.setdefault(tenant, {})
         other = next(iter(sinks.values()), None)
-        doubted, line = (other.doubted, other.line) if other else (Target(tenant, "", 0, answers=True), Line())
+        doubted, line = (other.doubted, other.line) if other else (Target(tenant, "", 0, answers=True), ProbeQueue())
         sinks[name] = Sink(tenant, name, row, Target(tenant, name, 0, answers=True), doubted, line)
         for group in self._dispatcher.led:
             self._on_events(tenant, group)

@@ -9,9 +9,9 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.cluster.routing.paging import Room, merged
-from wheelsched.cluster.routing.router import Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.routing.paging import PageBudget, merged
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model import audit, keys
 from wheelsched.model.audit import AuditRow, Author
 from wheelsched.model.commands import RecordChange
@@ -38,11 +38,11 @@ class AuditFilter(msgspec.Struct, array_like=True, frozen=True):
 
 
 AuditPage = tuple[list[AuditRow], bytes | None]
-LIST_AUDIT: Final[Call[AuditPage]] = Call("list_audit", tuple[AuditFilter, list[int], bytes, int], AuditPage, is_safe=True)
+LIST_AUDIT: Final[Rpc[AuditPage]] = Rpc("list_audit", tuple[AuditFilter, list[int], bytes, int], AuditPage, is_safe=True)
 
 
 class AuditLog:
-    def __init__(self, store: Store, leaders: Leaders) -> None:
+    def __init__(self, store: Store, leaders: LeaderRouter) -> None:
         self._store = store
         self._leaders = leaders
         leaders.serve(LIST_AUDIT, self._page_here)
@@ -61,7 +61,7 @@ class AuditLog:
     async def _page_here(self, wanted: AuditFilter, groups: Sequence[int], after: bytes, limit: int) -> AuditPage:
         self._leaders.require(*groups)
         found: list[AuditRow] = []
-        room = Room()
+        room = PageBudget()
         rows = heapq.merge(*(self._rows(group, wanted, after) for group in groups))
         for count, (place, data) in enumerate(rows):
             if count == LOOKED_AT_MAX:

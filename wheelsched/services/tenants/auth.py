@@ -30,8 +30,8 @@ from wheelsched.model.commands import AnyCommand, NoteTokensUsed
 from wheelsched.model.effects import Effect, TenantChanged, TokenChanged
 from wheelsched.model.tenants import DEFAULT, SYSTEM, Scope, TenantRow, TokenRow, scope_name
 from wheelsched.runtime.config import is_loopback
-from wheelsched.runtime.files import Files
-from wheelsched.services.tenants.ttl_cache import Lately
+from wheelsched.runtime.files import FileWatcher
+from wheelsched.services.tenants.ttl_cache import TtlCache
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 
@@ -67,7 +67,7 @@ class Level(Enum):
 _OF_CLUSTER: Final = (Level.CLUSTER, Level.NODE)
 
 
-class Demand(Protocol):
+class AccessRequirement(Protocol):
     """What a route asks of whoever calls. `scope` None: nothing at all. `heeds_queues`: its handler keeps a token that has queues to them;
     any other call is closed to such a token."""
 
@@ -86,7 +86,7 @@ class Demand(Protocol):
 @dataclass(slots=True)
 class Principal:
     """Whoever has a token, as this node knows it. `tenant` empty: a cluster token. `scopes`: with what they include. `admitted`: what
-    `Access.admit` answered for a route, by its id, where the call named no tenant."""
+    `AccessControl.admit` answered for a route, by its id, where the call named no tenant."""
 
     name: str
     tenant: str
@@ -103,7 +103,7 @@ class Principal:
 ANYBODY: Final = Principal("", "", _ALL)
 
 
-class Access:
+class AccessControl:
     """`polls`: claims that wait, with who waits. They end as soon as their token does."""
 
     def __init__(
@@ -111,7 +111,7 @@ class Access:
         store: Store,
         clock: Clock,
         settings: Settings,
-        files: Files,
+        files: FileWatcher,
         *,
         catch_up: Callable[[], Awaitable[None]],
         tell: Callable[[AnyCommand], None],
@@ -131,7 +131,7 @@ class Access:
         self._takes_cookies = http.console
         self.cookie_name = SECURE_COOKIE if http.tls.cert_file or http.behind_proxy or not is_loopback(http.host) else _LOOPBACK_COOKIE
         self._callers: dict[bytes, Principal] = {}  # by the token's digest
-        self._seen: Lately[tuple[Principal, int]] = Lately()  # by the header; until when it needs no other look
+        self._seen: TtlCache[tuple[Principal, int]] = TtlCache()  # by the header; until when it needs no other look
         self._tenants: dict[str, TenantRow] = {}  # those that have a row
         path = settings.auth.admin_token_file
         self._admins = None if self.is_open else files.follow([path], lambda: _admins(Path(path).read_bytes()))
@@ -141,7 +141,7 @@ class Access:
 
     # Checks.
 
-    async def admit(self, route: Demand, headers: Mapping[str, str]) -> tuple[Principal, str]:
+    async def admit(self, route: AccessRequirement, headers: Mapping[str, str]) -> tuple[Principal, str]:
         """(who calls, the tenant they act in; for `Level.EITHER` empty where it is all).
 
         Raises `Unauthenticated`, `Forbidden`, `NotFound`, or `Unavailable` where nobody can say whether a token is one.
@@ -197,7 +197,7 @@ class Access:
             return None if self._admins is None else self._admins.value.get(digest)
         return None if 0 < caller.expires_at_ms <= now_ms else caller
 
-    async def _tenant(self, route: Demand, caller: Principal, named: str | None) -> str:
+    async def _tenant(self, route: AccessRequirement, caller: Principal, named: str | None) -> str:
         if caller.tenant:
             if named is not None and named != caller.tenant:
                 raise Forbidden(f"the token can only access tenant {caller.tenant}; omit the Wheelsched-Tenant header")
@@ -355,7 +355,7 @@ class Access:
                     del self._used[token]
 
 
-def _check(route: Demand, caller: Principal) -> None:
+def _check(route: AccessRequirement, caller: Principal) -> None:
     """Raise `Forbidden` for what the token is not good for, whatever the tenant."""
     if caller.tenant and route.level in _OF_CLUSTER:
         raise Forbidden(f"this request needs a cluster token, but the token belongs to tenant {caller.tenant}")

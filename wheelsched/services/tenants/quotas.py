@@ -19,17 +19,17 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from wheelsched.cluster.routing.router import Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.errors import QuotaExceeded, WheelschedError
 from wheelsched.model.commands import Create
 from wheelsched.model.effects import Effect, TenantChanged
 from wheelsched.model.keys import META_GROUP
 from wheelsched.model.tenants import TenantRow
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.services.tenants.auth import Access
-from wheelsched.services.tenants.ttl_cache import Lately
-from wheelsched.services.tenants.usage import Stock, Usage
+from wheelsched.services.tenants.auth import AccessControl
+from wheelsched.services.tenants.ttl_cache import TtlCache
+from wheelsched.services.tenants.usage import JobTotals, Usage
 
 ANSWER_MS: Final = 100
 # The wait for the bucket grows with the round trip to its node, up to twice the longest round trip that a cluster supports.
@@ -37,7 +37,7 @@ ANSWER_MS_MAX: Final = 700
 COUNT_S: Final = 1.0  # how old a count may be
 RETRY_AFTER_S: Final = 60  # where no time can be told
 
-TAKE_CREATES: Final[Call[list[float]]] = Call("take_creates", tuple[list[tuple[str, int]]], list[float], is_safe=True)
+TAKE_CREATES: Final[Rpc[list[float]]] = Rpc("take_creates", tuple[list[tuple[str, int]]], list[float], is_safe=True)
 
 
 class _Bucket:
@@ -78,11 +78,11 @@ class _Count:
     def __init__(self) -> None:
         self.asked_at_s = -COUNT_S
         self.asking: asyncio.Task[None] | None = None
-        self.stock = Stock()
+        self.stock = JobTotals()
 
 
 class Quotas:
-    def __init__(self, leaders: Leaders, access: Access, dispatcher: Dispatcher) -> None:
+    def __init__(self, leaders: LeaderRouter, access: AccessControl, dispatcher: Dispatcher) -> None:
         self.usage = Usage(dispatcher.queues, leaders)
         self._leaders = leaders
         self._access = access
@@ -90,7 +90,7 @@ class Quotas:
         self._dispatcher = dispatcher
         self._group_count = leaders.group_count
         self._buckets: dict[str, _Bucket] = {}
-        self._passed: Lately[_Bucket | None] = Lately()  # buckets kept here, of tenants that were just found under their other limits
+        self._passed: TtlCache[_Bucket | None] = TtlCache()  # buckets kept here, of tenants that were just found under their other limits
         self._counts: dict[str, _Count] = {}
         self._asked: list[_Asked] = []
         self._asking = asyncio.Lock()
@@ -106,7 +106,7 @@ class Quotas:
             finally:
                 self._tasks = None
 
-    # Settings, after `Access` has taken them.
+    # Settings, after `AccessControl` has taken them.
 
     def read(self) -> None:
         for tenant in self._access.tenants():
@@ -187,7 +187,7 @@ class Quotas:
             quota="max_due_per_minute",
         )
 
-    async def _stock(self, tenant: str) -> Stock:
+    async def _stock(self, tenant: str) -> JobTotals:
         count = self._counts.get(tenant)
         if count is None:
             count = self._counts[tenant] = _Count()
@@ -252,7 +252,7 @@ class Quotas:
         return bucket.take(row.creates_per_s, count, _now_s())
 
 
-def _check_stock(tenant: str, row: TenantRow, stock: Stock) -> None:
+def _check_stock(tenant: str, row: TenantRow, stock: JobTotals) -> None:
     for quota, most, used, what in (
         ("max_pending", row.max_pending, stock.pending, "unfinished jobs"),
         ("max_stored_bytes", row.max_stored_bytes, stock.stored_bytes, "bytes of job data, including finished jobs"),

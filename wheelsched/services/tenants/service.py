@@ -8,8 +8,8 @@ from contextlib import suppress
 from hashlib import sha256
 from typing import Final
 
-from wheelsched.cluster.routing.router import Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import NotFound, QuotaExceeded, WheelschedError
 from wheelsched.core.schemas.problem import refusal
@@ -18,7 +18,7 @@ from wheelsched.model import keys, tenants
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, CreateToken, DropTenant, PutTenant, Reply, RevokeToken, RotateToken, WipeTenant
 from wheelsched.model.tenants import TenantRow, TokenRow
-from wheelsched.services.tenants.auth import Access
+from wheelsched.services.tenants.auth import AccessControl
 from wheelsched.store import Store
 
 LOOK_S: Final = 1.0
@@ -26,16 +26,16 @@ WIPED_AT_ONCE: Final = 100  # in one group: some milliseconds of its log
 UNDER_WAY_MS: Final = 15_000  # longer than a call of one node to another may take
 PASSES_ALONE: Final = 6
 
-CATCH_UP: Final[Call[None]] = Call("catch_up", tuple[()], None, is_safe=True)
+CATCH_UP: Final[Rpc[None]] = Rpc("catch_up", tuple[()], None, is_safe=True)
 
 Token = tuple[str, bytes, TokenRow]  # tenant, empty of a cluster token; digest
 
 
-class Tenants:
+class TenantService:
     """Who was told of a change finds it in the next answer of any node. `tenant` empty: of all tenants, and of none."""
 
     def __init__(
-        self, store: Store, known: Access, leaders: Leaders, sweep_blobs: Callable[[str, int], Awaitable[object]], clock: Clock
+        self, store: Store, known: AccessControl, leaders: LeaderRouter, sweep_blobs: Callable[[str, int], Awaitable[object]], clock: Clock
     ) -> None:
         self._store = store
         self._known = known

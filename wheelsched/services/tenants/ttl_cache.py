@@ -11,7 +11,7 @@ Found = TypeVar("Found")
 KEPT_S: Final = 0.01
 
 
-class Lately(dict[str, Found]):
+class TtlCache(dict[str, Found]):
     """What was found out a moment ago."""
 
     def keep(self, key: str, found: Found) -> None:

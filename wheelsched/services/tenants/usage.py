@@ -8,16 +8,16 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from wheelsched.cluster.routing.router import Leaders
-from wheelsched.cluster.routing.rpc import Call
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model.states import Status
-from wheelsched.scheduler.queues import PRIORITY_COUNT, Queues
+from wheelsched.scheduler.queues import PRIORITY_COUNT, QueueRegistry
 
 _UNFINISHED_CELLS: Final = Status.SUCCEEDED * PRIORITY_COUNT
 _QUEUES_AT_ONCE: Final = 2_000  # some 2 ms
 
 
-class Stock(NamedTuple):
+class JobTotals(NamedTuple):
     """Jobs of a tenant: leased ones, unfinished ones, and the bytes of all that are not purged."""
 
     running: int = 0
@@ -25,12 +25,12 @@ class Stock(NamedTuple):
     stored_bytes: int = 0
 
 
-STOCKS: Final[Call[list[Stock]]] = Call("tenant_stocks", tuple[list[str]], list[Stock], is_safe=True)
-CREATE_RATES: Final[Call[list[float]]] = Call("create_rates", tuple[list[str]], list[float], is_safe=True)
+STOCKS: Final[Rpc[list[JobTotals]]] = Rpc("tenant_stocks", tuple[list[str]], list[JobTotals], is_safe=True)
+CREATE_RATES: Final[Rpc[list[float]]] = Rpc("create_rates", tuple[list[str]], list[float], is_safe=True)
 
 
 class Usage:
-    def __init__(self, queues: Queues, leaders: Leaders) -> None:
+    def __init__(self, queues: QueueRegistry, leaders: LeaderRouter) -> None:
         self._queues = queues
         self._leaders = leaders
         self._loop = asyncio.get_running_loop()
@@ -40,12 +40,12 @@ class Usage:
         leaders.serve(STOCKS, self._stocks_here)
         leaders.serve(CREATE_RATES, self._rates_here)
 
-    async def stocks(self, tenants: Sequence[str]) -> list[Stock]:
+    async def stocks(self, tenants: Sequence[str]) -> list[JobTotals]:
         """Raises `Unavailable` while a group has no leader."""
         found = await self._leaders.ask_all(STOCKS, lambda _: (tenants,))
-        return [Stock(*map(sum, zip(*parts, strict=True))) for parts in zip(*found, strict=True)]
+        return [JobTotals(*map(sum, zip(*parts, strict=True))) for parts in zip(*found, strict=True)]
 
-    async def _stocks_here(self, tenants: Sequence[str]) -> list[Stock]:
+    async def _stocks_here(self, tenants: Sequence[str]) -> list[JobTotals]:
         stocks, seen = [], 0
         for tenant in tenants:
             running = pending = stored_bytes = 0
@@ -56,7 +56,7 @@ class Usage:
                 seen += 1
                 if not seen % _QUEUES_AT_ONCE:
                     await asyncio.sleep(0)
-            stocks.append(Stock(running, pending, stored_bytes))
+            stocks.append(JobTotals(running, pending, stored_bytes))
         return stocks
 
     def note_creates(self, tenant: str, count: int) -> None:
