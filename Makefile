@@ -14,9 +14,9 @@ STAMP := $(VENV)/.setup-done
 # Python 3.11 or later; PYTHON3=python3.12 make setup chooses another.
 PYTHON3 ?= python3
 BUILD_INPUTS := pyproject.toml $(wildcard setup.py native/*.pyx native/*.pxd)
-TESTS := $(wildcard tests/public tests/unit tests/contract tests/sim tests/e2e)
+TESTS := $(wildcard tests/public tests/unit tests/integration tests/contract tests/sim tests/e2e)
 # What has a compiled part is tested with it and without in one run. These show that the whole works with the plain ones alone.
-PURE_TESTS := tests/unit/test_dispatch_waiters.py tests/unit/test_dispatch_rebuild.py tests/unit/test_node_testing.py
+PURE_TESTS := tests/integration/claims/test_long_polls.py tests/integration/scheduler/test_rebuild.py tests/integration/sdk/test_test_node.py
 # Four lanes keep two cores busy: tests that start processes mostly wait (tests/e2e/conftest.py).
 LANES := -n 4 --dist loadgroup
 PIP_INSTALL := $(PYTHON) -m pip install --quiet --disable-pip-version-check --no-input
@@ -58,8 +58,8 @@ test: $(VENV)/.extra-test
 
 # The same at length: an hour or so. ROUNDS of kills; all seeds and zones; thousands of examples; all units without the compiled parts.
 soak: $(VENV)/.extra-test
-	WHEELSCHED_PURE=1 $(PYTHON) -m pytest -q -x $(LANES) tests/unit tests/contract
-	HYPOTHESIS_PROFILE=thorough WHEELSCHED_TEST_ALL=1 WHEELSCHED_TEST_ZONES=1 $(PYTHON) -m pytest --maxfail=5 $(LANES) tests/unit tests/contract tests/sim
+	WHEELSCHED_PURE=1 $(PYTHON) -m pytest -q -x $(LANES) tests/unit tests/integration tests/contract
+	HYPOTHESIS_PROFILE=thorough WHEELSCHED_TEST_ALL=1 WHEELSCHED_TEST_ZONES=1 $(PYTHON) -m pytest --maxfail=5 $(LANES) tests/unit tests/integration tests/contract tests/sim
 	E2E_CRASH_ROUNDS=$(or $(ROUNDS),60) E2E_SCHEMA_EXAMPLES=100 E2E_HANGUP_ROUNDS=1000 E2E_WAITERS=1000 E2E_SOCKET_ROUNDS=20000 \
 	  E2E_FLOW_KILLS=20 E2E_DROPPED_JOBS=400 WHEELSCHED_TEST_ALL=1 $(PYTHON) -m pytest --maxfail=5 tests/e2e
 

@@ -19,6 +19,8 @@ from tests.harness.virtual_loop import VirtualLoop
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.process import allow_open_files
 
+pytest_plugins = ["tests.support.fixtures"]
+
 # No deadline: two shared cores make one example in a thousand slow, which says nothing about the code. `print_blob` gives the
 # line that replays a failure; a failing example of CI can so be run anywhere. CI draws the same examples each time, so that what it
 # judges is the change; fresh ones are drawn by every other run, and the simulators try fresh seeds always.

@@ -1,4 +1,4 @@
-"""Flows on three real nodes whose leaders are killed; `tests/unit/test_flows_random.py` has the story on virtual time.
+"""Flows on three real nodes whose leaders are killed; `tests/integration/flows/test_random.py` has the story on virtual time.
 
 At full size, with 500 flows: `E2E_FLOW_KILLS=200 pytest tests/e2e/test_flow_kills.py -s`.
 """

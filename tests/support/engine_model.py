@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from fractions import Fraction
 from typing import Any
 
-from builders import NOW_MS, EngineGroup, a_create, an_id
 from hypothesis import strategies as st
 
+from tests.support.builders import NOW_MS, EngineGroup, a_create, an_id
 from wheelsched.core.limits import KEEP_KEYED_MS
 from wheelsched.model.commands import (
     AnyCommand,

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from functools import partial
 
 import pytest
-from imports_reference import NOW_MS
 
 from tests.harness.commands import Call, ScriptedNode
+from tests.support.imports_reference import NOW_MS
 from wheelsched.cli import remote
 from wheelsched.cli.importing import common
 from wheelsched.cli.main import main

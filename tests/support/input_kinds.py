@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import click
-from aws_samples import CLOUDFORMATION_JSON, EXPORT, SAM, SERVERLESS
-from imports_reference import NOW_MS, ZONES, the_settings
 
+from tests.support.aws_samples import CLOUDFORMATION_JSON, EXPORT, SAM, SERVERLESS
+from tests.support.imports_reference import NOW_MS, ZONES, the_settings
 from wheelsched.cli.errors import CommandFailed
 from wheelsched.cli.flows import _tasks_of, _YamlValue
 from wheelsched.cli.importing.common import read_file

@@ -8,8 +8,8 @@ from collections import Counter
 from typing import Any
 
 import msgspec
-from builders import EngineGroup
 
+from tests.support.builders import EngineGroup
 from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.membership.planner import CHANGES_MAX
 from wheelsched.cluster.membership.reconciler import MembershipReconciler, NodeRemoved

@@ -6,9 +6,9 @@ import hashlib
 from itertools import pairwise
 from typing import Any
 
-from builders import EngineGroup, must
 from msgspec.structs import replace
 
+from tests.support.builders import EngineGroup, must
 from wheelsched.core.ids import occurrence_id
 from wheelsched.model import keys
 from wheelsched.model.commands import (

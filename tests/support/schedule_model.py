@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-from cron_reference import Reference, Wall, zone_info
+from tests.support.cron_reference import Reference, Wall, zone_info
 
 CAP = 100
 

@@ -3,7 +3,7 @@
 Costs, measured on two cores: `write` 1.2 to 2 µs a row operation, **holding the GIL**; `get` 2.6 to 5 µs; a new iterator 8 µs and
 0.7 µs a row; `sync` an fdatasync, 0.2 to 1.3 ms at the median, 3 to 10 ms at p99.
 
-What rocksdict 0.3.29 does that one would not expect (tests/unit/test_store_rocksdict.py holds it to that):
+What rocksdict 0.3.29 does that one would not expect (tests/unit/store/test_rocksdict.py holds it to that):
 - `ReadOptions.set_iterate_lower_bound` sets the **upper** bound. Lower bounds are kept by seeking and comparing.
 - A range delete whose end lies below its start is refused only after it has reached the WAL, and recovery then stops at it as
   at a damaged record: what was written behind it would be gone. Ranges are checked before they get near a batch.

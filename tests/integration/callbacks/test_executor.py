@@ -17,10 +17,10 @@ from typing import Any
 
 import msgspec
 import pytest
-from receivers import OK, FakeNode, Receiver, a_callback, answer
 from structlog.testing import capture_logs
 
 from tests.harness.node import make_settings
+from tests.support.receivers import OK, FakeNode, Receiver, a_callback, answer
 from wheelsched.api import ExecutorPool
 from wheelsched.client import AsyncClient
 from wheelsched.core.instants import format_instant

@@ -7,11 +7,11 @@ from typing import Any
 
 import click
 from click.testing import CliRunner
-from scheduling import scheduling
-from test_api_callbacks import executor
 
 from tests.harness.callers import open_callers
 from tests.harness.serving import serving
+from tests.integration.callbacks.test_api import executor
+from tests.support.scheduling import scheduling
 from wheelsched.cli.callback_options import callback_options
 from wheelsched.core.schemas.callbacks import StoredTarget
 from wheelsched.core.schemas.strict_json import encode

@@ -10,10 +10,10 @@ from typing import Any
 
 import msgspec
 import pytest
-from played_cluster import GROUPS, PlayedCluster, PlayedNode
 
 from tests.harness.commands import Call, ScriptedNode
 from tests.harness.serving import Serving, serving
+from tests.support.played_cluster import GROUPS, PlayedCluster, PlayedNode
 from wheelsched.cli.cluster import _has_come
 from wheelsched.cluster.membership.admin import ClusterAdmin
 from wheelsched.cluster.membership.table import raft_id_of_generation

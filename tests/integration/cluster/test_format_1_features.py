@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from scheduling import scheduling
+from tests.support.scheduling import scheduling
 
 FLOW = {"queue": "q", "tasks": {"a": {}}}
 REQUESTS = [

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from tests.harness.cluster import open_test_cluster
 from tests.harness.socket_cluster import SocketCluster, all_there, create, in_memory, is_settled, member
-from tests.unit.builders import EngineGroup
+from tests.support.builders import EngineGroup
 from wheelsched.cluster.transport.handshake import Identity, find_refusal, make_hello
 from wheelsched.model import keys
 from wheelsched.model.commands import ChangeMembers, RaiseFormat

@@ -22,7 +22,7 @@ from tests.harness.socket_cluster import GROUPS, cluster_of, in_memory
 from wheelsched.node import Node, gauges
 from wheelsched.runtime.metric_families import FAMILIES, PREFIX
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 ALERTS = ROOT / "conf/prometheus/alerts.yaml"
 DASHBOARD = ROOT / "conf/grafana/wheelsched.json"
 RULES = yaml.safe_load(ALERTS.read_text(encoding="utf-8"))["groups"][0]["rules"]

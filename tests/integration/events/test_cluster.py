@@ -1,6 +1,6 @@
 """Feed, sinks and trouble on the loop's virtual time, with nodes that are killed and cut off. The executor is played: no call is made.
 
-At full size: `FEED_FAULTS=200 FEED_JOBS=100000 pytest tests/unit/test_feed_cluster.py -k faults -s --timeout 0`.
+At full size: `FEED_FAULTS=200 FEED_JOBS=100000 pytest tests/integration/events/test_cluster.py -k faults -s --timeout 0`.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import pytest
-from feeds import as_history, history_of
 from structlog.testing import capture_logs
 
 from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.http import call, open_api
 from tests.harness.node import open_test_node
 from tests.harness.process import size
+from tests.support.feeds import as_history, history_of
 from wheelsched.core.errors import Unavailable, WheelschedError
 from wheelsched.core.schemas.callbacks import OutgoingCall
 from wheelsched.model import events as feed

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from backups import back_up, restored_node
-from feeds import as_history, history_of
 
 from tests.harness.callers import Callers, open_callers
+from tests.support.backups import back_up, restored_node
+from tests.support.feeds import as_history, history_of
 from wheelsched.api.handlers import events as api_events
 from wheelsched.core.instants import format_instant
 from wheelsched.model import keys

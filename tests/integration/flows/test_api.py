@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from scheduling import Scheduling, scheduling
 
 from tests.harness.callers import Callers, open_callers
 from tests.harness.checks import check_audit, check_depth, check_listing, check_rows, check_schedules
 from tests.harness.node import DirectNode
+from tests.support.scheduling import Scheduling, scheduling
 from wheelsched.core.errors import WheelschedError
 from wheelsched.model import events as feed
 from wheelsched.model import keys

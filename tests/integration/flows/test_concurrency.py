@@ -6,12 +6,12 @@ import random
 from typing import Any
 
 import pytest
-import test_flows
-from scheduling import Scheduling, scheduling
-from test_flows import check, end, statuses
 
 from tests.harness.process import size
 from tests.harness.serving import serving
+from tests.integration.flows import test_flows
+from tests.integration.flows.test_api import check, end, statuses
+from tests.support.scheduling import Scheduling, scheduling
 from wheelsched.model import keys
 from wheelsched.model.commands import WipeTenant
 

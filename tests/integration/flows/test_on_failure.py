@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-import test_flows
-from scheduling import Scheduling
-from test_flows import create, end, statuses
 
+from tests.integration.flows import test_flows
+from tests.integration.flows.test_api import create, end, statuses
+from tests.support.scheduling import Scheduling
 from wheelsched.cli.flows import _again, task_rows
 
 api = test_flows.api

@@ -1,6 +1,6 @@
 """Flows under chance: random stories against an obvious model, and leaders killed under them.
 
-At full size: `FLOW_STORIES=1000 FLOW_KILLS=200 pytest tests/unit/test_flows_random.py --timeout 0`.
+At full size: `FLOW_STORIES=1000 FLOW_KILLS=200 pytest tests/integration/flows/test_random.py --timeout 0`.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from builders import EngineGroup, a_completion, a_create, must
 from msgspec.structs import astuple
 
 from tests.harness.flows import ENDS_A_KILL, check_one_job_a_task, flows_for
 from tests.harness.http import call
 from tests.harness.process import size
 from tests.harness.socket_cluster import cluster_of, in_memory, is_settled
+from tests.support.builders import EngineGroup, a_completion, a_create, must
 from wheelsched.core.errors import WheelschedError
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Cancel, Clear, CreateFlow, Redrive, Reply, WipeTenant

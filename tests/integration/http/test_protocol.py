@@ -588,7 +588,7 @@ async def test_a_node_does_not_start_with_an_aiohttp_that_lacks_a_private_name(n
 def test_the_start_up_check_covers_every_private_name_and_names_the_lowest_allowed_aiohttp() -> None:
     used = set(re.findall(r"self\.(_\w+)", Path(connection.__file__).read_text()))
     assert used & set(vars(connection.BaseProtocol)) == set(connection._PRIVATE_NAMES)
-    assert f'"aiohttp>={connection.AIOHTTP_LOWEST},' in (Path(__file__).parents[2] / "pyproject.toml").read_text()
+    assert f'"aiohttp>={connection.AIOHTTP_LOWEST},' in (Path(__file__).parents[3] / "pyproject.toml").read_text()
 
 
 @pytest.mark.parametrize("codings", [b"gzip, chunked", b"gzip\r\nTransfer-Encoding: chunked"])

@@ -7,13 +7,13 @@ from typing import Any
 from urllib.parse import quote
 
 import pytest
-from backups import back_up, restored_node
-from scheduling import Scheduling, scheduling
 
 from tests.harness.callers import Callers, open_callers
 from tests.harness.checks import all_rows, check_audit, check_depth, check_listing, check_rows, check_schedules
 from tests.harness.key_checks import KEY_LETTERS
 from tests.harness.node import open_test_node
+from tests.support.backups import back_up, restored_node
+from tests.support.scheduling import Scheduling, scheduling
 from wheelsched.client import AsyncClient, NewJob
 from wheelsched.core import limits
 from wheelsched.model import keys

@@ -9,11 +9,11 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from scheduling import Scheduling, scheduling
 
 from tests.harness.callers import Callers
 from tests.harness.checks import check_audit, check_depth, check_rows
 from tests.harness.node import DirectNode, open_test_node
+from tests.support.scheduling import Scheduling, scheduling
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import LEASED, Status
 from wheelsched.scheduler import key_limits

@@ -15,10 +15,10 @@ from typing import Any
 
 import click
 import pytest
-from fake_server import FakeServer, Fault
 
 from tests.harness.commands import Call, ScriptedNode
 from tests.harness.node import DirectNode, open_test_node
+from tests.support.fake_server import FakeServer, Fault
 from wheelsched.cli.output import table_lines
 from wheelsched.cli.remote import Remote
 from wheelsched.client.blocking import BlockingTransport

@@ -5,9 +5,9 @@ from typing import get_args, get_origin
 
 import msgspec
 import pytest
-from scheduling import scheduling
 
 from tests.harness.node import open_test_node
+from tests.support.scheduling import scheduling
 from wheelsched.engine import schedules
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim

@@ -1,6 +1,6 @@
 """Flows, schedules, blobs, the feed, purges and restarts in one random story, several calls at a time.
 
-At full size: `MIXED_STORIES=100 pytest tests/unit/test_mixed_stories.py`.
+At full size: `MIXED_STORIES=100 pytest tests/integration/scheduler/test_mixed_stories.py`.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from feeds import as_history, history_of
 
 from tests.harness.callers import Callers
 from tests.harness.checks import all_rows, check_audit, check_depth, check_listing, check_rows, check_schedules
 from tests.harness.node import DirectNode, open_test_node
+from tests.support.feeds import as_history, history_of
 from wheelsched.core.instants import format_instant
 from wheelsched.model import keys
 from wheelsched.model.blobs import named_by, naming_key

@@ -9,8 +9,8 @@ from typing import Any
 import jsonschema
 import pytest
 from msgspec.structs import replace
-from scheduling import TEMPLATE, scheduling
 
+from tests.support.scheduling import TEMPLATE, scheduling
 from wheelsched.api import openapi
 from wheelsched.core import limits
 from wheelsched.core.errors import VersionMismatch

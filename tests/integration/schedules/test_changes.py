@@ -8,8 +8,8 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
-from scheduling import TEMPLATE, scheduling
 
+from tests.support.scheduling import TEMPLATE, scheduling
 from wheelsched.core.instants import parse_instant
 from wheelsched.cron import ZoneData
 

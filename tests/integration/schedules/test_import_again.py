@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 import pytest
-from imports_reference import NOW_MS
 
 from tests.harness.commands import Call
 from tests.harness.node import DirectNode, open_test_node
+from tests.support.imports_reference import NOW_MS
 from wheelsched.cli.remote import Remote
 
 EIGHT, SIX = "0 8 * * * /bin/report\n", "0 18 * * * /bin/report\n"

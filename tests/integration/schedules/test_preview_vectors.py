@@ -14,7 +14,7 @@ from wheelsched.client import AsyncClient
 from wheelsched.client.encoding import format_instant
 from wheelsched.core.errors import InvalidSchedule
 
-VECTORS = [json.loads(line) for line in (Path(__file__).parents[1] / "vectors" / "cron.jsonl").read_text(encoding="ascii").splitlines()]
+VECTORS = [json.loads(line) for line in (Path(__file__).parents[2] / "vectors" / "cron.jsonl").read_text(encoding="ascii").splitlines()]
 RUNS_MAX = 100  # of one preview
 
 

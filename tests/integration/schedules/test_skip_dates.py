@@ -10,8 +10,8 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
-from scheduling import scheduling
 
+from tests.support.scheduling import scheduling
 from wheelsched.cli.schedules import preview_here
 from wheelsched.client.schedules import NewSchedule
 from wheelsched.core.instants import parse_instant

@@ -9,9 +9,9 @@ from decimal import Decimal
 
 import pytest
 
-from tests.unit import typed_tasks
-from tests.unit.test_worker_tasks import served, working
-from tests.unit.typed_tasks import Invoice, Receipt
+from tests.integration.sdk.test_tasks import served, working
+from tests.support import typed_tasks
+from tests.support.typed_tasks import Invoice, Receipt
 from wheelsched.client import JobFailed, RetryPolicy
 from wheelsched.core.errors import Forbidden, Unavailable
 from wheelsched.testing import open_test_node

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from backups import back_up, restored_node, state_rows
 
 from tests.harness.node import START_MS, DirectNode, make_settings, open_test_node
+from tests.support.backups import back_up, restored_node, state_rows
 from wheelsched.core.errors import InvalidRequest, NotLeader, StaleLease, Unavailable
 from wheelsched.model.keys import META_GROUP, STATE_FAMILIES
 from wheelsched.model.states import Outcome

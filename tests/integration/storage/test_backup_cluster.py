@@ -15,12 +15,12 @@ from typing import Any
 import msgspec
 import pytest
 import yaml
-from backups import back_up, restored_cluster, restored_node
 
 from tests.harness.cluster import TestCluster, open_test_cluster
 from tests.harness.http import end
 from tests.harness.meeting import NAMES, FakeTable, MeetingNode, founded, network, settings_of
 from tests.harness.node import open_test_node
+from tests.support.backups import back_up, restored_cluster, restored_node
 from wheelsched.cli import main
 from wheelsched.cluster.membership.bootstrap import StartRefused
 from wheelsched.cluster.membership.identity import LocalIdentity

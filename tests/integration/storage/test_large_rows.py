@@ -11,7 +11,7 @@ from tests.formats.golden import DATA, Replica, read_golden
 from tests.harness.cluster import open_test_cluster
 from tests.harness.http import call
 from tests.harness.socket_cluster import SocketCluster, in_memory, is_settled, member
-from tests.unit.builders import EngineGroup, a_create
+from tests.support.builders import EngineGroup, a_create
 from wheelsched.cluster.replication.snapshots import SENT_BYTES_MAX
 from wheelsched.cluster.transport.frames import CHUNK_BYTES_MAX
 from wheelsched.core import limits

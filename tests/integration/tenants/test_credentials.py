@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_server import FakeServer
 
 from tests.harness.certificates import Authority
 from tests.harness.commands import Call, ScriptedNode
 from tests.harness.serving import ServedNode, serving
+from tests.support.fake_server import FakeServer
 from wheelsched.client import AsyncClient, Backoff, Client, Unreachable
 from wheelsched.core.errors import OutcomeUnknown, Unauthenticated, Unavailable
 from wheelsched.worker import App, Job

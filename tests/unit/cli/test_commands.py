@@ -36,7 +36,7 @@ def commands(group: click.Group, path: tuple[str, ...] = ()) -> Iterator[tuple[t
             yield from commands(command, (*path, name))
 
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 ALL = dict(commands(cli))
 LEAVES = [path for path, command in ALL.items() if not isinstance(command, click.Group)]
 

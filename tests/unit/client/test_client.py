@@ -19,10 +19,10 @@ from typing import Any
 
 import msgspec
 import pytest
-from fake_server import FakeServer, Fault
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.fake_server import FakeServer, Fault
 from wheelsched.client import AsyncClient, Backoff, BatchFailed, Client, Completion, Heartbeat, Job, Lease, NewJob, RetryPolicy
 from wheelsched.client.encoding import decode_json, encode_json, encode_object, format_instant, path_segment
 from wheelsched.client.transport import parse_retry_after, urls_of

@@ -12,10 +12,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from fake_server import FakeServer, Fault
 from msgspec.structs import replace
 
 from tests.harness.certificates import Authority
+from tests.support.fake_server import FakeServer, Fault
 from wheelsched.client import AsyncClient, Backoff, Client, blocking, pooled, transport
 from wheelsched.client.access import Access
 from wheelsched.core.errors import OutcomeUnknown, Unavailable

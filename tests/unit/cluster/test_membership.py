@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 
 import pytest
-from played_cluster import GROUPS, PlayedCluster
 
 from tests.harness.process import share
+from tests.support.played_cluster import GROUPS, PlayedCluster
 from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.membership.planner import YOUNG_MS
 from wheelsched.cluster.membership.table import raft_id_of_generation

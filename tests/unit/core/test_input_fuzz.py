@@ -11,8 +11,8 @@ from random import Random
 from typing import Any
 
 import pytest
-from input_kinds import CRONJOB, KINDS, Kind
 
+from tests.support.input_kinds import CRONJOB, KINDS, Kind
 from wheelsched.core.durations import parse_duration
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.core.instants import parse_instant, parse_timestamp, to_rfc_3339

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from input_kinds import KINDS, Kind
+
+from tests.support.input_kinds import KINDS, Kind
 
 Save = Callable[[str, str | None], bytes]
 

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from imports_reference import NOW_MS, ZONES, only, refusal, the_settings
 
 from tests.harness.commands import Call
+from tests.support.imports_reference import NOW_MS, ZONES, only, refusal, the_settings
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers import Plan, PlannedSchedule, read_crontab, read_kubernetes, read_log
 from wheelsched.cron.importers.plan import Collector, Rejected

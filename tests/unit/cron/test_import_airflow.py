@@ -6,8 +6,8 @@ import json
 from typing import Any
 
 import pytest
-from imports_reference import only, refusal, the_settings
 
+from tests.support.imports_reference import only, refusal, the_settings
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers import Plan, read_airflow
 

@@ -6,10 +6,10 @@ import json
 from pathlib import Path
 
 import pytest
-from aws_samples import CLOUDFORMATION_JSON, SAM, SERVERLESS
-from imports_reference import only, refusal, the_settings
 
 from tests.harness.commands import Call
+from tests.support.aws_samples import CLOUDFORMATION_JSON, SAM, SERVERLESS
+from tests.support.imports_reference import only, refusal, the_settings
 from wheelsched.core import exact
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers import Plan, read_eventbridge

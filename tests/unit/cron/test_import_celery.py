@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from imports_reference import only, ours, refusal, sunday_0, the_settings, theirs
 
+from tests.support.imports_reference import only, ours, refusal, sunday_0, the_settings, theirs
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers import Plan, PlannedSchedule, read_celery_beat
 

@@ -7,8 +7,8 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
-from imports_reference import only, refusal, the_settings
 
+from tests.support.imports_reference import only, refusal, the_settings
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers import Plan, read_celery_beat
 

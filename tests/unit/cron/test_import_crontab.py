@@ -7,9 +7,9 @@ from datetime import date
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from imports_reference import NOW_MS, only, ours, put, refusal, sunday_0, the_settings, theirs
 
 from tests.harness.node import open_test_node
+from tests.support.imports_reference import NOW_MS, only, ours, put, refusal, sunday_0, the_settings, theirs
 from wheelsched.cron.importers import read_crontab
 from wheelsched.cron.importers.crontab import command_slug, split_percent
 

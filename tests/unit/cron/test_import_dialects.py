@@ -11,9 +11,9 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from croniter import croniter
-from imports_reference import NOW_MS, ZONES, only, the_settings
 
 from tests.harness.commands import Call
+from tests.support.imports_reference import NOW_MS, ZONES, only, the_settings
 from wheelsched.cron.importers import PlannedSchedule, read_airflow, read_crontab
 from wheelsched.cron.importers.dialects import DIALECTS, YEAR_MS, divergence
 from wheelsched.cron.importers.plan import timing_of

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from imports_reference import month_length, only, ours, refusal, the_settings, theirs
 
+from tests.support.imports_reference import month_length, only, ours, refusal, the_settings, theirs
 from wheelsched.core import exact
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers import PlannedSchedule, read_eventbridge

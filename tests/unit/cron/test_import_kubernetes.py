@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from imports_reference import NOW_MS, only, ours, put, refusal, sunday_0, the_settings, theirs
 
 from tests.harness.node import open_test_node
+from tests.support.imports_reference import NOW_MS, only, ours, put, refusal, sunday_0, the_settings, theirs
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers import PlannedSchedule, read_kubernetes
 

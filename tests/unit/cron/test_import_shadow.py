@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from imports_reference import NOW_MS, ZONES, the_settings
 
+from tests.support.imports_reference import NOW_MS, ZONES, the_settings
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import format_instant
 from wheelsched.cron.importers import (

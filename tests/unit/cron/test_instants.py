@@ -12,11 +12,11 @@ from types import FrameType
 from typing import Any
 
 import pytest
-from cron_reference import DAY_MINUTES, Draw, Reference, Wall, daily_runs, tzif, zone_info, zone_info_of
 from hypothesis import assume, event, given, settings
 from hypothesis import strategies as st
 
 from tests.harness.process import share
+from tests.support.cron_reference import DAY_MINUTES, Draw, Reference, Wall, daily_runs, tzif, zone_info, zone_info_of
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.cron import (
     CronExpression,

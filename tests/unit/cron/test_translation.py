@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from imports_reference import NOW_MS, ZONES
 
+from tests.support.imports_reference import NOW_MS, ZONES
 from wheelsched import cron
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.cron import fields

@@ -12,7 +12,7 @@ import pytest
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.cron import ZoneData, count_between, last_before, last_few, next_after, parse, upcoming
 
-VECTORS = Path(__file__).parents[1] / "vectors"
+VECTORS = Path(__file__).parents[2] / "vectors"
 HEADER = json.loads((VECTORS / "header.json").read_text(encoding="ascii"))
 ZONES = ZoneData.of_package()
 

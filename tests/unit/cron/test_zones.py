@@ -12,10 +12,10 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from cron_reference import tzif, zone_info, zone_info_of
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.cron_reference import tzif, zone_info, zone_info_of
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.cron import Zone, ZoneData, changed_zones, next_after, parse
 from wheelsched.cron.zones import build_zone

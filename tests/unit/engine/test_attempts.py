@@ -6,8 +6,8 @@ import json
 from typing import Any
 
 import pytest
-from builders import NOW_MS, EngineGroup, a_completion, an_id, must
 
+from tests.support.builders import NOW_MS, EngineGroup, a_completion, an_id, must
 from wheelsched.engine.attempts import backoff_ms
 from wheelsched.model import keys
 from wheelsched.model.commands import Cancel, Claim, Complete, Expire, Extend, Redrive, Release, Reply

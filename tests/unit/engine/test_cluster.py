@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from builders import EngineGroup
 
+from tests.support.builders import EngineGroup
 from wheelsched.model import cluster, keys
 from wheelsched.model.audit import Author
 from wheelsched.model.cluster import ClusterRow, GroupChange, GroupRow, MemberRow, MemberState

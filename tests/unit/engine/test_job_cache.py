@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 
 import pytest
-from builders import GROUP, NOW_MS, a_create, an_id
-from engine_model import merged, random_stories
 
+from tests.support.builders import GROUP, NOW_MS, a_create, an_id
+from tests.support.engine_model import merged, random_stories
 from wheelsched.cluster.replication.apply import Applier, Member, PendingEntry
 from wheelsched.core.ids import group_of
 from wheelsched.core.invariants import InvariantBroken

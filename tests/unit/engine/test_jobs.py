@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from builders import NOW_MS, EngineGroup, a_completion, a_create, must
 from msgspec.structs import replace
 
+from tests.support.builders import NOW_MS, EngineGroup, a_completion, a_create, must
 from wheelsched.core.ids import spread_hash
 from wheelsched.core.limits import KEEP_KEYED_MS
 from wheelsched.model import keys

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import random
 
-from builders import one_by_one
-from engine_model import MOVES_SEEN, STEPS, Step, merged, play_again, random_stories, told
 from hypothesis import given, settings
 
 from tests.harness.process import share
+from tests.support.builders import one_by_one
+from tests.support.engine_model import MOVES_SEEN, STEPS, Step, merged, play_again, random_stories, told
 from wheelsched.model.states import FINAL, LEGAL, Status
 
 

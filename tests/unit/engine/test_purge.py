@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from builders import NOW_MS, DictReader, EngineGroup, a_completion, a_create, must
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.builders import NOW_MS, DictReader, EngineGroup, a_completion, a_create, must
 from wheelsched.core.invariants import InvariantBroken
 from wheelsched.core.limits import KEEP_KEYED_MS
 from wheelsched.engine import GroupMachine, Transaction

@@ -11,10 +11,10 @@ from typing import Any
 
 import msgspec
 import pytest
-from builders import a_completion, an_id, must
 from msgspec.structs import replace
-from schedule_builders import MINUTE_MS, START_MS, TENANT, ScheduleGroup, a_definition
 
+from tests.support.builders import a_completion, an_id, must
+from tests.support.schedule_builders import MINUTE_MS, START_MS, TENANT, ScheduleGroup, a_definition
 from wheelsched.core.ids import occurrence_id
 from wheelsched.core.limits import KEEP_KEYED_MS
 from wheelsched.engine import schedules

@@ -10,13 +10,13 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from builders import a_completion, an_id
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from schedule_builders import MINUTE_MS, START_MS, TENANT, ScheduleGroup, a_definition
 
 from tests.harness.process import share
+from tests.support.builders import a_completion, an_id
+from tests.support.schedule_builders import MINUTE_MS, START_MS, TENANT, ScheduleGroup, a_definition
 from wheelsched.core.ids import occurrence_id
 from wheelsched.model.commands import (
     AnyCommand,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.builders import EngineGroup
+from tests.support.builders import EngineGroup
 from wheelsched.model import keys
 from wheelsched.model.commands import DropTenant, PutSigningKey, PutTenant, WipeTenant
 from wheelsched.model.signing import KEY_BYTES, decode_signing, host_secret, live_keys, signing_row_key

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hashlib import sha256
 
 import pytest
-from builders import NOW_MS, EngineGroup
 
+from tests.support.builders import NOW_MS, EngineGroup
 from wheelsched.core.limits import TOKENS_MAX
 from wheelsched.model import keys, tenants
 from wheelsched.model.commands import CreateToken, NoteTokensUsed, PutTenant, RevokeToken, RotateToken

@@ -19,10 +19,10 @@ from typing import Any
 
 import msgspec
 import pytest
-from receivers import OK, SECRET, Receiver, a_callback, answer, secret
 
 from tests.harness.certificates import need_openssl
 from tests.harness.process import size
+from tests.support.receivers import OK, SECRET, Receiver, a_callback, answer, secret
 from wheelsched.executor import caller as caller_module
 from wheelsched.executor.addresses import networks
 from wheelsched.executor.caller import CallbackSender

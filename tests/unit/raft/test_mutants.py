@@ -8,7 +8,7 @@ import pytest
 
 from tests.sim.raft_mutants import MUTANTS, Mutant, caught_by_plan, caught_by_vectors, caught_by_walk
 
-VECTORS = Path(__file__).parents[1] / "vectors" / "raft"
+VECTORS = Path(__file__).parents[2] / "vectors" / "raft"
 
 
 @pytest.mark.parametrize("mutant", [m for m in MUTANTS if m.topics], ids=lambda mutant: mutant.name.replace(" ", "-"))

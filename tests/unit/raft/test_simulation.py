@@ -17,7 +17,7 @@ from tests.sim.raft_sim import Simulation, run_seed
 from wheelsched.raft import AppendResponse, Entry, EntryKind, Ready, VoteResponse, make_configuration, make_entry
 from wheelsched.raft.ready import HardState
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 # (seed, steps) of failures once seen: a newcomer above its leader's term with neither pre-vote nor check-quorum; and, the check's own,
 # `match` that fell after an old refusal and rose in the same turn.

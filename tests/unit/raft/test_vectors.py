@@ -11,7 +11,7 @@ import pytest
 from tests.sim.raft_scenarios import ScenarioFailed, load_scenarios, load_tables, main, run_scenario
 from tests.sim.raft_tables import CHECKS, check_row
 
-VECTORS = Path(__file__).parents[1] / "vectors" / "raft"
+VECTORS = Path(__file__).parents[2] / "vectors" / "raft"
 SCENARIOS = load_scenarios(VECTORS)
 TABLES = load_tables(VECTORS)
 

@@ -12,7 +12,7 @@ from wheelsched.core.settings import NodeAddress, Settings, SettingsError, TlsSe
 from wheelsched.core.tokens import new_token
 from wheelsched.runtime.config import KEYS, check_settings, data_dir, is_loopback, load_settings, reference_yaml
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 
 @pytest.fixture

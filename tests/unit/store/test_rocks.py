@@ -25,7 +25,7 @@ from wheelsched.store.mark import MARK_NAME
 from wheelsched.store.rocks import RocksStore
 
 SMALL = StoreSettings(block_cache_mib=8, write_buffer_mib=4, free_bytes_min=1_000, free_bytes_stop=500)
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 OpenStore = Callable[..., RocksStore]
 
 

@@ -17,8 +17,9 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import pytest
-from fake_server import FakeServer, Fault
 from prometheus_client.parser import text_string_to_metric_families
+
+from tests.support.fake_server import FakeServer, Fault
 
 pytestmark = pytest.mark.blocking_allowed
 
@@ -232,7 +233,7 @@ def test_a_blocked_loop_fails_the_liveness_probe_and_is_logged_with_its_stack(wo
     (worker.folder / "unblock").touch()
     until(lambda: worker.get("/livez")[0] == 200)
     assert worker.get("/other")[0] == 404
-    documented = (Path(__file__).parents[2] / "docs/running-workers.md").read_text(encoding="utf-8")
+    documented = (Path(__file__).parents[3] / "docs/running-workers.md").read_text(encoding="utf-8")
     assert not [name for name in metrics if f"`{name}`" not in documented]
     assert worker.stop() == 0
 

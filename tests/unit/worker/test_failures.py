@@ -8,9 +8,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-import worker_tasks
 
 from tests.harness.node import open_test_node
+from tests.support import worker_tasks
 from wheelsched.client import AsyncClient, RetryPolicy
 from wheelsched.worker import App, Job, Retry, Snooze
 

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import worker_tasks
-from fake_server import FakeServer
-from test_worker import WAIT_S, app_of, running
 
+from tests.support import worker_tasks
+from tests.support.fake_server import FakeServer
+from tests.unit.worker.test_worker import WAIT_S, app_of, running
 from wheelsched.worker import App, Fatal, Job
 from wheelsched.worker.task import Kind
 

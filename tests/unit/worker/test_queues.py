@@ -7,10 +7,10 @@ import threading
 from collections.abc import Iterator
 
 import pytest
-import worker_tasks
-from fake_server import FakeServer, Fault
-from test_worker import app_of, running, wait
 
+from tests.support import worker_tasks
+from tests.support.fake_server import FakeServer, Fault
+from tests.unit.worker.test_worker import app_of, running, wait
 from wheelsched.core.errors import Forbidden, InvalidRequest, Unavailable
 from wheelsched.worker import Job
 from wheelsched.worker.lanes import Claimer, Lane

@@ -16,13 +16,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import unruly_tasks
-import worker_tasks
-from fake_server import FakeJob, FakeServer
 from structlog.testing import capture_logs
-from test_worker import WAIT_S, Run, app_of, running, wait
-from test_worker_hooks import worker_command
 
+from tests.support import unruly_tasks, worker_tasks
+from tests.support.fake_server import FakeJob, FakeServer
+from tests.unit.worker.test_hooks import worker_command
+from tests.unit.worker.test_worker import WAIT_S, Run, app_of, running, wait
 from wheelsched.worker import App, Job, RestartNeeded, pool, runner, scope, system
 
 pytestmark = pytest.mark.blocking_allowed
@@ -264,8 +263,8 @@ def test_a_pool_process_reports_progress(server: FakeServer) -> None:
 
 HEADER = f"""
 import asyncio, os, pathlib, sys, time
-sys.path.append({str(Path(__file__).parent)!r})
-import unruly_tasks
+sys.path.append({str(Path(__file__).parents[3])!r})
+from tests.support import unruly_tasks
 from wheelsched.worker import App, interrupts, runner
 runner.STOP_S, runner.ABANDON_S, interrupts.BLOCKED_S = 0.2, 0.2, 0.2
 

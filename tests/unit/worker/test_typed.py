@@ -369,7 +369,7 @@ def test_mypy_rejects_a_wrong_payload_type_and_accepts_untyped_tasks(tmp_path):
         "--cache-dir=/dev/null",
         "program.py",
     ]
-    environment = {**os.environ, "MYPYPATH": str(Path(__file__).parents[2])}
+    environment = {**os.environ, "MYPYPATH": str(Path(__file__).parents[3])}
     checked = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     rejected = [number for number, line in enumerate(PROGRAM.splitlines(), 1) if line.endswith("# rejected")]
     assert [int(number) for number in re.findall(r"^program.py:(\d+): error", checked.stdout, re.MULTILINE)] == rejected, checked

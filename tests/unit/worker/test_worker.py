@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import worker_tasks
-from fake_server import FakeServer, Fault
 
+from tests.support import worker_tasks
+from tests.support.fake_server import FakeServer, Fault
 from wheelsched.client import Backoff, Completed, Completion
 from wheelsched.core.errors import Unavailable, WheelschedError
 from wheelsched.core.limits import ERROR_BYTES_MAX
@@ -937,7 +937,7 @@ def test_each_slot_has_a_thread_for_asyncio(server: FakeServer) -> None:
 @contextmanager
 def worker_process(server: FakeServer, tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
     code = f"from wheelsched.worker import load_app; load_app('worker_tasks:app').run(url={server.url!r}, name='w-2', concurrency=4)"
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(Path(__file__).parent), *sys.path])}
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(Path(__file__).parents[3]), *sys.path])}
     process = subprocess.Popen([sys.executable, "-c", code], env=environment, cwd=tmp_path, stdout=subprocess.PIPE)
     try:
         yield process
@@ -1074,9 +1074,9 @@ def test_registration_refuses_what_cannot_work() -> None:
 
 
 def test_an_app_is_found_by_name() -> None:
-    assert load_app("worker_tasks:app") is worker_tasks.app
-    assert load_app("worker_tasks") is worker_tasks.app
-    for spec in (":app", "worker_tasks:nothing", "worker_tasks:quick"):
+    assert load_app("tests.support.worker_tasks:app") is worker_tasks.app
+    assert load_app("tests.support.worker_tasks") is worker_tasks.app
+    for spec in (":app", "tests.support.worker_tasks:nothing", "tests.support.worker_tasks:quick"):
         with pytest.raises(ValueError):
             load_app(spec)
     with pytest.raises(ModuleNotFoundError):

@@ -6,7 +6,7 @@ and deficit round robin over the tenants (Shreedhar and Varghese, 1995) says who
 costs an addition.
 
 **Probes, heartbeats and completions never wait behind other work.** A late probe gets the node killed, and a late heartbeat or completion
-makes a job run twice. Three things keep the rule, and `tests/unit/test_urgent_requests.py` checks them for every route:
+makes a job run twice. Three things keep the rule, and `tests/integration/http/test_urgent_requests.py` checks them for every route:
 
 1. Each `RequestLane` has its own `FairQueue`. Outside `RequestLane.WORK` a small request takes no turn,
    and a batch waits only for batches of its own kind.

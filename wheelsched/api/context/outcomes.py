@@ -4,7 +4,7 @@
 - A forwarded request whose response is lost is sent again only if its route `is_safe`. Such a handler must make the same change each time
   it runs, or pass `Request.number` to the state machine, which then recognises the repetition.
 
-`tests/unit/test_takes_effect_once.py` checks both halves, and fails for a route that it does not know.
+`tests/integration/http/test_takes_effect_once.py` checks both halves, and fails for a route that it does not know.
 """
 
 from __future__ import annotations
