@@ -308,7 +308,8 @@ ROUTES: Final = (
           handler=bulk.discard_many, tag="jobs", summary="Delete up to 1,000 DEAD or finished jobs, or count the matches.",
           body=insight.BulkDiscard, answers={200: insight.BulkResult}, errors=(413, 415), is_long=True),
     Route(method="GET", path="/v1/dead-letters", scope=_READ, keeps=queue_scope.query,
-          handler=diagnostics.dead_letter_groups, tag="queues", summary="Group the newest 20,000 DEAD jobs by error; cached for up to 10 s.",
+          handler=diagnostics.dead_letter_groups, tag="queues",
+          summary="Group the newest 20,000 DEAD jobs by error; cached for up to 10 s.",
           answers={200: insight.DeadLetterSummary}, query=_JOB_FILTER[:1], is_long=True),
     Route(method="GET", path="/v1/overview", scope=_READ,
           handler=overview.overview, tag="queues", summary=(

@@ -222,7 +222,8 @@ class Node(Components):
         return not self.clock_is_virtual and self.clock.mono_ms() - self.dispatcher.firing.swept_at_mono_ms > STUCK_MS
 
     def readiness(self) -> Readiness:
-        """Return whether this node can serve requests as well as any other could (see `cluster/routing/reachability.py`), and if not, why."""
+        """Return whether this node can serve requests as well as any other could (see `cluster/routing/reachability.py`),
+        and if not, why."""
         reasons = []
         if self._draining:
             reasons.append("the node is shutting down")

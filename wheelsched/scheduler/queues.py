@@ -159,7 +159,8 @@ class QueueState:
         self._stale_tokens = 0
         self.last_start_ms: Callable[[QueueState], int] = _never_started  # reads it from the led groups' rows; 0: none
         # In a cluster a cap is shared out: of `max_concurrency` this node may use `allowance`, of the rate the tokens it was given. Both
-        # hold for the groups that it led when it was given them (`LimitSharingHook`); with every change of those a new `epoch` begins, and what
+        # hold for the groups that it led when it was given them (`LimitSharingHook`); with every change of those a new
+        # `epoch` begins, and what
         # was reserved in the one before is not claimed any more.
         self.sharing: LimitSharingHook | None = None  # None: this node is alone, and the caps are its own
         self.allowance = UNLIMITED

@@ -137,7 +137,8 @@ async def _claim_beside(node: Node, claim: Claim, completing: Coroutine[None, No
 
 
 async def _poll(node: Node, request: Request, claim: Claim, wait_ms: int) -> list[ClaimedJob]:
-    """Wait for work, but neither past the end of this node (`SharedState.end_polls` lets every waiting call answer empty-handed at once) nor past
+    """Wait for work, but neither past the end of this node (`SharedState.end_polls` lets every waiting call answer
+    empty-handed at once) nor past
     that of the caller's token."""
     polls = node.access.polls
     jobs: list[ClaimedJob] = []

@@ -1,6 +1,7 @@
 """How the nodes of a cluster ask each other: a name, arguments and a result, each typed, in msgpack.
 
-A request that concerns one job or schedule goes to its leader as the HTTP request that it is (`api/forwarding.py`). Typed calls are for what
+A request that concerns one job or schedule goes to its leader as the HTTP request that it is (`api/forwarding.py`). Typed
+calls are for what
 is gathered from several nodes: who answers one registers it with `LeaderRouter.serve`.
 """
 

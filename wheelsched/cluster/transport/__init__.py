@@ -1,6 +1,7 @@
 """The other nodes: connections to them, what is said on them, and whether their clocks agree with ours.
 
-`Transport` carries Raft messages, forwarded calls and snapshots between nodes, by raft id. It implements `cluster/replication/peers.py` and knows
+`Transport` carries Raft messages, forwarded calls and snapshots between nodes, by raft id. It implements
+`cluster/replication/peers.py` and knows
 neither groups nor jobs: who wants what comes in is given to it as `Handlers`.
 
 Promises. Nothing is accepted before both sides know each other: same cluster, same counts, common protocol, and where so configured a

@@ -131,7 +131,8 @@ class RemoteClaimStatistics:
 
 
 class RemoteClaims:
-    """The claims of a node that is one of several. `claim` is the same of the groups led here alone; `request` and `peers` as of `LeaderRouter`;
+    """The claims of a node that is one of several. `claim` is the same of the groups led here alone; `request` and `peers`
+    as of `LeaderRouter`;
     `give_back(jobs)` releases leased jobs wherever their groups are led."""
 
     METHODS: Final = frozenset({DEMAND.name, OFFER.name, WITHDRAW.name, DELIVER.name})

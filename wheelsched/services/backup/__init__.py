@@ -1,6 +1,7 @@
 """Backups: what every group held at one instant of its own, as files that can be checked and made a cluster of again.
 
-A backup is a directory: a file of each group, the chunks of a snapshot (`cluster/replication/snapshots.py`) with a length and a checksum before
+A backup is a directory: a file of each group, the chunks of a snapshot (`cluster/replication/snapshots.py`) with a length
+and a checksum before
 each, and `manifest.json`, written last: a directory without one is no backup. Every byte of it is covered by a checksum.
 
 Promises: a group's file is its state as of one index, everything acknowledged before the backup began included (`never_lost`); groups
