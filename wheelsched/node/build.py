@@ -101,6 +101,8 @@ async def open_alone(
                 on_lead=node.on_lead,
                 on_follow=node.on_follow,
                 on_replaced=node.on_replaced,
+                on_commit_ms=lambda ms: metrics.commit_latency.observe(ms / 1000),
+                commands_max=lambda group, inbox: node.dispatcher.entry_budget.commands_max(group, inbox),
                 settings=ReplicaSettings(voters_min=1, log_bytes_max=settings.store.log_bytes_max),
             )
 
@@ -213,6 +215,8 @@ def _member(
             on_lead=node.on_lead,
             on_follow=node.on_follow,
             on_replaced=node.on_replaced,
+            on_commit_ms=lambda ms: metrics.commit_latency.observe(ms / 1000),
+            commands_max=lambda group, inbox: node.dispatcher.entry_budget.commands_max(group, inbox),
             settings=ReplicaSettings(voters_min=settings.cluster.replication_factor, log_bytes_max=settings.store.log_bytes_max),
         )
 

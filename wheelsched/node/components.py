@@ -105,7 +105,6 @@ class Components:
 
         # The log, what a leader does, and the ways to the others.
         replicas = self.replicas = make_replicas(self)
-        replicas.on_commit_ms = lambda ms: metrics.commit_latency.observe(ms / 1000)
         dispatcher = self.dispatcher = Dispatcher(
             store,
             self.heads,

@@ -136,7 +136,7 @@ class Dispatcher:
         self._led_terms: dict[int, int] = {}  # by group in `led`
         self.queues = QueueRegistry(clock, settings.ready_queue_max, self._last_start_ms)
         self.timers = Timers(group_count, clock.wall_ms())
-        replicas.commands_max = EntryBudget(store, replicas.book, self.timers.flows).commands_max
+        self.entry_budget = EntryBudget(store, replicas.book, self.timers.flows)
         self._suspended: SuspendedLeases[Lease] = SuspendedLeases(clock, replicas.term_of, group_count)
         self.leases = Leases(clock, rng, self._propose, self._suspended, is_virtual=isinstance(clock, VirtualClock))
         self.key_reader = KeyReader(

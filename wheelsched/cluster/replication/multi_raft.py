@@ -105,6 +105,8 @@ class MultiRaft:
         on_lead: Callable[[int], None] = _ignore,
         on_follow: Callable[[int], None] = _ignore,
         on_replaced: Callable[[int], None] = _ignore,
+        on_commit_ms: Callable[[float], None] = lambda _ms: None,
+        commands_max: Callable[[int, Sequence[Proposal | ProposalRun]], int] = lambda _group, _inbox: ENTRY_COMMANDS_MAX,
         settings: ReplicaSettings | None = None,
     ) -> None:
         """`first_configuration(group)`: its members when the cluster was made; asked for a group that has none on record. One without
@@ -118,6 +120,8 @@ class MultiRaft:
         self._peers = peers
         self._on_effects = on_effects
         self._on_replaced = on_replaced
+        self._on_commit_ms = on_commit_ms
+        self._commands_max = commands_max
         self._members = {group: load_member(store, raft_log, group, node_id, self.settings, rng, first_configuration) for group in groups}
         self._is_alone = all(member.is_alone() for member in self._members.values())
         self._applier = Applier(store, raft_log, on_effects=self._give_effects, digest_window=self.settings.digest_window)
@@ -142,12 +146,9 @@ class MultiRaft:
         self._stopping = False
         self._stop_at_ms = 0
         self.fires_along = True
-        # How much of a group's inbox its next entry may take; the dispatcher knows which commands are more work than they seem.
-        self.commands_max: Callable[[int, Sequence[Proposal | ProposalRun]], int] = lambda _group, _inbox: ENTRY_COMMANDS_MAX
         self.turn_count = 0
         self.entry_count = 0
         self.dropped_count = 0  # messages of others that were not fit to be stepped
-        self.on_commit_ms: Callable[[float], None] = lambda _ms: None
 
     def recover(self) -> int:
         """Apply what the log holds beyond the applied index and is known to be committed; call once, before `run`, which applies what
@@ -501,7 +502,7 @@ class MultiRaft:
             await self._store.sync()
             self._sync_started_ms = None
             self._on_synced(turn)
-            self.on_commit_ms(self._clock.mono_ms() - started_ms)
+            self._on_commit_ms(self._clock.mono_ms() - started_ms)
 
     async def wait_idle(self) -> None:
         """Return when everything proposed so far has been applied, or lost."""
@@ -592,7 +593,7 @@ class MultiRaft:
                 continue
             is_time = is_level_with_disk or member.waiting_count >= ENTRY_COMMANDS_MAX
             is_level = member.raft.commit - member.state.applied_index < APPLY_BACKLOG_MAX
-            if is_time and is_level and self._inboxes.cut(member, stamp_ms, self._may_fire, self.commands_max(group, member.inbox)):
+            if is_time and is_level and self._inboxes.cut(member, stamp_ms, self._may_fire, self._commands_max(group, member.inbox)):
                 self.entry_count += 1
                 self._dirty[member] = None
             if member.inbox:
