@@ -117,6 +117,7 @@ class Components:
             group_count=self.group_count,
             places=settings.executor.max_concurrency,
             weight_of=self._weight_of,
+            make_purger=partial(Archive, settings, store, replicas, clock, rng) if settings.archive.url else None,
         )
         request, peers = (network.request, network.peers) if network is not None else (nobody, tuple)
         leaders = self.leaders = LeaderRouter(replicas, clock, self.group_count, lambda: dispatcher.led, request, peers)
@@ -143,8 +144,7 @@ class Components:
         self.targets = TargetAdmin(dispatcher.callbacks, leaders, clock)
         self.signing = SigningKeys(store, clock, leaders.propose_meta, leaders.catch_up)
         self.blobs = BlobService(settings, store, replicas, leaders, clock, rng, lambda: dispatcher.on_hold)
-        self.archive = Archive(settings, dispatcher, store, replicas, clock, rng) if settings.archive.url else None
-        dispatcher.purging = self.archive or dispatcher.purging
+        self.archive = dispatcher.purging if isinstance(dispatcher.purging, Archive) else None
         self.backups = BackupService(settings, store, clock, rng, read_at_leaders(store, leaders), cluster_id=self._cluster_id)
 
         # tenancy/

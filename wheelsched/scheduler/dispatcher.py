@@ -122,6 +122,7 @@ class Dispatcher:
         group_count: int,
         places: int,
         weight_of: Callable[[str], int] = lambda _tenant: 1,
+        make_purger: Callable[[QueueRegistry, Sequence[int]], JobPurger] | None = None,
     ) -> None:
         """`places`: callbacks that may be called at once; `weight_of(tenant)`: its part of what tenants share."""
         self._store = store
@@ -134,7 +135,7 @@ class Dispatcher:
         self.on_hold = False
         self.led: list[int] = []  # groups, ascending; the parts look at this very list
         self._led_terms: dict[int, int] = {}  # by group in `led`
-        self.queues = QueueRegistry(clock, settings.ready_queue_max, self._last_start_ms)
+        self.queues = QueueRegistry(clock, settings.ready_queue_max, self._last_start_ms, lambda tenant: self.callbacks.wants(tenant))
         self.timers = Timers(group_count, clock.wall_ms())
         self.entry_budget = EntryBudget(store, replicas.book, self.timers.flows)
         self._suspended: SuspendedLeases[Lease] = SuspendedLeases(clock, replicas.term_of, group_count)
@@ -146,7 +147,6 @@ class Dispatcher:
         self._large_keys = LargeKeys(store, replicas.book, self.caps, self.key_reader, group_count=group_count)
         self.claims = Claims(store, replicas, group_count, self.caps, self._on_started)
         self.callbacks = self.claims.calls = CallbackQueue(self.claims, places, weight_of, lambda: self.firing.give_way())
-        self.queues.calling = self.callbacks
         self.loader = TimerLoader(
             store,
             heads,
@@ -203,7 +203,11 @@ class Dispatcher:
             repair=self._repair,
             give_way=self.firing.give_way,
         )
-        self.purging = JobPurger(self.queues, store, replicas, clock, led=self.led, interval_s=settings.purge_interval_s)
+        self.purging = (
+            JobPurger(self.queues, store, replicas, clock, led=self.led, interval_s=settings.purge_interval_s)
+            if make_purger is None
+            else make_purger(self.queues, self.led)
+        )
         self._lane_prefixes = [[keys.job_range(group, lane, 0)[:3] for group in range(group_count)] for lane in Lane]
 
     # Start, stop, start again.

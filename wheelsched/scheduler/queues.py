@@ -69,12 +69,8 @@ class LimitSharingHook(Protocol):
         ...
 
 
-class CallbackListener(Protocol):
-    """Who takes the callbacks of all queues, as queues know it."""
-
-    def wants(self, tenant: str) -> bool:
-        """Whether it would take another one of this tenant now."""
-        ...
+def _no_callbacks_wanted(_tenant: str) -> bool:
+    return False
 
 
 def _never_started(_queue: QueueState) -> int:
@@ -98,9 +94,9 @@ class QueueState:
         "_stale_tokens",
         "_tokens",
         "_tokens_at_ms",
+        "_wants_callbacks",
         "activity",
         "allowance",
-        "calling",
         "cells",
         "epoch",
         "flows",
@@ -123,7 +119,17 @@ class QueueState:
         "wanted_elsewhere",
     )
 
-    def __init__(self, tenant: str, name: str, number: int, clock: Clock, ready_max: int, spilling: dict[QueueState, None]) -> None:
+    def __init__(
+        self,
+        tenant: str,
+        name: str,
+        number: int,
+        clock: Clock,
+        ready_max: int,
+        spilling: dict[QueueState, None],
+        last_start_ms: Callable[[QueueState], int] = _never_started,
+        wants_callbacks: Callable[[str], bool] = _no_callbacks_wanted,
+    ) -> None:
         """`spilling`: where a queue puts itself down when a ready queue of it spills."""
         self.tenant = tenant
         self.name = name
@@ -146,7 +152,7 @@ class QueueState:
         self.has_callbacks = False  # or ever had any
         self._callbacks: list[ReadyQueue | None] = []
         self._is_odd_for_callbacks = False  # whose turn it is where room can not be halved
-        self.calling: CallbackListener | None = None
+        self._wants_callbacks = wants_callbacks
         self._ready_max = ready_max
         self._spilling = spilling
         self._shares = PriorityShares(self.settings.weights)
@@ -157,7 +163,7 @@ class QueueState:
         # Under a strict rate, a single node uses `_bucket`. A node of a cluster returns the tokens that expired, which may be a day's.
         self._bucket: StrictBucket | None = None
         self._stale_tokens = 0
-        self.last_start_ms: Callable[[QueueState], int] = _never_started  # reads it from the led groups' rows; 0: none
+        self.last_start_ms = last_start_ms  # reads it from the led groups' rows; 0: none
         # In a cluster a cap is shared out: of `max_concurrency` this node may use `allowance`, of the rate the tokens it was given. Both
         # hold for the groups that it led when it was given them (`LimitSharingHook`); with every change of those a new
         # `epoch` begins, and what
@@ -413,7 +419,7 @@ class QueueState:
         others = self.ready_count if callbacks else self.callback_count
         if not others:
             return room
-        is_asked = self.is_asked_for if callbacks else self.calling is not None and self.calling.wants(self.tenant)
+        is_asked = self.is_asked_for if callbacks else self._wants_callbacks(self.tenant)
         if not is_asked:
             return room
         part = max((room + (self._is_odd_for_callbacks is callbacks)) // 2, room - others)
@@ -646,7 +652,9 @@ class Waiter:
 class QueueRegistry:
     """All queues this node has seen, by name and by number."""
 
-    def __init__(self, clock: Clock, ready_max: int, last_start_ms: Callable[[QueueState], int] = _never_started) -> None:
+    def __init__(
+        self, clock: Clock, ready_max: int, last_start_ms: Callable[[QueueState], int], wants_callbacks: Callable[[str], bool]
+    ) -> None:
         self._clock = clock
         self._last_start_ms = last_start_ms
         self._ready_max = ready_max
@@ -658,7 +666,7 @@ class QueueRegistry:
         # Those with jobs on disk alone, and maybe some that had: whoever refills looks at these, for all of them may be 100,000.
         self._spilling: dict[QueueState, None] = {}
         self._sharing: LimitSharingHook | None = None
-        self.calling: CallbackListener | None = None  # set before there is any queue
+        self._wants_callbacks = wants_callbacks
 
     def share(self, sharing: LimitSharingHook) -> None:
         """From now on caps and rates are those of a cluster: this node starts only what it is allowed to."""
@@ -699,9 +707,10 @@ class QueueRegistry:
     def ensure(self, tenant: str, name: str) -> QueueState:
         queue = self._by_name.get((tenant, name))
         if queue is None:
-            queue = QueueState(tenant, name, len(self._by_number), self._clock, self._ready_max, self._spilling)
-            queue.last_start_ms = self._last_start_ms
-            queue.calling, queue.tenant_cap = self.calling, self._tenant_caps.get(tenant)
+            queue = QueueState(
+                tenant, name, len(self._by_number), self._clock, self._ready_max, self._spilling, self._last_start_ms, self._wants_callbacks
+            )
+            queue.tenant_cap = self._tenant_caps.get(tenant)
             self._by_name[(tenant, name)] = self._by_tenant.setdefault(tenant, {})[name] = queue
             self._by_number.append(queue)
             if tenant not in self.hours:

@@ -29,7 +29,7 @@ from wheelsched.model.rows import JobState
 from wheelsched.model.states import Status
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.containment import Contained
-from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.scheduler.queues import QueueRegistry
 from wheelsched.scheduler.retention import JobPurger
 from wheelsched.store import Store
 from wheelsched.store.objects import ObjectStore
@@ -49,8 +49,10 @@ class Archive(JobPurger):
     # The next sweep is an hour away: this one goes to the end.
     is_thorough = True
 
-    def __init__(self, settings: Settings, dispatcher: Dispatcher, store: Store, replicas: MultiRaft, clock: Clock, rng: Rng) -> None:
-        super().__init__(dispatcher.queues, store, replicas, clock, led=dispatcher.led, interval_s=EVERY_S)
+    def __init__(
+        self, settings: Settings, store: Store, replicas: MultiRaft, clock: Clock, rng: Rng, queues: QueueRegistry, led: Sequence[int]
+    ) -> None:
+        super().__init__(queues, store, replicas, clock, led=led, interval_s=EVERY_S)
         self.line_of: Callable[[JobState], bytes] | None = None
         self.dropped_count = 0
         self._objects = ObjectStore(settings.archive.url, "archive.url")
