@@ -30,7 +30,7 @@ from wheelsched.api.origins import OriginPolicy
 from wheelsched.api.routes import ROUTES, Route, find
 from wheelsched.core.errors import InvalidRequest, MethodNotAllowed, NotAcceptable, NotFound, UnsupportedMediaType, WheelschedError
 from wheelsched.core.schemas import problem
-from wheelsched.core.schemas.jobs import Nothing
+from wheelsched.core.schemas.base import Nothing
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import decode, encode, shown
 from wheelsched.node import Node

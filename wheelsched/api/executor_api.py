@@ -24,10 +24,10 @@ from wheelsched.api.handlers import attempts, blobs
 from wheelsched.api.routes import ROUTES, find
 from wheelsched.core import ids
 from wheelsched.core.errors import InvalidRequest, NotFound, WheelschedError
-from wheelsched.core.schemas import jobs as shapes
 from wheelsched.core.schemas import problem
+from wheelsched.core.schemas.attempts import ClaimedJobInfo, CompletionResults, HeartbeatResults
+from wheelsched.core.schemas.base import ms_of
 from wheelsched.core.schemas.callbacks import StoredTarget, decode_target, origin_of
-from wheelsched.core.schemas.jobs import ms_of
 from wheelsched.core.schemas.problem import problem_of
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.rows import ClaimedJob
@@ -101,7 +101,7 @@ class _Message(msgspec.Struct):
     message: str = ""
 
 
-class CallbackInfo(shapes.ClaimedJobInfo, kw_only=True):
+class CallbackInfo(ClaimedJobInfo, kw_only=True):
     """A callback as the executor gets it: a claimed job, and what is known of its target."""
 
     tenant: str
@@ -192,12 +192,12 @@ class ExecutorApi:
     async def _heartbeat(self, _name: str, raw: bytes) -> Response:
         beats = _decoded(raw, _Beats).heartbeats
         replies = await self._service.heartbeat_many([_token(beat.token) for beat in beats])
-        return ok(shapes.HeartbeatResults(results=[attempts.beat_result(reply, "") for reply in replies]))
+        return ok(HeartbeatResults(results=[attempts.beat_result(reply, "") for reply in replies]))
 
     async def _complete(self, _name: str, raw: bytes) -> Response:
         ends = _decoded(raw, _Ends).completions
         replies = await self._service.complete_many([_end(end) for end in ends])
-        return ok(shapes.CompletionResults(results=[attempts.end_result(reply, "") for reply in replies]))
+        return ok(CompletionResults(results=[attempts.end_result(reply, "") for reply in replies]))
 
     async def _release(self, name: str, _raw: bytes) -> Response:
         return attempts.released(await self._service.release(*_token(name)))

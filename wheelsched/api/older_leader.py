@@ -14,16 +14,17 @@ from msgspec import UnsetType
 from wheelsched.api.codec import job_spec
 from wheelsched.api.context.request import Request
 from wheelsched.api.handlers import queues
-from wheelsched.core.schemas import jobs as shapes
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.problem import inside
+from wheelsched.core.schemas.queues import QueuePut
+from wheelsched.core.schemas.schedules import ScheduleCreate, SchedulePatch, SchedulePut
 from wheelsched.node import Node
 
-_Schedule = shapes.ScheduleCreate | shapes.SchedulePut | shapes.SchedulePatch
+_Schedule = ScheduleCreate | SchedulePut | SchedulePatch
 
 _NEW_FIELDS: Final[dict[type | None, frozenset[str]]] = {
-    shapes.QueuePut: frozenset({"max_concurrency_per_key", "rate_burst", "retry"}),
-    **dict.fromkeys((shapes.ScheduleCreate, shapes.SchedulePut, shapes.SchedulePatch), frozenset({"skip_dates"})),
+    QueuePut: frozenset({"max_concurrency_per_key", "rate_burst", "retry"}),
+    **dict.fromkeys((ScheduleCreate, SchedulePut, SchedulePatch), frozenset({"skip_dates"})),
 }
 
 
@@ -35,7 +36,7 @@ async def body_to_resend(node: Node, request: Request, kind: type | None) -> byt
     if kind is None or kind not in _NEW_FIELDS or node.upgrade.format >= 2:
         return None
     model: Any = strict_json.decode(kind, request.body)
-    if isinstance(model, shapes.QueuePut):
+    if isinstance(model, QueuePut):
         queues.checked_settings(node, model)
     else:
         await _check_schedule(node, request, model)
@@ -48,7 +49,7 @@ async def _check_schedule(node: Node, request: Request, model: _Schedule) -> Non
     if model.skip_dates:
         node.upgrade.require(2, "skip_dates")
     stored = _Stored()
-    if isinstance(model, shapes.SchedulePatch):
+    if isinstance(model, SchedulePatch):
         stored = msgspec.json.decode((await request.front.ask(request, "GET", f"/v1/schedules/{request.name}")).body, type=_Stored)
     tasks: object = stored.job_template.get("tasks")
     if not isinstance(model.job_template, UnsetType):

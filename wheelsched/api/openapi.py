@@ -12,10 +12,13 @@ import msgspec
 
 from wheelsched.api.routes import ROUTES, Param, Route
 from wheelsched.core.errors import BY_CODE
-from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas.attempts import BatchCompletion, BatchHeartbeat
+from wheelsched.core.schemas.base import NAME_PATTERN
 from wheelsched.core.schemas.events import EVENT_DATA
 from wheelsched.core.schemas.flows import FlowTask
+from wheelsched.core.schemas.jobs import BatchJob, Job
 from wheelsched.core.schemas.problem import Problem
+from wheelsched.core.schemas.schedules import Schedule
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.tenants import scope_name
 
@@ -92,12 +95,12 @@ _TOKEN_SCHEME: Final = {
 }
 _PATH_NAMES: Final[dict[str, dict[str, Any]]] = {
     "job_id": {"schema": {"type": "string", "maxLength": 64}, "example": _JOB_ID, "description": "A job's id."},
-    "queue": {"schema": {"type": "string", "pattern": shapes.NAME_PATTERN}, "example": "mail", "description": "A queue's name."},
-    "tenant": {"schema": {"type": "string", "pattern": shapes.NAME_PATTERN}, "example": "acme", "description": "A tenant's name."},
+    "queue": {"schema": {"type": "string", "pattern": NAME_PATTERN}, "example": "mail", "description": "A queue's name."},
+    "tenant": {"schema": {"type": "string", "pattern": NAME_PATTERN}, "example": "acme", "description": "A tenant's name."},
     "token_id": {"schema": {"type": "string", "maxLength": 64}, "example": _TOKEN_ID, "description": "A token's id, which is not secret."},
-    "schedule": {"schema": {"type": "string", "pattern": shapes.NAME_PATTERN}, "example": "invoices", "description": "A schedule's name."},
-    "sink": {"schema": {"type": "string", "pattern": shapes.NAME_PATTERN}, "example": "oncall", "description": "A sink's name."},
-    "node": {"schema": {"type": "string", "pattern": shapes.NAME_PATTERN}, "example": "n4", "description": "A node's id."},
+    "schedule": {"schema": {"type": "string", "pattern": NAME_PATTERN}, "example": "invoices", "description": "A schedule's name."},
+    "sink": {"schema": {"type": "string", "pattern": NAME_PATTERN}, "example": "oncall", "description": "A sink's name."},
+    "node": {"schema": {"type": "string", "pattern": NAME_PATTERN}, "example": "n4", "description": "A node's id."},
     "group": {"schema": {"type": "string", "maxLength": 16}, "example": "7", "description": "A group's number, or meta."},
     "payload_ref": {"schema": {"type": "string", "maxLength": 64}, "example": "blob_" + "0" * 32, "description": "A blob's reference."},
     "lease_token": {
@@ -141,7 +144,7 @@ def _version() -> str:
 
 
 def _models() -> list[type]:
-    models: dict[type, None] = dict.fromkeys((shapes.BatchJob, shapes.BatchHeartbeat, shapes.BatchCompletion, FlowTask, Problem))
+    models: dict[type, None] = dict.fromkeys((BatchJob, BatchHeartbeat, BatchCompletion, FlowTask, Problem))
     for route in ROUTES:
         for model in (route.body, *route.answers.values()):
             if model is not None and model is not bytes:
@@ -243,7 +246,7 @@ def _answer(route: Route, status: int, model: type | None) -> dict[str, Any]:
         return answer
     schema = {"type": "object"} if model is None else {} if model is msgspec.Raw else _ref(model)
     headers = []
-    if model in (shapes.Job, shapes.Schedule):
+    if model in (Job, Schedule):
         headers.append("ETag")
         if status == 201:
             headers.append("Location")

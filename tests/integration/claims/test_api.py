@@ -17,7 +17,7 @@ from tests.harness.serving import NOW_MS, ServedNode, on_both_loops, serving
 from wheelsched.api import disconnects
 from wheelsched.api.handlers.attempts import _cut_error
 from wheelsched.core.ids import format_token
-from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas.attempts import Claimed, CompletionResults, HeartbeatResults
 from wheelsched.node.status import node_status
 
 
@@ -47,7 +47,7 @@ async def test_a_claimed_job_has_the_fields_of_the_contract() -> None:
             "max_attempts": 6,
             "labels": {"k": "v"},
         }
-        msgspec.json.decode(claimed.body, type=shapes.Claimed)
+        msgspec.json.decode(claimed.body, type=Claimed)
         running = (await api.call("GET", f"/v1/jobs/{job['job_id']}")).json
         assert (running["status"], running["attempt"], running["started_at"]) == ("RUNNING", 1, "2027-01-15T08:00:00.250Z")
 
@@ -264,7 +264,7 @@ async def test_batches_of_heartbeats_and_completions() -> None:
         assert [result["status"] for result in results] == [200, 409, 200, 400, 400, 400]
         assert results[0] == {"status": 200, "lease_expires_at": "2027-01-15T08:00:45Z", "cancel_requested": False}
         assert results[2]["lease_expires_at"] == "2027-01-15T08:01:40Z" and results[1]["problem"]["code"] == "stale-lease"
-        msgspec.json.decode(answer.body, type=shapes.HeartbeatResults)
+        msgspec.json.decode(answer.body, type=HeartbeatResults)
         ends = [
             {"token": a, "outcome": "succeeded"},
             {"token": b, "outcome": "retryable_failure", "retry_after_s": 1},
@@ -279,7 +279,7 @@ async def test_batches_of_heartbeats_and_completions() -> None:
         assert [result["status"] for result in results] == [200, 200, 200, 409, 400, 400]
         assert [result.get("job_status") for result in results[:3]] == ["SUCCEEDED", "RETRYING", "SUCCEEDED"]
         assert results[1]["next_attempt_at"] == "2027-01-15T08:00:01Z" and api.node.proposals == before + 1
-        msgspec.json.decode(answer.body, type=shapes.CompletionResults)
+        msgspec.json.decode(answer.body, type=CompletionResults)
         for path, field in (("heartbeat", "heartbeats"), ("complete", "completions")):
             for bad in ([], {}):
                 assert (await api.call("POST", f"/v1/attempts:{path}", {field: bad})).pointers == [f"/{field}"]

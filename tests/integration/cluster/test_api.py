@@ -17,7 +17,7 @@ from tests.support.played_cluster import GROUPS, PlayedCluster, PlayedNode
 from wheelsched.cli.cluster import _has_come
 from wheelsched.cluster.membership.admin import ClusterAdmin
 from wheelsched.cluster.membership.table import raft_id_of_generation
-from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas.cluster import ClusterGroup, ClusterInfo, ClusterMember, GroupReplica
 from wheelsched.core.settings import raft_id_of
 
 
@@ -33,13 +33,13 @@ async def a_served_cluster(count: int = 3) -> AsyncIterator[tuple[Serving, Playe
         yield api, cluster
 
 
-async def view(api: Serving) -> shapes.ClusterInfo:
+async def view(api: Serving) -> ClusterInfo:
     answer = await api.call("GET", "/v1/cluster")
     assert answer.status == 200, answer.body
-    return msgspec.json.decode(answer.body, type=shapes.ClusterInfo)
+    return msgspec.json.decode(answer.body, type=ClusterInfo)
 
 
-def node_of(info: shapes.ClusterInfo, name: str) -> shapes.ClusterMember:
+def node_of(info: ClusterInfo, name: str) -> ClusterMember:
     return next(node for node in info.nodes if node.id == name)
 
 
@@ -75,7 +75,7 @@ async def test_nodes_are_added_drained_and_removed() -> None:
     async with a_served_cluster(4) as (api, cluster):
         answer = await api.call("POST", "/v1/cluster/nodes", {"id": "n5", "http": "n5:80", "peer": "n5:70"})
         assert answer.status == 202
-        assert msgspec.json.decode(answer.body, type=shapes.ClusterMember).state == "joining"
+        assert msgspec.json.decode(answer.body, type=ClusterMember).state == "joining"
         assert (await api.call("POST", "/v1/cluster/nodes", {"id": "n5", "http": "n5:80", "peer": "n5:70"})).status == 202
         assert (await api.call("POST", "/v1/cluster/nodes/n1:drain")).json["state"] == "draining"
         await cluster.ticks(2)
@@ -172,7 +172,7 @@ async def test_a_node_that_is_alone_is_a_cluster_of_one_that_nobody_can_join() -
 def a_document(**states: tuple[str, int, int]) -> dict[str, Any]:
     """Nodes as (state, leads, holds)."""
     nodes = [
-        shapes.ClusterMember(
+        ClusterMember(
             format_max=2,
             id=name,
             state=state,  # type: ignore[arg-type]
@@ -195,11 +195,11 @@ def a_document(**states: tuple[str, int, int]) -> dict[str, Any]:
         )
         for name, (state, leads, holds) in states.items()
     ]
-    replicas = [shapes.GroupReplica(node="n1", role="voter", state="replicate", up=True, lag=1_234)]
-    group = shapes.ClusterGroup(
+    replicas = [GroupReplica(node="n1", role="voter", state="replicate", up=True, lag=1_234)]
+    group = ClusterGroup(
         format=2, group="0", leader="n1", preferred="n1", term=3, commit=77, log_bytes=1, replicas=replicas, change=None, transfer_to=None
     )
-    found = shapes.ClusterInfo(name="prod", id="00", version=1, replication_factor=3, format=2, nodes=nodes, groups=[group])
+    found = ClusterInfo(name="prod", id="00", version=1, replication_factor=3, format=2, nodes=nodes, groups=[group])
     document: dict[str, Any] = msgspec.to_builtins(found)
     return document
 

@@ -7,13 +7,13 @@ from typing import get_args
 import pytest
 
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.core.schemas import jobs as shapes
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.enums import OnConflictName, WhenName
 from wheelsched.core.schemas.flows import FlowTask
+from wheelsched.core.schemas.jobs import JobCreate
 
 
-@pytest.mark.parametrize(("model", "field", "names"), [(shapes.JobCreate, "on_conflict", OnConflictName), (FlowTask, "when", WhenName)])
+@pytest.mark.parametrize(("model", "field", "names"), [(JobCreate, "on_conflict", OnConflictName), (FlowTask, "when", WhenName)])
 def test_every_allowed_value_is_listed(model, field, names):
     with pytest.raises(InvalidRequest) as raised:
         strict_json.decode(model, f'{{"queue": "mail", "{field}": "never"}}'.encode())

@@ -14,7 +14,8 @@ from wheelsched.api.codec import responses
 from wheelsched.core import limits
 from wheelsched.core.limits import REQUEST_BYTES_MAX
 from wheelsched.core.schemas import enums
-from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas.attempts import Claimed, CompletionBatch, HeartbeatBatch
+from wheelsched.core.schemas.jobs import Job, JobBatch, JobResults
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.schedules import Cause, Missed, Overlap
 
@@ -73,7 +74,7 @@ def test_the_document_states_every_bound_that_is_checked() -> None:
     document = msgspec.json.decode(openapi.document())
     components = document["components"]["schemas"]
     assert components["JobCreate"]["properties"]["labels"]["additionalProperties"]["maxLength"] == limits.LABEL_VALUE_LENGTH_MAX
-    for model, field in ((shapes.JobBatch, "jobs"), (shapes.HeartbeatBatch, "heartbeats"), (shapes.CompletionBatch, "completions")):
+    for model, field in ((JobBatch, "jobs"), (HeartbeatBatch, "heartbeats"), (CompletionBatch, "completions")):
         array = components[model.__name__]["properties"][field]
         assert (array["minItems"], array["maxItems"]) == (1, limits.BATCH_ITEMS_MAX)
 
@@ -113,11 +114,11 @@ async def test_what_is_written_by_hand_is_what_the_models_would_write() -> None:
     }
     async with serving() as api:
         made = await api.call("POST", "/v1/jobs:batch", {"jobs": [plain, rich, {"queue": "mail", "delay_s": 5}]})
-        created = msgspec.json.decode(made.body, type=shapes.JobResults)
+        created = msgspec.json.decode(made.body, type=JobResults)
         assert [result.status for result in created.results] == [201] * 3
         for result in created.results:
-            assert isinstance(result.job, shapes.Job)
+            assert isinstance(result.job, Job)
             assert json.loads(encode(result.job)) == (await api.call("GET", f"/v1/jobs/{result.job.job_id}")).json
         taken = await api.call("POST", "/v1/queues/mail:claim", {"max": 9})
-        claimed = msgspec.json.decode(taken.body, type=shapes.Claimed)
+        claimed = msgspec.json.decode(taken.body, type=Claimed)
         assert len(claimed.jobs) >= 1 and json.loads(encode(claimed)) == taken.json

@@ -20,7 +20,7 @@ from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import BATCH_BYTES_MAX
-from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas.jobs import Events, Job
 from wheelsched.model.commands import Create
 from wheelsched.model.rows import JobSpec, encode_spec
 
@@ -43,7 +43,7 @@ JOB_FIELDS = [
     "created_at",
     "updated_at",
 ]
-strict_job = msgspec.json.Decoder(shapes.Job).decode
+strict_job = msgspec.json.Decoder(Job).decode
 
 
 async def test_a_job_comes_back_field_by_field() -> None:
@@ -506,7 +506,7 @@ async def test_events_tell_every_transition() -> None:
         assert all(before["to"] == after["from"] for before, after in itertools.pairwise(events))
         assert events[2]["at"] == "2027-01-15T08:00:20Z" == final["fire_at"]
         assert [event["at"] for event in events] == sorted(event["at"] for event in events)
-        msgspec.json.decode(json.dumps({"events": events}), type=shapes.Events)
+        msgspec.json.decode(json.dumps({"events": events}), type=Events)
         assert retrying["last_error"]["code"] == "lease_expired"
         attempts = (await api.call("GET", f"{path}/attempts")).json["attempts"]
         assert [(item["attempt"], item["worker"], item["outcome"]) for item in attempts] == [

@@ -25,7 +25,7 @@ from wheelsched.api.context.request import Request
 from wheelsched.api.handlers import attempts, create_jobs
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.ids import format_token
-from wheelsched.core.schemas.jobs import CompletionBatch
+from wheelsched.core.schemas.attempts import CompletionBatch
 from wheelsched.node import Node
 
 if BATCHES is None:

@@ -10,7 +10,7 @@ import pytest
 
 from tests.harness.serving import NOW_MS, Serving, serving
 from wheelsched.core.errors import OutcomeUnknown
-from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas.queues import Queue
 from wheelsched.model.commands import KeepAnswer
 
 DEFAULTS = {
@@ -34,7 +34,7 @@ async def test_a_queue_exists_from_its_first_job() -> None:
         await api.claim()
         answer = await api.call("GET", "/v1/queues/mail")
         view = answer.json
-        msgspec.json.decode(answer.body, type=shapes.Queue)
+        msgspec.json.decode(answer.body, type=Queue)
         assert list(view) == [
             "name",
             "depth",

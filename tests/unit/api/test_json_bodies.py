@@ -14,8 +14,9 @@ from wheelsched.api.codec.idempotency import fingerprint
 from wheelsched.core import instants
 from wheelsched.core.depth import is_deeper
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.core.schemas import jobs as shapes
-from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas import attempts, callbacks, cluster, jobs, queues, schedules, strict_json
+from wheelsched.core.schemas import base as base_schemas
+from wheelsched.core.schemas.jobs import JobCreate
 
 
 class Model(msgspec.Struct, forbid_unknown_fields=True):
@@ -260,19 +261,20 @@ def test_what_is_finer_than_a_millisecond_is_rounded_up() -> None:
 )
 def test_a_bad_name_is_told_its_fault(name: str) -> None:
     with pytest.raises(InvalidRequest, match="starting with a letter or digit"):
-        shapes.check_name(name, "/queue", "queue")
+        base_schemas.check_name(name, "/queue", "queue")
 
 
 @pytest.mark.parametrize("name", ["a", "A.b_c-1", "9", "a" * 128])
 def test_good_names_pass(name: str) -> None:
-    shapes.check_name(name, "/queue", "queue")
-    shapes.check_name(name, "/queue", "queue")
+    base_schemas.check_name(name, "/queue", "queue")
+    base_schemas.check_name(name, "/queue", "queue")
 
 
 def test_no_request_model_has_a_default_but_unset() -> None:
     """Duplicates are found by counting, and a member that was not sent must not count."""
-    for model in vars(shapes).values():
-        if isinstance(model, type) and issubclass(model, shapes.Model):
+    modules = (base_schemas, jobs, attempts, queues, schedules, cluster, callbacks)
+    for model in [value for module in modules for value in vars(module).values()]:
+        if isinstance(model, type) and issubclass(model, base_schemas.Model):
             assert set(model.__struct_defaults__) <= {UNSET, msgspec.NODEFAULT}, model
 
 
@@ -292,5 +294,5 @@ def test_no_request_model_has_a_default_but_unset() -> None:
 )
 def test_an_unknown_field_is_rejected_with_the_nearest_field_allowed_in_its_place(fields: dict, detail: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
-        strict_json.decode(shapes.JobCreate, json.dumps({"queue": "mail", **fields}).encode())
+        strict_json.decode(JobCreate, json.dumps({"queue": "mail", **fields}).encode())
     assert caught.value.detail == detail

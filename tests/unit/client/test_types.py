@@ -9,8 +9,12 @@ from msgspec.inspect import StructType, type_info
 
 from wheelsched.client import insight as insight_types
 from wheelsched.client import types
+from wheelsched.core.schemas import attempts as attempt_schemas
+from wheelsched.core.schemas import callbacks as callback_schemas
 from wheelsched.core.schemas import diagnostics, tenants
-from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import jobs as job_schemas
+from wheelsched.core.schemas import queues as queue_schemas
+from wheelsched.core.schemas import schedules as schedule_schemas
 
 PAIRS = [
     (insight_types.Overview, diagnostics.Overview),
@@ -19,28 +23,28 @@ PAIRS = [
     (insight_types.Waiting, diagnostics.Waiting),
     (insight_types.DeadLetterGroup, diagnostics.DeadLetterGroup),
     (insight_types.BulkResult, diagnostics.BulkResult),
-    (types.Job, shapes.Job),
-    (types.DataInterval, shapes.IntervalInfo),
-    (types.FlowTask, shapes.FlowTaskInfo),
-    (types.Attempt, shapes.Attempt),
-    (types.Event, shapes.Event),
-    (types.Queue, shapes.Queue),
-    (types.QueueSettings, shapes.QueueSettingsInfo),
-    (types.Lateness, shapes.LatenessInfo),
-    (types.Target, shapes.TargetInfo),
-    (types.SigningSecret, shapes.SigningSecret),
-    (types.ClaimedJob, shapes.ClaimedJobInfo),
-    (types.Lease, shapes.HeartbeatInfo),
-    (types.Completed, shapes.CompletionInfo),
-    (types.LastRun, shapes.LastRun),
-    (types.Preview, shapes.PreviewInfo),
-    (types.Skipped, shapes.SkippedInfo),
-    (types.Backfilled, shapes.BackfillInfo),
-    (types.ZonesReloaded, shapes.ZonesInfo),
-    (types.QueueForecast, shapes.QueueDue),
-    (types.MinuteForecast, shapes.MinuteDue),
-    (types.Forecast, shapes.Forecast),
-    (types.Runs, shapes.RunPage),
+    (types.Job, job_schemas.Job),
+    (types.DataInterval, job_schemas.IntervalInfo),
+    (types.FlowTask, job_schemas.FlowTaskInfo),
+    (types.Attempt, attempt_schemas.Attempt),
+    (types.Event, job_schemas.Event),
+    (types.Queue, queue_schemas.Queue),
+    (types.QueueSettings, queue_schemas.QueueSettingsInfo),
+    (types.Lateness, queue_schemas.LatenessInfo),
+    (types.Target, callback_schemas.TargetInfo),
+    (types.SigningSecret, callback_schemas.SigningSecret),
+    (types.ClaimedJob, attempt_schemas.ClaimedJobInfo),
+    (types.Lease, attempt_schemas.HeartbeatInfo),
+    (types.Completed, attempt_schemas.CompletionInfo),
+    (types.LastRun, schedule_schemas.LastRun),
+    (types.Preview, schedule_schemas.PreviewInfo),
+    (types.Skipped, schedule_schemas.SkippedInfo),
+    (types.Backfilled, schedule_schemas.BackfillInfo),
+    (types.ZonesReloaded, schedule_schemas.ZonesInfo),
+    (types.QueueForecast, schedule_schemas.QueueDue),
+    (types.MinuteForecast, schedule_schemas.MinuteDue),
+    (types.Forecast, schedule_schemas.Forecast),
+    (types.Runs, schedule_schemas.RunPage),
     (types.Token, tenants.TokenInfo),
     (types.MadeToken, tenants.TokenMade),
     (types.Tenant, tenants.TenantInfo),

@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 from msgspec import Raw, Struct
 
 from wheelsched.core.errors import WheelschedError
-from wheelsched.core.schemas.jobs import Result
+from wheelsched.core.schemas.base import Result
 from wheelsched.core.schemas.problem import problem_of
 from wheelsched.core.schemas.strict_json import decode_batch, decode_part
 

@@ -13,9 +13,9 @@ from wheelsched.cluster.routing.router import FORWARD_BYTES_MAX
 from wheelsched.core import limits
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas import flows as contract
-from wheelsched.core.schemas import jobs as shapes
 from wheelsched.core.schemas import strict_json
-from wheelsched.core.schemas.jobs import given
+from wheelsched.core.schemas.base import check_name, given
+from wheelsched.core.schemas.jobs import HttpTarget, JobPatch, JobTemplate
 from wheelsched.core.schemas.problem import Fault, inside, invalid, refuse
 from wheelsched.model.commands import Create, CreateFlow, Reply
 from wheelsched.model.flows import FlowTask, encode_graph
@@ -27,7 +27,7 @@ ReadContent = Callable[[contract.FlowTask, str, list[Fault]], tuple[int, bytes, 
 _OF_TASKS: Final = ("target", "retry", "timeout_s", "start_deadline_s")
 
 
-def misplaced(model: shapes.JobTemplate | shapes.JobPatch) -> list[Fault]:
+def misplaced(model: JobTemplate | JobPatch) -> list[Fault]:
     """What is wrong with a body if its job is a flow."""
     return [
         {"pointer": f"/{name}", "detail": f"{name} does not apply to a job that has tasks; set it on each task that needs it"}
@@ -43,7 +43,7 @@ def graph_of(tasks: bytes, read_content: ReadContent) -> bytes:
     graph = []
     for name, body in by_name.items():
         pointer = f"/tasks/{strict_json.escape_pointer(name)}"
-        shapes.check_name(name, pointer, "task")
+        check_name(name, pointer, "task")
         with inside(pointer, f"task {name}: "):
             graph.append(_task(name, strict_json.decode_part(contract.FlowTask, bytes(body)), places, read_content))
     try:
@@ -56,7 +56,7 @@ def graph_of(tasks: bytes, read_content: ReadContent) -> bytes:
 
 def _task(name: str, model: contract.FlowTask, places: Mapping[str, int], read_content: ReadContent) -> FlowTask:
     queue = given(model.queue, name)
-    shapes.check_name(queue, "/queue", "queue")
+    check_name(queue, "/queue", "queue")
     after: dict[str, int] = {}
     for index, other in enumerate(model.after or ()):
         if other == name or other in after or other not in places:
@@ -71,7 +71,7 @@ def _task(name: str, model: contract.FlowTask, places: Mapping[str, int], read_c
     if faults:
         raise refuse(faults)
     # A task with a text body has no use for a copy of the flow's payload.
-    inherits_payload = model.payload is UNSET and not (isinstance(model.target, shapes.HttpTarget) and model.target.body is not UNSET)
+    inherits_payload = model.payload is UNSET and not (isinstance(model.target, HttpTarget) and model.target.body is not UNSET)
     priority, payload = -1 if model.priority is UNSET else priority, b"" if inherits_payload else payload
     return FlowTask(name, queue, spec, tuple(after.values()), when != "succeeded", priority, payload, when == "failed")
 

@@ -10,7 +10,8 @@ from msgspec import UNSET, Raw, UnsetType
 
 from wheelsched.api.codec.responses import OUTCOME_NAMES, STATUS_NAMES
 from wheelsched.core.instants import format_instant
-from wheelsched.core.schemas.jobs import Attempt, Attempts, Event, Events
+from wheelsched.core.schemas.attempts import Attempt, Attempts
+from wheelsched.core.schemas.jobs import Event, Events
 from wheelsched.model.rows import SCHEDULER, AttemptRow, idempotency_instant_ms
 from wheelsched.model.states import LEASED, Outcome, Status
 from wheelsched.services.views import JobRecord

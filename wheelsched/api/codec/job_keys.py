@@ -10,7 +10,8 @@ from msgspec.structs import astuple, replace
 
 from wheelsched.api.context.request import Request
 from wheelsched.core import ids, limits
-from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas.base import given
+from wheelsched.core.schemas.jobs import JobCreate
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.model.commands import Create, CreateWithKey
 from wheelsched.model.job_keys import OnConflict
@@ -39,7 +40,7 @@ def checked_filter(node: Node, job_key: str | UnsetType, queue: str, pointer: st
     return checked(node, job_key, pointer)
 
 
-def with_key(node: Node, request: Request, model: shapes.JobCreate, command: Create, idempotency_key: str) -> Create:
+def with_key(node: Node, request: Request, model: JobCreate, command: Create, idempotency_key: str) -> Create:
     """Return the command with the request's `job_key` and `on_conflict`, and with a job id in the key's partition."""
     if isinstance(model.job_key, UnsetType):
         if model.on_conflict is not UNSET:
@@ -47,5 +48,5 @@ def with_key(node: Node, request: Request, model: shapes.JobCreate, command: Cre
         return command
     job_key = checked(node, model.job_key, "/job_key")
     job_id = ids.job_id_for_key(ids.key_digest(command.tenant, command.queue, job_key), idempotency_key, command.job_id)
-    on_conflict = int(OnConflict[shapes.given(model.on_conflict, "allow").upper()])
+    on_conflict = int(OnConflict[given(model.on_conflict, "allow").upper()])
     return replace(CreateWithKey(*astuple(command)), job_id=job_id, job_key=job_key, on_conflict=on_conflict, actor=request.actor)

@@ -11,12 +11,13 @@ from wheelsched.api.codec import flows, responses
 from wheelsched.api.context.request import Request
 from wheelsched.core import instants, limits
 from wheelsched.core.errors import PayloadTooLarge, RunAtTooFar
-from wheelsched.core.schemas import jobs as shapes
 from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.base import check_labels, check_name, given, ms_of
 from wheelsched.core.schemas.callbacks import check_payload_allowed, store_target
 from wheelsched.core.schemas.flows import FlowTask
-from wheelsched.core.schemas.jobs import Flexible, HttpTarget, given, ms_of
+from wheelsched.core.schemas.jobs import Flexible, HttpTarget, JobContent, JobPatch, JobTemplate, Retry
 from wheelsched.core.schemas.problem import Fault, invalid
+from wheelsched.core.schemas.schedules import RunCreate
 from wheelsched.model.blobs import REF, cannot_be_named
 from wheelsched.model.flows import task_queues
 from wheelsched.model.rows import JobSpec, RetryDefault, encode_spec
@@ -45,9 +46,9 @@ def check_queues(request: Request, queue: str, spec: bytes) -> None:
             request.check_queue(name)
 
 
-def content_of(node: Node, tenant: str, model: shapes.JobTemplate, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, ParsedSpec]:
+def content_of(node: Node, tenant: str, model: JobTemplate, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, ParsedSpec]:
     """(priority, payload, spec): what a job is, apart from its time."""
-    shapes.check_name(model.queue, "/queue", "queue")
+    check_name(model.queue, "/queue", "queue")
     priority, payload, spec = _content(node, model, traceparent, faults)
     if not isinstance(model.tasks, UnsetType):
         faults += flows.misplaced(model)
@@ -68,7 +69,7 @@ def _graph(node: Node, tenant: str, tasks: bytes) -> bytes:
     return flows.graph_of(tasks, read_content)
 
 
-def _content(node: Node, model: shapes.JobContent, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, ParsedSpec]:
+def _content(node: Node, model: JobContent, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, ParsedSpec]:
     window_ms = instants.to_ms(model.timing.window_s) if isinstance(model.timing, Flexible) else 0
     payload = payload_of(node, model)
     priority = PRIORITIES[given(model.priority, "default")]
@@ -110,7 +111,7 @@ def _too_far(pointer: str, detail: str) -> RunAtTooFar:
     return RunAtTooFar(detail, errors=({"pointer": pointer, "detail": detail},))
 
 
-def payload_of(node: Node, model: shapes.JobContent | shapes.JobPatch | shapes.RunCreate) -> bytes | None:
+def payload_of(node: Node, model: JobContent | JobPatch | RunCreate) -> bytes | None:
     """Empty where the body has a `payload_ref` instead, None where it has neither."""
     if not isinstance(model.payload_ref, UnsetType):
         if not isinstance(model.payload, UnsetType):
@@ -143,7 +144,7 @@ _DEFAULTS: Final = JobSpec()
 PLAIN: Final = shown(_DEFAULTS)
 
 
-def _spec(model: shapes.JobContent, window_ms: int, traceparent: str, faults: list[Fault]) -> ParsedSpec:
+def _spec(model: JobContent, window_ms: int, traceparent: str, faults: list[Fault]) -> ParsedSpec:
     if (
         model.retry is UNSET
         and model.timeout_s is UNSET
@@ -168,21 +169,21 @@ def with_default_retry(spec: ParsedSpec, default: RetryDefault | None) -> Parsed
     return shown(replace(spec.spec, **{name: value for name, value in fields if value >= 0}))
 
 
-def spec_members(model: shapes.JobContent | shapes.JobPatch, faults: list[Fault]) -> dict[str, Any]:
+def spec_members(model: JobContent | JobPatch, faults: list[Fault]) -> dict[str, Any]:
     """Members of `JobSpec` that a body gives, its window apart."""
-    retry = given(model.retry, shapes.Retry())
+    retry = given(model.retry, Retry())
     labels = given(model.labels, None)
     if labels:
-        shapes.check_labels(labels, faults)
+        check_labels(labels, faults)
     timeout_s, target = model.timeout_s, None
-    if isinstance(model, shapes.JobContent) and isinstance(model.target, HttpTarget):
+    if isinstance(model, JobContent) and isinstance(model.target, HttpTarget):
         target, timeout_s = store_target(model.target, timeout_s, faults)
     members = {
         "max_attempts": given(retry.max_attempts, None),
         "initial_backoff_ms": ms_of(retry.initial_backoff_s, None),
         "max_backoff_ms": ms_of(retry.max_backoff_s, None),
         "timeout_ms": ms_of(timeout_s, None),
-        "start_deadline_ms": ms_of(model.start_deadline_s, None) if isinstance(model, shapes.JobContent) else None,
+        "start_deadline_ms": ms_of(model.start_deadline_s, None) if isinstance(model, JobContent) else None,
         "labels": labels,
         "target": target,
     }

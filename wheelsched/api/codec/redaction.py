@@ -11,7 +11,8 @@ from msgspec import UNSET
 
 from wheelsched.api.codec import responses
 from wheelsched.api.context.request import Request, Response
-from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas.jobs import Job
+from wheelsched.core.schemas.schedules import Schedule
 from wheelsched.model.flows import is_flow
 from wheelsched.model.rows import JobSpec, decode_spec
 from wheelsched.model.tenants import Scope
@@ -56,7 +57,7 @@ def errors_shown(node: Node, request: Request) -> Callable[[FeedEvent], bool]:
     return lambda event: not private or not (event.queue in private or (event.state is not None and is_flow(event.state)))
 
 
-def job(node: Node, request: Request, record: JobRecord, *, is_basic: bool = False) -> shapes.Job:
+def job(node: Node, request: Request, record: JobRecord, *, is_basic: bool = False) -> Job:
     """A job as the caller may see it."""
     shown = responses.job(record)
     is_hidden = hides(node, request, record.state.queue, record.spec)
@@ -73,7 +74,7 @@ def job(node: Node, request: Request, record: JobRecord, *, is_basic: bool = Fal
     return shown
 
 
-def schedule(node: Node, request: Request, record: ScheduleRecord) -> shapes.Schedule:
+def schedule(node: Node, request: Request, record: ScheduleRecord) -> Schedule:
     """A template's payload is that of its runs."""
     definition = record.definition
     return responses.schedule(record, has_content=not hides(node, request, definition.queue, decode_spec(definition.spec)))

@@ -16,9 +16,12 @@ from wheelsched.api.codec.fast_path import BATCHES
 from wheelsched.core.ids import format_job_id, format_schedule_id, format_token
 from wheelsched.core.instants import format_instant, to_seconds
 from wheelsched.core.limits import CACHED_TARGET_BYTES_MAX
-from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import schedules as schedule_schemas
+from wheelsched.core.schemas.attempts import ClaimedJobInfo
 from wheelsched.core.schemas.callbacks import decode_target
 from wheelsched.core.schemas.enums import MissedPolicy, OutcomeShown, OverlapPolicy, PriorityName, StatusName, TaskStatusName, TriggerName
+from wheelsched.core.schemas.jobs import Flexible, FlowTaskInfo, IntervalInfo, Job, Precise, RetryInfo, Timing
+from wheelsched.core.schemas.queues import DefaultRetryInfo, LatenessInfo, PauseInfo, Queue, QueueSettingsInfo, WeightsInfo
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.cron.holidays import format_day
 from wheelsched.model.audit import Pause
@@ -48,7 +51,7 @@ _TASK: Final = Raw(b'{"type":"task"}')
 # --- jobs -----------------------------------------------------------------------------------------------------------------------
 
 
-def job(record: JobRecord) -> shapes.Job:
+def job(record: JobRecord) -> Job:
     """One job, as every call that answers with a job shows it."""
     shown = job_of(record.state, STATUS_NAMES[record.status], record.spec, record.payload)
     if record.error:
@@ -62,9 +65,9 @@ def job(record: JobRecord) -> shapes.Job:
     return shown
 
 
-def job_of(state: JobState, status: StatusName, spec: JobSpec, payload: bytes) -> shapes.Job:
+def job_of(state: JobState, status: StatusName, spec: JobSpec, payload: bytes) -> Job:
     """The same from its parts, without what its attempts left."""
-    return shapes.Job(
+    return Job(
         job_id=format_job_id(state.job_id),
         queue=state.queue,
         status=status,
@@ -84,11 +87,11 @@ def job_of(state: JobState, status: StatusName, spec: JobSpec, payload: bytes) -
     )
 
 
-def tasks(spec: JobSpec, states: Sequence[TaskState]) -> dict[str, shapes.FlowTaskInfo]:
+def tasks(spec: JobSpec, states: Sequence[TaskState]) -> dict[str, FlowTaskInfo]:
     """How far the tasks of a flow are."""
     graph = decode_graph(spec.graph)
     return {
-        task.name: shapes.FlowTaskInfo(
+        task.name: FlowTaskInfo(
             status=_TASK_STATUS_NAMES[state.status],
             job_id=format_job_id(state.job_id) if state.job_id else None,
             started_at=_instant_if(state.started_at_ms),
@@ -154,13 +157,13 @@ _cached_target: Final = lru_cache(maxsize=1_024)(_target)
 
 
 @lru_cache(maxsize=1_024)
-def _timing(window_ms: int) -> shapes.Timing:
-    return shapes.Flexible(window_s=to_seconds(window_ms)) if window_ms else shapes.Precise()
+def _timing(window_ms: int) -> Timing:
+    return Flexible(window_s=to_seconds(window_ms)) if window_ms else Precise()
 
 
 @lru_cache(maxsize=1_024)
-def _retry(max_attempts: int, initial_ms: int, max_ms: int) -> shapes.RetryInfo:
-    return shapes.RetryInfo(max_attempts=max_attempts, initial_backoff_s=to_seconds(initial_ms), max_backoff_s=to_seconds(max_ms))
+def _retry(max_attempts: int, initial_ms: int, max_ms: int) -> RetryInfo:
+    return RetryInfo(max_attempts=max_attempts, initial_backoff_s=to_seconds(initial_ms), max_backoff_s=to_seconds(max_ms))
 
 
 def _ties(state: JobState) -> dict[str, Any]:
@@ -179,7 +182,7 @@ def _ties(state: JobState) -> dict[str, Any]:
     was_no_run = state.status == Status.SKIPPED or (state.status == Status.CANCELLED and run.phase == Phase.NEXT)
     if run.from_ms >= 0 and (run.flow_run or not was_no_run):
         to_ms = run.scheduled_for_ms if run.to_ms == -1 else run.to_ms
-        members["data_interval"] = shapes.IntervalInfo(from_=format_instant(run.from_ms), to=format_instant(to_ms))
+        members["data_interval"] = IntervalInfo(from_=format_instant(run.from_ms), to=format_instant(to_ms))
     if run.nominal:
         members["scheduled_local"] = run.nominal
     return members
@@ -219,7 +222,7 @@ def _claim_members(spec: JobSpec) -> dict[str, Any]:
 
 
 def _claimed_job(item: ClaimedJob) -> bytes:
-    return encode(shapes.ClaimedJobInfo(**claimed_members(item)))
+    return encode(ClaimedJobInfo(**claimed_members(item)))
 
 
 def claimed_members(item: ClaimedJob) -> dict[str, Any]:
@@ -245,19 +248,19 @@ def claimed_members(item: ClaimedJob) -> dict[str, Any]:
 # --- queues ---------------------------------------------------------------------------------------------------------------------
 
 
-def _default_retry(max_attempts: int, initial_backoff_ms: int, max_backoff_ms: int) -> shapes.DefaultRetryInfo:
-    return shapes.DefaultRetryInfo(
+def _default_retry(max_attempts: int, initial_backoff_ms: int, max_backoff_ms: int) -> DefaultRetryInfo:
+    return DefaultRetryInfo(
         max_attempts=UNSET if max_attempts < 0 else max_attempts,
         initial_backoff_s=UNSET if initial_backoff_ms < 0 else to_seconds(initial_backoff_ms),
         max_backoff_s=UNSET if max_backoff_ms < 0 else to_seconds(max_backoff_ms),
     )
 
 
-def queue(view: QueueView) -> shapes.Queue:
+def queue(view: QueueView) -> Queue:
     zeros = (0, 0, 0)
     settings, load = view.settings, view.load
     critical, default, bulk = settings.weights
-    return shapes.Queue(
+    return Queue(
         name=view.name,
         depth={status.name: dict(zip(PRIORITY_NAMES, view.depth.get(status, zeros), strict=True)) for status in _SHOWN_STATUSES},
         oldest_ready_age_s=view.oldest_ready_age_s,
@@ -270,14 +273,14 @@ def queue(view: QueueView) -> shapes.Queue:
         starts_per_s=round(view.starts_per_s, 3),
         empty_in_s=round(load.ready / view.starts_per_s, 3) if view.starts_per_s and not settings.paused else None,
         trouble=[trouble.code for trouble in trouble_of(load, settings, view.now_ms)],
-        settings=shapes.QueueSettingsInfo(
+        settings=QueueSettingsInfo(
             max_concurrency=None if settings.max_concurrency < 0 else settings.max_concurrency,
             max_concurrency_per_key=None if settings.max_concurrency_per_key < 0 else settings.max_concurrency_per_key,
             rate_per_s=None if settings.rate_per_s < 0 else settings.rate_per_s,
             rate_burst=settings.rate_burst if settings.rate_burst > 0 else None,
             lease_s=to_seconds(settings.lease_ms),
             retention_s=to_seconds(settings.retention_ms),
-            weights=shapes.WeightsInfo(critical=critical, default=default, bulk=bulk),
+            weights=WeightsInfo(critical=critical, default=default, bulk=bulk),
             late_after_s=to_seconds(settings.late_after_ms),
             private=settings.private,
             retry=UNSET if settings.retry is None else _default_retry(*settings.retry),
@@ -285,24 +288,24 @@ def queue(view: QueueView) -> shapes.Queue:
     )
 
 
-def lateness(quantiles: Quantiles | None) -> shapes.LatenessInfo:
+def lateness(quantiles: Quantiles | None) -> LatenessInfo:
     p50_s, p99_s = quantiles or (None, None)
-    return shapes.LatenessInfo(p50_s=p50_s, p99_s=p99_s)
+    return LatenessInfo(p50_s=p50_s, p99_s=p99_s)
 
 
 # --- schedules ------------------------------------------------------------------------------------------------------------------
 
 
-def schedule(record: ScheduleRecord, *, has_content: bool = True) -> shapes.Schedule:
+def schedule(record: ScheduleRecord, *, has_content: bool = True) -> schedule_schemas.Schedule:
     definition, course = record.definition, record.course
     deadline_ms = definition.starting_deadline_ms
-    shown = shapes.Schedule(
+    shown = schedule_schemas.Schedule(
         schedule_id=format_schedule_id(definition.schedule_id),
         name=definition.name,
         words=record.words,
         job_template=_template(definition, has_content),
         jitter_s=to_seconds(definition.jitter_ms),
-        missed_runs=shapes.MissedRunsInfo(
+        missed_runs=schedule_schemas.MissedRunsInfo(
             policy=cast(MissedPolicy, Missed(definition.missed).name.lower()),
             starting_deadline_s=to_seconds(deadline_ms) if deadline_ms >= 0 else None,
         ),
@@ -329,11 +332,11 @@ def schedule(record: ScheduleRecord, *, has_content: bool = True) -> shapes.Sche
     return shown
 
 
-def _template(definition: Definition, has_content: bool) -> shapes.JobTemplateInfo:
+def _template(definition: Definition, has_content: bool) -> schedule_schemas.JobTemplateInfo:
     spec = decode_spec(definition.spec)
     content = _content(spec, definition.payload) if has_content else {}
     asked = _asked_of_flow(spec, has_content) if spec.graph else _asked(spec, has_content)
-    return shapes.JobTemplateInfo(queue=definition.queue, priority=PRIORITY_NAMES[definition.priority], **content, **asked)
+    return schedule_schemas.JobTemplateInfo(queue=definition.queue, priority=PRIORITY_NAMES[definition.priority], **content, **asked)
 
 
 def _asked_of_flow(spec: JobSpec, has_content: bool) -> dict[str, Any]:
@@ -349,10 +352,10 @@ def _asked_of_flow(spec: JobSpec, has_content: bool) -> dict[str, Any]:
     return {"timing": _timing(spec.window_ms), "labels": spec.labels, "tasks": Raw(encode(shown))}
 
 
-def _last_run(record: JobRecord) -> shapes.LastRun:
+def _last_run(record: JobRecord) -> schedule_schemas.LastRun:
     state = record.state
     occurrence_ms = -1 if state.run is None else state.run.scheduled_for_ms
-    return shapes.LastRun(
+    return schedule_schemas.LastRun(
         job_id=format_job_id(state.job_id),
         scheduled_for=format_instant(occurrence_ms) if occurrence_ms >= 0 else None,
         status=STATUS_NAMES[record.status],
@@ -361,8 +364,8 @@ def _last_run(record: JobRecord) -> shapes.LastRun:
     )
 
 
-def recent_run(run: RecentRun) -> shapes.RecentRun:
-    return shapes.RecentRun(
+def recent_run(run: RecentRun) -> schedule_schemas.RecentRun:
+    return schedule_schemas.RecentRun(
         scheduled_for=format_instant(run.scheduled_for_ms) if run.scheduled_for_ms >= 0 else None,
         status=STATUS_NAMES[run.status],
         job_id=format_job_id(run.job_id) if run.job_id else UNSET,
@@ -370,12 +373,12 @@ def recent_run(run: RecentRun) -> shapes.RecentRun:
     )
 
 
-def pause(row: Pause | None) -> shapes.PauseInfo | None:
-    return None if row is None else shapes.PauseInfo(at=format_instant(row.at_ms), by=row.by or None, note=row.note or None)
+def pause(row: Pause | None) -> PauseInfo | None:
+    return None if row is None else PauseInfo(at=format_instant(row.at_ms), by=row.by or None, note=row.note or None)
 
 
-def preview(found: Preview) -> shapes.PreviewInfo:
-    return shapes.PreviewInfo(**_upcoming(found))
+def preview(found: Preview) -> schedule_schemas.PreviewInfo:
+    return schedule_schemas.PreviewInfo(**_upcoming(found))
 
 
 def _upcoming(found: Preview) -> dict[str, Any]:
@@ -386,5 +389,7 @@ def _upcoming(found: Preview) -> dict[str, Any]:
     }
 
 
-def skipped(row: SkipRow) -> shapes.SkippedInfo:
-    return shapes.SkippedInfo(from_=format_instant(row.from_ms), to=format_instant(row.to_ms), count=row.count, reason=REASONS[row.reason])
+def skipped(row: SkipRow) -> schedule_schemas.SkippedInfo:
+    return schedule_schemas.SkippedInfo(
+        from_=format_instant(row.from_ms), to=format_instant(row.to_ms), count=row.count, reason=REASONS[row.reason]
+    )

@@ -10,8 +10,8 @@ from msgspec import UnsetType
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import instants
 from wheelsched.core.errors import NotFound
-from wheelsched.core.schemas import jobs as shapes
 from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.cluster import Alive, ClockAdvance, ClockInfo, Ready
 from wheelsched.core.schemas.problem import Fault, invalid, refuse
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.node import Node
@@ -20,7 +20,7 @@ from wheelsched.runtime.metrics import CONTENT_TYPE
 
 
 async def livez(node: Node, request: Request) -> Response:
-    return ok(shapes.Alive(status="ok"))
+    return ok(Alive(status="ok"))
 
 
 async def readyz(node: Node, request: Request) -> Response:
@@ -30,7 +30,7 @@ async def readyz(node: Node, request: Request) -> Response:
     if request.front.draining:
         is_ready = False
         reasons.append("the node is shutting down")
-    return Response(200 if is_ready else 503, encode(shapes.Ready(ready=is_ready, reasons=reasons)))
+    return Response(200 if is_ready else 503, encode(Ready(ready=is_ready, reasons=reasons)))
 
 
 async def status(node: Node, request: Request) -> Response:
@@ -50,7 +50,7 @@ async def clock(node: Node, request: Request) -> Response:
 
 
 async def advance(node: Node, request: Request) -> Response:
-    model = strict_json.decode(shapes.ClockAdvance, request.body)
+    model = strict_json.decode(ClockAdvance, request.body)
     now_ms = await node.time_travel.advance(_advance_to_ms(node, model))
     await node.audit.note(request.author, "", "")
     return _now(now_ms)
@@ -62,7 +62,7 @@ def demand_virtual(node: Node) -> None:
         raise NotFound("this node uses the real clock; start it with `wheelsched dev --clock virtual` to control time")
 
 
-def _advance_to_ms(node: Node, model: shapes.ClockAdvance) -> int:
+def _advance_to_ms(node: Node, model: ClockAdvance) -> int:
     now_ms = node.clock.wall_ms()
     if isinstance(model.by_s, UnsetType) == isinstance(model.to, UnsetType):
         raise invalid("/by_s", "send exactly one of by_s and to")
@@ -87,4 +87,4 @@ def _advance_to_ms(node: Node, model: shapes.ClockAdvance) -> int:
 
 
 def _now(ms: int) -> Response:
-    return ok(shapes.ClockInfo(now=instants.format_instant(ms)))
+    return ok(ClockInfo(now=instants.format_instant(ms)))

@@ -16,9 +16,24 @@ from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import ids, limits
 from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.core.instants import format_instant
-from wheelsched.core.schemas import jobs as shapes
 from wheelsched.core.schemas import strict_json
-from wheelsched.core.schemas.jobs import ms_of
+from wheelsched.core.schemas.attempts import (
+    BatchCompletion,
+    BatchHeartbeat,
+    ClaimRequest,
+    Completion,
+    CompletionBatch,
+    CompletionInfo,
+    CompletionResult,
+    Heartbeat,
+    HeartbeatBatch,
+    HeartbeatInfo,
+    HeartbeatResult,
+    HeartbeatResults,
+    ReleaseInfo,
+    ReleaseRequest,
+)
+from wheelsched.core.schemas.base import check_item_count, ms_of
 from wheelsched.core.schemas.problem import invalid, refusal
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.commands import Release, Reply
@@ -29,7 +44,7 @@ from wheelsched.scheduler.leases import Beat, HeartbeatReply
 Token = tuple[bytes, int, int]
 # (job id, attempt, fencing, outcome, error, result, retry_after ms), or why an item is none.
 End = tuple[bytes, int, int, int, bytes, bytes, int] | WheelschedError
-Envelope = TypeVar("Envelope", bound=shapes.CompletionBatch | shapes.ClaimRequest)
+Envelope = TypeVar("Envelope", bound=CompletionBatch | ClaimRequest)
 
 _OUTCOMES: Final = {
     "succeeded": int(Outcome.SUCCEEDED),
@@ -58,16 +73,16 @@ def _token(text: str) -> Token:
 
 async def heartbeat(node: Node, request: Request) -> Response:
     job_id, attempt, fencing = _token(request.name)
-    model = strict_json.decode(shapes.Heartbeat, request.body)
+    model = strict_json.decode(Heartbeat, request.body)
     lease_ms, progress = _heartbeat(model)
     (reply,) = await node.heartbeat_many([(job_id, attempt, fencing, lease_ms, progress)], tenant=request.tenant)
     reply.check_known()
     if reply.refusal:
         raise refusal(reply)
-    return ok(shapes.HeartbeatInfo(lease_expires_at=format_instant(reply.lease_expires_at_ms), cancel_requested=reply.cancel_requested))
+    return ok(HeartbeatInfo(lease_expires_at=format_instant(reply.lease_expires_at_ms), cancel_requested=reply.cancel_requested))
 
 
-def _heartbeat(model: shapes.Heartbeat) -> tuple[int | None, bytes | None]:
+def _heartbeat(model: Heartbeat) -> tuple[int | None, bytes | None]:
     """(lease ms, progress)."""
     lease_ms = ms_of(model.lease_s, None)
     if isinstance(model.progress, UnsetType):
@@ -80,31 +95,29 @@ def _heartbeat(model: shapes.Heartbeat) -> tuple[int | None, bytes | None]:
 
 async def heartbeat_batch(node: Node, request: Request) -> Response:
     strict_json.check_utf8(request.body)
-    batch = await decode_envelope(shapes.HeartbeatBatch, request.body, _BATCH_OPAQUE)
-    shapes.check_item_count(batch.heartbeats, "heartbeats")
-    results: dict[int, shapes.HeartbeatResult] = {}
+    batch = await decode_envelope(HeartbeatBatch, request.body, _BATCH_OPAQUE)
+    check_item_count(batch.heartbeats, "heartbeats")
+    results: dict[int, HeartbeatResult] = {}
     places: list[int] = []
     beats: list[Beat] = []
     async for place, body in in_turns(batch.heartbeats, _ITEMS_AT_ONCE):
         strict_json.check_depth(body, around=2)
         try:
-            model = strict_json.decode_part(shapes.BatchHeartbeat, body)
+            model = strict_json.decode_part(BatchHeartbeat, body)
             token = _token(model.token)
             beats.append((*token, *_heartbeat(model)))
             places.append(place)
         except WheelschedError as error:
-            results[place] = refused(shapes.HeartbeatResult, error, request.request_id)
+            results[place] = refused(HeartbeatResult, error, request.request_id)
     for place, reply in zip(places, await node.heartbeat_many(beats, tenant=request.tenant), strict=True):
         results[place] = beat_result(reply, request.request_id)
-    return ok(shapes.HeartbeatResults(results=[results[place] for place in range(len(results))]))
+    return ok(HeartbeatResults(results=[results[place] for place in range(len(results))]))
 
 
-def beat_result(reply: HeartbeatReply, request_id: str) -> shapes.HeartbeatResult:
+def beat_result(reply: HeartbeatReply, request_id: str) -> HeartbeatResult:
     if reply.refusal:
-        return refused(shapes.HeartbeatResult, refusal(reply), request_id)
-    return shapes.HeartbeatResult(
-        status=200, lease_expires_at=format_instant(reply.lease_expires_at_ms), cancel_requested=reply.cancel_requested
-    )
+        return refused(HeartbeatResult, refusal(reply), request_id)
+    return HeartbeatResult(status=200, lease_expires_at=format_instant(reply.lease_expires_at_ms), cancel_requested=reply.cancel_requested)
 
 
 # --- complete -------------------------------------------------------------------------------------------------------------------
@@ -112,14 +125,14 @@ def beat_result(reply: HeartbeatReply, request_id: str) -> shapes.HeartbeatResul
 
 async def complete(node: Node, request: Request) -> Response:
     job_id, attempt, fencing = _token(request.name)
-    model = strict_json.decode(shapes.Completion, request.body)
+    model = strict_json.decode(Completion, request.body)
     (reply,) = await node.complete_many([(job_id, attempt, fencing, *_completion(node, model))], tenant=request.tenant)
     if reply.refusal:
         raise refusal(reply)
     return ok(_ended(reply))
 
 
-def _completion(node: Node, model: shapes.Completion) -> tuple[int, bytes, bytes, int]:
+def _completion(node: Node, model: Completion) -> tuple[int, bytes, bytes, int]:
     """(outcome, error, result, retry_after ms)."""
     error = result = b""
     if not isinstance(model.error, UnsetType):
@@ -132,12 +145,12 @@ def _completion(node: Node, model: shapes.Completion) -> tuple[int, bytes, bytes
     return _OUTCOMES[model.outcome], error, result, ms_of(model.retry_after_s, -1)
 
 
-def _ended(reply: Reply) -> shapes.CompletionInfo:
+def _ended(reply: Reply) -> CompletionInfo:
     state = reply.state
     assert state is not None
     # Redriven since: what is repeated is the answer of then.
     status = Status.DEAD if reply.replayed and state.status == Status.SCHEDULED else state.status
-    return shapes.CompletionInfo(
+    return CompletionInfo(
         job_id=ids.format_job_id(state.job_id),
         status=responses.STATUS_NAMES[status],
         next_attempt_at=format_instant(state.next_attempt_at_ms) if state.status == _RETRYING else UNSET,
@@ -145,7 +158,7 @@ def _ended(reply: Reply) -> shapes.CompletionInfo:
 
 
 async def complete_batch(node: Node, request: Request) -> Response:
-    _, ends = await read_ends(node, request.body, shapes.CompletionBatch)
+    _, ends = await read_ends(node, request.body, CompletionBatch)
     return Response(200, await complete_all(node, request, ends))
 
 
@@ -161,7 +174,7 @@ async def complete_all(node: Node, request: Request, ends: list[End]) -> bytes:
 
 def ended_json(replies: Sequence[Reply | WheelschedError], request_id: str) -> bytes:
     def result(reply: Reply | WheelschedError) -> bytes:
-        return encode(end_result(reply, request_id) if isinstance(reply, Reply) else refused(shapes.CompletionResult, reply, request_id))
+        return encode(end_result(reply, request_id) if isinstance(reply, Reply) else refused(CompletionResult, reply, request_id))
 
     if BATCHES is None:
         return results_json([*map(result, replies)])
@@ -169,11 +182,11 @@ def ended_json(replies: Sequence[Reply | WheelschedError], request_id: str) -> b
     return body
 
 
-def end_result(reply: Reply, request_id: str) -> shapes.CompletionResult:
+def end_result(reply: Reply, request_id: str) -> CompletionResult:
     if reply.refusal:
-        return refused(shapes.CompletionResult, refusal(reply), request_id)
+        return refused(CompletionResult, refusal(reply), request_id)
     ended = _ended(reply)
-    return shapes.CompletionResult(status=200, job_id=ended.job_id, job_status=ended.status, next_attempt_at=ended.next_attempt_at)
+    return CompletionResult(status=200, job_id=ended.job_id, job_status=ended.status, next_attempt_at=ended.next_attempt_at)
 
 
 async def read_ends(node: Node, body: bytes, kind: type[Envelope]) -> tuple[Envelope, list[End]]:
@@ -183,15 +196,15 @@ async def read_ends(node: Node, body: bytes, kind: type[Envelope]) -> tuple[Enve
     if BATCHES is not None and len(body) <= _SCAN_BYTES_MAX:
         scanned = BATCHES.scan_completions(body, node.settings.limits.payload_bytes, limits.ERROR_BYTES_MAX, _OUTCOME_NUMBERS)
     items: list[Any]
-    model: shapes.CompletionBatch | shapes.ClaimRequest
-    if scanned is not None and issubclass(kind, shapes.ClaimRequest):
+    model: CompletionBatch | ClaimRequest
+    if scanned is not None and issubclass(kind, ClaimRequest):
         items, model = scanned[0], strict_json.decode_part(kind, scanned[1] or b'{"completions":[]}')
     elif scanned is not None and not scanned[1]:
         items, model = scanned[0], kind(completions=[])
     else:
         model = await decode_envelope(kind, body, _BATCH_OPAQUE)
         items = [*(model.completions or ())]
-        shapes.check_item_count(items, "completions")
+        check_item_count(items, "completions")
     if odd := [place for place, item in enumerate(items) if type(item) is not tuple]:
         async for number, item in in_turns([items[place] for place in odd], _ITEMS_AT_ONCE):
             items[odd[number]] = _item(node, item)
@@ -201,7 +214,7 @@ async def read_ends(node: Node, body: bytes, kind: type[Envelope]) -> tuple[Enve
 def _item(node: Node, body: bytes) -> End:
     strict_json.check_depth(body, around=2)
     try:
-        model = strict_json.decode_part(shapes.BatchCompletion, body)
+        model = strict_json.decode_part(BatchCompletion, body)
         return (*_token(model.token), *_completion(node, model))
     except WheelschedError as error:
         return error
@@ -264,7 +277,7 @@ def _cut_text(text: str, bytes_max: int) -> str:
 
 async def release(node: Node, request: Request) -> Response:
     job_id, attempt, fencing = _token(request.name)
-    delay_ms = ms_of(strict_json.decode(shapes.ReleaseRequest, request.body).delay_s, 0)
+    delay_ms = ms_of(strict_json.decode(ReleaseRequest, request.body).delay_s, 0)
     if delay_ms:
         node.upgrade.require(2, "a release with delay_s")
     reply = await node.propose(Release(job_id, attempt, fencing, tenant=request.tenant, delay_ms=delay_ms))
@@ -278,7 +291,7 @@ def released(reply: Reply, *, is_snooze: bool = False) -> Response:
     assert state is not None
     if is_snooze and state.status == _RETRYING:
         due_at = format_instant(state.next_attempt_at_ms)
-        return ok(shapes.ReleaseInfo(job_id=ids.format_job_id(state.job_id), status="RETRYING", next_attempt_at=due_at))
+        return ok(ReleaseInfo(job_id=ids.format_job_id(state.job_id), status="RETRYING", next_attempt_at=due_at))
     # A released job was due when it was claimed, so it is due.
     status: Literal["CANCELLED", "QUEUED"] = "CANCELLED" if state.status == Status.CANCELLED else "QUEUED"
-    return ok(shapes.ReleaseInfo(job_id=ids.format_job_id(state.job_id), status=status))
+    return ok(ReleaseInfo(job_id=ids.format_job_id(state.job_id), status=status))

@@ -4,31 +4,31 @@ from __future__ import annotations
 
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import instants
-from wheelsched.core.schemas import jobs as shapes
 from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.cluster import BackupInfo, BackupList, BackupRequest, HoldReleased
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.node import Node
 from wheelsched.services.backup.service import BackupRecord
 
 
 async def take(node: Node, request: Request) -> Response:
-    model = strict_json.decode(shapes.BackupRequest, request.body)
+    model = strict_json.decode(BackupRequest, request.body)
     record = await node.backups.take(model.path)
     await node.audit.note(request.author, "", record.id)
     return Response(201, encode(_info(record)))
 
 
 async def list_backups(node: Node, request: Request) -> Response:
-    return ok(shapes.BackupList(backups=[_info(record) for record in node.backups.recent()]))
+    return ok(BackupList(backups=[_info(record) for record in node.backups.recent()]))
 
 
 async def release_hold(node: Node, request: Request) -> Response:
-    return ok(shapes.HoldReleased(was_held=await node.release_hold(request.author)))
+    return ok(HoldReleased(was_held=await node.release_hold(request.author)))
 
 
-def _info(record: BackupRecord) -> shapes.BackupInfo:
+def _info(record: BackupRecord) -> BackupInfo:
     progress = record.progress
-    return shapes.BackupInfo(
+    return BackupInfo(
         id=record.id,
         path=record.path,
         state=record.state,

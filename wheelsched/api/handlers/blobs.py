@@ -8,7 +8,7 @@ from typing import Final
 
 from wheelsched.api.context.request import Request, Response
 from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable, WheelschedError
-from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas.jobs import BlobInfo
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import encode, shown
 from wheelsched.model.blobs import cannot_be_named, named_by
@@ -24,7 +24,7 @@ async def upload(node: Node, request: Request) -> Response:
     if by_content not in ("true", "false"):
         raise invalid("?by_content", f"by_content {shown(by_content)} must be true or false")
     ref, size = await node.blobs.put(request.tenant, request.pieces, by_content=by_content == "true")
-    return Response(201, encode(shapes.BlobInfo(payload_ref=ref, size=size)), headers=(b"Location: /v1/blobs/%b\r\n" % ref.encode(),))
+    return Response(201, encode(BlobInfo(payload_ref=ref, size=size)), headers=(b"Location: /v1/blobs/%b\r\n" % ref.encode(),))
 
 
 async def download(node: Node, request: Request) -> Response:

@@ -15,10 +15,9 @@ from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core import ids, instants
 from wheelsched.core.errors import Forbidden, InvalidRequest, JobFinished, NotFound, Unavailable, WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX
-from wheelsched.core.schemas import jobs as shapes
 from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.base import check_name, given, ms_of
 from wheelsched.core.schemas.diagnostics import BulkDiscard, BulkFilter, BulkRedrive, BulkRequest, BulkResult
-from wheelsched.core.schemas.jobs import given, ms_of
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.engine.schedules import OUTDATED
 from wheelsched.model.audit import Author
@@ -197,7 +196,7 @@ def _filter(node: Node, request: Request, verb: _Verb, model: BulkFilter) -> Job
         raise invalid("/filter", "filter is empty and would match every job; set at least one field, such as queue, status or labels")
     for member, name in (("queue", model.queue), ("schedule", model.schedule)):
         if isinstance(name, str):
-            shapes.check_name(name, f"/filter/{member}", member)
+            check_name(name, f"/filter/{member}", member)
     if isinstance(model.queue, str):
         request.check_queue(model.queue)
     elif request.caller.queues is not None:

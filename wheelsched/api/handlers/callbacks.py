@@ -9,11 +9,20 @@ from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import limits
 from wheelsched.core.errors import NotFound
 from wheelsched.core.instants import format_instant
-from wheelsched.core.schemas import jobs as shapes
 from wheelsched.core.schemas import strict_json
-from wheelsched.core.schemas.callbacks import host_of, origin_of
+from wheelsched.core.schemas.base import ms_of
+from wheelsched.core.schemas.callbacks import (
+    SigningRotated,
+    SigningRotation,
+    SigningSecret,
+    SigningSecrets,
+    TargetInfo,
+    TargetPage,
+    TargetReset,
+    host_of,
+    origin_of,
+)
 from wheelsched.core.schemas.enums import TargetStateName
-from wheelsched.core.schemas.jobs import ms_of
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.model.signing import host_secret
 from wheelsched.node import Node
@@ -39,11 +48,11 @@ async def list_targets(node: Node, request: Request) -> Response:
     found = [view for view in await node.targets.all(request.tenant) if view.target > after and state in ("", STATE_NAMES[view.state])]
     shown = found[:limit]
     next_cursor = seal.cursor(shown[-1].target.encode()) if len(found) > limit else None
-    return ok(shapes.TargetPage(targets=[_target(view) for view in shown], next_cursor=next_cursor))
+    return ok(TargetPage(targets=[_target(view) for view in shown], next_cursor=next_cursor))
 
 
-def _target(view: TargetView) -> shapes.TargetInfo:
-    return shapes.TargetInfo(
+def _target(view: TargetView) -> TargetInfo:
+    return TargetInfo(
         target=view.target,
         state=STATE_NAMES[view.state],
         in_flight=view.in_flight,
@@ -55,7 +64,7 @@ def _target(view: TargetView) -> shapes.TargetInfo:
 
 
 async def reset(node: Node, request: Request) -> Response:
-    model = strict_json.decode(shapes.TargetReset, request.body)
+    model = strict_json.decode(TargetReset, request.body)
     try:
         target = origin_of(model.target).name
     except ValueError as error:
@@ -77,9 +86,9 @@ async def signing_secrets(node: Node, request: Request) -> Response:
         raise invalid("?host", f"host {strict_json.shown(text)} {error}") from None
     keys = await node.signing.live(request.tenant)
     return ok(
-        shapes.SigningSecrets(
+        SigningSecrets(
             secrets=[
-                shapes.SigningSecret(
+                SigningSecret(
                     secret=host_secret(key.key, host),
                     created_at=format_instant(key.created_at_ms),
                     expires_at=format_instant(key.expires_at_ms) if key.expires_at_ms else None,
@@ -91,8 +100,8 @@ async def signing_secrets(node: Node, request: Request) -> Response:
 
 
 async def rotate(node: Node, request: Request) -> Response:
-    model = strict_json.decode(shapes.SigningRotation, request.body)
+    model = strict_json.decode(SigningRotation, request.body)
     overlap_ms = ms_of(model.overlap_s, limits.OVERLAP_S_DEFAULT * 1_000)
     created_at_ms = await node.signing.rotate(request.tenant, overlap_ms=overlap_ms, author=request.author)
     await node.tenants.wait_known()
-    return ok(shapes.SigningRotated(created_at=format_instant(created_at_ms), expires_at=None))
+    return ok(SigningRotated(created_at=format_instant(created_at_ms), expires_at=None))

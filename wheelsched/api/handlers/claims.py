@@ -18,8 +18,8 @@ from wheelsched.api.handlers.attempts import End
 from wheelsched.cluster.routing.reachability import Connectivity
 from wheelsched.core.errors import PayloadTooLarge, Unauthenticated, Unavailable, WheelschedError
 from wheelsched.core.limits import REQUEST_BYTES_MAX
-from wheelsched.core.schemas import jobs as shapes
-from wheelsched.core.schemas.jobs import given, ms_of
+from wheelsched.core.schemas.attempts import ClaimMany, ClaimRequest
+from wheelsched.core.schemas.base import check_name, given, ms_of
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
@@ -33,21 +33,21 @@ Claim = Callable[..., Awaitable[list[ClaimedJob]]]  # `Attempts.claim`, with all
 
 
 async def claim_queue(node: Node, request: Request) -> Response:
-    shapes.check_name(request.name, "", "queue")
-    model, ends = await attempts.read_ends(node, request.body, shapes.ClaimRequest)
+    check_name(request.name, "", "queue")
+    model, ends = await attempts.read_ends(node, request.body, ClaimRequest)
     return await _claim(node, request, (request.name,), model, ends)
 
 
 async def claim_queues(node: Node, request: Request) -> Response:
-    model, ends = await attempts.read_ends(node, request.body, shapes.ClaimMany)
+    model, ends = await attempts.read_ends(node, request.body, ClaimMany)
     for index, queue in enumerate(model.queues):
-        shapes.check_name(queue, f"/queues/{index}", "queue")
+        check_name(queue, f"/queues/{index}", "queue")
         request.check_queue(queue)
     # Named twice is preferred where it stands first.
     return await _claim(node, request, tuple(dict.fromkeys(model.queues)), model, ends)
 
 
-async def _claim(node: Node, request: Request, queues: Sequence[str], model: shapes.ClaimRequest, ends: list[End]) -> Response:
+async def _claim(node: Node, request: Request, queues: Sequence[str], model: ClaimRequest, ends: list[End]) -> Response:
     if not ends and len(request.body) > REQUEST_BYTES_MAX:
         raise PayloadTooLarge(
             f"the body has {len(request.body)} bytes, but the limit is {REQUEST_BYTES_MAX} for a claim without completions"
@@ -57,7 +57,7 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: sha
         raise _cut_off(node)
     wait_ms, jobs_max, worker = ms_of(model.wait_s, 0), given(model.max, 1), given(model.worker, "")
     if model.worker is not UNSET:
-        shapes.check_name(worker, "/worker", "worker")
+        check_name(worker, "/worker", "worker")
         node.workers.note_claim(request.tenant, worker, queues)
     claim = partial(node.claim, request.tenant, queues, jobs_max=jobs_max, lease_ms=ms_of(model.lease_s, None), worker=worker)
     jobs: list[ClaimedJob] = []

@@ -4,9 +4,18 @@ from __future__ import annotations
 
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.cluster.membership.admin import GroupView, MemberView
-from wheelsched.core.schemas import jobs as shapes
 from wheelsched.core.schemas import strict_json
-from wheelsched.core.schemas.jobs import given
+from wheelsched.core.schemas.base import check_name, given
+from wheelsched.core.schemas.cluster import (
+    ClusterGroup,
+    ClusterInfo,
+    ClusterMember,
+    GroupChange,
+    GroupReplica,
+    GroupTransfer,
+    NodeAdd,
+    Transferring,
+)
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.node import Node
@@ -14,7 +23,7 @@ from wheelsched.node import Node
 
 async def get(node: Node, request: Request) -> Response:
     view = await node.cluster.view()
-    info = shapes.ClusterInfo(
+    info = ClusterInfo(
         name=node.settings.cluster.name,
         id=view.cluster_id.hex(),
         version=view.version,
@@ -27,8 +36,8 @@ async def get(node: Node, request: Request) -> Response:
 
 
 async def add_node(node: Node, request: Request) -> Response:
-    model = strict_json.decode(shapes.NodeAdd, request.body)
-    shapes.check_name(model.id, "/id", "node")
+    model = strict_json.decode(NodeAdd, request.body)
+    check_name(model.id, "/id", "node")
     http, peer = given(model.http, ""), given(model.peer, "")
     if model.replace is True:
         return _accepted(await node.cluster.replace(model.id, http, peer, author=request.author))
@@ -48,15 +57,15 @@ async def drain_node(node: Node, request: Request) -> Response:
 
 
 async def transfer(node: Node, request: Request) -> Response:
-    model = strict_json.decode(shapes.GroupTransfer, request.body)
-    shapes.check_name(model.to, "/to", "node")
+    model = strict_json.decode(GroupTransfer, request.body)
+    check_name(model.to, "/to", "node")
     await node.cluster.transfer(request.name, model.to)
     await node.audit.note(request.author, "", request.name)
-    return Response(202, encode(shapes.Transferring(group=request.name, to=model.to)))
+    return Response(202, encode(Transferring(group=request.name, to=model.to)))
 
 
 def _node(request: Request) -> str:
-    shapes.check_name(request.name, "", "node")
+    check_name(request.name, "", "node")
     return request.name
 
 
@@ -71,9 +80,9 @@ def _accepted(member: MemberView) -> Response:
     return Response(202, encode(_member(member)))
 
 
-def _member(view: MemberView) -> shapes.ClusterMember:
+def _member(view: MemberView) -> ClusterMember:
     health = view.health
-    member = shapes.ClusterMember(
+    member = ClusterMember(
         id=view.name,
         state=view.state,  # type: ignore[arg-type]
         http=view.http,
@@ -105,9 +114,9 @@ def _seconds(ms: int | None) -> float | None:
     return None if ms is None else ms / 1_000
 
 
-def _group(view: GroupView) -> shapes.ClusterGroup:
+def _group(view: GroupView) -> ClusterGroup:
     change = view.change
-    return shapes.ClusterGroup(
+    return ClusterGroup(
         group=view.name,
         leader=view.leader,
         preferred=view.preferred,
@@ -115,10 +124,10 @@ def _group(view: GroupView) -> shapes.ClusterGroup:
         commit=view.commit,
         log_bytes=view.log_bytes,
         replicas=[
-            shapes.GroupReplica(node=replica.name, role=replica.role, state=replica.state, up=replica.is_up, lag=replica.lag)  # type: ignore[arg-type]
+            GroupReplica(node=replica.name, role=replica.role, state=replica.state, up=replica.is_up, lag=replica.lag)  # type: ignore[arg-type]
             for replica in view.replicas
         ],
-        change=None if change is None else shapes.GroupChange(enter=change.enter, leave=change.leave, fault=change.fault or None),
+        change=None if change is None else GroupChange(enter=change.enter, leave=change.leave, fault=change.fault or None),
         transfer_to=view.transfer_to,
         format=view.format,
     )

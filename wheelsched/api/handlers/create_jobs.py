@@ -30,10 +30,10 @@ from wheelsched.core.errors import (
     Unavailable,
     WheelschedError,
 )
-from wheelsched.core.schemas import jobs as shapes
 from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.base import check_item_count, ms_of
 from wheelsched.core.schemas.callbacks import has_body
-from wheelsched.core.schemas.jobs import JobCreate, ms_of
+from wheelsched.core.schemas.jobs import BatchJob, JobBatch, JobCreate, JobResult
 from wheelsched.core.schemas.problem import Fault, refusal, refuse
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.core.surrogates import decode_with_halves
@@ -90,7 +90,7 @@ async def _lone_draft(node: Node, request: Request) -> PendingCreate:
         item = BATCHES.scan_job(body, node.settings.limits.payload_bytes, node.clock.wall_ms() + DELAY_MS_MAX, _specs)
         if item is not None and len(item) == 6:
             return _new_draft(node, request, item, body, key, 0, order)
-    model = strict_json.decode(shapes.JobCreate, body)
+    model = strict_json.decode(JobCreate, body)
     draft = _draft(node, request, model, body, key, spread_ms=0, order=order)
     await blobs.check(node, request.tenant, draft.spec.row)
     if item is not None and item[1]:
@@ -239,8 +239,8 @@ def _trace(items: list[Any], traceparent: str) -> None:
 
 async def _decoded(node: Node, request: Request) -> list[PendingCreate | WheelschedError]:
     """The items of any body, decoded one by one."""
-    batch = await decode_envelope(shapes.JobBatch, request.body, _BATCH_OPAQUE)
-    shapes.check_item_count(batch.jobs, "jobs")
+    batch = await decode_envelope(JobBatch, request.body, _BATCH_OPAQUE)
+    check_item_count(batch.jobs, "jobs")
     spread_ms = ms_of(batch.spread_s, 0)
     drafts: list[PendingCreate | WheelschedError] = []
     async for _, body in in_turns(batch.jobs, _ITEMS_AT_ONCE):
@@ -267,7 +267,7 @@ def _item_draft(node: Node, request: Request, body: bytes, spread_ms: int, order
     # Too deep is a fault of the request, as it is with a body that the parser gave up on; all else is the item's own.
     strict_json.check_depth(body, around=2)
     try:
-        model = strict_json.decode_part(shapes.BatchJob, body)
+        model = strict_json.decode_part(BatchJob, body)
         key = (
             ""
             if isinstance(model.idempotency_key, UnsetType)
@@ -278,20 +278,20 @@ def _item_draft(node: Node, request: Request, body: bytes, spread_ms: int, order
         return error
 
 
-async def _result(node: Node, request: Request, draft: PendingCreate | WheelschedError, reply: Reply | None) -> shapes.JobResult:
+async def _result(node: Node, request: Request, draft: PendingCreate | WheelschedError, reply: Reply | None) -> JobResult:
     """What became of an item: an error, or the job that was made, perhaps by its key before."""
     if isinstance(draft, WheelschedError):
-        return refused(shapes.JobResult, draft, request.request_id)
+        return refused(JobResult, draft, request.request_id)
     assert reply is not None
     try:
         response = await _created(node, request, draft, reply)
     except WheelschedError as error:
         request.front.refusals.note(error, request.request_id, "jobs_create_batch")
-        return refused(shapes.JobResult, error, request.request_id)
+        return refused(JobResult, error, request.request_id)
     if draft.spec.spec.graph:
         members = decode_with_halves(_decode_members, response.body)
         response.body = encode({name: value for name, value in members.items() if name != "tasks"})
-    return shapes.JobResult(status=response.status, job=cast(Any, msgspec.Raw(response.body)))
+    return JobResult(status=response.status, job=cast(Any, msgspec.Raw(response.body)))
 
 
 def _draft(node: Node, request: Request, model: JobCreate, body: bytes, key: str, *, spread_ms: int, order: int) -> PendingCreate:

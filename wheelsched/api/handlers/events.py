@@ -12,8 +12,8 @@ from wheelsched.api.context.request import Request, Response
 from wheelsched.api.handlers import jobs
 from wheelsched.core import limits
 from wheelsched.core.errors import CursorExpired
+from wheelsched.core.schemas.base import check_name
 from wheelsched.core.schemas.enums import EventTypeName
-from wheelsched.core.schemas.jobs import check_name
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import encode, shown
 from wheelsched.model.events import EventFilter, Position

@@ -11,8 +11,8 @@ from wheelsched.api.context.request import Request, Response
 from wheelsched.api.handlers import jobs
 from wheelsched.core import limits
 from wheelsched.core.instants import format_instant
-from wheelsched.core.schemas import jobs as shapes
 from wheelsched.core.schemas.problem import invalid
+from wheelsched.core.schemas.schedules import Forecast, MinuteDue, QueueDue
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.node import Node
 from wheelsched.services.forecast import by_turns
@@ -44,13 +44,13 @@ async def forecast(node: Node, request: Request) -> Response:
 async def _make(node: Node, tenant: str, from_ms: int, to_ms: int, top: int | None) -> bytes:
     found = await node.forecasts.minutes(tenant, from_ms=from_ms, to_ms=to_ms, top=top)
     minutes: list[Any] = [Raw(encode(_minute(minute, top))) async for minute in by_turns(found, lambda minute: minute.queues)]
-    return encode(shapes.Forecast(from_=format_instant(from_ms), to=format_instant(to_ms), minutes=minutes))
+    return encode(Forecast(from_=format_instant(from_ms), to=format_instant(to_ms), minutes=minutes))
 
 
-def _minute(minute: MinuteForecast, top: int | None) -> shapes.MinuteDue:
-    return shapes.MinuteDue(
+def _minute(minute: MinuteForecast, top: int | None) -> MinuteDue:
+    return MinuteDue(
         at=format_instant(minute.at_ms),
         jobs=sum(count for _, count in minute.queues) + minute.other_jobs,
-        queues=[shapes.QueueDue(queue=queue, jobs=count) for queue, count in minute.queues],
+        queues=[QueueDue(queue=queue, jobs=count) for queue, count in minute.queues],
         other_jobs=UNSET if top is None else minute.other_jobs,
     )

@@ -15,14 +15,16 @@ from wheelsched.api.handlers import blobs
 from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core import ids, instants
 from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable
-from wheelsched.core.schemas import jobs as shapes
+from wheelsched.core.schemas import jobs as job_schemas
 from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.base import check_name, given
 from wheelsched.core.schemas.callbacks import check_payload_allowed
 from wheelsched.core.schemas.diagnostics import DiscardRequest
 from wheelsched.core.schemas.enums import StatusName
 from wheelsched.core.schemas.flows import FlowClear
-from wheelsched.core.schemas.jobs import Flexible, given
+from wheelsched.core.schemas.jobs import Flexible
 from wheelsched.core.schemas.problem import Fault, invalid, refusal, refuse
+from wheelsched.core.schemas.queues import Discarded
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.commands import Cancel, Clear, Discard, Redrive, Reply, RunNow, Update
 from wheelsched.model.flows import decode_graph
@@ -100,7 +102,7 @@ async def list_jobs(node: Node, request: Request) -> Response:
 
 async def page_of(node: Node, request: Request, page: JobPage, seal: cursors.CursorCodec, *, is_basic: bool = False) -> Response:
     shown = [redaction.job(node, request, job, is_basic=is_basic) async for some in in_slices(page.jobs, _SHOWN_AT_ONCE) for job in some]
-    return ok(shapes.JobPage(jobs=shown, next_cursor=seal.cursor(page.cursor)))
+    return ok(job_schemas.JobPage(jobs=shown, next_cursor=seal.cursor(page.cursor)))
 
 
 def _filter(node: Node, request: Request) -> JobFilter:
@@ -137,7 +139,7 @@ def name_in(request: Request, parameter: str) -> str:
     if parameter not in request.query:
         return ""
     (name,) = request.query[parameter]
-    shapes.check_name(name, f"?{parameter}", parameter)
+    check_name(name, f"?{parameter}", parameter)
     return name
 
 
@@ -165,7 +167,7 @@ def bound_of(query: dict[str, list[str]], name: str, default: int) -> int:
 
 async def patch(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
-    model = strict_json.decode(shapes.JobPatch, request.body)
+    model = strict_json.decode(job_schemas.JobPatch, request.body)
     credentials.check(node, request, model)
     command = _update(node, request, job_id, model)
     if (faults := flows.misplaced(model)) and (await record_of(node, request, job_id)).tasks:
@@ -194,7 +196,7 @@ async def _check_room(node: Node, request: Request, job_id: bytes, payload: byte
             raise
 
 
-def _update(node: Node, request: Request, job_id: bytes, model: shapes.JobPatch) -> Update:
+def _update(node: Node, request: Request, job_id: bytes, model: job_schemas.JobPatch) -> Update:
     faults: list[Fault] = []
     run_at, delay_ms = time_of(node, model.run_at, model.delay_s, faults)
     window_ms = -1
@@ -282,4 +284,4 @@ async def discard(node: Node, request: Request) -> Response:
     reply = await node.propose(Discard(job_id, request.tenant, request.author, finished=finished))
     if reply.refusal:
         raise refusal(reply)
-    return ok(shapes.Discarded(discarded=1))
+    return ok(Discarded(discarded=1))

@@ -19,10 +19,21 @@ from wheelsched.api.handlers.overview import keep_s
 from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core import ids
 from wheelsched.core.errors import NotFound
-from wheelsched.core.schemas import jobs as shapes
 from wheelsched.core.schemas import strict_json
-from wheelsched.core.schemas.jobs import given, ms_of
+from wheelsched.core.schemas.base import check_name, given, ms_of
+from wheelsched.core.schemas.jobs import Retry
 from wheelsched.core.schemas.problem import invalid, refusal
+from wheelsched.core.schemas.queues import (
+    DeadRedrive,
+    DeadSelection,
+    Discarded,
+    PauseRequest,
+    Queue,
+    QueuePage,
+    QueuePut,
+    Redriven,
+    Weights,
+)
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.audit import Author
 from wheelsched.model.commands import Discard, KeepAnswer, Redrive
@@ -40,11 +51,11 @@ _FORMAT_1_RATE_MIN: Final = 0.001
 
 
 def _queue(request: Request) -> str:
-    shapes.check_name(request.name, "", "queue")
+    check_name(request.name, "", "queue")
     return request.name
 
 
-def _shown(node: Node, view: QueueView) -> shapes.Queue:
+def _shown(node: Node, view: QueueView) -> Queue:
     """Leave out the settings of format 2 until the switch, because clients send settings back, possibly to an older node."""
     queue = responses.queue(view)
     if node.upgrade.format < 2 and view.settings.max_concurrency_per_key < 0 and view.settings.rate_burst <= 0:
@@ -66,7 +77,7 @@ async def list_queues(node: Node, request: Request) -> Response:
             views = await node.queues.views(tenant, [place.rpartition(" ")[2] for place in places[:limit]])
             last = places[limit - 1] if len(places) > limit else None
         shown: list[Any] = [msgspec.Raw(encode(_shown(node, view))) async for some in in_slices(views, _VIEWS_AT_ONCE) for view in some]
-        return encode(shapes.QueuePage(queues=shown, next_cursor=seal.cursor(None if last is None else last.encode())))
+        return encode(QueuePage(queues=shown, next_cursor=seal.cursor(None if last is None else last.encode())))
 
     key = ("queues", request.caller.queues, prefix, after, limit)
     return Response(200, await make()) if order == "name" else await redaction.cached(node, request, key, keep_s(node, tenant), make)
@@ -91,14 +102,14 @@ async def get(node: Node, request: Request) -> Response:
 
 async def put(node: Node, request: Request) -> Response:
     queue = _queue(request)
-    settings = checked_settings(node, strict_json.decode(shapes.QueuePut, request.body))
+    settings = checked_settings(node, strict_json.decode(QueuePut, request.body))
     view = await node.queues.put(request.tenant, queue, settings, author=request.author)
     if settings.private or settings.max_concurrency_per_key >= 0 or settings.retry is not None:
         await node.tenants.wait_known()
     return ok(_shown(node, view))
 
 
-def checked_settings(node: Node, model: shapes.QueuePut) -> QueueSettings:
+def checked_settings(node: Node, model: QueuePut) -> QueueSettings:
     """Return the settings to store. Raise `Unavailable` if the cluster's format cannot store them yet."""
     settings = _with_burst(node, _settings(model), given(model.rate_burst, 0))
     if settings.max_concurrency_per_key >= 0:
@@ -116,10 +127,10 @@ def _with_burst(node: Node, settings: QueueSettings, burst: int) -> QueueSetting
     return replace(settings, rate_burst=burst) if is_strict else settings
 
 
-def _settings(model: shapes.QueuePut) -> QueueSettings:
+def _settings(model: QueuePut) -> QueueSettings:
     """What is left out has its default."""
     usual = QueueSettings()
-    weights = given(model.weights, shapes.Weights())
+    weights = given(model.weights, Weights())
     critical, default, bulk = usual.weights
     return QueueSettings(
         max_concurrency=given(model.max_concurrency, usual.max_concurrency),
@@ -130,17 +141,17 @@ def _settings(model: shapes.QueuePut) -> QueueSettings:
         weights=(given(weights.critical, critical), given(weights.default, default), given(weights.bulk, bulk)),
         late_after_ms=ms_of(model.late_after_s, usual.late_after_ms),
         private=given(model.private, False),
-        retry=_retry(given(model.retry, shapes.Retry())),
+        retry=_retry(given(model.retry, Retry())),
     )
 
 
-def _retry(model: shapes.Retry) -> RetryDefault | None:
+def _retry(model: Retry) -> RetryDefault | None:
     values = given(model.max_attempts, -1), ms_of(model.initial_backoff_s, -1), ms_of(model.max_backoff_s, -1)
     return values if max(values) >= 0 else None
 
 
 async def pause(node: Node, request: Request) -> Response:
-    return await _pause(node, request, True, given(strict_json.decode(shapes.PauseRequest, request.body).note, ""))
+    return await _pause(node, request, True, given(strict_json.decode(PauseRequest, request.body).note, ""))
 
 
 async def resume(node: Node, request: Request) -> Response:
@@ -168,7 +179,7 @@ async def dead_letters(node: Node, request: Request) -> Response:
 
 async def redrive(node: Node, request: Request) -> Response:
     queue = _queue(request)
-    model = strict_json.decode(shapes.DeadRedrive, request.body)
+    model = strict_json.decode(DeadRedrive, request.body)
     spread_ms = ms_of(model.spread_s, 0)
 
     author = Author(request.actor)
@@ -177,24 +188,24 @@ async def redrive(node: Node, request: Request) -> Response:
         delay_ms = ids.spread_hash(job_id) % spread_ms if spread_ms else 0
         return Redrive(job_id, request.tenant, delay_ms, author, queue, number=number)
 
-    return await _change_chosen(node, request, queue, model, command, lambda count: shapes.Redriven(redriven=count))
+    return await _change_chosen(node, request, queue, model, command, lambda count: Redriven(redriven=count))
 
 
 async def discard(node: Node, request: Request) -> Response:
     queue = _queue(request)
-    model = strict_json.decode(shapes.DeadSelection, request.body)
+    model = strict_json.decode(DeadSelection, request.body)
 
     def command(job_id: bytes, number: int) -> Discard:
         return Discard(job_id, request.tenant, queue=queue)
 
-    return await _change_chosen(node, request, queue, model, command, lambda count: shapes.Discarded(discarded=count))
+    return await _change_chosen(node, request, queue, model, command, lambda count: Discarded(discarded=count))
 
 
 async def _change_chosen(
     node: Node,
     request: Request,
     queue: str,
-    model: shapes.DeadSelection,
+    model: DeadSelection,
     command: Callable[[bytes, int], Redrive | Discard],
     answer: Callable[[int], msgspec.Struct],
 ) -> Response:
@@ -236,7 +247,7 @@ async def _change_chosen(
     return Response(200, body)
 
 
-def _check_selection(model: shapes.DeadSelection) -> None:
+def _check_selection(model: DeadSelection) -> None:
     by_ids, by_all = not isinstance(model.job_ids, UnsetType), not isinstance(model.all, UnsetType)
     if by_ids == by_all:
         raise invalid("/job_ids", 'send exactly one of job_ids and "all": true')
@@ -245,7 +256,7 @@ def _check_selection(model: shapes.DeadSelection) -> None:
             raise invalid(f"/{name}", f'{name} applies only with "all": true; remove it when you send job_ids')
 
 
-async def _chosen(node: Node, request: Request, queue: str, model: shapes.DeadSelection, until_ms: int) -> AsyncIterator[list[bytes]]:
+async def _chosen(node: Node, request: Request, queue: str, model: DeadSelection, until_ms: int) -> AsyncIterator[list[bytes]]:
     """Ids of the dead letters that a selection names, in slices; of all, those that ended by `until_ms`."""
     if not isinstance(model.job_ids, UnsetType):
         # Whether they are dead letters, and of this queue, the log decides.

@@ -31,11 +31,28 @@ from wheelsched.core.errors import (
     WheelschedError,
 )
 from wheelsched.core.ids import keyed_run_id
-from wheelsched.core.schemas import jobs as shapes
 from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.base import check_item_count, check_name, given, ms_of
 from wheelsched.core.schemas.callbacks import check_payload_allowed
-from wheelsched.core.schemas.jobs import given, ms_of
 from wheelsched.core.schemas.problem import Fault, inside, invalid, refusal, refuse
+from wheelsched.core.schemas.queues import PauseRequest
+from wheelsched.core.schemas.schedules import (
+    BackfillInfo,
+    BackfillRequest,
+    Interval,
+    MissedRuns,
+    RunCreate,
+    RunPage,
+    ScheduleBatch,
+    ScheduleCreate,
+    SchedulePage,
+    SchedulePatch,
+    SchedulePreview,
+    SchedulePut,
+    ScheduleResult,
+    ScheduleResults,
+    ZonesInfo,
+)
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.cron import jitter_of, parse
 from wheelsched.cron.holidays import parse_day
@@ -56,15 +73,15 @@ _DECODED_AT_ONCE, _CHECKED_AT_ONCE = 100, 10
 _SHOWN_AT_ONCE: Final = 25
 
 Item = tuple[str, bytes]  # name and body of one schedule among many
-Model = shapes.ScheduleCreate | shapes.SchedulePut | shapes.SchedulePatch | shapes.SchedulePreview
+Model = ScheduleCreate | SchedulePut | SchedulePatch | SchedulePreview
 
 
 # --- create, replace, change ----------------------------------------------------------------------------------------------------
 
 
 async def create(node: Node, request: Request) -> Response:
-    model = strict_json.decode(shapes.ScheduleCreate, request.body)
-    shapes.check_name(model.name, "/name", "schedule")
+    model = strict_json.decode(ScheduleCreate, request.body)
+    check_name(model.name, "/name", "schedule")
     definition = _definition(node, request, model, _empty(request.tenant, model.name))
 
     async def is_in_use(key: str) -> bool:
@@ -92,13 +109,13 @@ def _digest(key: str) -> bytes:
 
 async def put(node: Node, request: Request) -> Response:
     name = name_of(request)
-    model = strict_json.decode(shapes.SchedulePut, request.body)
+    model = strict_json.decode(SchedulePut, request.body)
     _check_same_name(model.name, name)
     record, is_new = await _put(node, request, name, model)
     return _answer(node, request, 201 if is_new else 200, record, *((b"Location: /v1/schedules/%b\r\n" % name.encode(),) if is_new else ()))
 
 
-async def _put(node: Node, request: Request, name: str, model: shapes.SchedulePut | shapes.ScheduleCreate) -> tuple[ScheduleRecord, bool]:
+async def _put(node: Node, request: Request, name: str, model: SchedulePut | ScheduleCreate) -> tuple[ScheduleRecord, bool]:
     """Create or replace; True where it was created."""
     wanted = _definition(node, request, model, _empty(request.tenant, name))
     is_conditional = preconditions.IF_MATCH in request.headers or preconditions.IF_NONE_MATCH in request.headers
@@ -115,7 +132,7 @@ async def _put(node: Node, request: Request, name: str, model: shapes.SchedulePu
 
 async def patch(node: Node, request: Request) -> Response:
     name = name_of(request)
-    model = strict_json.decode(shapes.SchedulePatch, request.body)
+    model = strict_json.decode(SchedulePatch, request.body)
     _check_same_name(model.name, name)
 
     def change(existing: Definition | None) -> Definition:
@@ -157,31 +174,31 @@ async def put_batch(node: Node, request: Request) -> Response:
             "the Idempotency-Key header does not apply to a batch of schedules; omit it, because the request is already idempotent"
         )
     strict_json.check_utf8(request.body)
-    batch = await decode_envelope(shapes.ScheduleBatch, request.body, _BATCH_OPAQUE)
-    shapes.check_item_count(batch.schedules, "schedules")
+    batch = await decode_envelope(ScheduleBatch, request.body, _BATCH_OPAQUE)
+    check_item_count(batch.schedules, "schedules")
     items: list[Item | WheelschedError] = []
     async for _, body in in_turns(batch.schedules, _DECODED_AT_ONCE):
         items.append(_item(body))
     if any(type(item) is tuple for item in items):
         await node.audit.note(request.author, request.tenant, f"{len(items)} schedules")
-    return ok(shapes.ScheduleResults(results=await _put_all(request, items)))
+    return ok(ScheduleResults(results=await _put_all(request, items)))
 
 
 def _item(body: bytes) -> Item | WheelschedError:
     # Too deep is a fault of the request, as it is with a body that the parser gave up on; all else is the item's own.
     strict_json.check_depth(body, around=2)
     try:
-        model = strict_json.decode_part(shapes.ScheduleCreate, body)
-        shapes.check_name(model.name, "/name", "schedule")
+        model = strict_json.decode_part(ScheduleCreate, body)
+        check_name(model.name, "/name", "schedule")
     except WheelschedError as error:
         return error
     return model.name, body
 
 
-async def _put_all(request: Request, items: Sequence[Item | WheelschedError]) -> list[shapes.ScheduleResult]:
+async def _put_all(request: Request, items: Sequence[Item | WheelschedError]) -> list[ScheduleResult]:
     """All at once, so that they share the waits for the disk; the items of one name one after the other."""
-    tasks: list[asyncio.Task[shapes.ScheduleResult]] = []
-    last: dict[str, asyncio.Task[shapes.ScheduleResult]] = {}
+    tasks: list[asyncio.Task[ScheduleResult]] = []
+    last: dict[str, asyncio.Task[ScheduleResult]] = {}
     async with asyncio.TaskGroup() as group:
         for index, item in enumerate(items):
             if index % _CHECKED_AT_ONCE == _CHECKED_AT_ONCE - 1:
@@ -192,18 +209,16 @@ async def _put_all(request: Request, items: Sequence[Item | WheelschedError]) ->
     return [task.result() for task in tasks]
 
 
-async def _put_item(
-    request: Request, item: Item | WheelschedError, before: asyncio.Task[shapes.ScheduleResult] | None
-) -> shapes.ScheduleResult:
+async def _put_item(request: Request, item: Item | WheelschedError, before: asyncio.Task[ScheduleResult] | None) -> ScheduleResult:
     if isinstance(item, WheelschedError):
-        return refused(shapes.ScheduleResult, item, request.request_id)
+        return refused(ScheduleResult, item, request.request_id)
     if before is not None:
         await asyncio.wait((before,))
     try:
         response: Response = await request.front.ask(request, "PUT", f"/v1/schedules/{item[0]}", item[1])
     except WheelschedError as error:
-        return refused(shapes.ScheduleResult, error, request.request_id)
-    return shapes.ScheduleResult(status=response.status, schedule=cast(Any, Raw(response.body)))
+        return refused(ScheduleResult, error, request.request_id)
+    return ScheduleResult(status=response.status, schedule=cast(Any, Raw(response.body)))
 
 
 # --- a definition from a body ---------------------------------------------------------------------------------------------------
@@ -323,7 +338,7 @@ def _policies(model: Model, base: Definition, faults: list[Fault]) -> dict[str, 
         jitter_ms = ms_of(model.jitter_s, 0)
         changes |= {"jitter_ms": jitter_ms, "offset_ms": jitter_of(base.name, jitter_ms)}
     if not isinstance(model.missed_runs, UnsetType):
-        missed = model.missed_runs or shapes.MissedRuns()
+        missed = model.missed_runs or MissedRuns()
         changes |= {"missed": _POLICIES[given(missed.policy, "run_latest")], "starting_deadline_ms": ms_of(missed.starting_deadline_s, -1)}
     if not isinstance(model.overlap, UnsetType):
         changes["overlap"] = _OVERLAPS[model.overlap or "allow"]
@@ -387,10 +402,10 @@ async def _check(node: Node, definition: Definition, existing: Definition | None
 def name_of(request: Request) -> str:
     """Of the schedule that a path names, or the body of one that is to be made."""
     if request.name or request.path != "/v1/schedules":
-        shapes.check_name(request.name, "", "schedule")
+        check_name(request.name, "", "schedule")
         return request.name
-    name = strict_json.decode(shapes.ScheduleCreate, request.body).name
-    shapes.check_name(name, "/name", "schedule")
+    name = strict_json.decode(ScheduleCreate, request.body).name
+    check_name(name, "/name", "schedule")
     return name
 
 
@@ -439,7 +454,7 @@ async def list_schedules(node: Node, request: Request) -> Response:
             ]
         if len(shown) % _SHOWN_AT_ONCE == 0:
             await asyncio.sleep(0)
-    return ok(shapes.SchedulePage(schedules=shown, next_cursor=next_cursor))
+    return ok(SchedulePage(schedules=shown, next_cursor=next_cursor))
 
 
 def _recent_of(request: Request) -> int:
@@ -455,7 +470,7 @@ async def delete(node: Node, request: Request) -> Response:
 
 
 async def pause(node: Node, request: Request) -> Response:
-    return await _pause(node, request, True, given(strict_json.decode(shapes.PauseRequest, request.body).note, ""))
+    return await _pause(node, request, True, given(strict_json.decode(PauseRequest, request.body).note, ""))
 
 
 async def resume(node: Node, request: Request) -> Response:
@@ -468,11 +483,11 @@ async def _pause(node: Node, request: Request, paused: bool, note: str = "") -> 
 
 
 async def preview(node: Node, request: Request) -> Response:
-    model = strict_json.decode(shapes.SchedulePreview, request.body)
+    model = strict_json.decode(SchedulePreview, request.body)
     name = ""
     if not isinstance(model.name, UnsetType):
         name = model.name
-        shapes.check_name(name, "/name", "schedule")
+        check_name(name, "/name", "schedule")
     now_ms = node.clock.wall_ms()
     faults: list[Fault] = []
     after_ms = now_ms if isinstance(model.after, UnsetType) else _instant(model.after, "after", faults, latest_ms=limits.RUN_MS_MAX)
@@ -491,7 +506,7 @@ async def preview(node: Node, request: Request) -> Response:
 
 async def start_run(node: Node, request: Request) -> Response:
     name = name_of(request)
-    model = strict_json.decode(shapes.RunCreate, request.body)
+    model = strict_json.decode(RunCreate, request.body)
     key = await unquoted_key(node, header_key(request), lambda quoted: job_exists(request, keyed_run_id(request.tenant, name, quoted)))
     faults: list[Fault] = []
     run_at_ms, delay_ms = job_spec.time_of(node, model.run_at, model.delay_s, faults)
@@ -541,7 +556,7 @@ def _task_count(found: ScheduleRecord | None) -> int:
     return 0 if found is None else len(task_queues(found.definition.spec))
 
 
-def _interval(model: shapes.Interval) -> tuple[int, int]:
+def _interval(model: Interval) -> tuple[int, int]:
     faults: list[Fault] = []
     from_ms, to_ms = _instant(model.from_, "from", faults), _instant(model.to, "to", faults)
     if not faults and from_ms >= to_ms:
@@ -554,7 +569,7 @@ def _interval(model: shapes.Interval) -> tuple[int, int]:
 
 async def backfill(node: Node, request: Request) -> Response:
     name = name_of(request)
-    model = strict_json.decode(shapes.BackfillRequest, request.body)
+    model = strict_json.decode(BackfillRequest, request.body)
     from_ms, to_ms = _interval(model)
     run = partial(node.schedules.backfill, request.tenant, name, from_ms=from_ms, to_ms=to_ms)
     counts = await run(dry_run=True)
@@ -562,7 +577,7 @@ async def backfill(node: Node, request: Request) -> Response:
         if counts.created:
             await node.quotas.admit(request.tenant, counts.created * (1 + _task_count(await node.schedules.read(request.tenant, name))))
         counts = await run(author=request.author)
-    return ok(shapes.BackfillInfo(created=counts.created, skipped=counts.skipped, existing=counts.existing))
+    return ok(BackfillInfo(created=counts.created, skipped=counts.skipped, existing=counts.existing))
 
 
 async def list_runs(node: Node, request: Request) -> Response:
@@ -576,7 +591,7 @@ async def list_runs(node: Node, request: Request) -> Response:
             raise missing(name)
         jobs = [redaction.job(node, request, record) for record in page.jobs if request.may_name(record.state.queue)]
         skipped = [responses.skipped(row) for row in page.skipped]
-        response = ok(shapes.RunPage(jobs=jobs, skipped=skipped, next_cursor=seal.cursor(page.cursor)))
+        response = ok(RunPage(jobs=jobs, skipped=skipped, next_cursor=seal.cursor(page.cursor)))
         # The page was bounded as msgpack, but is forwarded to another node as JSON, which can be several times larger.
         if len(response.body) <= ANSWER_BYTES_MAX or len(page.jobs) <= 1:
             return response
@@ -589,4 +604,4 @@ async def list_runs(node: Node, request: Request) -> Response:
 async def reload_zones(node: Node, request: Request) -> Response:
     found = await node.zones.reload_everywhere()
     await node.audit.note(request.author, "", found.version)
-    return ok(shapes.ZonesInfo(version=found.version, zones=list(found.zones), moved=found.moved))
+    return ok(ZonesInfo(version=found.version, zones=list(found.zones), moved=found.moved))

@@ -9,9 +9,9 @@ from wheelsched.core import limits
 from wheelsched.core.errors import NotFound, QuotaExceeded
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.base import check_name, given
 from wheelsched.core.schemas.callbacks import StoredTarget, check_target, decode_target
 from wheelsched.core.schemas.events import SinkInfo, SinkPage, SinkPut
-from wheelsched.core.schemas.jobs import check_name, given
 from wheelsched.core.schemas.problem import Fault, refusal, refuse
 from wheelsched.model.commands import DropSink, PutSink
 from wheelsched.model.events import EventFilter, SinkRow

@@ -12,8 +12,8 @@ from wheelsched.api.codec import cursors
 from wheelsched.api.context.outcomes import after_change
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core.errors import InvalidRequest, WheelschedError
-from wheelsched.core.schemas import jobs as shapes
 from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.base import check_name
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.core.schemas.tenants import TenantInfo, TenantPage, TenantPut, TenantSettings, TenantUsage
 from wheelsched.model.tenants import DEFAULT, SYSTEM, TenantRow
@@ -24,7 +24,7 @@ _USAGE_S: Final = 2.0
 
 
 def _name(request: Request) -> str:
-    shapes.check_name(request.name, "", "tenant")
+    check_name(request.name, "", "tenant")
     return request.name
 
 

@@ -10,10 +10,9 @@ from wheelsched.api.codec import cursors
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import instants, limits
 from wheelsched.core.errors import Forbidden
-from wheelsched.core.schemas import jobs as shapes
 from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.base import check_name, ms_of
 from wheelsched.core.schemas.enums import ScopeName
-from wheelsched.core.schemas.jobs import ms_of
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import encode, shown
 from wheelsched.core.schemas.tenants import TokenCreate, TokenInfo, TokenMade, TokenPage, TokenRotate
@@ -27,7 +26,7 @@ _OVERLAP_MS: Final = limits.OVERLAP_S_DEFAULT * 1_000
 
 async def create(node: Node, request: Request) -> Response:
     model = strict_json.decode(TokenCreate, request.body)
-    shapes.check_name(model.name, "/name", "token")
+    check_name(model.name, "/name", "token")
     tenant = _tenant_of(request, model.tenant)
     expires_at_ms = _expiry(node, model.expires_at)
     text, token = await node.tenants.create_token(
@@ -41,7 +40,7 @@ def _tenant_of(request: Request, wanted: str | UnsetType | None) -> str:
     if isinstance(wanted, UnsetType):
         return request.tenant or DEFAULT
     if wanted is not None:
-        shapes.check_name(wanted, "/tenant", "tenant")
+        check_name(wanted, "/tenant", "tenant")
     own = request.caller.tenant
     if own and wanted != own:
         raise Forbidden(f"a token of tenant {own} can only create tokens for that tenant; omit tenant")
@@ -66,7 +65,7 @@ def _queues(model: TokenCreate) -> tuple[str, ...] | None:
         )
     for place, name in enumerate(model.queues):
         if name != "*":
-            shapes.check_name(name.removesuffix("*"), f"/queues/{place}", "queue")
+            check_name(name.removesuffix("*"), f"/queues/{place}", "queue")
     return tuple(dict.fromkeys(model.queues))
 
 

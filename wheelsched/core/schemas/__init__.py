@@ -1,5 +1,8 @@
-"""What travels over HTTP, said once: the server answers with it, the client reads it, `/openapi.json` is made of it.
+"""The bodies of HTTP requests and responses, declared once as typed models with their bounds.
 
-`shapes.py` first: what a request may hold and what an answer holds, as typed models with their bounds. `names.py` has the words they
-choose from, `bodies.py` says what JSON is here and puts a fault into words, `problem.py` makes errors into problem details.
+The server validates requests and builds responses with these models, and `/openapi.json` is generated from them. Class names, class
+docstrings and field descriptions are therefore public.
+
+Read `base.py` first, then the module of a resource, such as `jobs.py` or `queues.py`. `enums.py` lists the allowed string values,
+`strict_json.py` decodes bodies and explains what is wrong with them, and `problem.py` converts errors to problem details.
 """

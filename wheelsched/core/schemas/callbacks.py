@@ -9,14 +9,15 @@ from __future__ import annotations
 import ipaddress
 import re
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Meta, UnsetType
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.enums import MethodName
-from wheelsched.core.schemas.jobs import HttpTarget, SecretHeader, given
+from wheelsched.core.schemas.base import Answer, Instant, Model, given
+from wheelsched.core.schemas.enums import MethodName, TargetStateName
+from wheelsched.core.schemas.jobs import HttpTarget, SecretHeader
 from wheelsched.core.schemas.problem import Fault, invalid
 from wheelsched.core.schemas.strict_json import encode, escape_pointer, shown
 
@@ -208,3 +209,50 @@ def _fault_of_value(value: str | SecretHeader) -> str:
             )
         return ""
     return "" if _VALUE.match(value) else "has a value with a character other than visible ASCII or a space"
+
+
+class TargetReset(Model, kw_only=True):
+    target: Annotated[str, Meta(description="`scheme://host:port`, as in `GET /v1/targets`. A full URL also works.")]
+
+
+class SigningRotation(Model, kw_only=True):
+    """How long requests are signed with both the old and the new secrets."""
+
+    overlap_s: (
+        Annotated[float, Meta(ge=0, le=limits.OVERLAP_S_MAX, extra_json_schema={"default": limits.OVERLAP_S_DEFAULT})] | UnsetType
+    ) = UNSET
+
+
+class TargetInfo(Answer, kw_only=True):
+    """A callback target, combined across all nodes. `failures` counts consecutive failures, and `waiting` counts the due jobs that are
+    waiting for it."""
+
+    target: str
+    state: TargetStateName
+    in_flight: int
+    waiting: int
+    failures: int
+    last_error: str | None
+    next_probe_at: Instant | None
+
+
+class TargetPage(Answer, kw_only=True):
+    targets: list[TargetInfo]
+    next_cursor: str | None
+
+
+class SigningSecret(Answer, kw_only=True):
+    secret: str
+    created_at: Instant
+    expires_at: Instant | None
+
+
+class SigningSecrets(Answer, kw_only=True):
+    """A host's signing secrets, newest first."""
+
+    secrets: list[SigningSecret]
+
+
+class SigningRotated(Answer, kw_only=True):
+    created_at: Instant
+    expires_at: Instant | None

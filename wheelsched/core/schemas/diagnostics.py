@@ -8,8 +8,10 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from wheelsched.core.limits import BATCH_ITEMS_MAX, WINDOW_S_MAX
+from wheelsched.core.schemas.base import Answer, Instant, Labels, Model, Name
 from wheelsched.core.schemas.enums import StatusName, TroubleCode, WaitCode
-from wheelsched.core.schemas.jobs import Answer, Instant, JobKey, Labels, LatenessInfo, Model, Name
+from wheelsched.core.schemas.jobs import JobKey
+from wheelsched.core.schemas.queues import LatenessInfo
 
 
 class TroubleInfo(Answer, kw_only=True):

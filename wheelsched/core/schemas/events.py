@@ -7,8 +7,9 @@ from typing import Annotated, Any, Final
 from msgspec import UNSET, Meta, UnsetType, field
 
 from wheelsched.core import limits
+from wheelsched.core.schemas.base import Answer, Instant, Json, Model, Name
 from wheelsched.core.schemas.enums import EventTypeName, StatusName
-from wheelsched.core.schemas.jobs import Answer, Instant, Json, Model, Name, SecretHeader, TargetHeaders, TargetUrl
+from wheelsched.core.schemas.jobs import SecretHeader, TargetHeaders, TargetUrl
 
 
 class JobEventData(Answer, kw_only=True):

@@ -7,8 +7,9 @@ from typing import Annotated
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from wheelsched.core.limits import FLOW_TASKS_MAX
+from wheelsched.core.schemas.base import Model, Name
 from wheelsched.core.schemas.enums import WhenName
-from wheelsched.core.schemas.jobs import JobContent, Model, Name
+from wheelsched.core.schemas.jobs import JobContent
 
 
 class FlowTask(JobContent, kw_only=True):

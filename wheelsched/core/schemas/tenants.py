@@ -7,8 +7,8 @@ from typing import Annotated, Final, Literal
 from msgspec import UNSET, Meta, UnsetType
 
 from wheelsched.core import limits
+from wheelsched.core.schemas.base import Answer, Instant, Model, Name
 from wheelsched.core.schemas.enums import ScopeName
-from wheelsched.core.schemas.jobs import Answer, Instant, Model, Name
 
 _QUEUES: Final = {"pattern": r"^([A-Za-z0-9][A-Za-z0-9._-]*)?\*?$", "minLength": 1, "maxLength": limits.NAME_LENGTH_MAX}
 

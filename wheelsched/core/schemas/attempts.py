@@ -1,0 +1,169 @@
+"""Request and response models for workers: claims, heartbeats, completions and releases, and the attempts that they record."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from msgspec import UNSET, Meta, Raw, UnsetType
+
+from wheelsched.core import limits
+from wheelsched.core.schemas.base import Answer, Instant, Json, LeaseS, Model, Name, Result
+from wheelsched.core.schemas.enums import OutcomeName, OutcomeShown, StatusName, TriggerName
+from wheelsched.core.schemas.jobs import IntervalInfo, NominalReading
+
+_COMPLETIONS: Final = {"maxItems": limits.BATCH_ITEMS_MAX, "items": {"$ref": "#/components/schemas/BatchCompletion"}}
+
+
+class ClaimRequest(Model, kw_only=True):
+    max: Annotated[int, Meta(ge=1, le=limits.CLAIM_JOBS_MAX, extra_json_schema={"default": 1})] | UnsetType = UNSET
+    lease_s: LeaseS | UnsetType = UNSET
+    wait_s: (
+        Annotated[
+            float,
+            Meta(
+                ge=0,
+                le=limits.WAIT_S_MAX,
+                description="How long to wait for the first ready job, in seconds.",
+                extra_json_schema={"default": 0},
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
+    worker: Name | UnsetType = UNSET
+    completions: (
+        Annotated[list[Raw], Meta(description="Attempts to complete before new jobs are claimed.", extra_json_schema=_COMPLETIONS)]
+        | UnsetType
+    ) = UNSET
+
+
+CLAIM_QUEUES_MAX: Final = 100
+
+
+class ClaimMany(ClaimRequest, kw_only=True):
+    queues: Annotated[
+        list[Name], Meta(min_length=1, max_length=CLAIM_QUEUES_MAX, description="The queues to claim from, in order of preference.")
+    ]
+
+
+class Heartbeat(Model, kw_only=True):
+    lease_s: LeaseS | UnsetType = UNSET
+    progress: Json | UnsetType = UNSET
+
+
+class BatchHeartbeat(Heartbeat, kw_only=True):
+    token: str
+
+
+_ErrorJson = Annotated[
+    Raw, Meta(description="A string or an object, truncated to 4 KiB.", extra_json_schema={"type": ["string", "object"]})
+]
+
+
+class Completion(Model, kw_only=True):
+    outcome: OutcomeName
+    error: _ErrorJson | UnsetType = UNSET
+    result: Json | UnsetType = UNSET
+    retry_after_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX)] | UnsetType = UNSET
+
+
+class ReleaseRequest(Model, kw_only=True):
+    delay_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX, description="Snooze the job for this many seconds.")] | UnsetType = UNSET
+
+
+class BatchCompletion(Completion, kw_only=True):
+    token: str
+
+
+class HeartbeatBatch(Model, kw_only=True):
+    heartbeats: Annotated[
+        list[Raw],
+        Meta(
+            min_length=1, extra_json_schema={"maxItems": limits.BATCH_ITEMS_MAX, "items": {"$ref": "#/components/schemas/BatchHeartbeat"}}
+        ),
+    ]
+
+
+class CompletionBatch(Model, kw_only=True):
+    completions: Annotated[list[Raw], Meta(min_length=1, extra_json_schema=_COMPLETIONS)]
+
+
+class Attempt(Answer, kw_only=True):
+    attempt: int
+    worker: str | None
+    started_at: Instant | None
+    ended_at: Instant | None
+    lease_expires_at: Instant | None
+    outcome: OutcomeShown
+    error: Json
+    http_status: int | UnsetType = UNSET
+
+
+class Attempts(Answer, kw_only=True):
+    attempts: list[Attempt]
+
+
+class ClaimedJobInfo(Answer, kw_only=True):
+    job_id: str
+    queue: str
+    attempt: int
+    lease_token: str
+    lease_expires_at: Instant
+    idempotency_key: str
+    fencing_token: int
+    payload: Json | UnsetType = UNSET
+    payload_ref: str | UnsetType = UNSET
+    run_at: Instant
+    fire_at: Instant
+    timeout_s: float
+    max_attempts: int
+    labels: dict[str, str]
+    schedule: str | UnsetType = UNSET
+    scheduled_for: Instant | UnsetType = UNSET
+    data_interval: IntervalInfo | UnsetType = UNSET
+    trigger: TriggerName | UnsetType = UNSET
+    scheduled_local: NominalReading | UnsetType = UNSET
+    flow_run: str | UnsetType = UNSET
+    flow_task: str | UnsetType = UNSET
+    job_key: str | UnsetType = UNSET
+    traceparent: str | UnsetType = UNSET
+
+
+class Claimed(Answer, kw_only=True):
+    jobs: list[ClaimedJobInfo]
+    results: list[CompletionResult] | UnsetType = UNSET
+
+
+class HeartbeatInfo(Answer, kw_only=True):
+    lease_expires_at: Instant
+    cancel_requested: bool
+
+
+class CompletionInfo(Answer, kw_only=True):
+    job_id: str
+    status: StatusName
+    next_attempt_at: Instant | UnsetType = UNSET
+
+
+class ReleaseInfo(Answer, kw_only=True):
+    job_id: str
+    status: StatusName
+    next_attempt_at: Instant | UnsetType = UNSET
+
+
+class HeartbeatResult(Result, kw_only=True):
+    lease_expires_at: Instant | UnsetType = UNSET
+    cancel_requested: bool | UnsetType = UNSET
+
+
+class HeartbeatResults(Answer, kw_only=True):
+    results: list[HeartbeatResult]
+
+
+class CompletionResult(Result, kw_only=True):
+    job_id: str | UnsetType = UNSET
+    job_status: StatusName | UnsetType = UNSET
+    next_attempt_at: Instant | UnsetType = UNSET
+
+
+class CompletionResults(Answer, kw_only=True):
+    results: list[CompletionResult]

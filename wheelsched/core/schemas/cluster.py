@@ -1,0 +1,161 @@
+"""Request and response models for operating a cluster: nodes, Raft groups, backups, health checks and the virtual clock."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import UNSET, Meta, UnsetType
+
+from wheelsched.core.schemas.base import Answer, Instant, Model, Name
+
+
+class ClockAdvance(Model, kw_only=True):
+    """How far to advance the clock. Set either `by_s` or `to`."""
+
+    by_s: Annotated[float, Meta(ge=0)] | UnsetType = UNSET
+    to: Instant | UnsetType = UNSET
+
+
+class ClockInfo(Answer, kw_only=True):
+    now: Instant
+
+
+class Alive(Answer, kw_only=True):
+    status: Literal["ok"]
+
+
+class Ready(Answer, kw_only=True):
+    ready: bool
+    reasons: list[str]
+
+
+_ADDRESS = r"^([A-Za-z0-9][A-Za-z0-9._-]*|\[[0-9A-Fa-f:.%]+\]):[0-9]{1,5}$"
+Address = Annotated[str, Meta(pattern=_ADDRESS, description="host:port, with an IPv6 address in brackets.")]
+
+
+class NodeAdd(Model, kw_only=True):
+    """A node to add. Set `replace` if the node with this id has permanently lost its data; `http` and `peer` are then optional."""
+
+    id: Name
+    http: Address | UnsetType = UNSET
+    peer: Address | UnsetType = UNSET
+    replace: Annotated[bool, Meta(extra_json_schema={"default": False})] | UnsetType = UNSET
+
+
+class GroupTransfer(Model, kw_only=True):
+    to: Name
+
+
+class ClusterMember(msgspec.Struct, kw_only=True):
+    """A node of the cluster. `leaves` means that it is removed once it has no replicas, and `lost` that it is permanently gone. `leads` and
+    `holds` count groups, excluding the meta group. `clock_offset_s` is how far its clock is ahead of the responding node's. `ready` and
+    `reasons` come from its `/readyz`. A replaced node's `id` ends in its generation, such as `n3/1`."""
+
+    id: str
+    state: Literal["joining", "active", "draining", "removed"]
+    http: str
+    peer: str
+    up: bool
+    leads: int
+    holds: int
+    leaves: bool
+    lost: bool
+    release: str | None
+    uptime_s: float | None
+    clock_offset_s: float | None
+    clock_off: bool
+    ready: bool
+    reasons: list[str]
+    disk_free_bytes: int | None
+    dispatch_lag_s: float | None
+    time_zone_data: str | None
+    format_max: Annotated[int | None, Meta(description="The newest data format that the node offers; null if it did not respond.")]
+
+
+class GroupReplica(msgspec.Struct, kw_only=True):
+    """One replica of a group. `lag` is how many log entries it is behind, according to the leader."""
+
+    node: str
+    role: Literal["voter", "learner"]
+    state: str
+    up: bool
+    lag: int | None
+
+
+class GroupChange(msgspec.Struct, kw_only=True):
+    """A membership change in progress. `fault` says what is blocking it."""
+
+    enter: str | None
+    leave: str | None
+    fault: str | None
+
+
+class ClusterGroup(msgspec.Struct, kw_only=True):
+    group: str
+    leader: str | None
+    preferred: str | None
+    term: int
+    commit: int
+    log_bytes: int
+    replicas: list[GroupReplica]
+    change: GroupChange | None
+    transfer_to: str | None
+    format: Annotated[int | None, Meta(description="The group's data format; null while the group has no leader.")]
+
+
+class ClusterInfo(msgspec.Struct, kw_only=True):
+    """`version` counts the changes of members and groups."""
+
+    name: str
+    id: str
+    version: int
+    replication_factor: int
+    format: Annotated[int, Meta(description="The cluster's data format. It rises once every node offers a newer one.")]
+    nodes: list[ClusterMember]
+    groups: list[ClusterGroup]
+
+
+class Transferring(msgspec.Struct, kw_only=True):
+    group: str
+    to: str
+
+
+_PATH_LENGTH_MAX = 4_096
+
+
+class BackupRequest(Model, kw_only=True):
+    path: Annotated[
+        str,
+        Meta(
+            min_length=1,
+            max_length=_PATH_LENGTH_MAX,
+            description="An absolute directory path on the receiving node, or an s3://, gs:// or az:// URL. It must be new or empty.",
+        ),
+    ]
+
+
+class BackupInfo(msgspec.Struct, kw_only=True):
+    """A backup. `groups` includes the meta group, and `error` says why it failed. `id` is stored in the manifest and identifies clusters
+    restored from it."""
+
+    id: str
+    path: str
+    state: Literal["running", "done", "failed"]
+    groups: int
+    groups_done: int
+    rows: int
+    bytes: int
+    began_at: Instant
+    ended_at: Instant | None
+    error: str | None
+
+
+class BackupList(msgspec.Struct, kw_only=True):
+    backups: list[BackupInfo]
+
+
+class HoldReleased(msgspec.Struct, kw_only=True):
+    """The result of a release. `was_held` is false if the cluster was not on hold."""
+
+    was_held: bool

@@ -1,0 +1,144 @@
+"""Request and response models for queues: settings, pauses, statistics and dead letters."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+from msgspec import UNSET, Meta, UnsetType
+
+from wheelsched.core import limits
+from wheelsched.core.schemas.base import Answer, Instant, LeaseS, Model, SpreadS
+from wheelsched.core.schemas.enums import TroubleCode
+from wheelsched.core.schemas.jobs import Retry
+
+
+def _weight(default: int) -> Meta:
+    return Meta(ge=1, le=1_000, extra_json_schema={"default": default})
+
+
+class Weights(Model, kw_only=True):
+    critical: Annotated[int, _weight(70)] | UnsetType = UNSET
+    default: Annotated[int, _weight(25)] | UnsetType = UNSET
+    bulk: Annotated[int, _weight(5)] | UnsetType = UNSET
+
+
+RETENTION_S_MAX: Final = 10 * limits.DELAY_S_MAX
+
+
+class QueuePut(Model, kw_only=True):
+    """A queue's settings. Omitted settings return to their defaults, and `null` means no limit."""
+
+    max_concurrency: Annotated[int, Meta(ge=1, le=1000000)] | UnsetType | None = UNSET
+    max_concurrency_per_key: (
+        Annotated[int, Meta(ge=1, le=1000000, description="How many jobs with the same `job_key` may run at once.")] | UnsetType | None
+    ) = UNSET
+    rate_per_s: Annotated[float, Meta(ge=limits.RATE_PER_S_MIN, le=1000000)] | UnsetType | None = UNSET
+    rate_burst: (
+        Annotated[int, Meta(ge=1, le=limits.RATE_BURST_MAX, description="The most starts at once; by default one second's worth.")]
+        | UnsetType
+        | None
+    ) = UNSET
+    lease_s: LeaseS | UnsetType = UNSET
+    retention_s: Annotated[float, Meta(ge=0, le=RETENTION_S_MAX)] | UnsetType = UNSET
+    weights: Weights | UnsetType = UNSET
+    retry: Retry | UnsetType | None = UNSET
+    late_after_s: (
+        Annotated[
+            float,
+            Meta(ge=1, le=86_400, description="How many seconds a job may be overdue before the queue reports `late` or `no-worker`."),
+        ]
+        | UnsetType
+    ) = UNSET
+    private: (
+        Annotated[bool, Meta(description="Show payloads, results, progress and errors only to tokens with the `operate` scope.")]
+        | UnsetType
+    ) = UNSET
+
+
+class PauseRequest(Model, kw_only=True):
+    note: (
+        Annotated[str, Meta(max_length=limits.NOTE_LENGTH_MAX, description="The reason for the pause, shown to other operators.")]
+        | UnsetType
+    ) = UNSET
+
+
+class DeadSelection(Model, kw_only=True):
+    """Selects dead letters, with either `job_ids` or `all` and its optional filters."""
+
+    job_ids: Annotated[list[str], Meta(min_length=1, max_length=limits.BATCH_ITEMS_MAX)] | UnsetType = UNSET
+    all: Literal[True] | UnsetType = UNSET
+    error_contains: Annotated[str, Meta(min_length=1)] | UnsetType = UNSET
+    limit: Annotated[int, Meta(ge=1)] | UnsetType = UNSET
+
+
+class DeadRedrive(DeadSelection, kw_only=True):
+    spread_s: SpreadS | UnsetType = UNSET
+
+
+class WeightsInfo(Answer, kw_only=True):
+    critical: int
+    default: int
+    bulk: int
+
+
+class DefaultRetryInfo(Answer, kw_only=True):
+    """The retry policy of new jobs that have none. An omitted field has the server's default."""
+
+    max_attempts: int | UnsetType = UNSET
+    initial_backoff_s: float | UnsetType = UNSET
+    max_backoff_s: float | UnsetType = UNSET
+
+
+class QueueSettingsInfo(Answer, kw_only=True):
+    max_concurrency: int | None
+    max_concurrency_per_key: int | UnsetType | None = UNSET
+    rate_per_s: float | None
+    rate_burst: int | UnsetType | None = UNSET
+    lease_s: float
+    retention_s: float
+    weights: WeightsInfo
+    late_after_s: float
+    private: bool
+    retry: DefaultRetryInfo | UnsetType = UNSET
+
+
+class PauseInfo(Answer, kw_only=True):
+    """Details of a pause. `by` is the token's name, or null if authentication is off."""
+
+    at: Instant
+    by: str | None
+    note: str | None
+
+
+class LatenessInfo(Answer, kw_only=True):
+    p50_s: float | None
+    p99_s: float | None
+
+
+class Queue(Answer, kw_only=True):
+    name: str
+    depth: Annotated[dict[str, dict[str, int]], Meta(description="Jobs by status and priority.")]
+    oldest_ready_age_s: float | None
+    running: int
+    lateness: LatenessInfo
+    paused: bool
+    pause: PauseInfo | None
+    waiting_workers: Annotated[int, Meta(description="The number of claims that are long-polling.")]
+    last_claim_at: Annotated[Instant, Meta(description="When a worker last polled, even if it got no job.")] | None
+    starts_per_s: Annotated[float, Meta(description="Attempts started per second over the last minute.")]
+    empty_in_s: Annotated[float, Meta(description="The time to drain the QUEUED jobs at the current start rate.")] | None
+    trouble: list[TroubleCode]
+    settings: QueueSettingsInfo
+
+
+class QueuePage(Answer, kw_only=True):
+    queues: list[Queue]
+    next_cursor: str | None
+
+
+class Redriven(Answer, kw_only=True):
+    redriven: int
+
+
+class Discarded(Answer, kw_only=True):
+    discarded: int
