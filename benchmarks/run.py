@@ -1,7 +1,7 @@
-"""All benchmarks one after the other, into one file: `python -m benchmarks.run [--size small|large|scaling] [--only NAME] [--json]`.
+"""Run the micro benchmarks in turn: `python -m benchmarks.run [--size small|large|scaling] [--only NAME] [--json]`.
 
-Finds `bench_*.py` beside this file; each has `run(size) -> list[dict]` and runs in a process of its own, because what one leaves in
-memory must not slow the next. `make bench` ends here. What is written to `benchmarks/results.json`:
+Each module in `micro/` has `run(size) -> list[dict]` and runs in its own process, so that the memory one leaves behind cannot slow
+the next. `make bench` runs this module. It writes `benchmarks/results.json`:
 
     {"machine": {...}, "size": "small", "started_at": "...", "checksum": "...", "benchmarks": [
       {"name": "wheel", "exit_code": 0, "seconds": 3.2, "sizes": [100000], "checksum": "...", "rows": [...]}]}
@@ -26,7 +26,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.common import ROOT, Row, machine, machine_line, print_rows
+from benchmarks.harness.common import ROOT, Row, machine, machine_line, print_rows
 
 FOLDER: Final = Path(__file__).resolve().parent
 RESULTS: Final = FOLDER / "results.json"
@@ -36,7 +36,7 @@ _FOUND: Final = ("lifecycle_",)
 
 
 def names() -> list[str]:
-    return [path.stem.removeprefix("bench_") for path in sorted(FOLDER.glob("bench_*.py"))]
+    return [path.stem for path in sorted(FOLDER.glob("micro/[a-z]*.py"))]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -86,7 +86,7 @@ def _run_apart(name: str, size: str, *, quiet: bool) -> dict[str, Any]:
 
 
 def _run_here(name: str, size: str, file: Path, *, quiet: bool) -> int:
-    rows: list[Row] = importlib.import_module(f"benchmarks.bench_{name}").run(size)
+    rows: list[Row] = importlib.import_module(f"benchmarks.micro.{name}").run(size)
     file.write_text(json.dumps(rows))
     if not quiet:
         print_rows(f"{name}, {size}", rows)

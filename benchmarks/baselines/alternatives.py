@@ -19,9 +19,9 @@ from typing import Any, Final, NamedTuple, Protocol
 import asyncpg
 import hiredis
 
-from benchmarks.client import PAYLOAD_BYTES, Connection, a_job, batch_request, connections, decode_claims, instant_ms, now_ms, post
-from benchmarks.common import BenchmarkFailed, end_group, running_node, temporary_directory
-from benchmarks.postgres import postgres
+from benchmarks.baselines.postgres import postgres
+from benchmarks.harness.client import PAYLOAD_BYTES, Connection, a_job, batch_request, connections, decode_claims, instant_ms, now_ms, post
+from benchmarks.harness.common import BenchmarkFailed, end_group, running_node, temporary_directory
 from tests.harness.links import free_ports
 
 POLL_S: Final = 0.02

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import rocksdict
 
-from benchmarks.common import directory_bytes, temporary_directory
+from benchmarks.harness.common import directory_bytes, temporary_directory
 
 KEY_BYTES: Final = 35
 JOB_BYTES: Final = 600  # a job row with 500 bytes of payload

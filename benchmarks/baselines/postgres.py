@@ -20,8 +20,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.client import PAYLOAD_BYTES
-from benchmarks.common import BenchmarkFailed, end_group
+from benchmarks.harness.client import PAYLOAD_BYTES
+from benchmarks.harness.common import BenchmarkFailed, end_group
 from tests.harness.links import free_ports
 
 MISSING: Final = "none (no PostgreSQL server)"

@@ -22,7 +22,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 import uvloop
 
-from benchmarks.common import BenchmarkFailed
+from benchmarks.harness.common import BenchmarkFailed
 
 T = TypeVar("T")
 

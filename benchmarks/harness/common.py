@@ -26,7 +26,7 @@ from rich.table import Table
 
 Row = dict[str, Any]
 
-ROOT: Final = Path(__file__).resolve().parent.parent
+ROOT: Final = Path(__file__).resolve().parents[2]
 START_S_MAX: Final = 120.0
 STOP_S_MAX: Final = 30.0
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
@@ -166,7 +166,7 @@ def _shown(value: float | None) -> str:
 
 
 def main_of(name: str, run: Callable[[str], list[Row]]) -> None:
-    """`python -m benchmarks.bench_<name> [small|large|scaling]`."""
+    """`python -m benchmarks.micro.<name> [small|large|scaling]`."""
     size = sys.argv[1] if len(sys.argv) > 1 else "small"
     print(machine_line())
     print_rows(f"{name}, {size}", run(size))

@@ -1,4 +1,4 @@
-"""The application that `load_worker_faults.py` runs. A job's payload names the fault that its handler commits, if any."""
+"""The application that `scenarios/worker_faults.py` runs. A job's payload names the fault that its handler commits, if any."""
 
 from __future__ import annotations
 

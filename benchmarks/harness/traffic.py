@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Final
 
-from benchmarks.common import BenchmarkFailed, Figure, percentile
+from benchmarks.harness.common import BenchmarkFailed, Figure, percentile
 from tests.harness.cluster_process import ClusterProcesses
 from wheelsched.client import AsyncClient, ClaimedJob, Completion, NewJob
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError

@@ -1,4 +1,4 @@
-"""A node beside a hand-made PostgreSQL table and Redis sorted set: `python -m benchmarks.bench_alternatives [small|large]`.
+"""A node beside a hand-made PostgreSQL table and Redis sorted set: `python -m benchmarks.micro.alternatives [small|large]`.
 
 The same loads from the same Python process, one server after the other; medians of the rounds. A server that is not
 installed is left out, and its rows say so. Rows called `keyed` have an idempotency key on every job, at all three.
@@ -17,10 +17,10 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from benchmarks import alternatives
-from benchmarks.alternatives import Caller, Server
-from benchmarks.client import now_ms, run_loop
-from benchmarks.common import BenchmarkFailed, Row, main_of, percentile, process_cpu_s, row
+from benchmarks.baselines import alternatives
+from benchmarks.baselines.alternatives import Caller, Server
+from benchmarks.harness.client import now_ms, run_loop
+from benchmarks.harness.common import BenchmarkFailed, Row, main_of, percentile, process_cpu_s, row
 
 SERVERS: Final = {"wheelsched": alternatives.node, "PostgreSQL table": alternatives.table, "Redis sorted set": alternatives.sorted_set}
 SIZES: Final = {"small": (1_000, 1), "large": (100_000, 3), "scaling": (300_000, 1)}  # jobs in batches, rounds; a tenth one by one

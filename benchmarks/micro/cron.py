@@ -1,4 +1,4 @@
-"""Instants of cron expressions beside croniter and cronsim, in one run: `python -m benchmarks.bench_cron [small|large]`.
+"""Instants of cron expressions beside croniter and cronsim, in one run: `python -m benchmarks.micro.cron [small|large]`.
 
 Sketch: a next instant, or the last one, is two binary searches in a zone's clock changes, a date from the standard library and some
 shifts of bit masks, so a few microseconds; the rarest walk 40 years of months, some tens. The peers step a datetime field by field.

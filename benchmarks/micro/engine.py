@@ -1,4 +1,4 @@
-"""What the layers below HTTP cost: `python -m benchmarks.bench_engine [small|large|scaling]`.
+"""What the layers below HTTP cost: `python -m benchmarks.micro.engine [small|large|scaling]`.
 
 - `engine_*`: the state machine alone, entries of 100 commands over rows in memory; CPU time of this thread, per command, beside that of
   writing the resulting rows to RocksDB without an fsync.
@@ -26,8 +26,8 @@ from typing import Any, Final
 
 import msgspec
 
-from benchmarks.client import run_loop
-from benchmarks.common import BenchmarkFailed, Row, main_of, row, temporary_directory
+from benchmarks.harness.client import run_loop
+from benchmarks.harness.common import BenchmarkFailed, Row, main_of, row, temporary_directory
 from wheelsched.core.ids import new_job_id
 from wheelsched.core.settings import Settings, StoreSettings
 from wheelsched.engine import GroupMachine, JobCache, Transaction

@@ -1,4 +1,4 @@
-"""What a node does over HTTP, durable: `python -m benchmarks.bench_http [small|large|scaling]`.
+"""What a node does over HTTP, durable: `python -m benchmarks.micro.http [small|large|scaling]`.
 
 A real `wheelsched dev` on a temporary directory in a process of its own; this process is the client, and pays for about a fifth to a
 third of the two cores while it loads them. Figures that end in `_cpu` are the node's alone, all threads.
@@ -23,8 +23,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from benchmarks import plain
-from benchmarks.client import (
+from benchmarks.baselines import plain
+from benchmarks.baselines.postgres import MISSING, Postgres, postgres
+from benchmarks.harness.client import (
     Claimed,
     Connection,
     Worked,
@@ -49,8 +50,7 @@ from benchmarks.client import (
     until,
     work,
 )
-from benchmarks.common import BenchmarkFailed, Node, Row, main_of, percentile, row, running_node
-from benchmarks.postgres import MISSING, Postgres, postgres
+from benchmarks.harness.common import BenchmarkFailed, Node, Row, main_of, percentile, row, running_node
 
 DAY_S: Final = 86_400.0
 NEAR_S: Final = 240.0  # within the horizon of 300 s: its timers are in memory

@@ -1,4 +1,4 @@
-"""Cost of the timing wheel beside `heapq`: `python -m benchmarks.bench_wheel [small|large|scaling]`.
+"""Cost of the timing wheel beside `heapq`: `python -m benchmarks.micro.wheel [small|large|scaling]`.
 
 Sketch: an add is one 24-byte append, firing one memcpy and one cascade, both in memory order where a heap jumps; so tens
 of nanoseconds against microseconds at 10 million. Timers are spread over 5 minutes and travel in packed batches of 1,000,

@@ -1,4 +1,4 @@
-"""Whether a node slows down with age: `python -m benchmarks.load_ageing [--days 60] [--check]`.
+"""Whether a node slows down with age: `python -m benchmarks.scenarios.ageing [--days 60] [--check]`.
 
 One node on RocksDB and a virtual clock works through a steady load. A busy queue is purged in ranges and a quiet one row by row, and
 every tenth job is retried. Purging starts after half of the days. Memory, read latency and the time to restart after a crash are
@@ -29,7 +29,7 @@ from typing import Final
 
 import structlog
 
-from benchmarks.common import ROOT, BenchmarkFailed, Figure, report
+from benchmarks.harness.common import ROOT, BenchmarkFailed, Figure, report
 from wheelsched.client import AsyncClient, Completion
 from wheelsched.store.rocks import RocksStore
 from wheelsched.testing import TestNode

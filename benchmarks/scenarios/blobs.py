@@ -1,6 +1,6 @@
-"""What large uploads cost everybody else: `python -m benchmarks.load_blobs [--seconds 50] [--url s3://bucket/prefix] [--check]`.
+"""What large uploads cost everybody else: `python -m benchmarks.scenarios.blobs [--seconds 50] [--url s3://bucket/prefix] [--check]`.
 
-Lateness of precise jobs as in `load_lateness`, in turns alone and while curl keeps 8 uploads of 64 MiB under way.
+Lateness of precise jobs as in `lateness.py`, in turns alone and while curl keeps 8 uploads of 64 MiB under way.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
-from benchmarks.client import run_loop
-from benchmarks.common import BenchmarkFailed, Figure, Node, report, running_node, temporary_directory
-from benchmarks.load_lateness import felt
+from benchmarks.harness.client import run_loop
+from benchmarks.harness.common import BenchmarkFailed, Figure, Node, report, running_node, temporary_directory
+from benchmarks.scenarios.lateness import felt
 from wheelsched.core.limits import BLOB_BYTES_MAX
 from wheelsched.services.blobs.service import UPLOADS_MAX
 

@@ -1,4 +1,6 @@
-"""Three nodes against one on the same machine: `python -m benchmarks.load_cluster [--jobs 20000] [--wakes 300] [--groups 8] [--check]`.
+"""Three nodes against one on the same machine.
+
+`python -m benchmarks.scenarios.cluster [--jobs 20000] [--wakes 300] [--groups 8] [--check]`.
 
 1. Creates in batches, then claims and completions of them, calls spread over all nodes: jobs a second, and what replication costs a job in
    messages, bytes between nodes, fsyncs, log entries and CPU time. All three nodes share the cores that one has for itself.
@@ -15,7 +17,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, Final
 
-from benchmarks.client import (
+from benchmarks.harness.client import (
     Connection,
     a_job,
     batch_request,
@@ -33,7 +35,7 @@ from benchmarks.client import (
     same_batch,
     until,
 )
-from benchmarks.common import BenchmarkFailed, Figure, percentile, process_cpu_s, report, temporary_directory
+from benchmarks.harness.common import BenchmarkFailed, Figure, percentile, process_cpu_s, report, temporary_directory
 from tests.harness.cluster_process import ClusterProcesses, key_in_group
 
 BATCH: Final = 100

@@ -1,4 +1,4 @@
-"""What the console's calls cost a full node: `python -m benchmarks.load_console [--jobs 1000000] [--queues 1000] [--check]`.
+"""What the console's calls cost a full node: `python -m benchmarks.scenarios.console [--jobs 1000000] [--queues 1000] [--check]`.
 
 A tenth of the waiting jobs is due, so that every queue is in trouble, and a fiftieth as many are dead. While each call is made, another
 connection asks `/livez` again and again: its longest wait bounds the longest turn of the loop.
@@ -16,9 +16,9 @@ from contextlib import AbstractAsyncContextManager
 from statistics import median
 from typing import Any
 
-from benchmarks.client import Connection, connections, get, meanwhile, poll, post, run_loop
-from benchmarks.common import BenchmarkFailed, Figure, Node, report, running_node
-from benchmarks.load_lateness import ROUNDS, felt
+from benchmarks.harness.client import Connection, connections, get, meanwhile, poll, post, run_loop
+from benchmarks.harness.common import BenchmarkFailed, Figure, Node, report, running_node
+from benchmarks.scenarios.lateness import ROUNDS, felt
 
 TABS = 50
 POLLED = ("/v1/overview", "/v1/queues?order=trouble&limit=50")  # as the pages ask

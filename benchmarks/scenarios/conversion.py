@@ -1,4 +1,4 @@
-"""How long a node takes to convert a format 0 directory: `python -m benchmarks.load_conversion`.
+"""How long a node takes to convert a format 0 directory: `python -m benchmarks.scenarios.conversion`.
 
 All jobs are scheduled, with payloads of 200 bytes, and lie in one group. The group is unavailable for this time.
 """
@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from benchmarks.common import Figure, report, temporary_directory
+from benchmarks.harness.common import Figure, report, temporary_directory
 from wheelsched.core.settings import ClusterSettings, NodeSettings, Settings
 from wheelsched.model import keys
 from wheelsched.model.rows import FORMAT, JobSpec, JobState, decode_counts, encode_index, encode_job

@@ -1,4 +1,4 @@
-"""Leaders that go: `python -m benchmarks.load_failover [--kills 50] [--groups 8] [--rolls 2] [--check]`.
+"""Leaders that go: `python -m benchmarks.scenarios.failover [--kills 50] [--groups 8] [--rolls 2] [--check]`.
 
 Three nodes as processes of this machine. In every group a precise job comes due each 50 ms, created long before, and workers with long
 polls on all nodes take them.
@@ -21,8 +21,8 @@ from datetime import UTC, datetime
 from itertools import count
 from typing import Final
 
-from benchmarks.client import run_loop
-from benchmarks.common import BenchmarkFailed, Figure, percentile, report, temporary_directory
+from benchmarks.harness.client import run_loop
+from benchmarks.harness.common import BenchmarkFailed, Figure, percentile, report, temporary_directory
 from tests.harness.cluster_process import ClusterProcesses, key_in_group
 from wheelsched.client import AsyncClient, Completion, NewJob
 from wheelsched.core.errors import OutcomeUnknown, WheelschedError

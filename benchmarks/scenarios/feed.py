@@ -1,4 +1,4 @@
-"""What the event feed costs those who do not read it: `python -m benchmarks.load_feed [--jobs 3000] [--seconds 20] [--check]`.
+"""What the event feed costs those who do not read it: `python -m benchmarks.scenarios.feed [--jobs 3000] [--seconds 20] [--check]`.
 
 First the CPU time of a job's whole life with the feed and without, in turns. No setting switches the feed off, so that node runs in this
 process, on RocksDB, and the client's time is in both figures. Then the lateness of precise jobs on a node of its own: alone, and beside
@@ -17,9 +17,9 @@ from contextlib import asynccontextmanager, nullcontext
 from statistics import median
 from unittest.mock import patch
 
-from benchmarks import load_lateness
-from benchmarks.client import connections, drain, pump, repeated, run_loop, same_batch
-from benchmarks.common import Figure, Node, report, running_node, temporary_directory
+from benchmarks.harness.client import connections, drain, pump, repeated, run_loop, same_batch
+from benchmarks.harness.common import Figure, Node, report, running_node, temporary_directory
+from benchmarks.scenarios import lateness
 from wheelsched.api import serve
 from wheelsched.client import AsyncClient
 from wheelsched.core.settings import NodeSettings, Settings
@@ -62,7 +62,7 @@ async def dead_sinks(node: Node, count: int) -> AsyncIterator[None]:
     async with AsyncClient(node.url) as client:
         for number in range(count):
             await client.sinks.put(f"dead-{number}", "http://127.0.0.1:1/")
-        await load_lateness.lateness_ms(node, 1, ahead_ms=0)  # the node finds out that they are dead
+        await lateness.lateness_ms(node, 1, ahead_ms=0)  # the node finds out that they are dead
         yield
         for number in range(count):
             await client.sinks.delete(f"dead-{number}")
@@ -80,7 +80,7 @@ def main() -> int:
     figures = run_loop(cost(arguments.jobs))
     with running_node() as node:
         name = f"{arguments.sinks} dead sinks"
-        figures += run_loop(load_lateness.felt(node, name, lambda: dead_sinks(node, arguments.sinks), arguments.seconds))
+        figures += run_loop(lateness.felt(node, name, lambda: dead_sinks(node, arguments.sinks), arguments.seconds))
     return report("the event feed", figures, check=arguments.check)
 
 

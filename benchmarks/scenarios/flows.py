@@ -1,6 +1,8 @@
-"""How late plain precise jobs start beside flows: `python -m benchmarks.load_flows [--running 1000] [--wide 100] [--seconds 10] [--check]`.
+"""How late plain precise jobs start beside flows.
 
-Measured as by `load_lateness`, three times on one node: alone; beside flows that run and wait for a task; and in the one second at whose
+`python -m benchmarks.scenarios.flows [--running 1000] [--wide 100] [--seconds 10] [--check]`.
+
+Measured as by `lateness.py`, three times on one node: alone; beside flows that run and wait for a task; and in the one second at whose
 beginning flows of 200 first tasks are all due.
 """
 
@@ -12,9 +14,9 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from benchmarks import load_lateness
-from benchmarks.client import now_ms, run_loop
-from benchmarks.common import BenchmarkFailed, Figure, Node, percentile, report, running_node
+from benchmarks.harness.client import now_ms, run_loop
+from benchmarks.harness.common import BenchmarkFailed, Figure, Node, percentile, report, running_node
+from benchmarks.scenarios import lateness
 from wheelsched.client import AsyncClient, NewJob
 from wheelsched.core.instants import format_instant
 from wheelsched.core.limits import FLOW_TASKS_MAX
@@ -29,12 +31,12 @@ async def running_flows(client: AsyncClient, count: int) -> AsyncIterator[None]:
 
 async def measure(node: Node, *, running: int, wide: int, seconds: float) -> list[Figure]:
     async with AsyncClient(f"http://127.0.0.1:{node.port}") as client:
-        figures = await load_lateness.felt(node, f"{running} running flows", lambda: running_flows(client, running), seconds)
-        due_ms = round(now_ms() + load_lateness.AHEAD_MS) + 1_000 + 30 * wide
+        figures = await lateness.felt(node, f"{running} running flows", lambda: running_flows(client, running), seconds)
+        due_ms = round(now_ms() + lateness.AHEAD_MS) + 1_000 + 30 * wide
         tasks = {f"t{number}": {"queue": "wide"} for number in range(FLOW_TASKS_MAX)}
         await client.jobs.create_many([NewJob("wide-flows", tasks=tasks, run_at=format_instant(due_ms))] * wide)
-        await asyncio.sleep((due_ms - load_lateness.AHEAD_MS - now_ms()) / 1000)
-        meanwhile = percentile(await load_lateness.lateness_ms(node, 1), 0.99)
+        await asyncio.sleep((due_ms - lateness.AHEAD_MS - now_ms()) / 1000)
+        meanwhile = percentile(await lateness.lateness_ms(node, 1), 0.99)
         await asyncio.sleep(1 + wide / 30)
         starts = [flow.started_at.timestamp() async for flow in client.jobs.iterate(queue="wide-flows") if flow.started_at]
     if len(starts) != wide:

@@ -1,4 +1,4 @@
-"""What a long history costs: `python -m benchmarks.load_history [--jobs 1000000] [--check]`.
+"""What a long history costs: `python -m benchmarks.scenarios.history [--jobs 1000000] [--check]`.
 
 Jobs are created, claimed and completed; then the first listing of the queue and the first claim are made, while /status is asked for the
 loop's lag. What finished jobs leave behind in RocksDB must not be scanned: no turn may stall for more than 5 ms because of it. The
@@ -13,7 +13,7 @@ import sys
 import time
 from typing import Final
 
-from benchmarks.client import (
+from benchmarks.harness.client import (
     Connection,
     Watch,
     a_job,
@@ -31,7 +31,7 @@ from benchmarks.client import (
     status_of,
     watched,
 )
-from benchmarks.common import BenchmarkFailed, Figure, Node, report, running_node
+from benchmarks.harness.common import BenchmarkFailed, Figure, Node, report, running_node
 
 BATCH = 1_000
 LINES = 8

@@ -1,4 +1,6 @@
-"""Machine instructions a job, which do not depend on what else the machine does: `python -m benchmarks.instructions [jobs] [groups]`.
+"""Machine instructions a job, which do not depend on what else the machine does.
+
+`python -m benchmarks.scenarios.instructions [jobs] [groups]`.
 
 Needs valgrind, and about a minute. A node on RocksDB is called through its whole API without sockets, on a virtual clock: on the real one
 the timers of the slowed run would count in. Counts underrate what waits for memory, RocksDB above all.
@@ -19,8 +21,8 @@ from typing import Final
 import msgspec
 from multidict import CIMultiDict
 
-from benchmarks.client import a_job
-from benchmarks.common import ROOT, BenchmarkFailed, print_table, temporary_directory
+from benchmarks.harness.client import a_job
+from benchmarks.harness.common import ROOT, BenchmarkFailed, print_table, temporary_directory
 from tests.harness.http import Body
 from wheelsched.api import Api
 from wheelsched.core.settings import Settings
@@ -46,7 +48,7 @@ def main(jobs: int = 4_000, groups: int = 8) -> None:
             "--dump-before=getppid",
             f"--callgrind-out-file={folder}/count",
         ]
-        code = f"import uvloop, benchmarks.instructions as it; uvloop.run(it.run_phases({str(folder)!r}, {jobs}, {groups}))"
+        code = f"import uvloop, benchmarks.scenarios.instructions as it; uvloop.run(it.run_phases({str(folder)!r}, {jobs}, {groups}))"
         told = subprocess.check_output(
             [*valgrind, sys.executable, "-c", code], cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "1"}, text=True
         )

@@ -1,4 +1,4 @@
-"""One job key with a huge backlog: `python -m benchmarks.load_job_keys [--jobs 1000000] [--check]`.
+"""One job key with a huge backlog: `python -m benchmarks.scenarios.job_keys [--jobs 1000000] [--check]`.
 
 The queue has `max_concurrency_per_key` 1. Lookup and cancel by key are timed with 1,000 waiting jobs, and again with all of them. The jobs
 then come due at one instant. Meanwhile and afterwards, jobs of other keys are created in the same queue and timed until a worker has them.
@@ -15,8 +15,8 @@ from itertools import count, repeat
 from statistics import median
 from typing import Any
 
-from benchmarks.client import Connection, connections, get, instant, now_ms, post, pump, run_loop, watched
-from benchmarks.common import BenchmarkFailed, Figure, Node, report, running_node
+from benchmarks.harness.client import Connection, connections, get, instant, now_ms, post, pump, run_loop, watched
+from benchmarks.harness.common import BenchmarkFailed, Figure, Node, report, running_node
 
 QUEUE, LARGE_KEY = "accounts", "large"
 BATCH = 1_000

@@ -1,4 +1,4 @@
-"""How late precise jobs start while nothing else happens: `python -m benchmarks.load_lateness [--rate 200] [--seconds 60] [--check]`.
+"""How late precise jobs start while nothing else happens: `python -m benchmarks.scenarios.lateness [--rate 200] [--seconds 60] [--check]`.
 
 Jobs at random milliseconds, created two seconds ahead in small batches; idle workers wait for them by long poll, one job a claim.
 Lateness is the worker's wall clock when it has the answer, minus `fire_at` (the node is on the same machine), beside what the node
@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from statistics import median
 
-from benchmarks.client import (
+from benchmarks.harness.client import (
     Claimed,
     Connection,
     Worked,
@@ -31,7 +31,7 @@ from benchmarks.client import (
     watched,
     work,
 )
-from benchmarks.common import BenchmarkFailed, Figure, Node, percentile, report, running_node
+from benchmarks.harness.common import BenchmarkFailed, Figure, Node, percentile, report, running_node
 
 AHEAD_MS = 2_000.0
 STEP_MS = 100.0

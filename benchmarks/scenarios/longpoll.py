@@ -1,4 +1,4 @@
-"""Long polls: `python -m benchmarks.load_longpoll [--waiters 1000] [--wakes 500] [--rounds 1000] [--check]`.
+"""Long polls: `python -m benchmarks.scenarios.longpoll [--waiters 1000] [--wakes 500] [--rounds 1000] [--check]`.
 
 1. Many idle workers wait on one queue; single jobs come due. From the due instant to the answer in a worker's hands.
 2. Clients that hang up within 5 ms of a job becoming ready: half of them close before the answer can have been sent, half
@@ -16,7 +16,7 @@ import struct
 import sys
 import time
 
-from benchmarks.client import (
+from benchmarks.harness.client import (
     Claimed,
     Connection,
     a_job,
@@ -32,7 +32,7 @@ from benchmarks.client import (
     until,
     watched,
 )
-from benchmarks.common import BenchmarkFailed, Figure, Node, percentile, report, running_node
+from benchmarks.harness.common import BenchmarkFailed, Figure, Node, percentile, report, running_node
 
 WAKES_PER_S = 50.0
 LANES = 20  # rounds under way at once, each with a queue of its own

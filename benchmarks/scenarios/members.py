@@ -1,4 +1,4 @@
-"""A cluster whose members and settings change under load: `python -m benchmarks.load_members [--parts routes,growth] [--check]`.
+"""A cluster whose members and settings change under load: `python -m benchmarks.scenarios.members [--parts routes,growth] [--check]`.
 
 Real processes of this machine, and the commands that an operator would give. Each part starts a cluster of its own:
 
@@ -35,10 +35,10 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
-from benchmarks.client import Connection, connections, get, instant, now_ms, run_loop
-from benchmarks.common import ROOT, BenchmarkFailed, Figure, percentile, report, temporary_directory
-from benchmarks.load_cluster import wakes
-from benchmarks.traffic import Traffic
+from benchmarks.harness.client import Connection, connections, get, instant, now_ms, run_loop
+from benchmarks.harness.common import ROOT, BenchmarkFailed, Figure, percentile, report, temporary_directory
+from benchmarks.harness.traffic import Traffic
+from benchmarks.scenarios.cluster import wakes
 from tests.harness.cluster_process import ClusterProcesses, key_in_group
 from wheelsched.client import AsyncClient, NewJob
 from wheelsched.core.errors import WheelschedError

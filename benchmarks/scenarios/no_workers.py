@@ -1,4 +1,4 @@
-"""A queue that nobody works on: `python -m benchmarks.load_no_workers [--jobs 5000000] [--check]`.
+"""A queue that nobody works on: `python -m benchmarks.scenarios.no_workers [--jobs 5000000] [--check]`.
 
 Precise jobs of another queue have idle workers the whole time. Their lateness is measured before, while all jobs of the neglected
 queue come due within one second, and after that; memory has to stay bounded, for what no worker takes lies on disk.
@@ -10,9 +10,9 @@ import argparse
 import asyncio
 import sys
 
-from benchmarks.client import Connection, Watch, connections, metric, now_ms, pump, repeated, run_loop, spread_batches, watched
-from benchmarks.common import BenchmarkFailed, Figure, Node, percentile, report, running_node
-from benchmarks.load_lateness import AHEAD_MS, lateness_ms
+from benchmarks.harness.client import Connection, Watch, connections, metric, now_ms, pump, repeated, run_loop, spread_batches, watched
+from benchmarks.harness.common import BenchmarkFailed, Figure, Node, percentile, report, running_node
+from benchmarks.scenarios.lateness import AHEAD_MS, lateness_ms
 
 BATCH = 1_000
 LINES = 8

@@ -1,4 +1,4 @@
-"""What being watched costs: `python -m benchmarks.load_observed [--seconds 20] [--rounds 80] [--check]`.
+"""What being watched costs: `python -m benchmarks.scenarios.observed [--seconds 20] [--rounds 80] [--check]`.
 
 Scrapes: lateness of precise jobs beside 1,000 queues, with a scrape every second and with none. Traces: whole lives of jobs (a single
 create, claim, completion) on nodes without the extra, with it switched off, and exporting 1 %; every create has a `traceparent`, one in
@@ -19,9 +19,21 @@ from unittest.mock import patch
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from benchmarks.client import Connection, Worked, a_job, batch_request, connections, meanwhile, poll, post, run_loop, stop_when, work
-from benchmarks.common import BenchmarkFailed, Figure, Node, report, running_node, temporary_directory
-from benchmarks.load_lateness import felt
+from benchmarks.harness.client import (
+    Connection,
+    Worked,
+    a_job,
+    batch_request,
+    connections,
+    meanwhile,
+    poll,
+    post,
+    run_loop,
+    stop_when,
+    work,
+)
+from benchmarks.harness.common import BenchmarkFailed, Figure, Node, report, running_node, temporary_directory
+from benchmarks.scenarios.lateness import felt
 
 
 async def scrapes(seconds: float) -> list[Figure]:

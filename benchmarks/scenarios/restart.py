@@ -1,4 +1,4 @@
-"""Stop and start with millions of jobs: `python -m benchmarks.load_restart [--mode waiting|due] [--jobs N] [--kill] [--check]`.
+"""Stop and start with millions of jobs: `python -m benchmarks.scenarios.restart [--mode waiting|due] [--jobs N] [--kill] [--check]`.
 
 - `waiting`: jobs a year ahead (5,000,000 by default). They cost no memory and next to no time at a start.
 - `due`: flexible jobs that are due, without workers (2,000,000). They are read again after the start; precise jobs go first.
@@ -14,7 +14,7 @@ import asyncio
 import sys
 import time
 
-from benchmarks.client import (
+from benchmarks.harness.client import (
     a_job,
     batch_request,
     claim_request,
@@ -31,7 +31,7 @@ from benchmarks.client import (
     status_of,
     until,
 )
-from benchmarks.common import BenchmarkFailed, Figure, Node, report, running_node
+from benchmarks.harness.common import BenchmarkFailed, Figure, Node, report, running_node
 
 BATCH = 1_000
 LINES = 8

@@ -1,4 +1,4 @@
-"""A million schedules, a tenth of them due in one minute: `python -m benchmarks.load_schedules [--schedules N] [--due N] [--kill]`.
+"""A million schedules, a tenth of them due in one minute: `python -m benchmarks.scenarios.schedules [--schedules N] [--due N] [--kill]`.
 
 Created by batches through the API, the greater part due at some minute of the coming year. Memory and disk for each; then the minute
 comes: how late the last occurrence is decided, and what plain precise jobs of the same groups feel of it. With `--kill` as many more
@@ -17,7 +17,7 @@ import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
-from benchmarks.client import (
+from benchmarks.harness.client import (
     Claimed,
     Connection,
     Worked,
@@ -35,8 +35,8 @@ from benchmarks.client import (
     until,
     work,
 )
-from benchmarks.common import BenchmarkFailed, Figure, Node, percentile, report, running_node
-from benchmarks.load_lateness import create_ahead
+from benchmarks.harness.common import BenchmarkFailed, Figure, Node, percentile, report, running_node
+from benchmarks.scenarios.lateness import create_ahead
 
 BATCH = 200
 LINES = 2

@@ -1,4 +1,4 @@
-"""What sharing a cluster costs: `python -m benchmarks.load_tenants WHAT [--scale 1] [--check]`.
+"""What sharing a cluster costs: `python -m benchmarks.scenarios.tenants WHAT [--scale 1] [--check]`.
 
 isolation  A creates, leaves due, then drains 1,000,000 jobs over 150 connections: how late B's 100 precise jobs a second are
 together   the same with B's queue in tenant A, where no turns protect it; a tenth of the jobs
@@ -31,9 +31,18 @@ from unittest.mock import patch
 
 from standardwebhooks import Webhook
 
-from benchmarks import client
-from benchmarks.client import Claimed, Connection, Worked, a_job, batch_request, now_ms, post, pump, repeated
-from benchmarks.common import BenchmarkFailed, Figure, percentile, process_cpu_s, report, running_node, stolen_s, temporary_directory
+from benchmarks.harness import client
+from benchmarks.harness.client import Claimed, Connection, Worked, a_job, batch_request, now_ms, post, pump, repeated
+from benchmarks.harness.common import (
+    BenchmarkFailed,
+    Figure,
+    percentile,
+    process_cpu_s,
+    report,
+    running_node,
+    stolen_s,
+    temporary_directory,
+)
 from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.process import NodeProcess

@@ -1,4 +1,4 @@
-"""Everybody's jobs at the same second: `python -m benchmarks.load_top_of_hour [--flexible 1000000] [--precise 10000] [--check]`.
+"""Everybody's jobs at the same second: `python -m benchmarks.scenarios.top_of_hour [--flexible 1000000] [--precise 10000] [--check]`.
 
 Flexible jobs with a window of one second and precise ones at random ms of the same second, in one queue, created beforehand. Workers claim
 and complete batches of 100. Every precise job has to be started within a second of its time although a hundred times as many others
@@ -11,8 +11,20 @@ import argparse
 import asyncio
 import sys
 
-from benchmarks.client import Claimed, Connection, connections, drain, instant_ms, now_ms, pump, repeated, run_loop, spread_batches, watched
-from benchmarks.common import BenchmarkFailed, Figure, Node, percentile, report, running_node
+from benchmarks.harness.client import (
+    Claimed,
+    Connection,
+    connections,
+    drain,
+    instant_ms,
+    now_ms,
+    pump,
+    repeated,
+    run_loop,
+    spread_batches,
+    watched,
+)
+from benchmarks.harness.common import BenchmarkFailed, Figure, Node, percentile, report, running_node
 
 BATCH = 1_000
 LINES = 8

@@ -1,4 +1,4 @@
-"""A worker whose handlers misbehave: `python -m benchmarks.load_worker_faults [--jobs 100000] [--check]`.
+"""A worker whose handlers misbehave: `python -m benchmarks.scenarios.worker_faults [--jobs 100000] [--check]`.
 
 One `wheelsched worker` runs coroutines, threads and pool processes. One job in a hundred hangs, crashes, exits or leaks. Every other job
 must succeed at its first attempt. At the end the worker must have all its slots, bounded memory and no stray children, and its log must
@@ -20,8 +20,8 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from benchmarks import faulty_app
-from benchmarks.common import ROOT, BenchmarkFailed, Figure, Node, report, running_node
+from benchmarks.harness import faulty_app
+from benchmarks.harness.common import ROOT, BenchmarkFailed, Figure, Node, report, running_node
 from wheelsched.client import Client, NewJob, RetryPolicy
 from wheelsched.worker import system
 
@@ -61,7 +61,8 @@ class Run:
         self.causes: dict[str, str] = {}
         self.worker_mb_max = self.process_mb_max = 0.0
         self.processes_max = 0
-        command = [sys.executable, "-m", "wheelsched.worker", "benchmarks.faulty_app:app", "--url", node.url, "--log-format", "json"]
+        app = "benchmarks.harness.faulty_app:app"
+        command = [sys.executable, "-m", "wheelsched.worker", app, "--url", node.url, "--log-format", "json"]
         with self.log_path.open("wb") as log:
             environment = {**os.environ, "FAULTS_ABANDON_S": str(abandon_s)}
             self.worker = subprocess.Popen(command, cwd=ROOT, env=environment, stdout=log, stderr=log)

@@ -16,7 +16,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from benchmarks.postgres import binaries, unprivileged
+from benchmarks.baselines.postgres import binaries, unprivileged
 
 START_S_MAX = 120
 

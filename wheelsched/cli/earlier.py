@@ -91,7 +91,7 @@ def bench(output: Output, names: tuple[str, ...], size: str, list_only: bool) ->
     import subprocess
 
     root = _source_tree()
-    found = [path.stem.removeprefix("bench_") for path in sorted(root.glob("benchmarks/bench_*.py"))]
+    found = [path.stem for path in sorted(root.glob("benchmarks/micro/[a-z]*.py"))]
     if list_only:
         if output.as_json:
             output.document({"benchmarks": found})
@@ -107,6 +107,6 @@ def bench(output: Output, names: tuple[str, ...], size: str, list_only: bool) ->
 
 def _source_tree() -> Path:
     for root in (Path.cwd(), Path(wheelsched.__file__).resolve().parent.parent):
-        if any(root.glob("benchmarks/bench_*.py")):
+        if any(root.glob("benchmarks/micro/[a-z]*.py")):
             return root
     raise CommandFailed("there is no benchmarks/ directory here; run this command in a source tree of wheelsched")

@@ -2,7 +2,7 @@
 
 Counted are the instructions that the interpreter runs in the product's own code while jobs with keys go through the whole API in batches
 of 100: a create, then a claim with its completion. They are the same from run to run, and most of what a job costs hangs on them; what C
-and RocksDB do is for `benchmarks/instructions.py`. A price worth paying moves the bound.
+and RocksDB do is for `benchmarks/scenarios/instructions.py`. A price worth paying moves the bound.
 """
 
 from __future__ import annotations

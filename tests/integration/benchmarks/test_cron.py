@@ -8,7 +8,7 @@ from typing import Any
 
 
 def load() -> Any:
-    path = Path(__file__).parents[3] / "benchmarks" / "bench_cron.py"
+    path = Path(__file__).parents[3] / "benchmarks" / "micro" / "cron.py"
     spec = importlib.util.spec_from_file_location("bench_cron", path)
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)

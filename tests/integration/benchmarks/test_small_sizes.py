@@ -14,11 +14,11 @@ import pytest
 ROOT = Path(__file__).resolve().parents[3]
 sys.path.insert(0, str(ROOT))
 
-from benchmarks import client, common  # noqa: E402  # they lie beside the package, not in it
+from benchmarks.harness import client, common  # noqa: E402  # they lie beside the package, not in it
 from benchmarks.run import names  # noqa: E402
 
 FIELDS = {"name", "n", "value", "unit", "baseline", "baseline_value", "ratio"}
-LOADS = sorted(path.stem for path in (ROOT / "benchmarks").glob("load_*.py"))
+LOADS = sorted(path.stem for path in (ROOT / "benchmarks/scenarios").glob("[a-z]*.py") if path.stem != "instructions")
 
 
 @pytest.mark.timeout(240)
@@ -45,7 +45,7 @@ def test_small_size_runs_and_writes_its_rows(name: str, tmp_path: Path) -> None:
 def test_load_scripts_explain_themselves(name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(sys, "argv", [name, "--help"])
     with pytest.raises(SystemExit, match=r"^0$"):
-        importlib.import_module(f"benchmarks.{name}").main()
+        importlib.import_module(f"benchmarks.scenarios.{name}").main()
     assert "--check" in capsys.readouterr().out
 
 
@@ -53,7 +53,7 @@ def test_load_scripts_explain_themselves(name: str, monkeypatch: pytest.MonkeyPa
 @pytest.mark.linux
 def test_a_load_script_measures_and_checks_its_bounds() -> None:
     """One of them end to end, tiny; its figures on a busy machine are nobody's fault, so without `--check`."""
-    command = [sys.executable, "-m", "benchmarks.load_lateness", "--rate", "20", "--seconds", "1", "--workers", "4"]
+    command = [sys.executable, "-m", "benchmarks.scenarios.lateness", "--rate", "20", "--seconds", "1", "--workers", "4"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=100, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "lateness at the worker, p99" in done.stdout
@@ -63,7 +63,7 @@ def test_a_load_script_measures_and_checks_its_bounds() -> None:
 @pytest.mark.linux
 def test_a_worker_copes_with_every_kind_of_faulty_handler() -> None:
     """None of this script's bounds is a time, so they hold on a busy machine too."""
-    command = [sys.executable, "-m", "benchmarks.load_worker_faults", "--jobs", "2000", "--abandon-s", "1", "--check"]
+    command = [sys.executable, "-m", "benchmarks.scenarios.worker_faults", "--jobs", "2000", "--abandon-s", "1", "--check"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=550, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 

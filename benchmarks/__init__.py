@@ -1,0 +1,8 @@
+"""Benchmarks of wheelsched. docs/performance.md has the results and the commands that produce them.
+
+run.py      runs everything in `micro/` and writes one results file (`make bench`)
+micro/      short measurements of one layer each, beside a baseline
+scenarios/  long runs on whole nodes, with bounds that `--check` enforces
+baselines/  the systems that wheelsched is compared with
+harness/    the load generator, node processes and result tables that all of them share
+"""
