@@ -11,7 +11,7 @@ from typing import Any
 from wheelsched.cluster.membership.service import MembershipService
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.routing.router import LeaderRouter, Request, nobody
-from wheelsched.cluster.transport.transport import PeerStatistics
+from wheelsched.cluster.transport.stats import PeerStatistics
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.settings import Settings
 from wheelsched.cron import ZoneData

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Final
 
-from wheelsched.cluster.transport.transport import PeerStatistics
+from wheelsched.cluster.transport.stats import PeerStatistics
 from wheelsched.model import keys
 from wheelsched.model.rows import decode_definition
 from wheelsched.model.states import Status

@@ -12,11 +12,10 @@ import structlog
 from msgspec.structs import replace
 
 from wheelsched import __version__
-from wheelsched.cluster.membership.admin import ClusterAdmin
+from wheelsched.cluster.membership.admin import ClusterAdmin, SingleNodeAdmin
 from wheelsched.cluster.membership.reconciler import NodeRemoved
 from wheelsched.cluster.membership.reports import Health
 from wheelsched.cluster.membership.service import MembershipService
-from wheelsched.cluster.membership.single_node import SingleNodeAdmin
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.replication.fast_path import with_groups
 from wheelsched.cluster.routing.router import LOOK_AGAIN_S

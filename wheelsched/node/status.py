@@ -6,7 +6,7 @@ import time
 from typing import Any
 
 from wheelsched import __version__
-from wheelsched.cluster.transport.transport import PeerStatistics
+from wheelsched.cluster.transport.stats import PeerStatistics
 from wheelsched.node.node import Node
 
 

@@ -19,7 +19,7 @@ import structlog
 from wheelsched.cluster.membership.identity import LocalIdentity, lost_data
 from wheelsched.cluster.membership.placement import InitialCluster
 from wheelsched.cluster.transport.peer import PeerAddress
-from wheelsched.cluster.transport.transport import TransportStatistics
+from wheelsched.cluster.transport.stats import TransportStatistics
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from wheelsched.core.settings import Settings, split_address

@@ -15,7 +15,7 @@ import msgspec
 import structlog
 
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.cluster.transport.transport import TransportStatistics
+from wheelsched.cluster.transport.stats import TransportStatistics
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.settings import NodeAddress

@@ -21,9 +21,11 @@ ends of a snapshot, `offsets.py` the clocks. `setup.py` makes a transport from s
 from wheelsched.cluster.transport.clock_offsets import ClockOffsets
 from wheelsched.cluster.transport.errors import Busy, NotConnected
 from wheelsched.cluster.transport.handshake import Identity
+from wheelsched.cluster.transport.options import Handlers, Tls, TransportOptions
 from wheelsched.cluster.transport.peer import PeerAddress
 from wheelsched.cluster.transport.setup import follow_tls, make_transport
-from wheelsched.cluster.transport.transport import Handlers, PeerStatistics, Tls, Transport, TransportOptions, TransportStatistics
+from wheelsched.cluster.transport.stats import PeerStatistics, TransportStatistics
+from wheelsched.cluster.transport.transport import Transport
 
 __all__ = [
     "Busy",

@@ -8,8 +8,9 @@ from typing import Final
 
 from wheelsched import __version__
 from wheelsched.cluster.transport.handshake import Identity
+from wheelsched.cluster.transport.options import Handlers, Tls, TransportOptions
 from wheelsched.cluster.transport.peer import PeerAddress
-from wheelsched.cluster.transport.transport import Handlers, Tls, Transport, TransportOptions
+from wheelsched.cluster.transport.transport import Transport
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.settings import Settings, TlsSettings, peer_listener, raft_ids, shared_settings, split_address
