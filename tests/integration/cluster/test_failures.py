@@ -515,7 +515,7 @@ async def test_a_name_is_resolved_anew_for_each_connection(monkeypatch: pytest.M
             running[1].cancel()
             await asyncio.wait({running[1]})
             again = MeetingNode("n2", n2.store.crash(1.0), names)
-            again.transport._listen = ("127.0.0.2", port)
+            again.transport._listener._address = ("127.0.0.2", port)
             where["n2.test"] = "127.0.0.2"
             again.transport.set_peers({ids["n1"]: PeerAddress("n1", "127.0.0.1", n1.transport.port)})
             running[1] = asyncio.create_task(again.transport.run())

@@ -126,7 +126,7 @@ async def test_a_node_of_the_cluster_refuses_another_incarnation_of_a_member() -
     [n1, *_] = await founded()
     identity = n1.identity
     raft_id = raft_ids(NAMES)["n3"]
-    hello = msgspec.structs.replace(n1.transport._hello(expects=identity.raft_id, bulk=False), name="n3", raft_id=raft_id)
+    hello = msgspec.structs.replace(n1.transport._handshake._hello(expects=identity.raft_id, bulk=False), name="n3", raft_id=raft_id)
     right = msgspec.structs.replace(hello, incarnation=identity.known(raft_id))
     assert await identity.admit(right) is None
     other = msgspec.structs.replace(right, incarnation=b"x" * 16)

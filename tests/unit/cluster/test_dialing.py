@@ -25,8 +25,8 @@ def test_a_dial_that_is_cancelled_as_it_connects_does_not_hold_up_the_end(monkey
 
         def made_too_late(wire: PeerConnection, connection: asyncio.BaseTransport) -> None:
             connection_made(wire, connection)
-            transport._dialers[2].cancel()
-            transport._dialers[2].add_done_callback(lambda _: is_made.set())
+            transport._dial_tasks[2].cancel()
+            transport._dial_tasks[2].add_done_callback(lambda _: is_made.set())
 
         monkeypatch.setattr(PeerConnection, "connection_made", made_too_late)
         transport.set_peers({2: PeerAddress("n2", "127.0.0.1", port)})

@@ -383,13 +383,13 @@ async def test_a_node_that_was_itself_stopped_gives_nobody_up() -> None:
 async def test_a_node_that_starts_later_is_found() -> None:
     one, two = Node(1), Node(2)
     port = await two.transport.listen()
-    assert two.transport._server is not None
-    two.transport._server.close()
-    two.transport._server = None
+    assert two.transport._listener._server is not None
+    two.transport._listener._server.close()
+    two.transport._listener._server = None
     async with running(one, meet=False):
         one.knows(two, port=port)
         assert "onnect" in await one.failures.get()
-        two.transport._listen = ("127.0.0.1", port)
+        two.transport._listener._address = ("127.0.0.1", port)
         async with running(two, meet=False):
             two.knows(one)
             await one.transport.wait_connected(2)
@@ -398,7 +398,7 @@ async def test_a_node_that_starts_later_is_found() -> None:
 async def test_an_address_in_use_is_named() -> None:
     one, two = Node(1), Node(2)
     async with running(one, meet=False):
-        two.transport._listen = ("127.0.0.1", one.transport.port)
+        two.transport._listener._address = ("127.0.0.1", one.transport.port)
         with pytest.raises(OSError, match=f"cannot listen for peers on 127.0.0.1:{one.transport.port}"):
             await two.transport.listen()
 
@@ -459,7 +459,8 @@ async def test_a_node_that_does_not_belong_here_is_refused_with_what_differs(ide
     one, two = Node(1, **identity), Node(2)
     async with running(one, two, meet=False):
         two.knows(one)
-        one.transport._peers = {2: Peer(2, PeerAddress("n2", "127.0.0.1", two.transport.port))}
+        one.transport._peers.clear()
+        one.transport._peers[2] = Peer(2, PeerAddress("n2", "127.0.0.1", two.transport.port))
         one.transport._dial_new_peers()
         reason = await one.failures.get()
         assert reason.startswith("the peer rejected the connection: ")

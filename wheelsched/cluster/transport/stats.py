@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+
+from wheelsched.cluster.transport.clock_offsets import ClockOffsets
+from wheelsched.cluster.transport.connection import PeerConnection
+from wheelsched.cluster.transport.peer import Peer
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,3 +45,26 @@ class TransportStatistics:
     messages_unsound: int
     snapshots_sending: int
     snapshots_receiving: int
+
+
+def peer_statistics(peer: Peer, wires: Sequence[PeerConnection], offsets: ClockOffsets, wall_ms: int, mono_ms: int) -> PeerStatistics:
+    """Return the statistics of a peer, adding the traffic of its open connections to that of its closed ones."""
+    return PeerStatistics(
+        node=peer.node,
+        name=peer.address.name,
+        connected=peer.wire is not None,
+        accepted=peer.accepted is not None,
+        connects=peer.connects,
+        queued_messages=peer.queued_messages,
+        queued_bytes=peer.queued_bytes,
+        requests_waiting=len(peer.calls),
+        sent_bytes=peer.ended_sent_bytes + sum(wire.sent_bytes for wire in wires),
+        received_bytes=peer.ended_received_bytes + sum(wire.received_bytes for wire in wires),
+        sent_messages=peer.sent_messages,
+        received_messages=peer.received_messages,
+        dropped_messages=peer.dropped_messages,
+        round_trip_ms=offsets.round_trip_ms(peer.node),
+        clock_offset_ms=offsets.offset_ms(peer.node, wall_ms=wall_ms, mono_ms=mono_ms),
+        last_refusal=peer.last_refusal,
+        settings_differ=peer.settings_differ,
+    )

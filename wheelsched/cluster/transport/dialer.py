@@ -1,0 +1,101 @@
+"""Opens connections to peers and reopens them, with exponential backoff, when they fail."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Awaitable, Callable
+
+import structlog
+
+from wheelsched.cluster.transport.connection import ConnectionEnded, PeerConnection
+from wheelsched.cluster.transport.frames import FrameError
+from wheelsched.cluster.transport.link import Link
+from wheelsched.cluster.transport.options import Tls, TransportOptions
+from wheelsched.cluster.transport.peer import Peer
+from wheelsched.cluster.transport.snapshot_stream import OutgoingSnapshot
+from wheelsched.core.clock import Clock, Rng
+
+log = structlog.get_logger(__name__)
+
+
+class Dialer:
+    """Opens this node's outbound connections: a permanent one to each peer, and one for each snapshot."""
+
+    def __init__(
+        self,
+        links: dict[PeerConnection, Link],
+        options: TransportOptions,
+        clock: Clock,
+        rng: Rng,
+        *,
+        tls: Callable[[], Tls | None],
+        new_connection: Callable[[], PeerConnection],
+        establish: Callable[[Link], Awaitable[None]],
+        on_not_connected: Callable[[int, str], None],
+    ) -> None:
+        """Create a dialer that registers its connections in `links`.
+
+        `tls`: returns the current TLS contexts, which change when certificates are renewed.
+        `establish`: runs the handshake on a new connection and puts the connection into service.
+        """
+        self._links = links
+        self._options = options
+        self._clock = clock
+        self._rng = rng
+        self._tls = tls
+        self._new_connection = new_connection
+        self._establish = establish
+        self._on_not_connected = on_not_connected
+
+    async def keep_connected(self, peer: Peer) -> None:
+        attempt = 0
+        while True:
+            wire = await self.dial(peer)
+            if wire is not None:
+                attempt = 0
+                await wire.wait_ended()
+            attempt += 1
+            await self.back_off(attempt)
+
+    async def back_off(self, attempt: int) -> None:
+        """Wait before the next attempt, twice as long each time, up to two seconds and half of that by chance: nodes that lost each
+        other at the same moment do not come back at the same moment."""
+        longest_ms = min(self._options.backoff_ms_max, self._options.backoff_ms_min << min(attempt - 1, 16))
+        wait_ms = longest_ms // 2 + int(self._rng.random() * (longest_ms / 2))
+        await self._clock.sleep_until(self._clock.mono_ms() + wait_ms)
+
+    async def dial(self, peer: Peer, bulk: OutgoingSnapshot | None = None) -> PeerConnection | None:
+        """Connect and greet; None where that fails, said once for each reason."""
+        host, port = peer.where()
+        wire = self._new_connection()
+        link = self._links[wire] = Link(wire, is_caller=True, peer=peer, bulk=bulk)
+        try:
+            await self._connect(wire, host, port)
+            await self._establish(link)
+        except (OSError, ssl.SSLError, ConnectionEnded, FrameError, TimeoutError) as error:
+            why = str(error) or f"the connection attempt timed out after {self._options.connect_ms:,} ms"
+            wire.abort(why)
+            peer.not_there()
+            peer.last_refusal = why
+            if why != peer.refusals.get((host, port)):
+                peer.refusals[host, port] = why
+                log.warning("peer_not_connected", peer=peer.address.name, host=host, port=port, reason=why)
+            self._on_not_connected(peer.node, why)
+            return None
+        except asyncio.CancelledError:
+            wire.abort("this node stops")
+            raise
+        return wire
+
+    async def _connect(self, wire: PeerConnection, host: str, port: int) -> None:
+        tls = self._tls()
+        try:
+            async with asyncio.timeout(self._options.connect_ms / 1_000):
+                await asyncio.get_running_loop().create_connection(
+                    lambda: wire, host, port, ssl=tls.caller if tls else None, server_hostname="" if tls else None
+                )
+        except BaseException:
+            # `_on_end` may never hear of it: cancelled just after `connection_made`, uvloop closes without `connection_lost`.
+            self._links.pop(wire, None)
+            raise

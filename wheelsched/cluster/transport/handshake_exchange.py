@@ -1,0 +1,191 @@
+"""Runs the handshake on a new connection, from either end. `handshake.py` has the frame sequence and the checks."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Protocol
+
+import msgspec
+import structlog
+
+from wheelsched.cluster.transport.connection import ConnectionEnded, PeerConnection
+from wheelsched.cluster.transport.frames import Confirm, FrameError, FrameKind, Hello, Refusal, decode_body, encode_body
+from wheelsched.cluster.transport.handshake import (
+    NONCE_BYTES,
+    Identity,
+    address_told,
+    agreed_version,
+    certificate_refusal,
+    differing_settings,
+    find_refusal,
+    is_proof,
+    make_hello,
+    proof_of,
+    secret_refusal,
+)
+from wheelsched.cluster.transport.link import Link
+from wheelsched.cluster.transport.options import Tls
+from wheelsched.cluster.transport.peer import Peer
+from wheelsched.core.clock import Rng
+
+log = structlog.get_logger(__name__)
+
+
+class LocalNode(Protocol):
+    """The state of the `Transport` that a handshake reads and updates. It may change while a handshake is in progress."""
+
+    identity: Identity
+    tls: Tls | None
+    tombstones: Mapping[int, str]
+    removed_because: str
+    offered_raft_id: int
+
+
+class HandshakeExchange:
+    """Exchanges the handshake frames with a peer and decides whether to accept it.
+
+    Both `run_as_*` methods raise `ConnectionEnded` or `FrameError` if the handshake fails.
+    """
+
+    def __init__(self, local: LocalNode, peers: Mapping[int, Peer], admit: Callable[[Hello], Awaitable[str | None]], rng: Rng) -> None:
+        self._local = local
+        self._peers = peers
+        self._admit_peer = admit
+        self._rng = rng
+
+    async def run_as_caller(self, link: Link) -> int:
+        """Run the handshake on a connection that this node dialed, and return the agreed protocol version."""
+        wire, peer = link.wire, link.peer
+        assert peer is not None
+        mine = self._hello(expects=peer.node, bulk=link.bulk is not None)
+        wire.version = mine.protocol_max
+        wire.write(FrameKind.HELLO, encode_body(mine))
+        theirs = decode_body(FrameKind.WELCOME, await self._next(wire, FrameKind.WELCOME), Hello)
+        refusal = find_refusal(mine, theirs)
+        if refusal is None and not is_proof(theirs.proof, self._proof(mine, theirs, by_caller=False)):
+            refusal = secret_refusal(theirs)
+        await self._admit(link, theirs, refusal)
+        wire.write(FrameKind.CONFIRM, encode_body(Confirm(self._proof(mine, theirs, by_caller=True))))
+        await self._next(wire, FrameKind.CONFIRM, is_proven=True)
+        _check_open(wire)
+        self._note_settings(peer, mine, theirs)
+        version = agreed_version(mine, theirs)
+        assert version is not None
+        if link.bulk is None:
+            peer.wire, peer.has_cluster = wire, bool(mine.cluster_id and theirs.cluster_id)
+            peer.connects += 1
+            peer.last_refusal = ""
+            peer.refusals.clear()
+            peer.connected.set()
+            log.info("peer_connected", peer=theirs.name, release=theirs.release, protocol=version)
+        return version
+
+    async def run_as_listener(self, link: Link) -> int:
+        """Run the handshake on a connection that this node accepted, set `link.peer`, and return the agreed protocol version."""
+        wire = link.wire
+        theirs = link.hello = decode_body(FrameKind.HELLO, await self._next(wire, FrameKind.HELLO), Hello)
+        mine = self._hello(expects=theirs.raft_id, bulk=theirs.bulk)
+        wire.version = mine.protocol_max
+        self._reject(wire, find_refusal(mine, theirs))
+        mine = msgspec.structs.replace(mine, proof=self._proof(theirs, mine, by_caller=False))
+        wire.write(FrameKind.WELCOME, encode_body(mine))
+        confirm = decode_body(FrameKind.CONFIRM, await self._next(wire, FrameKind.CONFIRM), Confirm)
+        proven = is_proof(confirm.proof, self._proof(theirs, mine, by_caller=True))
+        await self._admit(link, theirs, None if proven else secret_refusal(theirs))
+        peer = self._peers[theirs.raft_id]
+        _check_open(wire)
+        wire.write(FrameKind.CONFIRM, encode_body(Confirm()))
+        self._note_settings(peer, mine, theirs)
+        link.peer = peer
+        if not theirs.bulk:
+            # One that is there already is its predecessor, whose end the network kept from us.
+            if peer.accepted is not None:
+                peer.accepted.abort("the node reconnected")
+            peer.accepted = wire
+            if theirs.cluster_id:
+                peer.told = address_told(theirs)
+        version = agreed_version(mine, theirs)
+        assert version is not None
+        return version
+
+    def _hello(self, *, expects: int, bulk: bool) -> Hello:
+        nonce = self._rng.getrandbits(8 * NONCE_BYTES).to_bytes(NONCE_BYTES, "big")
+        return make_hello(self._local.identity, expects=expects, nonce=nonce, bulk=bulk)
+
+    def _proof(self, caller: Hello, listener: Hello, *, by_caller: bool) -> bytes:
+        theirs = listener if caller.raft_id == self._local.identity.raft_id else caller
+        return proof_of(self._local.identity.secret_for(theirs.release), caller=caller, listener=listener, by_caller=by_caller)
+
+    def _stranger(self, theirs: Hello) -> Refusal | None:
+        peer = self._peers.get(theirs.raft_id)
+        if peer is None or peer.address.name != theirs.name:
+            namesakes = [node for node, other in self._peers.items() if other.address.name == theirs.name]
+            # A blank node knows no other id than that of its settings, be it the one that went with its data the time before.
+            if theirs.raft_id in self._local.tombstones and (theirs.cluster_id or not namesakes):
+                return Refusal(
+                    "removed",
+                    f"{theirs.name} was removed from the cluster; stop it and delete its data directory, or add it again with "
+                    f"`wheelsched cluster add {theirs.name}` and an empty data directory",
+                )
+            for node in namesakes:
+                return Refusal(
+                    "other-raft-id",
+                    f"{theirs.name} has raft id {node} in this cluster, not {theirs.raft_id}, because it was replaced",
+                    node,
+                )
+            return Refusal(
+                "not-a-member",
+                f"{theirs.name} (raft id {theirs.raft_id}) is not known to {self._local.identity.name}; "
+                "add it to cluster.nodes on every node, or with `wheelsched cluster add`",
+            )
+        return None
+
+    async def _admit(self, link: Link, theirs: Hello, refusal: Refusal | None) -> None:
+        """The last checks, the slow ones among them. Raises `ConnectionEnded` where one fails."""
+        link.hello = theirs
+        if refusal is None and self._local.tls is not None:
+            refusal = certificate_refusal(theirs, link.wire.extra("peercert"))
+        refusal = refusal or self._stranger(theirs)
+        if refusal is None and (reason := await self._admit_peer(theirs)) is not None:
+            refusal = Refusal("not-admitted", reason)
+        # Looked at again: the list of peers may have changed meanwhile.
+        refusal = refusal or self._stranger(theirs)
+        self._reject(link.wire, refusal)
+
+    def _reject(self, wire: PeerConnection, refusal: Refusal | None) -> None:
+        if refusal is not None:
+            wire.write(FrameKind.REFUSAL, encode_body(refusal))
+            wire.close(refusal.reason)
+            raise ConnectionEnded(refusal.reason)
+
+    async def _next(self, wire: PeerConnection, kind: FrameKind, *, is_proven: bool = False) -> bytes:
+        """The next frame of the greeting. `is_proven`: the other side has shown that it belongs to the cluster; of anybody else a refusal
+        is a reason to log and no more."""
+        found, body = await wire.next_frame()
+        if found == FrameKind.REFUSAL:
+            refusal = decode_body(FrameKind.REFUSAL, body, Refusal)
+            if is_proven:
+                self._heed(refusal)
+            raise ConnectionEnded(f"the peer rejected the connection: {refusal.reason}")
+        if found != kind:
+            raise FrameError(f"expected a {kind.name.lower()} frame, but received one of kind {found}")
+        return body
+
+    def _heed(self, refusal: Refusal) -> None:
+        """Some refusals change what this node does: one stops it, one gives it another name among the others."""
+        if refusal.code == "removed" and self._local.identity.cluster_id:
+            self._local.removed_because = refusal.reason
+        elif refusal.code == "other-raft-id" and not self._local.identity.cluster_id and refusal.raft_id not in self._peers:
+            self._local.offered_raft_id = refusal.raft_id
+
+    def _note_settings(self, peer: Peer, mine: Hello, theirs: Hello) -> None:
+        differing = differing_settings(mine, theirs)
+        if differing and differing != peer.settings_differ:
+            log.warning("peer_settings_differ", peer=theirs.name, differing=differing)
+        peer.settings_differ = differing
+
+
+def _check_open(wire: PeerConnection) -> None:
+    """What ended while something was awaited must not be taken for connected: nobody would be told of its end again."""
+    if not wire.is_open:
+        raise ConnectionEnded(wire.ended_because)

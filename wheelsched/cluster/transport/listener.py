@@ -1,0 +1,115 @@
+"""Accepts connections from peers and limits how many may be in the handshake at once."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final, cast
+
+import structlog
+
+from wheelsched.cluster.transport.connection import ConnectionEnded, PeerConnection
+from wheelsched.cluster.transport.frames import FrameError
+from wheelsched.cluster.transport.link import Link
+from wheelsched.cluster.transport.options import Tls, TransportOptions
+from wheelsched.runtime.tls import TlsAcceptor
+
+log = structlog.get_logger(__name__)
+
+_REFUSED_KEPT: Final = 100
+
+
+class Listener:
+    """The socket on which this node accepts connections from its peers."""
+
+    def __init__(
+        self,
+        address: tuple[str, int],
+        links: dict[PeerConnection, Link],
+        options: TransportOptions,
+        *,
+        tls: Callable[[], Tls | None],
+        new_connection: Callable[[], PeerConnection],
+        establish: Callable[[Link], Awaitable[None]],
+    ) -> None:
+        """Create a listener that registers its connections in `links`.
+
+        `tls`: returns the current TLS contexts, which change when certificates are renewed.
+        `establish`: runs the handshake on a new connection and puts the connection into service.
+        """
+        self._address = address
+        self._links = links
+        self._options = options
+        self._tls = tls
+        self._new_connection = new_connection
+        self._establish = establish
+        self._server: asyncio.Server | None = None
+        self._refused: dict[str, str] = {}  # who was refused last, and why
+        self.failed_handshakes = 0
+
+    async def bind(self) -> int:
+        """Bind the socket; its port. `run` does it if nobody did. Raises OSError, naming the address."""
+        if self._server is None:
+            host, port = self._address
+            loop = asyncio.get_running_loop()
+            try:
+                server = await loop.create_server(
+                    self._new_connection if self._tls() is None else self._tls_acceptor(), host, port, start_serving=False
+                )
+            except OSError as error:
+                raise OSError(error.errno, f"cannot listen for peers on {host}:{port}: {error.strerror}") from error
+            if self.port:  # somebody else bound one meanwhile
+                server.close()
+            else:
+                self._server = server
+        return self.port
+
+    def _tls_acceptor(self) -> TlsAcceptor:
+        options = self._options
+        return TlsAcceptor(
+            self._new_connection,
+            lambda: cast(Tls, self._tls()).listener,
+            room=lambda: options.greetings_max,
+            greeting_s=options.greeting_ms / 1_000,
+        )
+
+    @property
+    def port(self) -> int:
+        """Of the listening socket; 0 before `listen`."""
+        return int(self._server.sockets[0].getsockname()[1]) if self._server is not None and self._server.sockets else 0
+
+    async def start_serving(self) -> None:
+        """Start accepting connections on the bound socket."""
+        assert self._server is not None
+        await self._server.start_serving()
+
+    def close(self) -> None:
+        """Close the listening socket. Connections that were already accepted stay open."""
+        if self._server is not None:
+            self._server.close()
+            self._server = None
+
+    def register(self, wire: PeerConnection) -> Link:
+        """Record an accepted connection. If too many handshakes are in progress, abort the oldest."""
+        greeting = [link.wire for link in self._links.values() if not link.is_caller and not link.wire.is_talking and link.wire.is_open]
+        if len(greeting) >= self._options.greetings_max:
+            # The oldest goes: a peer greets in milliseconds, and those who say nothing must not keep it out.
+            greeting[0].abort("too many connections have not completed the handshake")
+        link = self._links[wire] = Link(wire, is_caller=False, address=str((wire.extra("peername") or ("unknown",))[0]))
+        return link
+
+    async def run_handshake(self, link: Link) -> None:
+        wire = link.wire
+        try:
+            await self._establish(link)
+        except (ConnectionEnded, FrameError) as error:
+            wire.abort(str(error))
+            self.failed_handshakes += 1
+            who = link.hello.name if link.hello is not None else ""
+            # A peer comes back every other second; each reason is said once. Who says nothing at all is a probe of the port.
+            if wire.received_bytes and self._refused.get(who) != str(error):
+                self._refused = {**(self._refused if len(self._refused) < _REFUSED_KEPT else {}), who: str(error)}
+                log.warning("peer_refused", peer=who or "unknown", address=link.address, reason=str(error))
+        else:
+            assert link.hello is not None
+            self._refused.pop(link.hello.name, None)
