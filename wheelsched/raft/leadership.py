@@ -6,13 +6,15 @@ Made on election and thrown away on step-down, so that unanswered reads, a pendi
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-from wheelsched.raft.config import ReadMode
-from wheelsched.raft.configuration import LEAVE_JOINT, Change, ChangeRefused, ConfChange, Mode, encode_change, plan
+from wheelsched.raft.config import RaftConfig, ReadMode
+from wheelsched.raft.configuration import LEAVE_JOINT, Change, ChangeRefused, ConfChange, Configuration, Mode, encode_change, plan
 from wheelsched.raft.errors import fault
+from wheelsched.raft.log import Log
 from wheelsched.raft.messages import (
     COMMANDS,
+    AnyMessage,
     Append,
     AppendResponse,
     Entry,
@@ -28,8 +30,27 @@ from wheelsched.raft.quorum import VoteResult, committed_index, vote_result
 from wheelsched.raft.reads import ReadResult, WaitingReads
 from wheelsched.raft.ready import ACCEPTED, Verdict
 
-if TYPE_CHECKING:
-    from wheelsched.raft.raft import Raft
+
+class RaftCore(Protocol):
+    """The part of `Raft` that a `Leadership` uses. It is declared here so that this module need not import `raft.py`."""
+
+    node_id: int
+    config: RaftConfig
+    configuration: Configuration
+    log: Log
+    term: int
+    commit: int
+    applied_index: int
+
+    def send_now(self, message: AnyMessage) -> None: ...
+
+    def answer_reads(self, results: Sequence[ReadResult]) -> None: ...
+
+    def next_read_number(self) -> int: ...
+
+    def commit_to(self, index: int) -> None: ...
+
+    def step_down(self) -> None: ...
 
 
 class Leadership:
@@ -52,7 +73,7 @@ class Leadership:
         "uncommitted_bytes",
     )
 
-    def __init__(self, raft: Raft) -> None:
+    def __init__(self, raft: RaftCore) -> None:
         self._raft = raft
         self._config = raft.config
         self._heartbeat_elapsed = self._quorum_elapsed = self._transfer_elapsed = 0
