@@ -18,11 +18,12 @@ from tests.harness.node import open_test_node
 from wheelsched._native import compiled
 from wheelsched.cluster.replication.apply import Applier, Member, PendingEntry
 from wheelsched.cluster.replication.fast_path import by_group
-from wheelsched.cluster.replication.proposals import command_bytes, may_be_due
+from wheelsched.cluster.replication.proposals import command_bytes
 from wheelsched.core.ids import group_of, order_at
 from wheelsched.engine import fast_path
 from wheelsched.engine.job_cache import CachedJob
 from wheelsched.model import keys
+from wheelsched.model.command_traits import may_be_due
 from wheelsched.model.commands import AnyCommand, Cancel, Claim, Complete, Create, EntryPayload, Fire, Release, Reply, encode_entry
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.formats import NEWEST_FORMAT

@@ -311,7 +311,7 @@ BUGS: Final = (
     Bug("read without a quorum round (core)", _raft("read without quorum"), (("vectors reads", 0),)),
     Bug(
         "fire without lease",
-        ((replicas_module, "BY_LEASE", ()), (LeadershipTracker, "may_lead", leads_without_lease)),
+        ((replicas_module, "NEEDS_LEASE", ()), (LeadershipTracker, "may_lead", leads_without_lease)),
         (("cluster_sim", 20), ("simulate", 20)),
     ),
     Bug(

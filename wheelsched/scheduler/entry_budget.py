@@ -4,7 +4,7 @@
 a leader's lease lasts 0.4 s. One command may start 200 tasks or make 100 runs, so a full entry of such commands would stop the replicas
 for seconds. An entry therefore takes commands only up to `WORK_MAX`, but always at least one; each command has its own limit.
 
-Work is counted in jobs created or cancelled. Every kind of command must be listed either in `WEIGHED` or in `CONSTANT_WORK`.
+Work is counted in jobs created or cancelled. A command must be in `WEIGHED` unless `model/command_traits.py` marks it `constant_work`.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from wheelsched.core.limits import ENTRY_COMMANDS_MAX, FLOW_TASKS_MAX, REPLACED_
 from wheelsched.engine import JobCache
 from wheelsched.model import commands as c
 from wheelsched.model import keys
+from wheelsched.model.command_traits import CONSTANT_WORK, ONE_JOB
 from wheelsched.model.flows import task_queues
 from wheelsched.model.job_keys import FRESH, OnConflict, decode_key_row, key_row_key
 from wheelsched.model.rows import decode_course, decode_definition, decode_state
@@ -47,18 +48,9 @@ _BY_COMMAND: Final[dict[type[c.Command], Callable[[Any], float]]] = {
     c.PutSink: lambda _: _SCAN,
 }
 _ENDS: Final = (c.Complete, c.Expire, c.Release)
-_OF_ONE_JOB: Final = (*_ENDS, c.Cancel, c.Clear, c.Redrive, c.RunNow, c.Update)
+_OF_ONE_JOB: Final = ONE_JOB - CONSTANT_WORK
 _OF_A_SCHEDULE: Final = (c.StartRun, c.Backfill, c.Occur)
 WEIGHED: Final = frozenset({*_BY_COMMAND, *_OF_ONE_JOB, *_OF_A_SCHEDULE, c.PutSchedule, c.CreateWithKey})
-# These touch a few rows whatever the state is, so `ENTRY_COMMANDS_MAX` bounds them.
-CONSTANT_WORK: Final = frozenset(
-    {
-        *(c.Create, c.Extend, c.Discard, c.KeepAnswer),
-        *(c.DropSchedule, c.PauseSchedule, c.Rezone),
-        *(c.PutQueue, c.PauseQueue, c.PutTenant, c.RevokeToken, c.PutSigningKey, c.RecordChange, c.ReleaseHold, c.RaiseFormat),
-        *(c.NameFeed, c.TellTrouble, c.DropSink, c.NoteSinkProgress),
-    }
-)
 # Ends of attempts come by the thousand, and they start nothing in a group where no flow runs.
 _WEIGHED_WITHOUT_FLOWS: Final = WEIGHED - {*_ENDS}
 
@@ -91,7 +83,7 @@ class EntryBudget:
                         return min(max(count - 1, 1), ENTRY_COMMANDS_MAX)
         return ENTRY_COMMANDS_MAX
 
-    def _work(self, group: int, command: c.AnyCommand, counted: set[bytes]) -> float:
+    def _work(self, group: int, command: Any, counted: set[bytes]) -> float:
         """However many tasks of a flow end, each of the others starts once: `counted` has those flows."""
         if (weigh := _BY_COMMAND.get(type(command))) is not None:
             return weigh(command)
@@ -105,7 +97,7 @@ class EntryBudget:
         if isinstance(command, _OF_A_SCHEDULE):
             runs = command.instants if isinstance(command, c.Backfill) else command.runs if isinstance(command, c.Occur) else ()
             return self._work_of_runs(group, command.tenant, command.name, max(len(runs), 1))
-        assert isinstance(command, _OF_ONE_JOB)
+        assert type(command) in _OF_ONE_JOB
         if (page := self._book.pages.get(command.job_id)) is not None:
             run = page.state.run
         else:

@@ -10,11 +10,12 @@ from tests.harness.node import open_test_node
 from tests.support.scheduling import scheduling
 from wheelsched.engine import schedules
 from wheelsched.model import keys
+from wheelsched.model.command_traits import CONSTANT_WORK
 from wheelsched.model.commands import AnyCommand, Claim
 from wheelsched.model.effects import JobsChanged
 from wheelsched.model.rows import decode_course
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.entry_budget import CONSTANT_WORK, WEIGHED, WORK_MAX
+from wheelsched.scheduler.entry_budget import WEIGHED, WORK_MAX
 
 ONE_GROUP = {"cluster": {"group_count": 1}}
 

@@ -201,4 +201,4 @@ async def test_a_full_inbox_refuses_a_batch_whole_and_takes_ends_and_the_nodes_o
 
 
 def test_runs_are_of_the_kinds_that_no_lease_guards() -> None:
-    assert not {Create, Complete} & set(replicas_module.BY_LEASE)
+    assert not {Create, Complete} & set(replicas_module.NEEDS_LEASE)

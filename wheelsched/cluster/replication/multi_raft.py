@@ -27,7 +27,7 @@ from wheelsched.cluster.replication.conf_change import check_change
 from wheelsched.cluster.replication.fast_path import by_group
 from wheelsched.cluster.replication.leadership import LeadershipTracker
 from wheelsched.cluster.replication.peers import Peers
-from wheelsched.cluster.replication.proposal_queue import BY_LEASE, ProposalQueues, fail_all
+from wheelsched.cluster.replication.proposal_queue import ProposalQueues, fail_all
 from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, Batch, Proposal, ProposalRun, command_bytes
 from wheelsched.cluster.replication.recovery import load_member
 from wheelsched.cluster.replication.removal import LOOK_MS, ReplicaRemoval, is_farewell
@@ -38,6 +38,7 @@ from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX
 from wheelsched.engine import JobCache
+from wheelsched.model.command_traits import NEEDS_LEASE
 from wheelsched.model.commands import AnyCommand, Complete, Create, decode_entry, entry_format
 from wheelsched.model.effects import Effect
 from wheelsched.model.formats import NEWEST_FORMAT
@@ -265,7 +266,7 @@ class MultiRaft:
         if grouped is None:
             for group, command in commands:
                 sizes.append(command_bytes(command))
-                self._check_leads(self._members[group], by_lease=type(command) in BY_LEASE)
+                self._check_leads(self._members[group], by_lease=type(command) in NEEDS_LEASE)
         else:
             for group in grouped:
                 self._check_leads(self._members[group], by_lease=False)

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final
 
 from wheelsched.cluster.replication.proposals import AwaitedCommands, Proposal, ProposalRun, command_bytes, take_entry
 from wheelsched.cluster.replication.replica import ProposedEntry, Replica
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.limits import INBOX_BYTES_MAX, INBOX_COMMANDS_MAX
-from wheelsched.model.commands import Claim, EntryPayload, Expire, Fire, Occur, RaiseFormat, encode_entry
+from wheelsched.model.command_traits import NEEDS_LEASE
+from wheelsched.model.commands import EntryPayload, Fire, RaiseFormat, encode_entry
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.raft import Verdict
-
-# What is proposed because of time and memory that only the one leader has.
-BY_LEASE: Final = (Fire, Claim, Expire, Occur)
 
 
 class ProposalQueues:
@@ -79,8 +76,8 @@ class ProposalQueues:
     def fail_by_lease(self, member: Replica) -> None:
         """What was proposed because of memory that is dropped now will not be."""
         waiting = member.drop_inbox()
-        dropped = [item for item in waiting if type(item) is Proposal and type(item.command) in BY_LEASE]
-        member.inbox.extend(item for item in waiting if type(item) is not Proposal or type(item.command) not in BY_LEASE)
+        dropped = [item for item in waiting if type(item) is Proposal and type(item.command) in NEEDS_LEASE]
+        member.inbox.extend(item for item in waiting if type(item) is not Proposal or type(item.command) not in NEEDS_LEASE)
         self.bytes -= sum([command_bytes(item.command) for item in dropped])
         member.waiting_count -= len(dropped)
         self.count -= len(dropped)

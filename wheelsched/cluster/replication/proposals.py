@@ -11,20 +11,8 @@ import msgspec
 
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_BYTES_MAX
-from wheelsched.model.commands import (
-    AnyCommand,
-    Backfill,
-    Complete,
-    Create,
-    Fire,
-    Occur,
-    PutSchedule,
-    Redrive,
-    Reply,
-    RunNow,
-    StartRun,
-    Update,
-)
+from wheelsched.model.command_traits import may_be_due
+from wheelsched.model.commands import AnyCommand, Complete, Create, Fire, PutSchedule, Reply, StartRun, Update
 
 # From so many commands on it pays to put those of one group into its inbox as one.
 RUN_COMMANDS_MIN = 4
@@ -243,20 +231,6 @@ def command_bytes(command: AnyCommand) -> int:
     if isinstance(command, StartRun):
         return 128 + len(command.payload or b"")
     return 96
-
-
-def may_be_due(command: AnyCommand, stamp_ms: int) -> bool:
-    """Whether applying it may leave a job that is due at the stamp, so that a Fire should follow in the same entry.
-
-    Wrongly true costs a few bytes; wrongly false costs the job one more turn, since its timer fires at the next sweep anyway.
-    """
-    if type(command) is Complete:
-        return False
-    if isinstance(command, (Create, Update, StartRun)):
-        return command.run_at_ms <= stamp_ms and command.delay_ms <= 0
-    if isinstance(command, Redrive):
-        return command.delay_ms <= 0
-    return isinstance(command, (RunNow, Occur, Backfill))
 
 
 def bounded_by(fire: Fire, stamp_ms: int) -> Fire:

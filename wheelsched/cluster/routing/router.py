@@ -24,7 +24,8 @@ from wheelsched.cluster.routing.reachability import SILENT_AFTER_S, LeaderGossip
 from wheelsched.cluster.routing.rpc import Rpc, encode
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import BY_CODE, NotFound, NotLeader, OutcomeUnknown, Unavailable, WheelschedError
-from wheelsched.model.commands import AnyCommand, Backfill, Create, CreateFlow, CreateWithKey, Discard, PutSchedule, Reply, StartRun
+from wheelsched.model.command_traits import NEW_WORK, is_safe_to_repeat
+from wheelsched.model.commands import AnyCommand, Backfill, Discard, PutSchedule, Reply, StartRun
 from wheelsched.model.keys import META_GROUP
 
 Result = TypeVar("Result")
@@ -373,7 +374,7 @@ class LeaderRouter:
         except Unavailable:  # nothing was sent, or nothing was taken
             return [_NO_LEADER] * len(places)
         except WheelschedError as error:
-            if not all(_is_safe(pairs[place][1]) for place in places):
+            if not all(is_safe_to_repeat(pairs[place][1]) for place in places):
                 return [CommandResult(None, error.code, error.detail)] * len(places)
             return [_MAYBE] * len(places)
 
@@ -447,7 +448,6 @@ _MAYBE: Final = CommandResult(None, NOT_LEADER, "not answered")
 NO_LEADER: Final = "the job's group has no leader right now; retry in a second"
 _NO_LEADER: Final = CommandResult(None, NOT_LEADER, NO_LEADER)
 _command_of: Final = itemgetter(1)
-_NEW_WORK: Final = frozenset({Create, CreateFlow, CreateWithKey, PutSchedule})
 
 
 async def _wait_for_leader() -> None:
@@ -479,12 +479,7 @@ def _refused(answer: CommandResult) -> Reply:
 
 def _is_urgent(pairs: Sequence[tuple[int, AnyCommand]]) -> bool:
     """Whether it is taken beyond the bound for new work."""
-    return _NEW_WORK.isdisjoint(map(type, map(_command_of, pairs)))
-
-
-def _is_safe(command: AnyCommand) -> bool:
-    """Whether applying it twice is as good as once. A job without a key would be there twice."""
-    return not (isinstance(command, Create) and not command.fingerprint)
+    return NEW_WORK.isdisjoint(map(type, map(_command_of, pairs)))
 
 
 def _is_gone(command: AnyCommand, answer: CommandResult) -> bool:

@@ -1,0 +1,130 @@
+"""The table of how each kind of command is routed, queued and batched. Every command in `commands.py` needs a row in `TRAITS`.
+
+The code that applies a command is listed separately, in `engine/machine.py`. Hot paths test membership in the sets at the end of this
+module, which are derived from the table.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any, Final
+
+from wheelsched.model import commands as c
+
+
+class Repeat(Enum):
+    """Whether a command may be proposed again when the outcome of the first proposal is unknown."""
+
+    SAFE = auto()  # applying it twice has the same result as applying it once
+    WITH_KEY = auto()  # safe only if it has a `fingerprint`, which means that the request had an idempotency key
+
+
+class Due(Enum):
+    """Whether a command can leave a job that is due at once, so that a `Fire` should follow it in the same log entry."""
+
+    NEVER = auto()
+    ALWAYS = auto()
+    UNLESS_DELAYED = auto()  # unless its `delay_ms` is positive
+    UNLESS_LATER = auto()  # unless its `delay_ms` is positive or its `run_at_ms` is in the future
+
+
+@dataclass(frozen=True, slots=True)
+class Traits:
+    """What the layers between the API and the state machine need to know about one kind of command.
+
+    `repeat`: whether the router may resend the command after a lost response.
+    `due`: whether the command can make a job due.
+    `one_job`: its `job_id` names the one existing row that it reads or changes.
+    `needs_lease`: the leader issues it from its own clock and memory, so it is accepted only while the leader lease is valid.
+    `new_work`: it adds jobs or schedules, so it is rejected before other commands when the node is overloaded.
+    `constant_work`: it touches a few rows whatever the state is. `scheduler/entry_budget.py` must weigh every other command.
+    """
+
+    repeat: Repeat
+    due: Due = Due.NEVER
+    one_job: bool = False
+    needs_lease: bool = False
+    new_work: bool = False
+    constant_work: bool = False
+
+
+TRAITS: Final[dict[type[c.Command], Traits]] = {
+    # Jobs
+    c.Create: Traits(Repeat.WITH_KEY, Due.UNLESS_LATER, new_work=True, constant_work=True),
+    c.CreateFlow: Traits(Repeat.WITH_KEY, Due.UNLESS_LATER, new_work=True),
+    c.CreateWithKey: Traits(Repeat.WITH_KEY, Due.UNLESS_LATER, new_work=True),
+    c.Update: Traits(Repeat.SAFE, Due.UNLESS_LATER, one_job=True),
+    c.Cancel: Traits(Repeat.SAFE, one_job=True),
+    c.Clear: Traits(Repeat.SAFE, one_job=True),
+    c.RunNow: Traits(Repeat.SAFE, Due.ALWAYS, one_job=True),
+    c.Redrive: Traits(Repeat.SAFE, Due.UNLESS_DELAYED, one_job=True),
+    c.Discard: Traits(Repeat.SAFE, one_job=True, constant_work=True),
+    c.KeepAnswer: Traits(Repeat.SAFE, one_job=True, constant_work=True),
+    c.Fire: Traits(Repeat.SAFE, needs_lease=True),
+    c.Purge: Traits(Repeat.SAFE),
+    # Attempts
+    c.Claim: Traits(Repeat.SAFE, needs_lease=True),
+    c.Complete: Traits(Repeat.SAFE, one_job=True),
+    c.Extend: Traits(Repeat.SAFE, one_job=True, constant_work=True),
+    c.Expire: Traits(Repeat.SAFE, one_job=True, needs_lease=True),
+    c.Release: Traits(Repeat.SAFE, one_job=True),
+    # Queues
+    c.PutQueue: Traits(Repeat.SAFE, constant_work=True),
+    c.PauseQueue: Traits(Repeat.SAFE, constant_work=True),
+    # Schedules
+    c.PutSchedule: Traits(Repeat.SAFE, new_work=True),
+    c.DropSchedule: Traits(Repeat.SAFE, constant_work=True),
+    c.PauseSchedule: Traits(Repeat.SAFE, constant_work=True),
+    c.Occur: Traits(Repeat.SAFE, Due.ALWAYS, needs_lease=True),
+    c.Rezone: Traits(Repeat.SAFE, constant_work=True),
+    c.StartRun: Traits(Repeat.SAFE, Due.UNLESS_LATER),
+    c.Backfill: Traits(Repeat.SAFE, Due.ALWAYS),
+    # Events
+    c.TrimFeed: Traits(Repeat.SAFE),
+    c.NameFeed: Traits(Repeat.SAFE, constant_work=True),
+    c.TellTrouble: Traits(Repeat.SAFE, constant_work=True),
+    c.PutSink: Traits(Repeat.SAFE),
+    c.DropSink: Traits(Repeat.SAFE, constant_work=True),
+    c.NoteSinkProgress: Traits(Repeat.SAFE, constant_work=True),
+    # Tenants
+    c.PutTenant: Traits(Repeat.SAFE, constant_work=True),
+    c.DropTenant: Traits(Repeat.SAFE),
+    c.WipeTenant: Traits(Repeat.SAFE),
+    c.CreateToken: Traits(Repeat.SAFE),
+    c.RotateToken: Traits(Repeat.SAFE),
+    c.RevokeToken: Traits(Repeat.SAFE, constant_work=True),
+    c.NoteTokensUsed: Traits(Repeat.SAFE),
+    c.PutSigningKey: Traits(Repeat.SAFE, constant_work=True),
+    c.RecordChange: Traits(Repeat.SAFE, constant_work=True),
+    # Cluster
+    c.ChangeMembers: Traits(Repeat.SAFE),
+    c.RaiseFormat: Traits(Repeat.SAFE, constant_work=True),
+    c.ReleaseHold: Traits(Repeat.SAFE, constant_work=True),
+}
+
+ONE_JOB: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.one_job)
+NEEDS_LEASE: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.needs_lease)
+NEW_WORK: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.new_work)
+CONSTANT_WORK: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.constant_work)
+_SAFE_TO_REPEAT: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.repeat is Repeat.SAFE)
+_ALWAYS_DUE: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.due is Due.ALWAYS)
+_DUE_UNLESS_DELAYED: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.due is Due.UNLESS_DELAYED)
+_DUE_UNLESS_LATER: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.due is Due.UNLESS_LATER)
+
+
+def is_safe_to_repeat(command: Any) -> bool:
+    """Return whether applying the command twice has the same result as applying it once."""
+    return type(command) in _SAFE_TO_REPEAT or bool(command.fingerprint)
+
+
+def may_be_due(command: Any, stamp_ms: int) -> bool:
+    """Return whether the command can leave a job that is due at `stamp_ms`, so that a `Fire` should follow it in the same entry.
+
+    A false positive costs a few bytes. A false negative only delays the job until its timer fires in the next sweep.
+    """
+    kind = type(command)
+    if kind in _DUE_UNLESS_LATER:
+        is_due: bool = command.run_at_ms <= stamp_ms and command.delay_ms <= 0
+        return is_due
+    return kind in _ALWAYS_DUE or (kind in _DUE_UNLESS_DELAYED and command.delay_ms <= 0)
