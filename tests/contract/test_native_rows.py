@@ -43,9 +43,11 @@ from wheelsched.model.rows import (
 from wheelsched.model.schedules import Run
 from wheelsched.model.states import LEASED, Outcome
 from wheelsched.raft import EntryKind, HardState, make_entry
-from wheelsched.scheduler import claim_lookup as finding
+from wheelsched.scheduler import claim_lookup
 from wheelsched.scheduler.claim_lookup import ReservedJob
 from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.scheduler.fast_path import BatchedJobTracker
+from wheelsched.scheduler.job_tracker import JobTracker
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog
 
@@ -263,7 +265,7 @@ async def memories(batches: list[list[Create]], *, one_by_one: bool) -> Any:
         seen = []
         with pytest.MonkeyPatch.context() as patch:
             if one_by_one:
-                patch.setattr("wheelsched.scheduler.dispatcher._ROWS", None)
+                patch.setattr(BatchedJobTracker, "on_change", JobTracker.on_change)
             for batch in batches:
                 replies = await node.node.propose_many(batch)
                 assert not any(reply.refusal for reply in replies)
@@ -329,7 +331,7 @@ def states(draw: st.DrawFn) -> JobState:
 @SETTINGS
 @given(made=st.lists(states(), min_size=1, max_size=8, unique_by=lambda state: state.serial), rank=st.integers(0, 99), data=st.data())
 def test_from_ready_records_to_jobs_handed_over(made: list[JobState], rank: int, data: st.DataObject) -> None:
-    seeks_of, found_in, hand_over = finding.PLAIN
+    seeks_of, found_in, hand_over = claim_lookup.seeks_of, claim_lookup.found_in, claim_lookup.hand_over
     group_count = 8
     records = [TIMER.pack(state.fire_at_ms, state.serial, state.version, timer_word(3, state.priority, KIND_JOB)) for state in made]
     taken = [(0, b"".join(records[:4])), (1, b"".join(records[4:]))]

@@ -10,12 +10,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from wheelsched._native import compiled
 from wheelsched.core.ids import group_of_serial
-from wheelsched.engine.job_cache import CachedJob, JobCache
+from wheelsched.engine.job_cache import CachedJob
 from wheelsched.model import keys
 from wheelsched.model.rows import TIMER, ClaimedJob, JobSpec, JobState, split_job
-from wheelsched.store import Store
 
 if TYPE_CHECKING:
     from wheelsched.scheduler.schedule_limits import Cap
@@ -33,15 +31,6 @@ class ReservedJob(msgspec.Struct, frozen=True, gc=False):
 
 
 Records = Sequence[tuple[int, bytes]]  # by lane, packed
-
-
-def find(store: Store, book: JobCache, taken: Records, group_count: int) -> tuple[dict[int, list[ReservedJob]], list[ReservedJob], int]:
-    """(the jobs of reserved records by group, those that may have a cap, how many records are stale: their rows are gone)."""
-    # Jobs that are found and put aside make no entry, which would trim it. First, for a page that went later would pass for a stale record.
-    book.trim()
-    if seeks := seeks_of(taken, book.by_serial, group_count):
-        book.add_rows(store, store.find(keys.JOBS, seeks))
-    return found_in(taken, book.by_serial, group_count, ReservedJob)
 
 
 def seeks_of(taken: Records, pages: dict[int, CachedJob], group_count: int, /) -> list[bytes]:
@@ -92,8 +81,3 @@ def hand_over(
         order.append(((rank << 3 | state.lane << 2 | state.priority) << 48 | state.fire_at_ms, state.serial))
         handed.append(kind(state, decode_spec(spec), payload))
     return dropped
-
-
-PLAIN = (seeks_of, found_in, hand_over)
-if not TYPE_CHECKING and (_rows := compiled("rows")) is not None:
-    seeks_of, found_in, hand_over = _rows.seeks_of, _rows.found_in, _rows.hand_over

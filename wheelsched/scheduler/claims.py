@@ -20,7 +20,8 @@ from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.model.commands import AnyCommand, Claim, Release, Reply
 from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec, shelf_of_word
-from wheelsched.scheduler.claim_lookup import ReservedJob, find, hand_over
+from wheelsched.scheduler.claim_lookup import ReservedJob
+from wheelsched.scheduler.fast_path import find, hand_over
 from wheelsched.scheduler.queues import QueueState, Reservation, TenantCap, Waiter
 from wheelsched.scheduler.schedule_limits import Cap, Caps
 from wheelsched.store import Store

@@ -24,7 +24,7 @@ from wheelsched.scheduler.key_limits import LargeKeys
 from wheelsched.scheduler.leases import Leases
 from wheelsched.scheduler.loader import TimerLoader
 from wheelsched.scheduler.occurrences import Occurrences
-from wheelsched.scheduler.queues import QueueRegistry
+from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.schedule_limits import Caps
 from wheelsched.scheduler.timers import Timers
 from wheelsched.store import Store

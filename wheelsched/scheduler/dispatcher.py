@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from bisect import insort
-from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TypeVar
 
-from wheelsched._native import compiled
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import Unavailable
@@ -33,7 +30,6 @@ from wheelsched.model.effects import (
 )
 from wheelsched.model.rates import last_start_key, latest_start_ms
 from wheelsched.model.rows import (
-    CALLBACK_SHELF,
     QUEUE_NUMBER_MAX,
     TIMER_BYTES,
     JobState,
@@ -43,12 +39,10 @@ from wheelsched.model.rows import (
     decode_queue,
     decode_spec,
     decode_state,
-    job_key_of,
-    place_of,
     shelf_of,
     shelf_of_word,
 )
-from wheelsched.model.states import LANES, Lane, Outcome, Status, due_at_ms, status_of
+from wheelsched.model.states import LANES, Lane, Status, status_of
 from wheelsched.model.tenants import SYSTEM, tenant_key
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics
@@ -59,12 +53,17 @@ from wheelsched.scheduler.callback_queue import CallbackQueue
 from wheelsched.scheduler.claims import Claims
 from wheelsched.scheduler.consistency_check import ConsistencyCheck
 from wheelsched.scheduler.entry_budget import EntryBudget
+from wheelsched.scheduler.fast_path import Tracker
 from wheelsched.scheduler.firing import FireLoop
+from wheelsched.scheduler.job_metrics import JobMetrics
+from wheelsched.scheduler.job_tracker import Ready
 from wheelsched.scheduler.key_limits import KeyReader, LargeKeys
 from wheelsched.scheduler.leases import Lease, Leases
 from wheelsched.scheduler.loader import TimerLoader
 from wheelsched.scheduler.occurrences import Occurrences
-from wheelsched.scheduler.queues import QueueRegistry, QueueState
+from wheelsched.scheduler.queue_registry import QueueRegistry
+from wheelsched.scheduler.queues import QueueState
+from wheelsched.scheduler.refill import Refiller, unpark_keys
 from wheelsched.scheduler.retention import JobPurger
 from wheelsched.scheduler.schedule_limits import Caps
 from wheelsched.scheduler.structures import split_by_queue
@@ -75,22 +74,8 @@ from wheelsched.store import Store
 from wheelsched.store.scan_bounds import ScanBounds
 from wheelsched.store.scanning import scan_rows
 
-T = TypeVar("T")
-Ready = tuple[list[tuple[JobState, QueueState]], list[tuple[JobState, QueueState]]]  # by lane
-
-# Looked up once, for every command passes here: an enum member costs 0.1 us a time.
-_CANCEL_REQUESTED, _DEAD, _DISCARDED = int(Status.CANCEL_REQUESTED), int(Status.DEAD), int(Status.DISCARDED)
-_LEASED = (int(Status.RUNNING), int(Status.CANCEL_REQUESTED))
 _QUEUED = Status.QUEUED
 _CELLS = {status: slice(status * 3, status * 3 + 3) for status in Status if status < Status.DISCARDED}
-_LEASE_EXPIRED, _SUCCEEDED = int(Outcome.LEASE_EXPIRED), int(Outcome.SUCCEEDED)
-_FAILURES = frozenset({Outcome.RETRYABLE_FAILURE, Outcome.FATAL_FAILURE, Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT})
-
-_ROWS = compiled("rows")  # None: each job is put where it belongs by itself
-
-# A refill reads this many index rows and their states: about 4 ms.
-REFILL_ROWS = 512
-REFILL_INTERVAL_S = 0.02
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +130,8 @@ class Dispatcher:
         )
         self.caps = Caps(self._read_limit, self._count_runs, self.key_reader.new_cap, group_count=group_count)
         self._large_keys = LargeKeys(store, replicas.book, self.caps, self.key_reader, group_count=group_count)
-        self.claims = Claims(store, replicas, group_count, self.caps, self._on_started)
+        recorder = JobMetrics(metrics, self.queues)
+        self.claims = Claims(store, replicas, group_count, self.caps, recorder.on_started)
         self.callbacks = self.claims.calls = CallbackQueue(self.claims, places, weight_of, lambda: self.firing.give_way())
         self.loader = TimerLoader(
             store,
@@ -208,7 +194,22 @@ class Dispatcher:
             if make_purger is None
             else make_purger(self.queues, self.led)
         )
-        self._lane_prefixes = [[keys.job_range(group, lane, 0)[:3] for group in range(group_count)] for lane in Lane]
+        self._tracker = Tracker(
+            heads,
+            self.queues,
+            self.timers,
+            self.leases,
+            self.caps,
+            self._large_keys,
+            self.loader,
+            self.firing,
+            self.callbacks,
+            recorder,
+            metrics,
+            watermark_ms=replicas.watermark_ms,
+            group_count=group_count,
+        )
+        self._refiller = Refiller(self.queues, self.loader, self._large_keys, self.claims, self.firing, self._suspended)
 
     # Start, stop, start again.
 
@@ -297,7 +298,7 @@ class Dispatcher:
             tasks.create_task(self.occurrences.run(), name="occurrences")
             tasks.create_task(self.leases.run(), name="leases")
             tasks.create_task(self.loader.run(), name="loader")
-            tasks.create_task(self._refill(), name="refill")
+            tasks.create_task(self._refiller.run(), name="refill")
             tasks.create_task(self.audit.run(), name="audit")
             tasks.create_task(self.purging.run(), name="purging")
             tasks.create_task(self.callbacks.run(), name="callbacks")
@@ -336,7 +337,7 @@ class Dispatcher:
         for effect in effects:
             match effect:
                 case JobsChanged():
-                    self._jobs_changed(group, effect, ready, packed, touched)
+                    self._tracker.on_change(group, effect, ready, packed, touched)
                 case Fired():
                     self.firing.on_watermark(group, effect.watermark_ms)
                 case QueueChanged():
@@ -358,175 +359,9 @@ class Dispatcher:
             if ready[lane] or packed[lane]:
                 self._ready(group, lane, pack(ready[lane]) + b"".join(packed[lane]))
         if self._large_keys.changed:
-            self._unpark_keys()
+            unpark_keys(self._large_keys, self.claims)
         for queue in touched:
             self.claims.serve(queue)
-
-    def _jobs_changed(
-        self, group: int, change: JobsChanged, ready: Ready, packed: tuple[list[bytes], list[bytes]], touched: dict[QueueState, None]
-    ) -> None:
-        if _ROWS is not None and not self.loader.is_reading:
-            if not change.befores and (change.afters[0].run is None or not change.afters[0].job_key):
-                self._created(group, change.afters, ready, packed)
-                return
-            if change.tallies:
-                self._moved(group, change, touched)
-                return
-        for before, after in change.pairs():
-            self._job_changed(group, change.cause, before, after, ready, touched)
-
-    def _job_changed(
-        self, group: int, cause: str, before: JobState | None, after: JobState | None, ready: Ready, touched: dict[QueueState, None]
-    ) -> None:
-        if cause == "adopt":
-            return  # the lease goes on as it is
-        state = after or before
-        assert state is not None
-        queue = self.queues.ensure(state.tenant, state.queue)
-        watermark_ms = self._replicas.watermark_ms(group)
-        if state.run is not None and state.job_key:
-            self._large_keys.on_change(state)
-        if before is not None:
-            if before.status != _DISCARDED:
-                queue.cells[before.status * 3 + before.priority] -= 1
-                queue.stored_bytes -= before.stored_bytes
-            if before.status <= _CANCEL_REQUESTED:
-                self._leave(group, cause, before, after, queue, watermark_ms, touched)
-            if before.status in _LEASED and (after is None or after.status not in _LEASED):
-                touched[queue] = None  # there is room under the queue's concurrency
-        if after is not None:
-            if after.status != _DISCARDED:
-                queue.cells[after.status * 3 + after.priority] += 1
-                queue.stored_bytes += after.stored_bytes
-            if after.status <= _CANCEL_REQUESTED:
-                self._enter(group, before, after, queue, watermark_ms, ready)
-        if queue.tenant != SYSTEM:
-            self._count(before, after, queue)
-
-    def _created(self, group: int, states: list[JobState], ready: Ready, packed: tuple[list[bytes], list[bytes]]) -> None:
-        """As `_job_changed` for each of them, with what they share done once."""
-        assert _ROWS is not None
-        watermark_ms = self._replicas.watermark_ms(group)
-        precise_ms, flexible_ms = (marks[group] for marks in self.timers.loaded_ms)
-        sorted_out = _ROWS.sort_created(states, watermark_ms, precise_ms, flexible_ms, self._number_of)
-        tallies, due, timers, first_ms, odd, has_callbacks = sorted_out
-        if has_callbacks:
-            self.callbacks.are_there.set()
-        for tenant, name, priority, count, stored_bytes, at_ms in tallies:
-            queue = self.queues.ensure(tenant, name)
-            queue.cells[priority] += count  # SCHEDULED is status 0
-            self._metrics.jobs_created += count if tenant != SYSTEM else 0
-            queue.stored_bytes += stored_bytes
-            prefix = queue.index_prefix(group)
-            if self._heads.lower_bound(keys.INDEX, prefix) is not prefix:
-                self._heads.note_put(keys.INDEX, prefix, prefix + keys.time_prefix(at_ms))
-        for lane in LANES:
-            if first_ms[lane] < 0:
-                continue
-            prefix = self._lane_prefixes[lane][group]
-            if self._heads.lower_bound(keys.JOBS, prefix) is not prefix:
-                self._heads.note_put(keys.JOBS, prefix, keys.job_range(group, lane, first_ms[lane]))
-            if due[lane]:
-                packed[lane].append(due[lane])
-            if timers[lane]:
-                self.timers.add_records(group, lane, timers[lane])
-                self.firing.wake(first_ms[lane])
-        for state in odd:
-            self._enter(group, None, state, self.queues.ensure(state.tenant, state.queue), watermark_ms, ready)
-
-    def _moved(self, group: int, change: JobsChanged, touched: dict[QueueState, None]) -> None:
-        """As `_job_changed` for jobs that were claimed or have succeeded, with what they share done once."""
-        is_claim = change.cause == "claim"
-        for tenant, name, before_status, after_status, priority, lane, count, grown_bytes in change.tallies:
-            queue = self.queues.ensure(tenant, name)
-            queue.cells[before_status * 3 + priority] -= count
-            queue.cells[after_status * 3 + priority] += count
-            queue.stored_bytes += grown_bytes
-            if is_claim:
-                queue.leave_queued(group, priority, count)
-            else:
-                touched[queue] = None  # there is room under the queue's concurrency
-                self._heads.note_deleted(keys.JOBS, self._lane_prefixes[lane][group], count)
-                self._heads.note_deleted(keys.INDEX, queue.index_prefix(group), count)
-                self._metrics.jobs_finished.add(tenant, name, after_status, count)
-        if is_claim:
-            self.leases.grant_many(change.afters)
-            return
-        self.leases.end_many(change.befores)
-        for ran_ms, count in _counted([after.finished_at_ms - after.started_at_ms for after in change.afters if after.tenant != SYSTEM]):
-            self._metrics.attempts[_SUCCEEDED] += count
-            self._metrics.run_duration.observe_many(max(ran_ms, 0) / 1000, count)
-
-    def _number_of(self, tenant: str, name: str) -> int:
-        return self.queues.ensure(tenant, name).number
-
-    def _leave(
-        self,
-        group: int,
-        cause: str,
-        before: JobState,
-        after: JobState | None,
-        queue: QueueState,
-        watermark_ms: int,
-        touched: dict[QueueState, None],
-    ) -> None:
-        """Take an unfinished job out of where its former state had put it."""
-        if before.status in _LEASED:
-            if after is None or after.status not in _LEASED:
-                self.leases.end(before.job_id)
-                if before.run is not None and not before.job_key:
-                    touched.update(dict.fromkeys(self.caps.unpark(self.caps.get(before))))
-        else:
-            if before.start_deadline_ms >= 0:
-                self.leases.unwatch_start(before.job_id)
-            if cause == "fire":
-                self.timers.on_named(group, before)
-            elif not self.loader.will_read(group, before):
-                self._leave_waiting(group, before, queue, watermark_ms)
-        if after is None or after.status > _CANCEL_REQUESTED or before.fire_at_ms != after.fire_at_ms or before.lane != after.lane:
-            # Job and index rows went, to `done` or to another time: the ranges' heads move on with them.
-            self._heads.note_deleted(keys.JOBS, self._lane_prefixes[before.lane][group])
-            self._heads.note_deleted(keys.INDEX, queue.index_prefix(group))
-
-    def _leave_waiting(self, group: int, before: JobState, queue: QueueState, watermark_ms: int) -> None:
-        if status_of(before, watermark_ms) is _QUEUED:
-            queue.leave_queued(group, before.priority)
-        else:
-            self.timers.cancel(group, before)
-            self.firing.withdraw(group, before.lane, before.fire_at_ms, before.serial, before.version)
-
-    def _enter(self, group: int, before: JobState | None, after: JobState, queue: QueueState, watermark_ms: int, ready: Ready) -> None:
-        """Put an unfinished job where its new state belongs."""
-        if after.callback:
-            self.callbacks.are_there.set()
-        if after.status in _LEASED:
-            self.leases.grant(after, is_claim=before is None or before.status not in _LEASED)
-            return
-        if before is None or before.status > _CANCEL_REQUESTED or before.fire_at_ms != after.fire_at_ms or before.lane != after.lane:
-            self._note_new_rows(group, after, queue)
-        if self.loader.will_read(group, after):
-            return
-        if status_of(after, watermark_ms) is _QUEUED:
-            if after.run is not None and self._large_keys.parks(queue, after):
-                queue.make_ready(group, after.lane, shelf_of(after), b"", 1)
-            else:
-                ready[after.lane].append((after, queue))
-        else:
-            self.timers.add(group, after, queue)
-            self.firing.wake(due_at_ms(after))
-        if after.held and after.run is not None:
-            return  # a start deadline counts from the firing
-        if after.start_deadline_ms >= 0 and after.attempt == 0 and after.fire_at_ms < self.timers.loaded_ms[after.lane][group]:
-            self.leases.watch_start(after.job_id, after.fire_at_ms + after.start_deadline_ms)
-
-    def _note_new_rows(self, group: int, after: JobState, queue: QueueState) -> None:
-        """Job and index rows came: a head beyond them moves back."""
-        prefix = self._lane_prefixes[after.lane][group]
-        if self._heads.lower_bound(keys.JOBS, prefix) is not prefix:
-            self._heads.note_put(keys.JOBS, prefix, job_key_of(group, after))
-        prefix = queue.index_prefix(group)
-        if self._heads.lower_bound(keys.INDEX, prefix) is not prefix:
-            self._heads.note_put(keys.INDEX, prefix, prefix + place_of(after))
 
     def _queue_changed(self, tenant: str, name: str) -> None:
         row = self._store.get(keys.META, keys.queue_row_key(tenant, name))
@@ -549,10 +384,6 @@ class Dispatcher:
         self.caps.unpark_all()
         self.claims.serve_soon(queue)
 
-    def _unpark_keys(self) -> None:
-        for queue in self._large_keys.unpark_changed():
-            self.claims.serve_soon(queue)
-
     def _ready(self, group: int, lane: int, records: bytes, *, is_fired: bool = False) -> None:
         """QUEUED jobs of a group, packed: into their ready queues, and to whoever waits for them."""
         for key, batch in split_by_queue(records):
@@ -568,7 +399,7 @@ class Dispatcher:
             if is_fired and queue.tenant != SYSTEM:
                 self._metrics.jobs_fired += len(batch) // TIMER_BYTES
         if self._large_keys.changed:
-            self._unpark_keys()
+            unpark_keys(self._large_keys, self.claims)
 
     def _on_swept(self, swept: Sequence[DueTimers]) -> None:
         if self.claims.waiter_count and self.claims.is_open:
@@ -636,90 +467,10 @@ class Dispatcher:
         if status_of(state, watermark_ms) is _QUEUED and queue.is_on_disk_alone(state.lane, shelf_of(state), place):
             queue.let_back(state.lane, shelf_of(state), pack([(state, queue)]))  # it is counted already, and comes with the refill
             return
-        self._enter(group, state, state, queue, watermark_ms, ready)
+        self._tracker.enter(group, state, state, queue, watermark_ms, ready)
         self._ready(group, state.lane, pack(ready[state.lane]))
 
-    # Spilled ready queues.
-
-    async def _refill(self) -> None:
-        """Read spilled jobs again before their ready queue runs dry, a slice a turn."""
-        while True:
-            self._suspended.tick()  # this loop wakes often enough, and a timer of its own would cost an idle node CPU
-            if not await self._refill_once():
-                await asyncio.sleep(REFILL_INTERVAL_S)
-
-    async def _refill_once(self) -> bool:
-        """A slice for each ready queue that runs low; False where none does."""
-        busy = False
-        if (sorted_queue := self._large_keys.sort_slice()) is not None:
-            self._unpark_keys()
-            self.claims.serve(sorted_queue)
-            busy = True
-            await self.firing.give_way()
-            await asyncio.sleep(0)
-        for queue in self.queues.spilled():
-            for lane, shelf, _ in list(queue.spilled()):
-                if shelf >= CALLBACK_SHELF or len(queue.ready_queue(lane, shelf)) > 2 * REFILL_ROWS:  # else workers would run dry
-                    await self.firing.give_way()
-                self._refill_slice(queue, lane, shelf)
-                busy = True
-                await asyncio.sleep(0)
-        return busy
-
-    def _refill_slice(self, queue: QueueState, lane: int, shelf: int) -> None:
-        mark = queue.ready_queue(lane, shelf).spilled_from
-        if mark is None:
-            return  # read by the other caller meanwhile
-        records, reached = self.loader.refill(queue, lane, shelf, mark, REFILL_ROWS)
-        queue.note_refill(lane, shelf, reached, records)
-        self._unpark_keys()
-        self.claims.serve(queue)
-
     # What is counted and seen.
-
-    def _on_started(self, queue: QueueState, states: list[JobState]) -> None:
-        """Attempts were handed out: the first one says how late a job is."""
-        if not states:
-            return
-        if queue.settings.rate_burst >= 0 and queue.settings.strict_burst:
-            queue.note_started(len(states))
-        hour = self.queues.hours[queue.tenant]
-        hour.add("started", states[0].started_at_ms, len(states))
-        queue.activity.starts.add(states[0].started_at_ms, len(states))
-        # A snoozed job is on attempt 1 again, but it is not late. Version 2 is the common case: created, then claimed.
-        starts = _counted(
-            [
-                (state.lane, state.started_at_ms, state.fire_at_ms)
-                for state in states
-                if state.version == 2 or (state.attempt == 1 and state.started_at_ms == state.first_started_at_ms)
-            ]
-        )
-        for (lane, started_at_ms, fire_at_ms), count in starts:
-            late_ms = max(started_at_ms - fire_at_ms, 0)
-            if queue.tenant != SYSTEM:
-                self._metrics.lateness.observe(lane, late_ms / 1000, count)
-            queue.activity.lateness.add(started_at_ms, late_ms, count)
-            hour.lateness[lane].add(started_at_ms, late_ms, count)
-
-    def _count(self, before: JobState | None, after: JobState | None, queue: QueueState) -> None:
-        if before is None:
-            self._metrics.jobs_created += 1
-        if after is None or before is None:
-            return
-        if before.status in _LEASED and after.status not in _LEASED:
-            outcome = after.outcome
-            self._metrics.attempts[outcome] += 1
-            self._metrics.run_duration.observe(max(after.updated_at_ms - before.started_at_ms, 0) / 1000)
-            if outcome in _FAILURES:
-                self.queues.hours[queue.tenant].add("failed", after.updated_at_ms)
-            if outcome == _LEASE_EXPIRED:
-                self._metrics.lease_expired += 1
-        if before.status <= _CANCEL_REQUESTED < after.status:
-            if after.status == _DEAD:
-                self.queues.hours[queue.tenant].add("dead", after.updated_at_ms)
-                queue.activity.deaths.add(after.updated_at_ms)
-                queue.activity.last_dead_id = after.job_id
-            self._metrics.jobs_finished.add(queue.tenant, queue.name, after.status)
 
     def statistics(self) -> DispatchStatistics:
         ready = [ready for queue in self.queues for _, _, ready in queue.ready_queues()]
@@ -769,10 +520,5 @@ class Dispatcher:
         self.leases.turn()
         await self.purging.turn()
         await self._replicas.wait_idle()
-        while await self._refill_once():
+        while await self._refiller.run_once():
             pass
-
-
-def _counted(values: list[T]) -> Iterable[tuple[T, int]]:
-    """Each with how often it is there. Mostly all are alike, and a `Counter` costs 3 us before it has counted anything."""
-    return ((values[0], len(values)),) if values and values.count(values[0]) == len(values) else Counter(values).items()

@@ -12,7 +12,8 @@ from typing import Final
 
 from wheelsched.engine import JobCache
 from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, shelf_of
-from wheelsched.scheduler.queues import UNLIMITED, QueueRegistry, QueueState
+from wheelsched.scheduler.queue_registry import QueueRegistry
+from wheelsched.scheduler.queues import UNLIMITED, QueueState
 from wheelsched.scheduler.timers import DueTimers
 
 # Records are looked at one by one here. Where more are due at once, the second wait is the least of what they wait for.

@@ -28,7 +28,8 @@ from wheelsched.model.rows import (
 )
 from wheelsched.model.states import LEASED, Lane, Status, due_at_ms, status_of
 from wheelsched.scheduler.leases import Lease, Leases
-from wheelsched.scheduler.queues import QueueRegistry, QueueState
+from wheelsched.scheduler.queue_registry import QueueRegistry
+from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.timers import Timers, pack
 from wheelsched.scheduler.wakeup import Wakeup
 from wheelsched.store import Rows, Store

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, Protocol, Self
 
@@ -16,7 +15,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.model import keys
 from wheelsched.model.rows import CALLBACK_SHELF, TIMER_BYTES, ClaimedJob, QueueSettings
 from wheelsched.model.states import LANES, Status
-from wheelsched.scheduler.queue_stats import HourlySeries, QueueStats
+from wheelsched.scheduler.queue_stats import QueueStats
 from wheelsched.scheduler.strict_rate import NEVER_STARTED, StrictBucket
 from wheelsched.scheduler.structures import PriorityShares, ReadyQueue, without_partitions
 
@@ -647,103 +646,3 @@ class Waiter:
             for later in [other for other in queue.waiters if other.number > self.number]:
                 del queue.waiters[later]
                 queue.waiters[later] = None
-
-
-class QueueRegistry:
-    """All queues this node has seen, by name and by number."""
-
-    def __init__(
-        self, clock: Clock, ready_max: int, last_start_ms: Callable[[QueueState], int], wants_callbacks: Callable[[str], bool]
-    ) -> None:
-        self._clock = clock
-        self._last_start_ms = last_start_ms
-        self._ready_max = ready_max
-        self._by_name: dict[tuple[str, str], QueueState] = {}
-        self._by_tenant: dict[str, dict[str, QueueState]] = {}
-        self._by_number: list[QueueState | None] = []
-        self.hours: defaultdict[str, HourlySeries] = defaultdict(HourlySeries)  # by tenant
-        self._tenant_caps: dict[str, TenantCap] = {}
-        # Those with jobs on disk alone, and maybe some that had: whoever refills looks at these, for all of them may be 100,000.
-        self._spilling: dict[QueueState, None] = {}
-        self._sharing: LimitSharingHook | None = None
-        self._wants_callbacks = wants_callbacks
-
-    def share(self, sharing: LimitSharingHook) -> None:
-        """From now on caps and rates are those of a cluster: this node starts only what it is allowed to."""
-        self._sharing = sharing
-        for queue in (*self, *self._tenant_caps.values()):
-            self._begin_sharing(queue, sharing)
-
-    @staticmethod
-    def _begin_sharing(queue: QueueState, sharing: LimitSharingHook) -> None:
-        queue.sharing, queue.allowance = sharing, 0
-        queue.drop_tokens()
-        sharing.on_settings(queue)
-
-    def get(self, tenant: str, name: str) -> QueueState | None:
-        return self._by_name.get((tenant, name))
-
-    def get_capped(self, tenant: str, name: str) -> QueueState | None:
-        """A queue; without a name, the tenant's cap."""
-        return self.get(tenant, name) if name else self._tenant_caps.get(tenant)
-
-    def cap_tenant(self, tenant: str, max_concurrency: int) -> list[QueueState]:
-        """Set a tenant's cap, -1 for none; returns the queues that the one before held back."""
-        cap = self._tenant_caps.get(tenant)
-        if max_concurrency == (-1 if cap is None else cap.settings.max_concurrency):
-            return []
-        if cap is None:
-            cap = self._tenant_caps[tenant] = TenantCap(tenant, self._clock, self.of_tenant)
-            if self._sharing is not None:
-                self._begin_sharing(cap, self._sharing)
-        elif max_concurrency < 0:
-            del self._tenant_caps[tenant]
-        for queue in self.of_tenant(tenant):
-            queue.tenant_cap = self._tenant_caps.get(tenant)
-            cap.recount(queue)
-        cap.set_settings(QueueSettings(max_concurrency=max_concurrency))
-        return list(cap.held_back)
-
-    def ensure(self, tenant: str, name: str) -> QueueState:
-        queue = self._by_name.get((tenant, name))
-        if queue is None:
-            queue = QueueState(
-                tenant, name, len(self._by_number), self._clock, self._ready_max, self._spilling, self._last_start_ms, self._wants_callbacks
-            )
-            queue.tenant_cap = self._tenant_caps.get(tenant)
-            self._by_name[(tenant, name)] = self._by_tenant.setdefault(tenant, {})[name] = queue
-            self._by_number.append(queue)
-            if tenant not in self.hours:
-                self.hours[tenant] = HourlySeries()
-            if self._sharing is not None:
-                self._begin_sharing(queue, self._sharing)
-        return queue
-
-    def forget(self, tenant: str, name: str) -> None:
-        """Its tenant is gone. Timers may still hold its number, which is never given again."""
-        if (queue := self._by_name.pop((tenant, name), None)) is not None:
-            self._by_number[queue.number] = None
-            self._spilling.pop(queue, None)
-            del self._by_tenant[tenant][name]
-            if not self._by_tenant[tenant]:
-                del self._by_tenant[tenant]
-                del self.hours[tenant]
-
-    def of_tenant(self, tenant: str) -> Collection[QueueState]:
-        return self._by_tenant.get(tenant, {}).values()
-
-    def by_number(self, number: int) -> QueueState | None:
-        """Return None if the queue was deleted with its tenant."""
-        return self._by_number[number]
-
-    def spilled(self) -> list[QueueState]:
-        """Queues with QUEUED jobs on disk alone. O(of them)."""
-        for queue in [queue for queue in self._spilling if not queue.is_spilled]:
-            del self._spilling[queue]
-        return list(self._spilling)
-
-    def __iter__(self) -> Iterator[QueueState]:
-        return iter(self._by_name.values())
-
-    def __len__(self) -> int:
-        return len(self._by_name)

@@ -19,7 +19,8 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.model.rows import TIMER_BYTES, ClaimedJob
 from wheelsched.scheduler.claims import Claims
-from wheelsched.scheduler.queues import QueueRegistry, QueueState, Reservation
+from wheelsched.scheduler.queue_registry import QueueRegistry
+from wheelsched.scheduler.queues import QueueState, Reservation
 
 RENEW_MS: Final = 1_000
 DEMAND_MS: Final = 3_000

@@ -29,7 +29,7 @@ from wheelsched.model.rows import JobState
 from wheelsched.model.states import Status
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.containment import Contained
-from wheelsched.scheduler.queues import QueueRegistry
+from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.retention import JobPurger
 from wheelsched.store import Store
 from wheelsched.store.objects import ObjectStore

@@ -11,7 +11,8 @@ from typing import Final, NamedTuple
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model.states import Status
-from wheelsched.scheduler.queues import PRIORITY_COUNT, QueueRegistry
+from wheelsched.scheduler.queue_registry import QueueRegistry
+from wheelsched.scheduler.queues import PRIORITY_COUNT
 
 _UNFINISHED_CELLS: Final = Status.SUCCEEDED * PRIORITY_COUNT
 _QUEUES_AT_ONCE: Final = 2_000  # some 2 ms
