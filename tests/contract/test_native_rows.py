@@ -38,7 +38,7 @@ from wheelsched.model.rows import (
     encode_job,
     encode_row,
     encode_spec,
-    timer_word,
+    timer_flags,
 )
 from wheelsched.model.schedules import Run
 from wheelsched.model.states import LEASED, Outcome
@@ -333,7 +333,7 @@ def states(draw: st.DrawFn) -> JobState:
 def test_from_ready_records_to_jobs_handed_over(made: list[JobState], rank: int, data: st.DataObject) -> None:
     seeks_of, found_in, hand_over = claim_lookup.seeks_of, claim_lookup.found_in, claim_lookup.hand_over
     group_count = 8
-    records = [TIMER.pack(state.fire_at_ms, state.serial, state.version, timer_word(3, state.priority, KIND_JOB)) for state in made]
+    records = [TIMER.pack(state.fire_at_ms, state.serial, state.version, timer_flags(3, state.priority, KIND_JOB)) for state in made]
     taken = [(0, b"".join(records[:4])), (1, b"".join(records[4:]))]
     by_id = {state.job_id: state for state in made}
     pages = {

@@ -182,7 +182,7 @@ async def loads_group_by_group(self: TimerLoader) -> None:
         await self.rebuild_lane(0)
         await self.load_ahead()
         await self.rebuild_lane(1)
-        await self.waking.wait_until(self._clock.mono_ms() + min(1_000, self._horizon_ms // 3 + 1))
+        await self.wakeup.wait_until(self._clock.mono_ms() + min(1_000, self._horizon_ms // 3 + 1))
 
 
 def answers_after_expire(self: AttemptService, job_id: bytes, attempt: int, fencing: int, tenant: str) -> Any:
@@ -276,8 +276,8 @@ def loses_by_its_place(key: tuple[int, int], index: int, term: int) -> bool:
     return key[0] <= index
 
 
-def lets_back_unnoted(self: QueueState, lane: int, shelf: int, records: bytes) -> None:
-    self.ready_queue(lane, shelf).put_back(records)
+def lets_back_unnoted(self: QueueState, lane: int, ready_index: int, records: bytes) -> None:
+    self.ready_queue(lane, ready_index).put_back(records)
 
 
 async def follows_for_all_groups(self: TimeZoneService) -> ZonesReloaded:
@@ -336,11 +336,11 @@ BUGS: Final = (
     Bug("redriven run counts before it begins", ((schedules_module, "redriven", counts_at_once),), (("schedules", 60),)),
     Bug("pause loses what waits for its start", ((schedules_module, "_pass_until_now", passes_what_waits),), (("schedules", 30),)),
     Bug("missed by its instant, not its start", ((Timetable, "last_started", starts_at_its_instant),), (("schedules", 60),)),
-    Bug("schedule that cannot be computed", ((Occurrences, "_rest", ends_its_node),), (("schedules", 30),)),
+    Bug("schedule that cannot be computed", ((Occurrences, "_retry_later", ends_its_node),), (("schedules", 30),)),
     Bug("change sent again without its number", ((Forwarder, "_number", numbers_nothing),), (("plan lost_answers", 5),)),
     Bug("draining node offers nothing", ((RemoteClaims, "drain", ends_offers),), (("plan drain", 5),)),
     Bug("lost entries told one by one", ((raft_member_module, "_has_lost", loses_by_its_place),), (("plan lost_entries", 5),)),
-    Bug("spilled and forgotten", ((QueueState, "let_back", lets_back_unnoted),), (("schedules", 100),)),
+    Bug("spilled and forgotten", ((QueueState, "requeue", lets_back_unnoted),), (("schedules", 100),)),
     Bug("new zone data for groups of others", ((TimeZoneService, "_follow", follows_for_all_groups),), (("simulate zones", 20),)),
     Bug("end of a stale attempt accepted", ((attempts_module, "_leased", takes_any_token),), (("simulate", 20),)),
 )

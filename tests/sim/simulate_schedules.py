@@ -40,7 +40,7 @@ from wheelsched.model import keys
 from wheelsched.model.rows import ClaimedJob, JobState, decode_state, is_final
 from wheelsched.model.schedules import REASONS, Cause, Course, Definition, Reason, SkipRow
 from wheelsched.model.states import LEASED, Status
-from wheelsched.scheduler.occurrences import REST_MS
+from wheelsched.scheduler.occurrences import RETRY_DELAY_MS
 from wheelsched.services.views import JobRecord
 from wheelsched.store.errors import StoreFailed
 
@@ -488,7 +488,7 @@ class Simulation:
         self.zones.are_gone = True
         await self.node.advance(s=self.rng.choice((60.0, 1_200.0)))
         self.zones.are_gone = False
-        await self.node.advance(ms=REST_MS + 1)
+        await self.node.advance(ms=RETRY_DELAY_MS + 1)
 
     async def _lose_power(self, *, settle: bool = True, load: bool = True) -> None:
         await self.node.crash(keep_bytes_fraction=self.rng.choice((0.0, 0.3, 0.7, 1.0)))

@@ -37,7 +37,7 @@ class ExecutorPool:
     async def run(self) -> None:
         """Wait for the first callback; then keep the processes running."""
         self._running = asyncio.current_task()
-        await self._node.dispatcher.callbacks.are_there.wait()
+        await self._node.dispatcher.callbacks.any_seen.wait()
         with ExitStack() as folders:
             try:
                 async with asyncio.TaskGroup() as tasks:

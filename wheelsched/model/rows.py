@@ -35,22 +35,22 @@ KIND_JOB, KIND_HELD, KIND_RETRY, KIND_NEXT = 0, 1, 2, 3
 CALLBACK: Final = 1 << 31
 QUEUE_NUMBER_MAX: Final = (1 << 26) - 1
 # On which shelf of its lane a ready job lies: a task's is its priority, a callback's that and this.
-CALLBACK_SHELF: Final = 6
+CALLBACK_INDEX_BASE: Final = 6
 
 
-def timer_word(queue_number: int, priority: int, kind: int, callback: bool = False) -> int:
+def timer_flags(queue_number: int, priority: int, kind: int, callback: bool = False) -> int:
     """`queue_number` (26 bits, this process's number of a queue) << 5 | `priority` << 3 | `kind`, with `CALLBACK` where it is one."""
     return queue_number << 5 | priority << 3 | kind | (CALLBACK if callback else 0)
 
 
-def shelf_of_word(word: int) -> int:
+def ready_index_of_flags(word: int) -> int:
     """Of a ready record."""
-    return (word >> 3 & 3) + (CALLBACK_SHELF if word >= CALLBACK else 0)
+    return (word >> 3 & 3) + (CALLBACK_INDEX_BASE if word >= CALLBACK else 0)
 
 
-def shelf_of(state: JobState) -> int:
+def ready_index_of(state: JobState) -> int:
     """Of a QUEUED job."""
-    return state.priority + (CALLBACK_SHELF if state.callback else 0)
+    return state.priority + (CALLBACK_INDEX_BASE if state.callback else 0)
 
 
 class JobState(msgspec.Struct, array_like=True, frozen=True, gc=False):

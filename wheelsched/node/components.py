@@ -115,7 +115,7 @@ class Components:
             metrics,
             read_zones(),
             group_count=self.group_count,
-            places=settings.executor.max_concurrency,
+            callback_slots=settings.executor.max_concurrency,
             weight_of=self._weight_of,
             make_purger=partial(Archive, settings, store, replicas, clock, rng) if settings.archive.url else None,
         )
@@ -144,7 +144,7 @@ class Components:
         self.targets = TargetAdmin(dispatcher.callbacks, leaders, clock)
         self.signing = SigningKeys(store, clock, leaders.propose_meta, leaders.catch_up)
         self.blobs = BlobService(settings, store, replicas, leaders, clock, rng, lambda: dispatcher.on_hold)
-        self.archive = dispatcher.purging if isinstance(dispatcher.purging, Archive) else None
+        self.archive = dispatcher.purger if isinstance(dispatcher.purger, Archive) else None
         self.backups = BackupService(settings, store, clock, rng, read_at_leaders(store, leaders), cluster_id=self._cluster_id)
 
         # tenancy/

@@ -57,16 +57,16 @@ class VirtualTimeDriver:
 
     async def _go_to(self, clock: VirtualClock, to_ms: int) -> None:
         """Each event on the way at its own instant."""
-        await self._dispatcher.turn()
+        await self._dispatcher.run_once()
         steps = 0
         while (next_ms := self._dispatcher.next_event_ms()) is not None and next_ms <= to_ms:
             steps = 0 if next_ms > clock.wall_ms() else steps + 1
             invariant(steps < STANDSTILL_STEPS_MAX, "clock_moves", at_ms=next_ms)
             clock.advance_to(next_ms)
-            await self._dispatcher.turn()
+            await self._dispatcher.run_once()
         if to_ms > clock.wall_ms():
             clock.advance_to(to_ms)
-            await self._dispatcher.turn()
+            await self._dispatcher.run_once()
         self.is_settled = True
         for work in self._timed:
             await work.turn()

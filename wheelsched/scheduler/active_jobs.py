@@ -36,11 +36,11 @@ class ActiveJobs:
         """Whether all that has fired of these groups is in memory."""
         return not self._loader.is_behind or not any(map(self._loader.is_rebuilding, groups))
 
-    def waits_for_no_worker(self, place: bytes) -> bool:
+    def is_active(self, sort_key: bytes) -> bool:
         """Whether the job at a place is known to be leased, to retry later, or to be held. O(1)."""
-        _, serial, job_id = keys.parse_place(place)
+        _, serial, job_id = keys.parse_place(sort_key)
         group = group_of(job_id, self._group_count)
-        return self._leases.get(job_id) is not None or self._timers.special(group, serial) is not None
+        return self._leases.get(job_id) is not None or self._timers.details_of(group, serial) is not None
 
     async def find(self, groups: Collection[int], tenant: str, queue: str, statuses: Collection[Status]) -> AsyncIterator[list[bytes]]:
         """Where such jobs stand in `index` under the watermarks, as `keys.place`, in no order: those in `statuses`, and maybe some that
@@ -48,7 +48,7 @@ class ActiveJobs:
         # Taken in one turn: who moves from one to the other meanwhile is in one of them.
         leased = [] if LEASED.isdisjoint(statuses) else [*self._leases.states(), *self._timers.flows.states(groups)]
         wanted_of = (Status.SCHEDULED in statuses, Status.RETRYING in statuses)  # by `retry`
-        specials = {group: self._timers.specials(group) for group in groups} if any(wanted_of) else {}
+        all_details = {group: self._timers.all_details(group) for group in groups} if any(wanted_of) else {}
         is_any = Status.RUNNING in statuses
         for start in range(0, len(leased), _AT_ONCE):
             yield [
@@ -60,15 +60,15 @@ class ActiveJobs:
                 and (is_any or (lease := self._leases.get(state.job_id)) is None or lease.cancel_requested)
             ]
             await asyncio.sleep(0)
-        for group, of_group in specials.items():
+        for group, of_group in all_details.items():
             watermark_ms = self._watermark_ms(group)
             for start in range(0, len(of_group), _AT_ONCE):
                 yield [
-                    keys.place(special.fire_at_ms, special.serial, special.job_id)
-                    for special in of_group[start : start + _AT_ONCE]
-                    if special.fire_at_ms <= watermark_ms
-                    and wanted_of[special.retry]
-                    and special.queue.tenant == tenant
-                    and queue in ("", special.queue.name)
+                    keys.place(details.fire_at_ms, details.serial, details.job_id)
+                    for details in of_group[start : start + _AT_ONCE]
+                    if details.fire_at_ms <= watermark_ms
+                    and wanted_of[details.retry]
+                    and details.queue.tenant == tenant
+                    and queue in ("", details.queue.name)
                 ]
                 await asyncio.sleep(0)

@@ -8,7 +8,7 @@ from typing import Final
 
 from wheelsched.core.ids import group_of_serial
 from wheelsched.model import keys
-from wheelsched.model.rows import CALLBACK_SHELF, TIMER, JobState, decode_state, shelf_of
+from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER, JobState, decode_state, ready_index_of
 from wheelsched.model.states import Status, due_at_ms, status_of
 from wheelsched.scheduler.callback_targets import CallbackTargets
 from wheelsched.scheduler.queues import QueueState
@@ -32,18 +32,18 @@ class Backlog:
 
     def oldest_ms(self, queue: QueueState) -> int | None:
         """When the job became due that has waited longest, as far as one look tells."""
-        return min((due_ms for due_ms, _, _ in self._look(queue)[0]), default=None)
+        return min((due_ms for due_ms, _, _ in self._read_heads(queue)[0]), default=None)
 
     async def heads(self, queue: QueueState) -> list[Head]:
         """The first job of each ready queue. After a cancel of many, thousands of stale records may lie in front of it."""
         while True:
-            heads, dropped = self._look(queue)
+            heads, dropped = self._read_heads(queue)
             if dropped:
                 await asyncio.sleep(0)
             if dropped < _READS_AT_ONCE:
                 return heads
 
-    def _look(self, queue: QueueState) -> tuple[list[Head], int]:
+    def _read_heads(self, queue: QueueState) -> tuple[list[Head], int]:
         """The heads that were found, and how many records were dropped on the way, whose jobs have moved on."""
         heads: list[Head] = []
         dropped = 0
@@ -53,10 +53,10 @@ class Backlog:
             heads.append((*parked, True))
         # A record says it all unless some may be stale, or of retries: those stand at their `fire_at`, and have not waited since then.
         is_plain = _has_no_stale(queue) and queue.cells[_RETRIES] == queue.retrying
-        for lane, shelf, ready in queue.ready_queues():
+        for lane, ready_index, ready in queue.ready_queues():
             while dropped < _READS_AT_ONCE and (head := ready.head()) is not None:
                 if (due_ms := head[0] if is_plain else self._due_at_ms(lane, head)) is not None:
-                    heads.append((due_ms, lane, shelf >= CALLBACK_SHELF))
+                    heads.append((due_ms, lane, ready_index >= CALLBACK_INDEX_BASE))
                     break
                 ready.take(1)
                 dropped += 1
@@ -66,13 +66,13 @@ class Backlog:
 
     async def count_ahead(self, queue: QueueState, job: JobState, most: int) -> int:
         """Jobs of its kind that come before a QUEUED one by lane, priority and time; about `most` at most."""
-        own = (job.lane, shelf_of(job), job.fire_at_ms, job.serial)
+        own = (job.lane, ready_index_of(job), job.fire_at_ms, job.serial)
         ahead: list[tuple[int, tuple[int, int]]] = []
-        for lane, shelf, ready in queue.ready_queues():
-            if (shelf >= CALLBACK_SHELF) == job.callback and len(ahead) < 2 * most:
+        for lane, ready_index, ready in queue.ready_queues():
+            if (ready_index >= CALLBACK_INDEX_BASE) == job.callback and len(ahead) < 2 * most:
                 records = ready.take(2 * most)  # some may be stale
                 ready.put_back(records)
-                ahead += [(lane, record[:2]) for record in TIMER.iter_unpack(records) if (lane, shelf, *record[:2]) < own]
+                ahead += [(lane, record[:2]) for record in TIMER.iter_unpack(records) if (lane, ready_index, *record[:2]) < own]
         if _has_no_stale(queue):
             return len(ahead)
         count = 0
@@ -83,10 +83,10 @@ class Backlog:
                 break
         return count
 
-    def _due_at_ms(self, lane: int, place: tuple[int, int]) -> int | None:
+    def _due_at_ms(self, lane: int, sort_key: tuple[int, int]) -> int | None:
         """Of the job at (fire_at, serial); None where that is not QUEUED."""
-        group = group_of_serial(place[1], self._group_count)
-        for key, _ in self._store.find(keys.JOBS, [keys.job_seek(group, lane, *place)]):
+        group = group_of_serial(sort_key[1], self._group_count)
+        for key, _ in self._store.find(keys.JOBS, [keys.job_seek(group, lane, *sort_key)]):
             row = self._store.get(keys.STATE, keys.state_key(group, keys.parse_job_key(key)[4]))
             if row is not None and status_of(state := decode_state(row), self._watermark_ms(group)) is Status.QUEUED:
                 return due_at_ms(state)

@@ -19,12 +19,21 @@ from itertools import islice
 from typing import Final, NamedTuple, Protocol
 
 from wheelsched.core.schemas.callbacks import decode_target, origin_of
-from wheelsched.model.rows import CALLBACK_SHELF, TIMER, TIMER_BYTES, ClaimedJob, JobState, decode_spec, shelf_of_word, split_job
+from wheelsched.model.rows import (
+    CALLBACK_INDEX_BASE,
+    TIMER,
+    TIMER_BYTES,
+    ClaimedJob,
+    JobState,
+    decode_spec,
+    ready_index_of_flags,
+    split_job,
+)
 from wheelsched.model.states import Lane
 from wheelsched.scheduler.callback_targets import PACE_MS, CallbackSlot, CallbackTargets, Host, Target
 from wheelsched.scheduler.circuit_breaker import BreakerState, TargetHealth
 from wheelsched.scheduler.claim_lookup import ReservedJob
-from wheelsched.scheduler.parked import Place
+from wheelsched.scheduler.parked import ReadyQueueRef
 from wheelsched.scheduler.queues import PRIORITY_COUNT, CallbackReservation, QueueState, Reservation
 from wheelsched.scheduler.structures import DeficitRoundRobin, PriorityShares
 
@@ -51,7 +60,7 @@ class _Choice(NamedTuple):
     """What may be taken of a queue in one claim."""
 
     queue: QueueState
-    room: list[int]  # one number, which all lanes and priorities take from
+    capacity: list[int]  # one number, which all lanes and priorities take from
     taken: CallbackReservation
 
 
@@ -59,28 +68,28 @@ class CallbackQueue:
     """The callbacks of all queues of this node, and the calls that are under way."""
 
     def __init__(
-        self, claims: CallbackClaimer, places: int, weight_of: Callable[[str], int], give_way: Callable[[], Awaitable[None]]
+        self, claims: CallbackClaimer, slot_count: int, weight_of: Callable[[str], int], yield_to_due_jobs: Callable[[], Awaitable[None]]
     ) -> None:
-        """`places`: calls at once; `weight_of(tenant)`: its part of them while others want some, too; `give_way` as of `FireLoop`."""
+        """`places`: calls at once; `weight_of(tenant)`: its part of them while others want some, too."""
         self._claims = claims
         self._weight_of = weight_of
-        self.give_way = give_way
+        self.yield_to_due_jobs = yield_to_due_jobs
         self._loop = asyncio.get_running_loop()
-        self.targets = CallbackTargets(places, self.now_ms)
+        self.targets = CallbackTargets(slot_count, self.now_ms)
         # By tenant, queues some of whose callbacks are ready, perhaps. Apart, for one that may begin no more calls may have thousands.
         self._ready: dict[str, dict[QueueState, None]] = {}
-        self._turns = (DeficitRoundRobin(), DeficitRoundRobin())  # by lane
+        self._fair_queues = (DeficitRoundRobin(), DeficitRoundRobin())  # by lane
         self._shares: dict[str, PriorityShares] = {}  # by tenant
         self._waiters: dict[asyncio.Future[None], None] = {}
         self._chosen: dict[bytes, CallbackSlot] = {}  # by job: their claims are on their way through the log
         self._calls: dict[tuple[bytes, int], CallbackSlot] = {}  # by job and fencing token: handed out
         self._in_turn: set[str] = set()  # tenants whose next look takes from each queue in turn
-        self._in_vain: Counter[str] = Counter()  # of the last look, by tenant: how many more jobs were not let through than were
-        self._resting: set[str] = set()
-        self._rest_began, self._step_began = asyncio.Event(), asyncio.Event()
-        self._is_let_back_soon = False
+        self._parked_surplus: Counter[str] = Counter()  # of the last look, by tenant: how many more jobs were not let through than were
+        self._delayed: set[str] = set()
+        self._delay_began, self._step_began = asyncio.Event(), asyncio.Event()
+        self._is_unpark_scheduled = False
         self._is_draining = False
-        self.are_there = asyncio.Event()  # this node leads a callback, or has led one
+        self.any_seen = asyncio.Event()  # this node leads a callback, or has led one
 
     def now_ms(self) -> int:
         """The time that targets are judged by, monotonic."""
@@ -89,24 +98,24 @@ class CallbackQueue:
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._end_pauses(self._rest_began, 0, self._resting.clear), name="callbacks rest")
+            tasks.create_task(self._end_pauses(self._delay_began, 0, self._delayed.clear), name="callbacks rest")
             tasks.create_task(self._end_pauses(self._step_began, PACE_MS, self.targets.next_step), name="callbacks pace")
             await self._sweep()
 
     async def _end_pauses(self, began: asyncio.Event, pause_ms: int, end: Callable[[], None]) -> None:
         while await began.wait():
             await asyncio.sleep(pause_ms / 1000)
-            await self.give_way()
+            await self.yield_to_due_jobs()
             began.clear()
             end()
-            self._let_back()
+            self._unpark()
 
     async def _sweep(self) -> None:
         while True:
             await asyncio.sleep(SWEEP_S)
-            await self.give_way()
+            await self.yield_to_due_jobs()
             self.targets.sweep()
-            self._let_back()
+            self._unpark()
             # Of room that tasks and callbacks share in turn: whoever did not take its turn lets the other go on.
             for queue in self._next_queues(self._ready):
                 self._claims.serve(queue)
@@ -115,9 +124,9 @@ class CallbackQueue:
 
     def wants(self, tenant: str) -> bool:
         """See `queues.Calling`."""
-        return bool(self._waiters) and self.targets.tenant_room(tenant) > 0
+        return bool(self._waiters) and self.targets.tenant_capacity(tenant) > 0
 
-    def on_room(self, queue: QueueState) -> None:
+    def on_capacity(self, queue: QueueState) -> None:
         """Callbacks of a queue became ready, or may be taken again."""
         if queue.callback_count:
             self._ready.setdefault(queue.tenant, {})[queue] = None
@@ -165,50 +174,50 @@ class CallbackQueue:
     def _take(self, jobs_max: int) -> list[tuple[QueueState, Reservation]]:
         if not self._claims.is_open or not self._ready or self._is_draining:
             return []
-        self._judge_look()
+        self._review_last_take()
         by_tenant = self._choices()
         left = jobs_max
         for lane in Lane:
-            turns = self._turns[lane]
+            fair_queue = self._fair_queues[lane]
             available = {}
             for tenant, choices in by_tenant.items():
-                count = sum(min(choice.room[0], sum(_ready_in(choice.queue, lane))) for choice in choices)
+                count = sum(min(choice.capacity[0], sum(_ready_in(choice.queue, lane))) for choice in choices)
                 if (cap := choices[0].queue.tenant_cap) is not None:
-                    count = min(count, cap.own_room())  # each of its queues was told all of that
-                if count := min(count, self.targets.tenant_room(tenant)):
+                    count = min(count, cap.own_capacity())  # each of its queues was told all of that
+                if count := min(count, self.targets.tenant_capacity(tenant)):
                     available[tenant] = count
-                    turns.add(tenant, self._weight_of(tenant))
-            for tenant, count in turns.allot(left, available).items() if left else ():
+                    fair_queue.add(tenant, self._weight_of(tenant))
+            for tenant, count in fair_queue.allot(left, available).items() if left else ():
                 taken = self._take_of(by_tenant[tenant], self._shares.setdefault(tenant, PriorityShares()), lane, count)
-                self._in_vain[tenant] += taken
+                self._parked_surplus[tenant] += taken
                 left -= taken
         return [(choice.queue, choice.taken) for choices in by_tenant.values() for choice in choices if choice.taken]
 
-    def _judge_look(self) -> None:
+    def _review_last_take(self) -> None:
         """Before the next one, not when its claim has landed: there are several claims at once."""
-        for tenant, surplus in self._in_vain.items():
+        for tenant, surplus in self._parked_surplus.items():
             if surplus > 0 and tenant not in self._in_turn:
                 self._in_turn.add(tenant)
             else:
                 self._in_turn.discard(tenant)
             if surplus > _FEW:
-                self._resting.add(tenant)
-                self._rest_began.set()
-        self._in_vain.clear()
+                self._delayed.add(tenant)
+                self._delay_began.set()
+        self._parked_surplus.clear()
 
     def _choices(self) -> dict[str, list[_Choice]]:
         """By tenant, what may be taken of queues that have callbacks ready."""
         by_tenant: dict[str, list[_Choice]] = {}
         for queue in self._next_queues(
-            tenant for tenant in self._ready if tenant not in self._resting and self.targets.tenant_room(tenant) > 0
+            tenant for tenant in self._ready if tenant not in self._delayed and self.targets.tenant_capacity(tenant) > 0
         ):
             if not queue.callback_count:
                 self._forget(queue)
                 continue
-            room = queue.callback_room()
-            if room > 0:
-                by_tenant.setdefault(queue.tenant, []).append(_Choice(queue, [room], CallbackReservation.under(queue.epoch)))
-            elif not queue.own_room():  # under a tenant's cap it stays: the next place is for the oldest job of all its queues
+            capacity = queue.callback_capacity()
+            if capacity > 0:
+                by_tenant.setdefault(queue.tenant, []).append(_Choice(queue, [capacity], CallbackReservation.under(queue.epoch)))
+            elif not queue.own_capacity():  # under a tenant's cap it stays: the next place is for the oldest job of all its queues
                 self._forget(queue)  # whatever gives it room tells `on_room`
                 self._claims.arm_rate(queue)
         return by_tenant
@@ -241,19 +250,19 @@ class CallbackQueue:
 
     # Whether a target may be called: asked by `claims.py` for each job whose row was found.
 
-    def let_through(self, queue: QueueState, found: ReservedJob) -> bool:
+    def try_acquire_slot(self, queue: QueueState, job: ReservedJob) -> bool:
         """Hold a place for the job's call; False where it was put aside instead."""
-        if found.job_id in self._chosen:
+        if job.job_id in self._chosen:
             return True  # a record that is there twice: one of the two is refused by the log
-        url = _url_of(found)
+        url = _url_of(job)
         origin = origin_of(url)
         call = self.targets.begin(queue.tenant, origin, url)
         if call is None:
-            place = Place(queue, found.lane, shelf_of_word(TIMER.unpack(found.record)[3]))
-            self.targets.park(queue.tenant, origin, place, found.record, url)
+            ref = ReadyQueueRef(queue, job.lane, ready_index_of_flags(TIMER.unpack(job.record)[3]))
+            self.targets.park(queue.tenant, origin, ref, job.record, url)
             return False
-        self._chosen[found.job_id] = call
-        self._in_vain[queue.tenant] -= 2  # from the one side to the other
+        self._chosen[job.job_id] = call
+        self._parked_surplus[queue.tenant] -= 2  # from the one side to the other
         if self.targets.is_pacing:
             self._step_began.set()
         return True
@@ -261,7 +270,7 @@ class CallbackQueue:
     def on_stale(self) -> None:
         """Some that were ready had moved on."""
         self.targets.on_stale()
-        self._let_back_soon()
+        self._unpark_soon()
 
     def on_unclaimed(self, job_id: bytes) -> None:
         """Nothing became of a job that was let through."""
@@ -296,41 +305,41 @@ class CallbackQueue:
             if breaker.epoch != epoch and breaker.state is BreakerState.OPEN:
                 # A millisecond more, for the loop may be one early.
                 self._loop.call_later((breaker.opens_at_ms - self.now_ms() + 1) / 1000, self._look_at, call.target)
-        self._let_back_soon()
+        self._unpark_soon()
         return counts
 
     def _look_at(self, target: Target) -> None:
         """It may be probed."""
         self.targets.touch(target)
-        self._let_back()
+        self._unpark()
 
     def reset(self, tenant: str, name: str) -> Host | None:
         """See `CallbackTargets.reset`."""
-        found = self.targets.reset(tenant, name)
-        self._let_back_soon()
-        return found
+        host = self.targets.reset(tenant, name)
+        self._unpark_soon()
+        return host
 
-    def _let_back_soon(self) -> None:
+    def _unpark_soon(self) -> None:
         """When this turn of the loop is over: calls end by the hundred."""
-        if not self._is_let_back_soon:
-            self._is_let_back_soon = True
-            self._loop.call_soon(self._let_back)
+        if not self._is_unpark_scheduled:
+            self._is_unpark_scheduled = True
+            self._loop.call_soon(self._unpark)
 
-    def _let_back(self) -> None:
-        self._is_let_back_soon = False
-        for queue in self.targets.let_back():
+    def _unpark(self) -> None:
+        self._is_unpark_scheduled = False
+        for queue in self.targets.unpark():
             self._ready.setdefault(queue.tenant, {})[queue] = None
         if self._ready:
             self._wake()  # a tenant may have room that had none
 
 
-def _url_of(found: ReservedJob) -> str:
-    return decode_target(decode_spec(split_job(found.row)[0]).target).url
+def _url_of(job: ReservedJob) -> str:
+    return decode_target(decode_spec(split_job(job.row)[0]).target).url
 
 
 def _ready_in(queue: QueueState, lane: int) -> tuple[int, int, int]:
     """Callbacks at hand by priority."""
-    critical, default, bulk = (len(queue.ready_queue(lane, CALLBACK_SHELF + priority)) for priority in range(PRIORITY_COUNT))
+    critical, default, bulk = (len(queue.ready_queue(lane, CALLBACK_INDEX_BASE + priority)) for priority in range(PRIORITY_COUNT))
     return critical, default, bulk
 
 
@@ -338,20 +347,20 @@ def _take_first(choices: Sequence[_Choice], lane: int, priority: int, count: int
     """Reserve the `count` that were due first, wherever they are, or of each queue in turn; how many there were."""
     heads: list[tuple[tuple[int, int], int]] = []
     for number, choice in enumerate(choices):
-        head = choice.queue.ready_queue(lane, CALLBACK_SHELF + priority).head()
-        if head is not None and choice.room[0] > 0:
+        head = choice.queue.ready_queue(lane, CALLBACK_INDEX_BASE + priority).head()
+        if head is not None and choice.capacity[0] > 0:
             heads.append(((0, 0) if in_turn else head, number))
     heapq.heapify(heads)
     taken = 0
     while heads and taken < count:
-        (turn, _), number = heapq.heappop(heads)
-        queue, room, records = choices[number]
+        (round_number, _), number = heapq.heappop(heads)
+        queue, capacity, records = choices[number]
         # One by one, as long as others may be next.
-        part = queue.take_callbacks(lane, priority, 1 if heads else min(count - taken, room[0]))
+        part = queue.take_callbacks(lane, priority, 1 if heads else min(count - taken, capacity[0]))
         records.append((lane, part))
         taken += len(part) // TIMER_BYTES
-        room[0] -= len(part) // TIMER_BYTES
-        head = queue.ready_queue(lane, CALLBACK_SHELF + priority).head()
-        if head is not None and room[0] > 0:
-            heapq.heappush(heads, ((turn + 1, 0) if in_turn else head, number))
+        capacity[0] -= len(part) // TIMER_BYTES
+        head = queue.ready_queue(lane, CALLBACK_INDEX_BASE + priority).head()
+        if head is not None and capacity[0] > 0:
+            heapq.heappush(heads, ((round_number + 1, 0) if in_turn else head, number))
     return taken

@@ -26,10 +26,10 @@ from typing import Final
 
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.schemas.callbacks import Origin
-from wheelsched.model.rows import CALLBACK_SHELF, TIMER_BYTES
+from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER_BYTES
 from wheelsched.model.states import Lane
 from wheelsched.scheduler.circuit_breaker import FAILING_AFTER_MS, FAILURES_MAX, BreakerState, CircuitBreaker, TargetHealth
-from wheelsched.scheduler.parked import Parked, Place
+from wheelsched.scheduler.parked import Parked, ReadyQueueRef
 from wheelsched.scheduler.queues import PRIORITY_COUNT, QueueState
 from wheelsched.scheduler.structures import PriorityShares
 
@@ -53,7 +53,7 @@ DOUBTED_AFTER: Final = 3
 PACE_MS, PACE_CALLS = 10, 3
 # It is kept while so many are under way, two new targets' worth, and for so long after a call of another tenant.
 UNPACED: Final = 20
-COMPANY_MS: Final = 10_000
+SHARED_MS: Final = 10_000
 # The first URLs of a pattern get a route each, and later ones share one. Beyond `ROUTES_MAX`, all new URLs share one more route.
 OWN_ROUTES, ROUTES_MAX = 2, 32
 # A URL leaves a shared route if it caused this many of the failures that opened the route's breaker.
@@ -158,8 +158,8 @@ class CallbackSlot:
 class CallbackTargets:
     """All targets that were called lately, are under way, or are waited for."""
 
-    def __init__(self, places: int, now_ms: Callable[[], int]) -> None:
-        self._places = places
+    def __init__(self, slot_count: int, now_ms: Callable[[], int]) -> None:
+        self._slot_count = slot_count
         self._now_ms = now_ms
         self._hosts: dict[tuple[str, str], Host] = {}
         self._known: dict[Target, None] = {}  # called or looked at longest ago first
@@ -175,8 +175,8 @@ class CallbackTargets:
         self._parked_count = 0
         # When the first was due that is put aside of a queue, and where. There may be as many targets as jobs, so all of them are gone
         # through in rounds: the other one is that which the round makes.
-        self._oldest: dict[QueueState, tuple[int, Target, Place]] = {}
-        self._next_oldest: dict[QueueState, tuple[int, Target, Place]] = {}
+        self._oldest: dict[QueueState, tuple[int, Target, ReadyQueueRef]] = {}
+        self._next_oldest: dict[QueueState, tuple[int, Target, ReadyQueueRef]] = {}
         self._left_in_round = 0
         self._last_tenant, self._alone_from_ms = "", 0
         self._paced: Counter[str] = Counter()  # calls by tenant since `next_step`
@@ -201,9 +201,9 @@ class CallbackTargets:
     @property
     def free(self) -> int:
         """Places that nobody holds."""
-        return self._places - self.in_flight
+        return self._slot_count - self.in_flight
 
-    def tenant_room(self, tenant: str) -> int:
+    def tenant_capacity(self, tenant: str) -> int:
         """How many more calls a tenant may begin if nobody else does."""
         return max((self.free - self._held[tenant] + 1) // 2, 0)
 
@@ -234,7 +234,7 @@ class CallbackTargets:
         if target.returning:
             target.returning -= 1
             self._returning[tenant] = max(self._returning[tenant] - 1, 0)
-        if self._room(target) <= 0:
+        if self._capacity(target) <= 0:
             return None
         now_ms = target.called_at_ms = self._now_ms()
         host, call = target.host, CallbackSlot(target, url, now_ms)
@@ -242,12 +242,12 @@ class CallbackTargets:
         if host.breaker.state is not BreakerState.FAILING:
             call.epoch = target.breaker.begin()
         if host.breaker.state is BreakerState.FAILING or target.breaker.state is not BreakerState.FAILING:
-            call.is_trial = host.breaker.state in (BreakerState.OPEN, BreakerState.PROBING) and not host.breaker.room(0, now_ms)
+            call.is_trial = host.breaker.state in (BreakerState.OPEN, BreakerState.PROBING) and not host.breaker.capacity(0, now_ms)
             call.host_epoch = _BYPASSED if call.is_trial else host.breaker.begin()
         host.routes[target.key] = host.routes.pop(target.key)
         self._hold(target, 1)
         if self._last_tenant not in ("", tenant):
-            self._alone_from_ms = now_ms + COMPANY_MS
+            self._alone_from_ms = now_ms + SHARED_MS
         self._last_tenant = tenant
         if self._is_paced(target):
             self._paced[tenant] += 1
@@ -264,14 +264,14 @@ class CallbackTargets:
     def next_step(self) -> None:
         self._paced.clear()
 
-    def take_place(self, target: Target) -> bool:
-        """A place without a breaker, until `leave_place`, if there is one: for sinks, which have targets and a backoff of their own."""
-        has_room = self._left(target) > 0
-        if has_room:
+    def acquire_slot(self, target: Target) -> bool:
+        """A place without a breaker, until `release_slot`, if there is one: for sinks, which have targets and a backoff of their own."""
+        has_capacity = self._left(target) > 0
+        if has_capacity:
             self._hold(target, 1)
-        return has_room
+        return has_capacity
 
-    def leave_place(self, target: Target) -> None:
+    def release_slot(self, target: Target) -> None:
         self._hold(target, -1)
 
     def _hold(self, target: Target, count: int) -> None:
@@ -284,28 +284,28 @@ class CallbackTargets:
             if not by_tenant[target.tenant]:
                 del by_tenant[target.tenant]
 
-    def _room(self, target: Target, promised: int = 0) -> int:
+    def _capacity(self, target: Target, promised: int = 0) -> int:
         """How many calls to a target may begin. Notes where only places of others are in the way.
 
         `promised` is the part of the host's room that jobs let back to its other routes will take.
         """
         host, now_ms = target.host, self._now_ms()
-        room = target.breaker.room(target.in_flight, now_ms)
-        host_room = host.breaker.room(host.in_flight, now_ms) - promised
-        if host_room <= 0:
-            host_room = int(host.allows_trial(target))
+        capacity = target.breaker.capacity(target.in_flight, now_ms)
+        host_capacity = host.breaker.capacity(host.in_flight, now_ms) - promised
+        if host_capacity <= 0:
+            host_capacity = int(host.allows_trial(target))
         if target.has_responded and host.breaker.state is BreakerState.CLOSED:
-            host_room = room  # the host's window shrinks with the failures of other routes
+            host_capacity = capacity  # the host's window shrinks with the failures of other routes
         if host.breaker.state is BreakerState.FAILING:
-            room = host_room
+            capacity = host_capacity
         elif target.breaker.state is not BreakerState.FAILING:
-            room = min(room, host_room)
-        if room <= 0:
+            capacity = min(capacity, host_capacity)
+        if capacity <= 0:
             return 0
         left = self._left(target)
         if left <= 0:
             self._behind.setdefault(target.line, {})[target] = None
-        return min(room, left)
+        return min(capacity, left)
 
     def _left(self, target: Target) -> int:
         """How many places the others leave to a target."""
@@ -374,7 +374,7 @@ class CallbackTargets:
             self._hold(target, under_way)
 
     def touch(self, target: Target) -> None:
-        """There may be room: `let_back` looks at it."""
+        """There may be room: `unpark` looks at it."""
         self._touched[target] = None
 
     def reset(self, tenant: str, name: str) -> Host | None:
@@ -404,61 +404,61 @@ class CallbackTargets:
 
     # Jobs that wait.
 
-    def park(self, tenant: str, origin: Origin, place: Place, record: bytes, url: str = "") -> None:
+    def park(self, tenant: str, origin: Origin, ref: ReadyQueueRef, record: bytes, url: str = "") -> None:
         """Put a job aside whose target had no room."""
         target = self._route(tenant, origin, url)
-        target.parked.add(place, record)
+        target.parked.add(ref, record)
         self._parked[target] = None
         self._parked_count += 1
         for oldest in (self._oldest, self._next_oldest):
-            if place.queue not in oldest:
-                oldest[place.queue] = (target.parked.first(place)[0], target, place)
+            if ref.queue not in oldest:
+                oldest[ref.queue] = (target.parked.first(ref)[0], target, ref)
 
-    def let_back(self) -> list[QueueState]:
+    def unpark(self) -> list[QueueState]:
         """Let jobs return to their queues whose targets have room again; the queues that got some."""
         if not self._touched and not self._behind:
             return []
         touched, self._touched = self._touched, {}
         queues: dict[QueueState, None] = {}
         while self._unsorted:
-            self._let_back_all(self._unsorted.pop(), queues)
+            self._unpark_all(self._unsorted.pop(), queues)
         for host in {target.host: None for target in touched}:
             for target in host.routes.values():  # least recently called first, so that routes take turns
-                self._let_back(target, queues)
+                self._unpark(target, queues)
         for line in list(islice(self._behind, LINES)):
-            behind, vain = self._behind[line], 0
+            behind, misses = self._behind[line], 0
             for target in list(islice(behind, SWEPT)):
-                if vain >= LOOKS:
+                if misses >= LOOKS:
                     break
                 del behind[target]  # noted again, at the end, where it still waits
-                vain = 0 if self._let_back(target, queues) else vain + 1
+                misses = 0 if self._unpark(target, queues) else misses + 1
             if self._behind.pop(line):
                 self._behind[line] = behind
         return list(queues)
 
-    def _let_back_all(self, target: Target, queues: dict[QueueState, None]) -> None:
-        for place in list(target.parked):
-            self._parked_count -= target.parked.let_back(place, len(target.parked[place]) // TIMER_BYTES)
-            queues[place.queue] = None
+    def _unpark_all(self, target: Target, queues: dict[QueueState, None]) -> None:
+        for ref in list(target.parked):
+            self._parked_count -= target.parked.unpark(ref, len(target.parked[ref]) // TIMER_BYTES)
+            queues[ref.queue] = None
         self._parked.pop(target, None)
 
-    def _let_back(self, target: Target, queues: dict[QueueState, None]) -> bool:
+    def _unpark(self, target: Target, queues: dict[QueueState, None]) -> bool:
         if not target.parked:
             return False
         promised = sum(route.returning for route in target.host.routes.values()) - target.returning
-        room = self._room(target, promised) - target.returning
+        capacity = self._capacity(target, promised) - target.returning
         if not target.answers:
             left = self._left(target) - self._returning[target.tenant]
             if left <= 0:
                 self._behind.setdefault(target.line, {})[target] = None
-            room = min(room, left)
-        if room <= 0:
+            capacity = min(capacity, left)
+        if capacity <= 0:
             return False
         if BreakerState.PROBING in (target.breaker.state, target.host.breaker.state):
-            count = self._let_back_probe(target, queues)
+            count = self._unpark_probe(target, queues)
         else:
-            count = self._let_back_lane(target, Lane.PRECISE, room, queues)
-            count += self._let_back_lane(target, Lane.FLEXIBLE, room - count, queues)
+            count = self._unpark_lane(target, Lane.PRECISE, capacity, queues)
+            count += self._unpark_lane(target, Lane.FLEXIBLE, capacity - count, queues)
         self._parked_count -= count
         target.returning += count
         self._expected[target] = None
@@ -468,36 +468,36 @@ class CallbackTargets:
         return count > 0
 
     @staticmethod
-    def _let_back_probe(target: Target, queues: dict[QueueState, None]) -> int:
+    def _unpark_probe(target: Target, queues: dict[QueueState, None]) -> int:
         """The job that has waited longest, of each place in turn: one that breaks its receiver goes behind the others."""
-        for place in list(target.parked):
-            if place.queue.may_take():
-                count = target.parked.let_back(place, 1)
-                if place in target.parked:
-                    target.parked[place] = target.parked.pop(place)
-                queues[place.queue] = None
+        for ref in list(target.parked):
+            if ref.queue.may_take():
+                count = target.parked.unpark(ref, 1)
+                if ref in target.parked:
+                    target.parked[ref] = target.parked.pop(ref)
+                queues[ref.queue] = None
                 return count
         return 0
 
     @staticmethod
-    def _let_back_lane(target: Target, lane: int, room: int, queues: dict[QueueState, None]) -> int:
+    def _unpark_lane(target: Target, lane: int, capacity: int, queues: dict[QueueState, None]) -> int:
         """By priority shares, then those first whose first job was due first. What its queue holds back stays where it is: it would
         keep the others waiting."""
         parked = target.parked
-        places = [place for place in parked if place.lane == lane and place.queue.may_take()]
-        if not places or not room:
+        refs = [ref for ref in parked if ref.lane == lane and ref.queue.may_take()]
+        if not refs or not capacity:
             return 0
-        places.sort(key=parked.first)
-        by_priority = [[place for place in places if place.shelf == CALLBACK_SHELF + priority] for priority in range(PRIORITY_COUNT)]
-        critical, default, bulk = (sum(len(parked[place]) for place in of_one) // TIMER_BYTES for of_one in by_priority)
+        refs.sort(key=parked.first)
+        by_priority = [[ref for ref in refs if ref.ready_index == CALLBACK_INDEX_BASE + priority] for priority in range(PRIORITY_COUNT)]
+        critical, default, bulk = (sum(len(parked[ref]) for ref in of_one) // TIMER_BYTES for of_one in by_priority)
         count = 0
-        for of_one, share in zip(by_priority, target.shares.split(room, (critical, default, bulk)), strict=True):
+        for of_one, share in zip(by_priority, target.shares.split(capacity, (critical, default, bulk)), strict=True):
             left = share
-            for place in of_one:
+            for ref in of_one:
                 if left <= 0:
                     break
-                left -= parked.let_back(place, left)
-                queues[place.queue] = None
+                left -= parked.unpark(ref, left)
+                queues[ref.queue] = None
             count += share - left
         return count
 
@@ -518,12 +518,12 @@ class CallbackTargets:
             found = self._oldest.get(queue)
             if found is None:
                 return None
-            _, target, place = found
-            if place not in target.parked:
+            _, target, ref = found
+            if ref not in target.parked:
                 return None  # the next round finds another
-            if (due_ms := due_at_ms(place.lane, target.parked.first(place))) is not None:
-                return due_ms, place.lane
-            target.parked.drop_first(place)
+            if (due_ms := due_at_ms(ref.lane, target.parked.first(ref))) is not None:
+                return due_ms, ref.lane
+            target.parked.drop_first(ref)
             self._parked_count -= 1
             if not target.parked:
                 del self._parked[target]
@@ -548,11 +548,11 @@ class CallbackTargets:
         targets = list(islice(self._parked, count))
         for target in targets:
             self._parked[target] = self._parked.pop(target)
-            for place in target.parked:
-                at_ms = target.parked.first(place)[0]
-                known = self._next_oldest.get(place.queue)
+            for ref in target.parked:
+                at_ms = target.parked.first(ref)[0]
+                known = self._next_oldest.get(ref.queue)
                 if known is None or at_ms < known[0]:
-                    self._next_oldest[place.queue] = (at_ms, target, place)
+                    self._next_oldest[ref.queue] = (at_ms, target, ref)
         self._left_in_round -= count
         if self._left_in_round <= 0:
             self._oldest, self._next_oldest = self._next_oldest, {}

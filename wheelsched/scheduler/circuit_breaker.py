@@ -58,7 +58,7 @@ class CircuitBreaker:
         self.window = WINDOW_FIRST
         self._is_probed = False  # the one call of PROBING is under way
 
-    def room(self, in_flight: int, now_ms: int) -> int:
+    def capacity(self, in_flight: int, now_ms: int) -> int:
         """How many more calls may begin. An open breaker that has waited long enough is probed from now on."""
         if self.state is BreakerState.OPEN:
             if now_ms < self.opens_at_ms:

@@ -33,35 +33,35 @@ class ReservedJob(msgspec.Struct, frozen=True, gc=False):
 Records = Sequence[tuple[int, bytes]]  # by lane, packed
 
 
-def seeks_of(taken: Records, pages: dict[int, CachedJob], group_count: int, /) -> list[bytes]:
+def seeks_of(reservation: Records, pages: dict[int, CachedJob], group_count: int, /) -> list[bytes]:
     """How the keys begin of the jobs that have no page, sorted."""
     return sorted(
         keys.job_seek(group_of_serial(serial, group_count), lane, fire_at_ms, serial)
-        for lane, records in taken
+        for lane, records in reservation
         for fire_at_ms, serial, _, _ in TIMER.iter_unpack(records)
         if serial not in pages
     )
 
 
 def found_in(
-    taken: Records, pages: dict[int, CachedJob], group_count: int, kind: type[ReservedJob], /
+    reservation: Records, pages: dict[int, CachedJob], group_count: int, kind: type[ReservedJob], /
 ) -> tuple[dict[int, list[ReservedJob]], list[ReservedJob], int]:
     by_group: dict[int, list[ReservedJob]] = {}
     runs: list[ReservedJob] = []
     stale = 0
-    for lane, records in taken:
-        for fire_at_ms, serial, version, word in TIMER.iter_unpack(records):
+    for lane, records in reservation:
+        for fire_at_ms, serial, version, flags in TIMER.iter_unpack(records):
             page = pages.get(serial)
             if page is None or page.state.fire_at_ms != fire_at_ms or page.state.lane != lane:
                 stale += 1
                 continue
-            found = kind(page.state.job_id, version, lane, TIMER.pack(fire_at_ms, serial, version, word), page.row)
-            (by_group.setdefault(group_of_serial(serial, group_count), []) if page.state.run is None else runs).append(found)
+            job = kind(page.state.job_id, version, lane, TIMER.pack(fire_at_ms, serial, version, flags), page.row)
+            (by_group.setdefault(group_of_serial(serial, group_count), []) if page.state.run is None else runs).append(job)
     return by_group, runs, stale
 
 
 def hand_over(
-    founds: Sequence[ReservedJob],
+    jobs: Sequence[ReservedJob],
     states: Sequence[JobState | None],
     rank: int,
     decode_spec: Callable[[bytes], JobSpec],
@@ -73,11 +73,11 @@ def hand_over(
     """Add every job that was claimed to `handed`, and by what it is sorted (rank of its queue, lane, priority, fire_at; serial) to
     `order`; returns how many were not. `kind`: ClaimedJob."""
     dropped = 0
-    for found, state in zip(founds, states, strict=True):
+    for job, state in zip(jobs, states, strict=True):
         if state is None:
             dropped += 1
             continue
-        spec, payload = split_job(found.row)
+        spec, payload = split_job(job.row)
         order.append(((rank << 3 | state.lane << 2 | state.priority) << 48 | state.fire_at_ms, state.serial))
         handed.append(kind(state, decode_spec(spec), payload))
     return dropped

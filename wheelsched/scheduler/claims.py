@@ -19,7 +19,7 @@ from wheelsched.cluster.replication import Batch, MultiRaft
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.model.commands import AnyCommand, Claim, Release, Reply
-from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec, shelf_of_word
+from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec, ready_index_of_flags
 from wheelsched.scheduler.claim_lookup import ReservedJob
 from wheelsched.scheduler.fast_path import find, hand_over
 from wheelsched.scheduler.queues import QueueState, Reservation, TenantCap, Waiter
@@ -37,10 +37,10 @@ class _Part(NamedTuple):
     """What one claim takes out of one queue and group."""
 
     queue: QueueState
-    found: list[ReservedJob]
+    jobs: list[ReservedJob]
 
 
-_Flight = tuple["asyncio.Future[list[Reply]]", list[_Part]]  # what was proposed together, and what it is for
+_Proposal = tuple["asyncio.Future[list[Reply]]", list[_Part]]  # what was proposed together, and what it is for
 
 
 class RemoteClaimHook(Protocol):
@@ -51,7 +51,7 @@ class RemoteClaimHook(Protocol):
         ...
 
     def on_surplus(self, queue: QueueState) -> None:
-        """Jobs are ready, nobody waits for them here, and another node wants some (`QueueState.wanted_elsewhere`)."""
+        """Jobs are ready, nobody waits for them here, and another node wants some (`QueueState.remote_demand`)."""
         ...
 
     def serve_starved(self, queue: QueueState) -> None:
@@ -66,11 +66,11 @@ class RemoteClaimHook(Protocol):
 class CallbackHook(Protocol):
     """Who has callbacks called (`callbacks.Callbacks`), as claims know it."""
 
-    def on_room(self, queue: QueueState) -> None:
+    def on_capacity(self, queue: QueueState) -> None:
         """Callbacks of a queue became ready, or may be taken again."""
         ...
 
-    def let_through(self, queue: QueueState, found: ReservedJob) -> bool:
+    def try_acquire_slot(self, queue: QueueState, job: ReservedJob) -> bool:
         """Whether a callback may be claimed; else it was put aside. Each that may ends with one of the next two."""
         ...
 
@@ -105,8 +105,8 @@ class Claims:
         self.waiter_count = 0
         self._fresh: dict[QueueState, None] = {}  # jobs of them became ready in this turn of the loop
         self._rate_timers: dict[QueueState, asyncio.TimerHandle] = {}
-        self.elsewhere: RemoteClaimHook | None = None  # None: this node is alone
-        self.calls: CallbackHook | None = None  # set before anything is claimed
+        self.remote: RemoteClaimHook | None = None  # None: this node is alone
+        self.callback_hook: CallbackHook | None = None  # set before anything is claimed
 
     def open(self) -> None:
         """Hand out jobs from now on."""
@@ -161,10 +161,10 @@ class Claims:
         for queue in queues:
             if jobs_max <= 0:
                 break
-            taken = queue.take(jobs_max)
-            if taken:
-                reserved.append((queue, taken))
-                jobs_max -= sum(len(records) for _, records in taken) // TIMER.size
+            reservation = queue.take(jobs_max)
+            if reservation:
+                reserved.append((queue, reservation))
+                jobs_max -= sum(len(records) for _, records in reservation) // TIMER.size
         return reserved
 
     async def _wait(
@@ -177,8 +177,8 @@ class Claims:
         for queue in queues:
             self.arm_rate(queue)
         handle = self._loop.call_at(deadline, self._time_out, waiter)
-        if self.elsewhere is not None:
-            self.elsewhere.on_wait(waiter)
+        if self.remote is not None:
+            self.remote.on_wait(waiter)
         try:
             return await waiter.future
         except asyncio.CancelledError:
@@ -228,7 +228,7 @@ class Claims:
         if not self._open:
             return
         for _ in range(len(cap.held_back)):
-            if not cap.held_back or not cap.own_room():
+            if not cap.held_back or not cap.own_capacity():
                 break
             first = next(iter(cap.held_back))
             del cap.held_back[first]
@@ -242,23 +242,23 @@ class Claims:
     def _serve(self, queue: QueueState) -> None:
         if queue.is_recalled and queue.sharing is not None:
             queue.sharing.on_freed(queue)
-        if queue.has_callbacks and self.calls is not None:
-            self.calls.on_room(queue)
-        if queue.wanted_elsewhere and queue.waiters and self.elsewhere is not None and queue.ready_count:
-            self.elsewhere.serve_starved(queue)
+        if queue.has_callbacks and self.callback_hook is not None:
+            self.callback_hook.on_capacity(queue)
+        if queue.remote_demand and queue.waiters and self.remote is not None and queue.ready_count:
+            self.remote.serve_starved(queue)
         while queue.waiters and queue.ready_count:
             waiter = next(iter(queue.waiters))
             if waiter.future.done():
                 waiter.leave()
                 continue
-            taken = queue.take(waiter.jobs_max)
-            if not taken:
+            reservation = queue.take(waiter.jobs_max)
+            if not reservation:
                 self.arm_rate(queue)
                 return
             waiter.leave()
-            waiter.future.set_result((queue, taken))
-        if queue.wanted_elsewhere and self.elsewhere is not None and queue.ready_count:
-            self.elsewhere.on_surplus(queue)
+            waiter.future.set_result((queue, reservation))
+        if queue.remote_demand and self.remote is not None and queue.ready_count:
+            self.remote.on_surplus(queue)
 
     def serve_soon(self, queue: QueueState) -> None:
         """`serve`, when this turn of the loop is over: jobs of one instant become ready group by group, and who waits for one is to get
@@ -275,17 +275,17 @@ class Claims:
     # For waiters of other nodes.
 
     def take_for_offer(self, queue: QueueState, jobs_max: int) -> Reservation:
-        """Reserve ready jobs to offer them to another node; ends with `claim_taken` or `put_back`."""
+        """Reserve ready jobs to offer them to another node; ends with `claim_reserved` or `put_back`."""
         if not self._open:
             return Reservation.under(queue.epoch)
-        taken = queue.take(jobs_max)
-        if not taken:
+        reservation = queue.take(jobs_max)
+        if not reservation:
             self.arm_rate(queue)
-        return taken
+        return reservation
 
-    async def claim_taken(self, queue: QueueState, taken: Reservation, *, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
+    async def claim_reserved(self, queue: QueueState, reservation: Reservation, *, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
         """Claim what was reserved; fewer, or none, where jobs have moved on. Raises as `claim`."""
-        return await self._claim([(queue, taken)], lease_ms=lease_ms, worker=worker)
+        return await self._claim([(queue, reservation)], lease_ms=lease_ms, worker=worker)
 
     async def claim_callbacks(self, reserved: list[tuple[QueueState, Reservation]], worker: str) -> list[ClaimedJob]:
         """Claim callbacks that were reserved, under their queues' leases: those whose targets may be called. Raises as `claim`."""
@@ -299,11 +299,11 @@ class Claims:
         if jobs or waiter.is_late or self._draining:
             waiter.future.set_result(jobs or None)
             return bool(jobs)
-        waiter.come_back()
+        waiter.rejoin()
         for queue in waiter.queues:
             self.serve(queue)
-        if self.elsewhere is not None and not waiter.future.done():
-            self.elsewhere.on_wait(waiter)
+        if self.remote is not None and not waiter.future.done():
+            self.remote.on_wait(waiter)
         return False
 
     # What holds a queue back.
@@ -325,56 +325,56 @@ class Claims:
         self._rate_timers.pop(queue, None)
         self.serve(queue)
 
-    def put_back(self, queue: QueueState, taken: Reservation) -> None:
+    def put_back(self, queue: QueueState, reservation: Reservation) -> None:
         """Records that were reserved and not claimed go back where they were, and to whoever waits for them."""
-        self._put_back(queue, taken)
+        self._put_back(queue, reservation)
         self.serve(queue)
 
     @staticmethod
-    def _put_back(queue: QueueState, taken: Reservation) -> None:
-        for lane, records in taken:
+    def _put_back(queue: QueueState, reservation: Reservation) -> None:
+        for lane, records in reservation:
             # One `take` gives records of one shelf.
-            queue.put_back(lane, shelf_of_word(TIMER.unpack_from(records)[3]), records)
+            queue.put_back(lane, ready_index_of_flags(TIMER.unpack_from(records)[3]), records)
 
     # From reserved to leased.
 
     async def _claim(self, reserved: list[tuple[QueueState, Reservation]], *, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
         commands: list[tuple[int, AnyCommand]] = []
         parts: list[_Part] = []
-        for queue, taken in reserved:
-            if taken.epoch != queue.epoch:
+        for queue, reservation in reserved:
+            if reservation.epoch != queue.epoch:
                 # Reserved under a share of the cap that is this node's no more. Served in the end, as all of these.
-                self._put_back(queue, taken)
+                self._put_back(queue, reservation)
                 continue
-            for group, of_group in self._find(queue, taken).items():
-                names = [(found.job_id, found.version) for found in of_group]
+            for group, of_group in self._find(queue, reservation).items():
+                names = [(job.job_id, job.version) for job in of_group]
                 settings = queue.settings
                 commands.append(
                     (group, Claim(names, settings.lease_ms if lease_ms is None else lease_ms, worker, settings.rate_burst >= 0))
                 )
                 parts.append(_Part(queue, of_group))
-        flights, refused = self._propose(commands, parts)
+        inflight, refused = self._propose(commands, parts)
         try:
-            if flights:
-                await self._land(flights)
+            if inflight:
+                await self._wait_for_proposals(inflight)
             else:
                 await asyncio.sleep(0)  # all of it was stale or put aside: let others have their turn before the next look
         except asyncio.CancelledError:  # it is in the log: undo through the log
-            for future, of_flight in flights:
-                future.add_done_callback(partial(self._undo, of_flight))
+            for future, of_proposal in inflight:
+                future.add_done_callback(partial(self._undo, of_proposal))
             self._serve_all(reserved)
             raise
         claimed: list[_Part] = []
         replies: list[Reply] = []
-        for future, of_flight in flights:
+        for future, of_proposal in inflight:
             if not future.done():
-                future.add_done_callback(partial(self._undo, of_flight))
+                future.add_done_callback(partial(self._undo, of_proposal))
             elif (error := future.exception()) is not None:
-                self._end_unclaimed(of_flight, error)
+                self._end_unclaimed(of_proposal, error)
                 if self._replicas.groups_share_fate and isinstance(error, Exception):
                     refused = error  # the node ends
             else:
-                claimed += of_flight
+                claimed += of_proposal
                 replies += future.result()
         handed = self._hand_over(claimed, replies)
         self._serve_all(reserved)
@@ -382,7 +382,7 @@ class Claims:
             raise refused
         return handed
 
-    def _propose(self, commands: list[tuple[int, AnyCommand]], parts: list[_Part]) -> tuple[list[_Flight], Exception | None]:
+    def _propose(self, commands: list[tuple[int, AnyCommand]], parts: list[_Part]) -> tuple[list[_Proposal], Exception | None]:
         """What is on its way into the log, and why the rest is not, where that has to be told. What is refused is given up here."""
         if not parts:
             return [], None
@@ -392,21 +392,21 @@ class Claims:
             except Unavailable as error:
                 self._end_unclaimed(parts, error)
                 return [], error
-        flights: list[_Flight] = []
+        inflight: list[_Proposal] = []
         refused: Exception | None = None
         for command, part in zip(commands, parts, strict=True):
             try:
-                flights.append((self._replicas.propose_many((command,), urgent=True).future, [part]))
+                inflight.append((self._replicas.propose_many((command,), urgent=True).future, [part]))
             except Unavailable as error:
                 self._end_unclaimed([part], error)
                 if not isinstance(error, NotLeader):
                     refused = error
-        return flights, refused
+        return inflight, refused
 
     @staticmethod
-    async def _land(flights: list[_Flight]) -> None:
+    async def _wait_for_proposals(inflight: list[_Proposal]) -> None:
         """Wait for what was proposed: for all of it, or for some and then `STRAGGLERS_S`."""
-        futures = [future for future, _ in flights]
+        futures = [future for future, _ in inflight]
         if len(futures) == 1:
             with suppress(Exception):  # whoever called looks at it
                 await asyncio.shield(futures[0])
@@ -430,13 +430,13 @@ class Claims:
         self._end_reservations(parts)
         is_gone = isinstance(error, (NotLeader, OutcomeUnknown))
         for part in parts:
-            for found in part.found:
+            for job in part.jobs:
                 if is_gone:
                     part.queue.drop_reserved(may_have_started=isinstance(error, OutcomeUnknown))
                 else:
-                    part.queue.put_back(found.lane, shelf_of_word(TIMER.unpack(found.record)[3]), found.record)
-                if part.queue.has_callbacks and self.calls is not None:
-                    self.calls.on_unclaimed(found.job_id)
+                    part.queue.put_back(job.lane, ready_index_of_flags(TIMER.unpack(job.record)[3]), job.record)
+                if part.queue.has_callbacks and self.callback_hook is not None:
+                    self.callback_hook.on_unclaimed(job.job_id)
 
     def _serve_all(self, reserved: list[tuple[QueueState, Reservation]]) -> None:
         """What was reserved and is not leased left room under caps: somebody else may wait for it."""
@@ -450,7 +450,7 @@ class Claims:
         order: list[tuple[int, int]] = []
         started: dict[QueueState, list[JobState]] = {}  # in order of preference, as the parts are
         for part, reply in zip(parts, replies, strict=True):
-            queue, of_group = part.queue, part.found
+            queue, of_group = part.queue, part.jobs
             started.setdefault(queue, []).extend(filter(None, reply.states))
             dropped = hand_over(of_group, reply.states, len(started), decode_spec, ClaimedJob, handed, order)
             for _ in range(dropped):
@@ -459,94 +459,94 @@ class Claims:
             # a turn a job counts twice, as reserved and as running; whoever found no room then is served after this.
             queue.reserved -= len(of_group) - dropped
             if queue.has_callbacks:
-                self._note_calls(of_group, reply.states)
+                self._note_callback_claims(of_group, reply.states)
         for queue, states in started.items():
             self._on_started(queue, states)
-        return handed if len(handed) < 2 else [handed[place] for place in sorted(range(len(handed)), key=order.__getitem__)]
+        return handed if len(handed) < 2 else [handed[index] for index in sorted(range(len(handed)), key=order.__getitem__)]
 
-    def _note_calls(self, founds: Sequence[ReservedJob], states: Sequence[JobState | None]) -> None:
-        assert self.calls is not None
-        for found, state in zip(founds, states, strict=True):
+    def _note_callback_claims(self, jobs: Sequence[ReservedJob], states: Sequence[JobState | None]) -> None:
+        assert self.callback_hook is not None
+        for job, state in zip(jobs, states, strict=True):
             if state is None:
-                self.calls.on_unclaimed(found.job_id)
+                self.callback_hook.on_unclaimed(job.job_id)
             else:
-                self.calls.on_claimed(state)
+                self.callback_hook.on_claimed(state)
 
-    def _find(self, queue: QueueState, taken: Reservation) -> dict[int, list[ReservedJob]]:
+    def _find(self, queue: QueueState, reservation: Reservation) -> dict[int, list[ReservedJob]]:
         """The jobs of reserved records that may be claimed, by group."""
-        by_group, runs, stale = find(self._store, self._replicas.book, taken, self._group_count)
-        if stale or runs or taken.are_callbacks:
-            return self._filter(queue, taken, by_group, runs, stale)
+        by_group, runs, stale = find(self._store, self._replicas.book, reservation, self._group_count)
+        if stale or runs or reservation.are_callbacks:
+            return self._filter(queue, reservation, by_group, runs, stale)
         return by_group
 
     def _filter(
-        self, queue: QueueState, taken: Reservation, by_group: dict[int, list[ReservedJob]], runs: list[ReservedJob], stale: int
+        self, queue: QueueState, reservation: Reservation, by_group: dict[int, list[ReservedJob]], runs: list[ReservedJob], stale: int
     ) -> dict[int, list[ReservedJob]]:
         """Drop stale records and apply breakers and caps. Tasks that a cap parks are replaced by the next ones in the queue."""
-        self._drop_stale(queue, taken, stale)
-        if taken.are_callbacks:
-            by_group = {group: through for group, of_group in by_group.items() if (through := self._let_through(queue, of_group))}
-            runs = self._let_through(queue, runs)
+        self._drop_stale(queue, reservation, stale)
+        if reservation.are_callbacks:
+            by_group = {group: admitted for group, of_group in by_group.items() if (admitted := self._acquire_slots(queue, of_group))}
+            runs = self._acquire_slots(queue, runs)
         parked_count = 0
         while runs:
-            parked = self._pass_caps(queue, runs, by_group, are_callbacks=taken.are_callbacks)
+            parked = self._pass_caps(queue, runs, by_group, are_callbacks=reservation.are_callbacks)
             parked_count += parked
             # A claim that has found nothing yet starts over by itself.
-            if not parked or not by_group or taken.are_callbacks or parked_count > _PARKED_AT_ONCE:
+            if not parked or not by_group or reservation.are_callbacks or parked_count > _PARKED_AT_ONCE:
                 break
             more, runs, stale = find(self._store, self._replicas.book, queue.take(parked), self._group_count)
-            self._drop_stale(queue, taken, stale)
+            self._drop_stale(queue, reservation, stale)
             for group, of_group in more.items():
                 by_group.setdefault(group, []).extend(of_group)
         return by_group
 
-    def _drop_stale(self, queue: QueueState, taken: Reservation, count: int) -> None:
+    def _drop_stale(self, queue: QueueState, reservation: Reservation, count: int) -> None:
         for _ in range(count):
             queue.drop_reserved()
         if count:
             # One that a cap had let back and that ended otherwise meanwhile leaves its place to the next, which nothing else would wake.
             for other in self._caps.unpark_runs():
                 self.serve(other)
-            if taken.are_callbacks and self.calls is not None:
-                self.calls.on_stale()
+            if reservation.are_callbacks and self.callback_hook is not None:
+                self.callback_hook.on_stale()
 
     def _pass_caps(self, queue: QueueState, runs: list[ReservedJob], by_group: dict[int, list[ReservedJob]], *, are_callbacks: bool) -> int:
         """Add the jobs that their caps let through to `by_group`, and return how many others there were."""
         parked: list[tuple[Cap, bytes]] = []
-        for found in runs:
-            state = self._replicas.book.pages[found.job_id].state
+        for job in runs:
+            state = self._replicas.book.pages[job.job_id].state
             cap = self._caps.ensure(queue, state)
-            if cap is None or self._caps.reserve(cap, queue, state, found.record):
-                by_group.setdefault(self._group_of(found.job_id), []).append(replace(found, cap=cap))
+            if cap is None or self._caps.reserve(cap, queue, state, job.record):
+                by_group.setdefault(self._group_of(job.job_id), []).append(replace(job, cap=cap))
             else:
-                parked.append((cap, found.job_id))
+                parked.append((cap, job.job_id))
         for cap, job_id in parked:
             queue.drop_reserved()
-            if are_callbacks and self.calls is not None and not cap.is_reserved(job_id):
-                self.calls.on_unclaimed(job_id)
+            if are_callbacks and self.callback_hook is not None and not cap.is_reserved(job_id):
+                self.callback_hook.on_unclaimed(job_id)
         return len(parked)
 
-    def _let_through(self, queue: QueueState, founds: Sequence[ReservedJob]) -> list[ReservedJob]:
+    def _acquire_slots(self, queue: QueueState, jobs: Sequence[ReservedJob]) -> list[ReservedJob]:
         """Those callbacks whose targets may be called; the others were put aside."""
-        assert self.calls is not None
-        through = [found for found in founds if self.calls.let_through(queue, found)]
-        for _ in range(len(founds) - len(through)):
+        assert self.callback_hook is not None
+        admitted = [job for job in jobs if self.callback_hook.try_acquire_slot(queue, job)]
+        for _ in range(len(jobs) - len(admitted)):
             queue.drop_reserved()
-        return through
+        return admitted
 
     def _end_reservations(self, parts: Sequence[_Part]) -> None:
         for part in parts:
-            for found in part.found:
-                if found.cap is not None:
-                    for other in self._caps.unreserve(found.cap, found.job_id):
+            for job in part.jobs:
+                if job.cap is not None:
+                    for other in self._caps.unreserve(job.cap, job.job_id):
                         self.serve(other)
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
         """Leased jobs that reached nobody: release them, uncounted, in the background."""
-        if self.calls is not None:
-            self.calls.on_given_back(jobs)
-        if self.elsewhere is not None:
-            self.elsewhere.give_back(jobs)
+        if self.callback_hook is not None:
+            self.callback_hook.on_given_back(jobs)
+        if self.remote is not None:
+            self.remote.give_back(jobs)
         else:
             self.release([job.state for job in jobs])
 

@@ -16,7 +16,7 @@ from wheelsched.cluster.replication import MultiRaft
 from wheelsched.core.ids import format_job_id
 from wheelsched.model import keys
 from wheelsched.model.flows import is_running_flow
-from wheelsched.model.rows import JobState, decode_state, shelf_of
+from wheelsched.model.rows import JobState, decode_state, ready_index_of
 from wheelsched.model.schedules import Phase
 from wheelsched.model.states import LEASED, Lane, Status, due_at_ms, status_of
 from wheelsched.scheduler.callback_targets import CallbackTargets
@@ -57,7 +57,7 @@ class ConsistencyCheck:
         led: Sequence[int],
         interval_s: float,
         repair: Callable[[int, JobState], None],
-        give_way: Callable[[], Awaitable[None]],
+        yield_to_due_jobs: Callable[[], Awaitable[None]],
     ) -> None:
         """`repair(group, state)` puts a job back that memory had lost."""
         self._store = store
@@ -74,7 +74,7 @@ class ConsistencyCheck:
         self._led = led
         self._interval_s = interval_s
         self.repair = repair
-        self._give_way = give_way
+        self._yield_to_due_jobs = yield_to_due_jobs
         self.sweep_count = 0
 
     async def run(self) -> None:
@@ -88,7 +88,7 @@ class ConsistencyCheck:
         repairs = 0
         for lane in (Lane.PRECISE, Lane.FLEXIBLE):
             for group in list(self._led):
-                await self._give_way()
+                await self._yield_to_due_jobs()
                 repairs += await self._sweep_group(group, lane, pause_s)
         self.sweep_count += 1
         return repairs
@@ -106,7 +106,7 @@ class ConsistencyCheck:
                 return repairs
             start = rows[-1][0] + b"\0"
             await asyncio.sleep(pause_s)
-            await self._give_way()
+            await self._yield_to_due_jobs()
         return repairs  # led no more, or being read
 
     def _settled_ms(self, group: int) -> int:
@@ -135,14 +135,14 @@ class ConsistencyCheck:
             return False  # no instant is waited for, or its turn comes
         if self._settled_ms(group) <= due_at_ms(state) <= self._timers.hand_ms:
             return False  # swept, and on its way through the log
-        return self._timers.special(group, state.serial) is None
+        return self._timers.details_of(group, state.serial) is None
 
     def _was_passed_over(self, state: JobState) -> bool:
         queue = self._queues.ensure(state.tenant, state.queue)
-        place = (state.fire_at_ms, state.serial)
-        if queue.is_on_disk_alone(state.lane, shelf_of(state), place):
+        sort_key = (state.fire_at_ms, state.serial)
+        if queue.is_only_on_disk(state.lane, ready_index_of(state), sort_key):
             return not queue.will_refill
         if queue.reserved or (state.callback and self._targets.has_parked(queue)):
             return False
-        head = queue.ready_queue(state.lane, shelf_of(state)).head()
-        return head is None or place < head
+        head = queue.ready_queue(state.lane, ready_index_of(state)).head()
+        return head is None or sort_key < head

@@ -39,8 +39,8 @@ from wheelsched.model.rows import (
     decode_queue,
     decode_spec,
     decode_state,
-    shelf_of,
-    shelf_of_word,
+    ready_index_of,
+    ready_index_of_flags,
 )
 from wheelsched.model.states import LANES, Lane, Status, status_of
 from wheelsched.model.tenants import SYSTEM, tenant_key
@@ -105,7 +105,7 @@ class Dispatcher:
         zones: ZoneData,
         *,
         group_count: int,
-        places: int,
+        callback_slots: int,
         weight_of: Callable[[str], int] = lambda _tenant: 1,
         make_purger: Callable[[QueueRegistry, Sequence[int]], JobPurger] | None = None,
     ) -> None:
@@ -132,7 +132,9 @@ class Dispatcher:
         self._large_keys = LargeKeys(store, replicas.book, self.caps, self.key_reader, group_count=group_count)
         recorder = JobMetrics(metrics, self.queues)
         self.claims = Claims(store, replicas, group_count, self.caps, recorder.on_started)
-        self.callbacks = self.claims.calls = CallbackQueue(self.claims, places, weight_of, lambda: self.firing.give_way())
+        self.callbacks = self.claims.callback_hook = CallbackQueue(
+            self.claims, callback_slots, weight_of, lambda: self.firing.yield_to_due_jobs()
+        )
         self.loader = TimerLoader(
             store,
             heads,
@@ -146,11 +148,11 @@ class Dispatcher:
             watermark_ms=replicas.watermark_ms,
             on_ready=self._ready,
             on_rebuilt=self._on_rebuilt,
-            on_timers=lambda: self.firing.waking.wake(),
-            on_callback=self.callbacks.are_there.set,
+            on_timers=lambda: self.firing.wakeup.wake(),
+            on_callback=self.callbacks.any_seen.set,
             parks=self._large_keys.parks,
         )
-        self.places = ActiveJobs(self.leases, self.timers, self.loader, replicas.watermark_ms, group_count=group_count)
+        self.active_jobs = ActiveJobs(self.leases, self.timers, self.loader, replicas.watermark_ms, group_count=group_count)
         self.backlog = Backlog(store, self.callbacks.targets, replicas.watermark_ms, self._on_stale, group_count=group_count)
         self.timetable = Timetable(store, zones, group_count=group_count)
         self.occurrences = Occurrences(
@@ -160,7 +162,7 @@ class Dispatcher:
             self.timers,
             self.timetable,
             group_of_schedule=self.group_of_schedule,
-            by_itself=not isinstance(clock, VirtualClock),
+            is_automatic=not isinstance(clock, VirtualClock),
         )
         self.firing = FireLoop(
             clock,
@@ -187,9 +189,9 @@ class Dispatcher:
             led=self.led,
             interval_s=settings.audit_interval_s,
             repair=self._repair,
-            give_way=self.firing.give_way,
+            yield_to_due_jobs=self.firing.yield_to_due_jobs,
         )
-        self.purging = (
+        self.purger = (
             JobPurger(self.queues, store, replicas, clock, led=self.led, interval_s=settings.purge_interval_s)
             if make_purger is None
             else make_purger(self.queues, self.led)
@@ -230,7 +232,7 @@ class Dispatcher:
         self._heads.forget(keys.group_prefix(group))  # whoever led it before wrote rows that nothing here was told of
         self._count_rows(group, 1)
         self.occurrences.begin(group)
-        self.purging.begin(group)
+        self.purger.begin(group)
         self.loader.start(group)
 
     def unlead(self, group: int) -> None:
@@ -240,7 +242,7 @@ class Dispatcher:
         self.firing.forget_group(group)
         self.timers.clear_group(group)
         self.occurrences.end(group)
-        self.purging.end(group)
+        self.purger.end(group)
         ended = self.leases.end_group(lambda job_id: group_of(job_id, self._group_count) == group)
         self._suspended.suspend(group, self._led_terms.pop(group), ended)
         self.caps.forget_parked(group)
@@ -258,8 +260,8 @@ class Dispatcher:
         for key, row in scan_rows(self._store, keys.COUNTS, keys.group_prefix(group), size=1_000):
             queue, counts = self.queues.ensure(*keys.parse_counts_key(key)), decode_counts(row)
             queue.stored_bytes += sign * counts.stored_bytes
-            for place, count in enumerate(counts.cells):
-                queue.cells[place] += sign * count
+            for index, count in enumerate(counts.cells):
+                queue.cells[index] += sign * count
             if queue.tenant_cap is not None:
                 queue.tenant_cap.recount(queue)
             queues.append(queue)
@@ -267,18 +269,18 @@ class Dispatcher:
 
     def read_settings(self) -> None:
         """Settings of all queues, and whether the cluster is on hold, from the meta group's rows."""
-        self._look_whether_held()
+        self._refresh_hold()
         prefix = keys.group_prefix(keys.META_GROUP) + b"q"
         for key, row in scan_rows(self._store, keys.META, prefix, size=1_000):
             tenant, name = key[3:].split(b"\0")
             self._set_settings(self.queues.ensure(tenant.decode(), name.decode()), decode_queue(row))
 
-    def _look_whether_held(self) -> None:
+    def _refresh_hold(self) -> None:
         was_on_hold, self.on_hold = self.on_hold, self._store.get(keys.META, keys.HOLD_KEY) is not None
         if was_on_hold == self.on_hold:
             return
         self._replicas.fires_along = not self.on_hold
-        for part in (self.firing, self.occurrences, self.leases, self.purging):
+        for part in (self.firing, self.occurrences, self.leases, self.purger):
             part.on_hold = self.on_hold
         if self.on_hold:
             self.claims.close()
@@ -289,7 +291,7 @@ class Dispatcher:
             self._suspended.forget(group)
             self.lead(group)
         self.claims.open()
-        self.firing.waking.wake()
+        self.firing.wakeup.wake()
 
     async def run(self) -> None:
         """All loops of the dispatcher, until cancelled."""
@@ -300,7 +302,7 @@ class Dispatcher:
             tasks.create_task(self.loader.run(), name="loader")
             tasks.create_task(self._refiller.run(), name="refill")
             tasks.create_task(self.audit.run(), name="audit")
-            tasks.create_task(self.purging.run(), name="purging")
+            tasks.create_task(self.purger.run(), name="purging")
             tasks.create_task(self.callbacks.run(), name="callbacks")
 
     @property
@@ -349,7 +351,7 @@ class Dispatcher:
                 case CancelLeft():
                     self._propose(effect.command.job_id, effect.command)
                 case HoldReleased():
-                    self._look_whether_held()
+                    self._refresh_hold()
                 case TenantChanged() if self._store.get(keys.META, tenant_key(effect.tenant)) is None:
                     self.callbacks.targets.forget_tenant(effect.tenant)
                 case ScheduleChanged():
@@ -378,8 +380,8 @@ class Dispatcher:
         if key_limit == settings.max_concurrency_per_key:
             return
         if key_limit < 0:
-            for lane, shelf, ready in queue.ready_queues():
-                ready.put_back(self._large_keys.without_large_keys(queue, lane, shelf, ready.take(len(ready))))
+            for lane, ready_index, ready in queue.ready_queues():
+                ready.put_back(self._large_keys.without_large_keys(queue, lane, ready_index, ready.take(len(ready))))
         self._large_keys.changed.clear()
         self.caps.unpark_all()
         self.claims.serve_soon(queue)
@@ -392,8 +394,8 @@ class Dispatcher:
                 continue
             waiting = early_claim.still_waiting(batch, self._replicas.book) if is_fired else batch
             if is_fired and queue.settings.max_concurrency_per_key >= 0:
-                waiting = self._large_keys.without_large_keys(queue, lane, shelf_of_word(key << 3), waiting)
-            queue.make_ready(group, lane, shelf_of_word(key << 3), waiting, len(batch) // TIMER_BYTES)
+                waiting = self._large_keys.without_large_keys(queue, lane, ready_index_of_flags(key << 3), waiting)
+            queue.make_ready(group, lane, ready_index_of_flags(key << 3), waiting, len(batch) // TIMER_BYTES)
             if waiting:
                 self.claims.serve_soon(queue)
             if is_fired and queue.tenant != SYSTEM:
@@ -403,18 +405,18 @@ class Dispatcher:
 
     def _on_swept(self, swept: Sequence[DueTimers]) -> None:
         if self.claims.waiter_count and self.claims.is_open:
-            for queue in early_claim.lay_out(swept, self._replicas.book, self.queues):
+            for queue in early_claim.enqueue_copies(swept, self._replicas.book, self.queues):
                 self.claims.serve(queue)
 
     def _on_fired(self, group: int, lane: int, records: bytes) -> None:
         self._ready(group, lane, records, is_fired=True)
 
     def _hold_again(self, group: int, named: Sequence[TimerDetails]) -> None:
-        rows = self._store.multiget(keys.STATE, [keys.state_key(group, special.job_id) for special in named])
-        for special, row in zip(named, rows, strict=True):
+        rows = self._store.multiget(keys.STATE, [keys.state_key(group, details.job_id) for details in named])
+        for details, row in zip(named, rows, strict=True):
             state = None if row is None else decode_state(row)
-            if state is not None and state.held and state.version == special.version:
-                self.timers.add(group, state, special.queue)
+            if state is not None and state.held and state.version == details.version:
+                self.timers.add(group, state, details.queue)
 
     def _propose(self, job_id: bytes, command: AnyCommand) -> None:
         """What a lease or a deadline brings. Of a group that is led no more, be it since this very call, it is the next leader's."""
@@ -463,9 +465,9 @@ class Dispatcher:
         ready: Ready = ([], [])
         queue = self.queues.ensure(state.tenant, state.queue)
         watermark_ms = self._replicas.watermark_ms(group)
-        place = (state.fire_at_ms, state.serial)
-        if status_of(state, watermark_ms) is _QUEUED and queue.is_on_disk_alone(state.lane, shelf_of(state), place):
-            queue.let_back(state.lane, shelf_of(state), pack([(state, queue)]))  # it is counted already, and comes with the refill
+        sort_key = (state.fire_at_ms, state.serial)
+        if status_of(state, watermark_ms) is _QUEUED and queue.is_only_on_disk(state.lane, ready_index_of(state), sort_key):
+            queue.requeue(state.lane, ready_index_of(state), pack([(state, queue)]))  # it is counted already, and comes with the refill
             return
         self._tracker.enter(group, state, state, queue, watermark_ms, ready)
         self._ready(group, state.lane, pack(ready[state.lane]))
@@ -509,16 +511,16 @@ class Dispatcher:
         nexts = (self.timers.next_deadline_ms(), self.leases.next_wall_ms(), self.loader.next_row_ms())
         return min((at_ms for at_ms in nexts if at_ms is not None), default=None)
 
-    async def turn(self) -> None:
+    async def run_once(self) -> None:
         """Everything due at this very instant, applied."""
         if self.loader.is_behind:
             for lane in Lane:
                 await self.loader.rebuild_lane(lane)
         await self.loader.load_ahead()
-        while await self.firing.turn() or await self.occurrences.turn():
+        while await self.firing.run_once() or await self.occurrences.run_once():
             pass
-        self.leases.turn()
-        await self.purging.turn()
+        self.leases.run_once()
+        await self.purger.run_once()
         await self._replicas.wait_idle()
         while await self._refiller.run_once():
             pass

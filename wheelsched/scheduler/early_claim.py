@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from wheelsched.engine import JobCache
-from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, shelf_of
+from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, ready_index_of
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import UNLIMITED, QueueState
 from wheelsched.scheduler.timers import DueTimers
@@ -20,7 +20,7 @@ from wheelsched.scheduler.timers import DueTimers
 _BYTES_MAX: Final = 16 * TIMER_BYTES
 
 
-def lay_out(swept: Sequence[DueTimers], book: JobCache, queues: QueueRegistry) -> list[QueueState]:
+def enqueue_copies(swept: Sequence[DueTimers], book: JobCache, queues: QueueRegistry) -> list[QueueState]:
     """Put copies into those ready queues whose waiters take them all; returns these, to be served at once."""
     if sum([len(due.records) for due in swept]) > _BYTES_MAX:
         return []
@@ -32,10 +32,10 @@ def lay_out(swept: Sequence[DueTimers], book: JobCache, queues: QueueRegistry) -
                 return []  # its schedule or key may have a cap; and the others must not overtake it
             if not page.state.callback:
                 by_queue.setdefault(queues.ensure(page.state.tenant, page.state.queue), []).append((page.state, TIMER.pack(*record)))
-    free = [queue for queue, jobs in by_queue.items() if len(jobs) <= queue.places and queue.may_take() == UNLIMITED]
+    free = [queue for queue, jobs in by_queue.items() if len(jobs) <= queue.wanted_jobs and queue.may_take() == UNLIMITED]
     for queue in free:
         for state, copy in by_queue[queue]:
-            queue.let_back(state.lane, shelf_of(state), copy)
+            queue.requeue(state.lane, ready_index_of(state), copy)
     return free
 
 

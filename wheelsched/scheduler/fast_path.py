@@ -30,13 +30,15 @@ if not TYPE_CHECKING and _ROWS is not None:
     seeks_of, found_in, hand_over = _ROWS.seeks_of, _ROWS.found_in, _ROWS.hand_over
 
 
-def find(store: Store, book: JobCache, taken: Records, group_count: int) -> tuple[dict[int, list[ReservedJob]], list[ReservedJob], int]:
+def find(
+    store: Store, book: JobCache, reservation: Records, group_count: int
+) -> tuple[dict[int, list[ReservedJob]], list[ReservedJob], int]:
     """(the jobs of reserved records by group, those that may have a cap, how many records are stale: their rows are gone)."""
     # Jobs that are found and put aside make no entry, which would trim it. First, for a page that went later would pass for a stale record.
     book.trim()
-    if seeks := seeks_of(taken, book.by_serial, group_count):
+    if seeks := seeks_of(reservation, book.by_serial, group_count):
         book.add_rows(store, store.find(keys.JOBS, seeks))
-    return found_in(taken, book.by_serial, group_count, ReservedJob)
+    return found_in(reservation, book.by_serial, group_count, ReservedJob)
 
 
 class BatchedJobTracker(JobTracker):
@@ -60,7 +62,7 @@ class BatchedJobTracker(JobTracker):
         sorted_out = _ROWS.sort_created(states, watermark_ms, precise_ms, flexible_ms, self._number_of)
         tallies, due, timers, first_ms, odd, has_callbacks = sorted_out
         if has_callbacks:
-            self._callbacks.are_there.set()
+            self._callbacks.any_seen.set()
         for tenant, name, priority, count, stored_bytes, at_ms in tallies:
             queue = self._queues.ensure(tenant, name)
             queue.cells[priority] += count  # SCHEDULED is status 0

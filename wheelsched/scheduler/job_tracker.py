@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from wheelsched.model import keys
 from wheelsched.model.effects import JobsChanged
-from wheelsched.model.rows import JobState, job_key_of, place_of, shelf_of
+from wheelsched.model.rows import JobState, job_key_of, place_of, ready_index_of
 from wheelsched.model.states import Lane, Status, due_at_ms, status_of
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.metrics import Metrics
@@ -137,7 +137,7 @@ class JobTracker:
     def enter(self, group: int, before: JobState | None, after: JobState, queue: QueueState, watermark_ms: int, ready: Ready) -> None:
         """Put an unfinished job where its new state belongs."""
         if after.callback:
-            self._callbacks.are_there.set()
+            self._callbacks.any_seen.set()
         if after.status in _LEASED:
             self._leases.grant(after, is_claim=before is None or before.status not in _LEASED)
             return
@@ -147,7 +147,7 @@ class JobTracker:
             return
         if status_of(after, watermark_ms) is _QUEUED:
             if after.run is not None and self._large_keys.parks(queue, after):
-                queue.make_ready(group, after.lane, shelf_of(after), b"", 1)
+                queue.make_ready(group, after.lane, ready_index_of(after), b"", 1)
             else:
                 ready[after.lane].append((after, queue))
         else:

@@ -15,7 +15,7 @@ from wheelsched.core.ids import PARTITION_COUNT, group_of, group_of_serial, key_
 from wheelsched.engine import JobCache
 from wheelsched.model import job_keys, keys
 from wheelsched.model.job_keys import FRESH, RETRIES, KeyRow
-from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, decode_state, place_of, shelf_of
+from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, decode_state, place_of, ready_index_of
 from wheelsched.model.states import Priority
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.schedule_limits import Cap, Caps, cap_name
@@ -63,8 +63,8 @@ class KeyReader:
         retries = self._due(group, digest, row, RETRIES + priority, max(RETRIES_COMPARED, count))
         return sorted(self._due(group, digest, row, FRESH + priority, count) + retries)[:count]
 
-    def claimable(self, group: int, places: list[bytes]) -> list[JobState]:
-        rows = self._store.multiget(keys.STATE, [keys.state_key(group, keys.parse_place(place)[2]) for place in places])
+    def claimable(self, group: int, sort_keys: list[bytes]) -> list[JobState]:
+        rows = self._store.multiget(keys.STATE, [keys.state_key(group, keys.parse_place(sort_key)[2]) for sort_key in sort_keys])
         return [state for row in rows if row is not None and not self._will_read(group, state := decode_state(row))]
 
     def _due(self, group: int, digest: bytes, row: KeyRow, section: int, count: int) -> list[bytes]:
@@ -145,22 +145,24 @@ class KeyCap(Cap):
         return row.job_count == 1 or self._next(row, state.priority, 1) == [place_of(state)]
 
     def _next(self, row: KeyRow, priority: int, count: int) -> list[bytes]:
-        places = self._reader.queued(self.group, self._digest, row, priority, count + len(self._reserved_ids))
-        return [place for place in places if keys.parse_place(place)[2] not in self._reserved_ids][:count]
+        sort_keys = self._reader.queued(self.group, self._digest, row, priority, count + len(self._reserved_ids))
+        return [sort_key for sort_key in sort_keys if keys.parse_place(sort_key)[2] not in self._reserved_ids][:count]
 
     def _unpark(self, count_max: int) -> bool:
         """Give the next jobs of each priority a ready record, as many as there is room for. Return whether any got one."""
-        count = min(self.room(), count_max)
+        count = min(self.capacity(), count_max)
         if count <= 0:
             return False
         row = self._row()
         by_priority = [self._next(row, priority, count + 1) for priority in Priority]
-        places = [place for places in by_priority for place in places[:count] if keys.parse_place(place)[2] not in self.unparked]
-        states = self._reader.claimable(self.group, places) if places else []
+        sort_keys = [
+            sort_key for sort_keys in by_priority for sort_key in sort_keys[:count] if keys.parse_place(sort_key)[2] not in self.unparked
+        ]
+        states = self._reader.claimable(self.group, sort_keys) if sort_keys else []
         for state in states:
             self.unparked.add(state.job_id)
-            self._queue.let_back(state.lane, shelf_of(state), pack([(state, self._queue)]))
-        if all(len(places) <= count for places in by_priority):
+            self._queue.requeue(state.lane, ready_index_of(state), pack([(state, self._queue)]))
+        if all(len(sort_keys) <= count for sort_keys in by_priority):
             self.forget_parked()
         return bool(states)
 
@@ -169,7 +171,7 @@ class _Unsorted(NamedTuple):
     queue: QueueState
     group: int
     lane: int
-    shelf: int
+    ready_index: int
     records: memoryview
 
 
@@ -214,7 +216,7 @@ class LargeKeys:
         caps, self.changed = self.changed, {}
         return [queue for cap in caps for queue in self._caps.unpark(cap)]
 
-    def without_large_keys(self, queue: QueueState, lane: int, shelf: int, records: bytes) -> bytes:
+    def without_large_keys(self, queue: QueueState, lane: int, ready_index: int, records: bytes) -> bytes:
         """Return the records that may enter a ready queue now, and set the others aside. Call `unpark_changed` before the turn ends."""
         for _ in range(_SAMPLES_MAX):
             middle = len(records) // TIMER_BYTES // 2 * TIMER_BYTES
@@ -226,7 +228,7 @@ class LargeKeys:
             if others:
                 records = without_partitions(without_partitions(records, 0, partition - 1), partition + 1, PARTITION_COUNT - 1)
             group = group_of_serial(sample[0].serial, self._group_count)
-            self._unsorted.append(_Unsorted(queue, group, lane, shelf, memoryview(records)))
+            self._unsorted.append(_Unsorted(queue, group, lane, ready_index, memoryview(records)))
             records = others
         return records
 
@@ -238,7 +240,7 @@ class LargeKeys:
         if len(batch.records) > size:
             self._unsorted.append(batch._replace(records=batch.records[size:]))
         queue, states = batch.queue, self._states(batch.lane, bytes(batch.records[:size]))
-        queue.let_back(batch.lane, batch.shelf, pack([(state, queue) for state in states if not self.parks(queue, state)]))
+        queue.requeue(batch.lane, batch.ready_index, pack([(state, queue) for state in states if not self.parks(queue, state)]))
         return queue
 
     def has_unsorted(self, group: int) -> bool:

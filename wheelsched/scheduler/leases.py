@@ -50,7 +50,7 @@ class Lease(msgspec.Struct, gc=False):
     state: JobState  # as it was claimed, or read
     progress: bytes = b""
     ending: bool = False  # an Expire is on its way: heartbeats are refused from here on
-    look_at_ms: int = -1  # its entry in the heap; entries of other times are outdated
+    check_at_ms: int = -1  # its entry in the heap; entries of other times are outdated
     schedule: tuple[str, str] | None = None  # (tenant, name) of the schedule that it is a run of
 
     def ends_at_ms(self) -> int:
@@ -81,7 +81,7 @@ class Leases:
         self._unstarted: dict[bytes, int] = {}  # start deadlines (wall ms) of jobs that wait
         self._starts: list[tuple[int, bytes]] = []  # heap of (wall ms, job id), possibly outdated
         self.on_hold = False
-        self.waking = Wakeup(clock)
+        self.wakeup = Wakeup(clock)
 
     def __len__(self) -> int:
         return len(self._leases)
@@ -141,13 +141,13 @@ class Leases:
             deadline_ms, timeout_at_ms = now_ms + lease_ms, now_ms + state.timeout_ms
             if state.callback:
                 deadline_ms, timeout_at_ms = deadline_ms + self._call_lease_ms, timeout_at_ms + self._call_timeout_ms
-            look_at_ms = deadline_ms if deadline_ms < timeout_at_ms else timeout_at_ms
+            check_at_ms = deadline_ms if deadline_ms < timeout_at_ms else timeout_at_ms
             leases[job_id] = Lease(
-                job_id, state.attempt, fencing, lease_ms, lease_ms, deadline_ms, timeout_at_ms, False, state, b"", False, look_at_ms
+                job_id, state.attempt, fencing, lease_ms, lease_ms, deadline_ms, timeout_at_ms, False, state, b"", False, check_at_ms
             )
-            heapq.heappush(heap, (look_at_ms, job_id, fencing))
+            heapq.heappush(heap, (check_at_ms, job_id, fencing))
         if heap[0] is not first:
-            self.waking.wake()
+            self.wakeup.wake()
 
     def end_many(self, states: Sequence[JobState]) -> None:
         """Attempts ended that went as these states say, of jobs that no schedule made."""
@@ -173,7 +173,7 @@ class Leases:
             self._rebuild()
 
     def _rebuild(self) -> None:
-        self._heap = [(each.look_at_ms, each.job_id, each.fencing) for each in self._leases.values() if not each.ending]
+        self._heap = [(each.check_at_ms, each.job_id, each.fencing) for each in self._leases.values() if not each.ending]
         heapq.heapify(self._heap)
 
     def heartbeat(self, lease: Lease, lease_ms: int, progress: bytes | None) -> int:
@@ -188,11 +188,11 @@ class Leases:
         return self._clock.wall_ms() + lease_ms
 
     def _push(self, lease: Lease) -> None:
-        lease.look_at_ms = lease.ends_at_ms()
-        entry = (lease.look_at_ms, lease.job_id, lease.fencing)
+        lease.check_at_ms = lease.ends_at_ms()
+        entry = (lease.check_at_ms, lease.job_id, lease.fencing)
         heapq.heappush(self._heap, entry)
         if self._heap[0] is entry:
-            self.waking.wake()
+            self.wakeup.wake()
 
     def _next_ms(self) -> int | None:
         """The first entry that is not outdated; those before it are dropped, else each job that ended would wake the loop."""
@@ -202,7 +202,7 @@ class Leases:
         while self._heap:
             at_ms, job_id, fencing = self._heap[0]
             lease = self._leases.get(job_id)
-            if lease is not None and lease.fencing == fencing and lease.look_at_ms == at_ms and not lease.ending:
+            if lease is not None and lease.fencing == fencing and lease.check_at_ms == at_ms and not lease.ending:
                 return at_ms
             heapq.heappop(self._heap)
         return None
@@ -212,7 +212,7 @@ class Leases:
         self._unstarted[job_id] = deadline_at_ms
         heapq.heappush(self._starts, (deadline_at_ms, job_id))
         if self._starts[0][1] is job_id:
-            self.waking.wake()
+            self.wakeup.wake()
 
     def unwatch_start(self, job_id: bytes) -> None:
         """The job waits no more, or not for the same time: its deadline binds no longer."""
@@ -248,7 +248,7 @@ class Leases:
             nexts.append(start_ms + 1)
         return min(nexts, default=None)
 
-    def turn(self) -> int:
+    def run_once(self) -> int:
         """Propose the end of what is over, at most `EXPIRIES_MAX`; returns how many were."""
         if self.on_hold:
             return 0
@@ -288,11 +288,11 @@ class Leases:
                 planned = min(planned, next_ms)
             if not self.on_hold and (start_ms := self._next_start_ms()) is not None:
                 planned = min(planned, self._clock.mono_ms() + max(start_ms + 1 - self._clock.wall_ms(), 0))
-            await self.waking.wait_until(planned)
+            await self.wakeup.wait_until(planned)
             if self._clock.mono_ms() - planned > STALL_MS:
-                await self.waking.breathe()
+                await self.wakeup.wait_for_pending_io()
             self._suspended.forget_ended_terms()
-            self.turn()
+            self.run_once()
 
 
 Beat = tuple[bytes, int, int, int | None, bytes | None]  # (job id, attempt, fencing, lease ms or as it is, progress or as it is)

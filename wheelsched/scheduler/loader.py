@@ -14,7 +14,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.engine import JobCache
 from wheelsched.model import keys
 from wheelsched.model.rows import (
-    CALLBACK_SHELF,
+    CALLBACK_INDEX_BASE,
     KIND_JOB,
     TIMER,
     JobState,
@@ -22,9 +22,9 @@ from wheelsched.model.rows import (
     decode_spec,
     decode_state,
     job_key_of,
-    shelf_of,
+    ready_index_of,
     split_job,
-    timer_word,
+    timer_flags,
 )
 from wheelsched.model.states import LEASED, Lane, Status, due_at_ms, status_of
 from wheelsched.scheduler.leases import Lease, Leases
@@ -43,7 +43,7 @@ SLICE_ROWS_MIN = 8
 AHEAD_MS_MIN = 10_000
 # Above this many timers the loader reads less far ahead (24 bytes each).
 TIMERS_MAX = 8_000_000
-LOOK_AGAIN_MS = 1_000
+RECHECK_MS = 1_000
 
 Range = tuple[bytes, bytes]  # keys of a group and lane still to be read: start <= key < end
 Mark = tuple[int, int]  # (fire_at ms, serial): where a ready queue's records go on, on disk
@@ -88,14 +88,14 @@ class TimerLoader:
         self._on_timers = on_timers
         self._on_callback = on_callback  # told of each that is read
         self._parks = parks  # whether a QUEUED job waits behind its key's cap, and so gets no record
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._behind: dict[tuple[int, int], Range] = {}  # by (lane, group): left to `rebuild_lane`
         self._ahead: dict[tuple[int, int], Range] = {}  # by (lane, group): left to `load_ahead`
         self._slice_rows = SLICE_ROWS
         self._has_new_group = False  # its marks have to move before `run` reads on
         self._slice_count = 0
         self._last_slice: dict[tuple[int, int], int] = {}  # by (lane, group): `_slice_count` when `run` last read from it
-        self.waking = Wakeup(clock)
+        self.wakeup = Wakeup(clock)
 
     def start(self, group: int) -> None:
         """Nothing of the group is in memory: all rows are to be read, those at or under its watermark by `rebuild_lane`, the others by
@@ -107,7 +107,7 @@ class TimerLoader:
             start = self._heads.lower_bound(keys.JOBS, keys.job_range(group, lane, 0)[:3])
             self._behind[lane, group] = (start, keys.job_range(group, lane, above_ms))
         self._has_new_group = True
-        self.waking.wake()
+        self.wakeup.wake()
 
     def end(self, group: int) -> None:
         """The group is led no more."""
@@ -146,13 +146,13 @@ class TimerLoader:
         for lane, marks in enumerate(self._timers.loaded_ms):
             if marks[group] <= watermark_ms:
                 self._move_mark(group, lane, watermark_ms + 1)
-                self.waking.wake()
+                self.wakeup.wake()
 
     # Ahead of time: rows above the watermark.
 
     async def load_ahead(self) -> None:
         """Bring every group and lane up to the horizon; precise lanes first."""
-        async with self._turn:
+        async with self._lock:
             for lane in (Lane.PRECISE, Lane.FLEXIBLE):
                 for group in list(self._led):
                     await self._load_group(group, lane)
@@ -220,8 +220,8 @@ class TimerLoader:
             if header.start_deadline:
                 spec = decode_spec(split_job(row)[0])
                 self._leases.watch_start(job_id, fire_at_ms + spec.start_deadline_ms)
-            word = timer_word(queue.number, header.priority, KIND_JOB, header.callback)
-            packed.append(TIMER.pack(fire_at_ms, serial, header.version, word))
+            flags = timer_flags(queue.number, header.priority, KIND_JOB, header.callback)
+            packed.append(TIMER.pack(fire_at_ms, serial, header.version, flags))
         self._timers.add_records(group, lane, b"".join(packed))
 
     def _state(self, group: int, job_id: bytes) -> JobState | None:
@@ -243,21 +243,21 @@ class TimerLoader:
         self._is_running = True
         while True:
             # A third of the horizon ahead of need; a short horizon is looked after more often.
-            again_ms = self._clock.mono_ms() + min(LOOK_AGAIN_MS, self._horizon_ms // 3 + 1)
+            again_ms = self._clock.mono_ms() + min(RECHECK_MS, self._horizon_ms // 3 + 1)
             until_ms = self._clock.wall_ms() + self._reach_ms()
             for lane in (Lane.PRECISE, Lane.FLEXIBLE):
                 for group in self._led:
                     self._move_mark(group, lane, until_ms)
             self._has_new_group = False
             while self.is_reading and not self._has_new_group:
-                async with self._turn:
+                async with self._lock:
                     has_more = self._read_next()
                 if has_more:
                     await asyncio.sleep(0)
                     if self._clock.mono_ms() >= again_ms:
                         break
             if not self.is_reading:
-                await self.waking.wait_until(again_ms)
+                await self.wakeup.wait_until(again_ms)
 
     def _read_next(self) -> bool:
         """Read a slice of the backlog and a slice of the timers of one group and lane. Return whether that one has more to read.
@@ -279,7 +279,7 @@ class TimerLoader:
 
     async def rebuild_lane(self, lane: int) -> None:
         """Read the unfinished rows of a lane that have fired: ready, retrying, running or held, as their state rows say."""
-        async with self._turn:
+        async with self._lock:
             for group in list(self._led):
                 await self._rebuild_group(group, lane)
 
@@ -310,7 +310,7 @@ class TimerLoader:
                 self._leases.grant(state, is_claim=False)
             elif status_of(state, watermark) == Status.QUEUED:
                 if state.run is not None and self._parks(queue, state):
-                    queue.make_ready(group, lane, shelf_of(state), b"", 1)
+                    queue.make_ready(group, lane, ready_index_of(state), b"", 1)
                 else:
                     ready.append((state, queue))
             elif state.held or due_at_ms(state) > watermark:
@@ -332,28 +332,28 @@ class TimerLoader:
 
     # Spilled ready queues: read again from the queue's own range of `index`.
 
-    def refill(self, queue: QueueState, lane: int, shelf: int, mark: Mark, rows_max: int) -> tuple[bytes, Mark | None]:
+    def refill(self, queue: QueueState, lane: int, ready_index: int, mark: Mark, rows_max: int) -> tuple[bytes, Mark | None]:
         """Ready records of one queue and shelf from the mark on, and the mark to go on from; None when everything up to the
         watermarks has been read."""
         found: list[tuple[Mark, int]] = []
         complete_below: Mark | None = None
         of_group_max = rows_max // max(len(self._led), 1) + 8
         for group in self._led:
-            records, reached = self._refill_group(group, queue, lane, shelf, mark, of_group_max)
+            records, reached = self._refill_group(group, queue, lane, ready_index, mark, of_group_max)
             if reached is not None and not records and queue.settings.max_concurrency_per_key >= 0:
                 # Probably the backlog of one large key, all of it in this group: pass over it in longer strides.
-                records, reached = self._refill_group(group, queue, lane, shelf, reached, rows_max)
+                records, reached = self._refill_group(group, queue, lane, ready_index, reached, rows_max)
             found += records
             if reached is not None:
                 complete_below = reached if complete_below is None else min(complete_below, reached)
         if complete_below is not None:
             # Other groups may hold jobs between their last row read and this mark: leave what lies beyond it for the next time.
             found = [item for item in found if item[0] < complete_below]
-        word = timer_word(queue.number, shelf % CALLBACK_SHELF, KIND_JOB, shelf >= CALLBACK_SHELF)
-        return b"".join(TIMER.pack(at_ms, low, version, word) for (at_ms, low), version in sorted(found)), complete_below
+        flags = timer_flags(queue.number, ready_index % CALLBACK_INDEX_BASE, KIND_JOB, ready_index >= CALLBACK_INDEX_BASE)
+        return b"".join(TIMER.pack(at_ms, low, version, flags) for (at_ms, low), version in sorted(found)), complete_below
 
     def _refill_group(
-        self, group: int, queue: QueueState, lane: int, shelf: int, mark: Mark, rows_max: int
+        self, group: int, queue: QueueState, lane: int, ready_index: int, mark: Mark, rows_max: int
     ) -> tuple[list[tuple[Mark, int]], Mark | None]:
         prefix = keys.queue_prefix(group, queue.tenant, queue.name)
         start = prefix + mark[0].to_bytes(8, "big") + mark[1].to_bytes(8, "big")
@@ -365,7 +365,7 @@ class TimerLoader:
         records = []
         for row in states:
             state = None if row is None else decode_state(row)
-            if state is None or state.lane != lane or shelf_of(state) != shelf or status_of(state, watermark) != Status.QUEUED:
+            if state is None or state.lane != lane or ready_index_of(state) != ready_index or status_of(state, watermark) != Status.QUEUED:
                 continue
             if (left := self._ahead.get((lane, group))) is not None and left[0] <= job_key_of(group, state) < left[1]:
                 continue  # the scan makes its timer from the job row alone, so the job must not be claimed before that

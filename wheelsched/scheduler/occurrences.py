@@ -38,7 +38,7 @@ SLICE: Final = 48
 REPORT_MS: Final = 2_000
 TRIES_MAX: Final = 20
 # What could not be decided rests for so long: an upgrade of the time-zone data takes some seconds.
-REST_MS: Final = 10_000
+RETRY_DELAY_MS: Final = 10_000
 IDLE_MS: Final = 1_000
 # Firing that stood still for longer was an outage: what was due meanwhile is missed, not late.
 OUTAGE_MS: Final = 30_000
@@ -51,9 +51,9 @@ log = structlog.get_logger()
 @dataclass(slots=True)
 class _Waiting:
     group: int
-    special: TimerDetails
+    details: TimerDetails
     tries: int = 0
-    has_rested: bool = False
+    was_delayed: bool = False
 
 
 class Occurrences:
@@ -68,7 +68,7 @@ class Occurrences:
         timetable: Timetable,
         *,
         group_of_schedule: Callable[[str, str], int],
-        by_itself: bool,
+        is_automatic: bool,
     ) -> None:
         """`by_itself` False: nothing is decided but in `turn` and `decide_now`; time stands still between the steps of a test."""
         self._store = store
@@ -77,15 +77,15 @@ class Occurrences:
         self._timers = timers
         self._timetable = timetable
         self._group_of_schedule = group_of_schedule
-        self._by_itself = by_itself
+        self._is_automatic = is_automatic
         # Swept and not yet looked at: (group, packed records); a hundred thousand come in a few sweeps.
         self._swept: deque[tuple[int, bytes]] = deque()
         self._retries: deque[_Waiting] = deque()
-        self._resting: deque[tuple[int, _Waiting]] = deque()  # (mono ms when it is tried again, what could not be decided)
+        self._delayed: deque[tuple[int, _Waiting]] = deque()  # (mono ms when it is tried again, what could not be decided)
         self._named: set[bytes] = set()  # job ids of all these but the swept, and of what is under way
-        self._waking = Wakeup(clock)
-        self._turn = asyncio.Lock()
-        self._flights: InflightProposals[list[_Waiting]] = InflightProposals(replicas, on_late=self._waking.wake)
+        self._wakeup = Wakeup(clock)
+        self._lock = asyncio.Lock()
+        self._inflight: InflightProposals[list[_Waiting]] = InflightProposals(replicas, on_late=self._wakeup.wake)
         self.on_hold = False
         self._began_mono_ms = 0
         self._began_ms: dict[int, int] = {}  # by group: what was due before was missed
@@ -113,12 +113,12 @@ class Occurrences:
         """The group is led no more."""
         del self._began_ms[group]
         self._swept = deque(part for part in self._swept if part[0] != group)
-        for item in [*self._retries, *(item for _, item in self._resting)]:
+        for item in [*self._retries, *(item for _, item in self._delayed)]:
             if item.group == group:
-                self._named.discard(item.special.job_id)
+                self._named.discard(item.details.job_id)
         self._retries = deque(item for item in self._retries if item.group != group)
-        self._resting = deque(rest for rest in self._resting if rest[1].group != group)
-        self._named.difference_update(item.special.job_id for item in self._flights.forget(group) or ())
+        self._delayed = deque(rest for rest in self._delayed if rest[1].group != group)
+        self._named.difference_update(item.details.job_id for item in self._inflight.forget(group) or ())
 
     def step_back(self, now_ms: int) -> None:
         """The wall clock was set back; the timers are loaded anew."""
@@ -126,13 +126,13 @@ class Occurrences:
             self._began_ms[group] = min(began_ms, now_ms)
         self._swept.clear()
         self._retries.clear()
-        self._resting.clear()
+        self._delayed.clear()
         self._named.clear()
 
     def add(self, group: int, records: bytes) -> None:
         """Packed records of occurrences whose time has come."""
         self._swept.append((group, records))
-        self._waking.wake()
+        self._wakeup.wake()
 
     def __contains__(self, job_id: bytes) -> bool:
         """Whether it is under way. One that was swept only is among the timers still."""
@@ -143,14 +143,14 @@ class Occurrences:
 
     async def run(self) -> None:
         while True:
-            await self._waking.wait_until(self._clock.mono_ms() + IDLE_MS)
-            if self._by_itself:
+            await self._wakeup.wait_until(self._clock.mono_ms() + IDLE_MS)
+            if self._is_automatic:
                 while self._waits and not self.on_hold:
                     if not await self._slice(PATIENCE_S):
                         break  # until one of those groups has answered
                     await asyncio.sleep(0)
 
-    async def turn(self) -> bool:
+    async def run_once(self) -> bool:
         """Decide a slice; False where nothing waits."""
         if not self._waits or self.on_hold:
             return False
@@ -159,11 +159,11 @@ class Occurrences:
 
     @property
     def _waits(self) -> bool:
-        return bool(self._swept or self._retries or self._flights.have_landed or self._has_rested)
+        return bool(self._swept or self._retries or self._inflight.has_completed or self._is_delay_over)
 
     @property
-    def _has_rested(self) -> bool:
-        return bool(self._resting) and self._resting[0][0] <= self._clock.mono_ms()
+    def _is_delay_over(self) -> bool:
+        return bool(self._delayed) and self._delayed[0][0] <= self._clock.mono_ms()
 
     async def decide_now(self, tenant: str, name: str) -> None:
         """Decide a schedule's waiting occurrence if it has come, before something else is done to the schedule."""
@@ -185,48 +185,48 @@ class Occurrences:
 
     async def _slice(self, patience_s: float | None) -> bool:
         """Decide what can be decided now; False where everything that waits is of groups that have not answered yet."""
-        async with self._turn:
+        async with self._lock:
             self._settle()
-            taken = self._take()
+            batch = self._take()
             try:
-                await self._decide(taken, patience_s)
+                await self._decide(batch, patience_s)
             except BaseException:
-                self._named.difference_update(item.special.job_id for item in taken)
+                self._named.difference_update(item.details.job_id for item in batch)
                 raise
-            return bool(taken)
+            return bool(batch)
 
     def _take(self) -> list[_Waiting]:
         """The next slice. What is of a group that has not answered yet goes to the back, so that it is in nobody's way."""
-        while self._has_rested:
-            self._retries.append(self._resting.popleft()[1])
-        taken: list[_Waiting] = []
+        while self._is_delay_over:
+            self._retries.append(self._delayed.popleft()[1])
+        batch: list[_Waiting] = []
         passed = 0
-        while len(taken) < SLICE and passed < len(self._retries):
+        while len(batch) < SLICE and passed < len(self._retries):
             item = self._retries.popleft()
-            if item.group in self._flights:
+            if item.group in self._inflight:
                 self._retries.append(item)
                 passed += 1
             else:
-                taken.append(item)
+                batch.append(item)
         passed = 0
-        while len(taken) < SLICE and passed < len(self._swept):
+        while len(batch) < SLICE and passed < len(self._swept):
             group, records = self._swept.popleft()
-            if group in self._flights:
+            if group in self._inflight:
                 self._swept.append((group, records))
                 passed += 1
                 continue
-            size = (SLICE - len(taken)) * TIMER.size
+            size = (SLICE - len(batch)) * TIMER.size
             if len(records) > size:
                 self._swept.appendleft((group, records[size:]))
-            taken += [_Waiting(group, special) for special in self._timers.take_next(group, records[:size])]
-        self._named.update(item.special.job_id for item in taken)
-        return taken
+            batch += [_Waiting(group, details) for details in self._timers.take_next(group, records[:size])]
+        self._named.update(item.details.job_id for item in batch)
+        return batch
 
-    async def _decide(self, taken: list[_Waiting], patience_s: float | None) -> None:
+    async def _decide(self, batch: list[_Waiting], patience_s: float | None) -> None:
         now_ms = self._clock.wall_ms()
         proposed: dict[int, tuple[list[AnyCommand], list[_Waiting]]] = {}  # by group
         deferred: list[_Waiting] = []
-        for item, definition, course in self._read(taken):
+        for item, definition, course in self._read(batch):
             if course.next_fire_at_ms > now_ms:
                 self._again(item)  # the clock was set back meanwhile
                 continue
@@ -239,41 +239,41 @@ class Occurrences:
             except Exception as error:
                 # Whatever it is, it is this schedule's alone: one that was accepted under newer time-zone data or grammar, a zone's file
                 # that an upgrade has just removed. It ended the node, and the next one that tried.
-                self._rest(item, definition.name, repr(error))
+                self._retry_later(item, definition.name, repr(error))
                 continue
             commands, items = proposed.setdefault(item.group, ([], []))
             commands.append(decided)
             items.append(item)
         for group, (commands, items) in proposed.items():
-            self._flights.launch(group, commands, items)
-        await self._flights.wait(patience_s)
+            self._inflight.propose(group, commands, items)
+        await self._inflight.wait(patience_s)
         self._settle()
         if deferred:
             self._retries.extend(deferred)
-            if len(deferred) == len(taken):
+            if len(deferred) == len(batch):
                 await asyncio.sleep(0.05)
 
     def _settle(self) -> None:
         """What became of that which was decided."""
-        for _, items, replies in self._flights.take_landed():
-            for place, item in enumerate(items):
-                if not isinstance(replies, Exception) and replies[place].refusal == OUTDATED:
+        for _, items, replies in self._inflight.take_completed():
+            for index, item in enumerate(items):
+                if not isinstance(replies, Exception) and replies[index].refusal == OUTDATED:
                     self._again(item)
                 else:
                     # Decided, or the group is led no more: then the next leader reads the row again.
-                    self._named.discard(item.special.job_id)
+                    self._named.discard(item.details.job_id)
 
-    def _read(self, taken: list[_Waiting]) -> list[tuple[_Waiting, Definition, Course]]:
+    def _read(self, batch: list[_Waiting]) -> list[tuple[_Waiting, Definition, Course]]:
         """The schedules of what is still their next occurrence; the rest has moved on."""
-        taken = [item for item in taken if item.group in self._began_ms]
-        states = self._store.multiget(keys.STATE, [keys.state_key(item.group, item.special.job_id) for item in taken])
+        batch = [item for item in batch if item.group in self._began_ms]
+        states = self._store.multiget(keys.STATE, [keys.state_key(item.group, item.details.job_id) for item in batch])
         found: list[tuple[_Waiting, JobState, str]] = []
-        for item, row in zip(taken, states, strict=True):
+        for item, row in zip(batch, states, strict=True):
             state = None if row is None else decode_state(row)
             if state is not None and state.run is not None and state.held and state.run.phase == _NEXT:
                 found.append((item, state, state.run.schedule))
             else:
-                self._named.discard(item.special.job_id)
+                self._named.discard(item.details.job_id)
         of_definitions = [keys.definition_key(item.group, state.tenant, name) for item, state, name in found]
         of_courses = [keys.course_key(item.group, state.tenant, name) for item, state, name in found]
         rows = self._store.multiget(keys.SCHEDULES, of_definitions + of_courses)
@@ -282,12 +282,12 @@ class Occurrences:
             if definition is not None and course is not None and (read := decode_course(course)).next_job == state.job_id:
                 schedules.append((item, decode_definition(definition), read))
             else:
-                self._named.discard(item.special.job_id)
+                self._named.discard(item.details.job_id)
         return schedules
 
     def _must_wait_for_reports(self, definition: Definition, course: Course, began_ms: int) -> bool:
         return (
-            self._by_itself
+            self._is_automatic
             and bool(course.runs)
             and definition.overlap != Overlap.ALLOW
             and course.next_fire_at_ms < began_ms
@@ -298,13 +298,13 @@ class Occurrences:
         item.tries += 1
         if item.tries < TRIES_MAX:
             self._retries.append(item)
-            self._waking.wake()
+            self._wakeup.wake()
         else:
-            self._rest(item, "", "its schedule changed during every attempt")
+            self._retry_later(item, "", "its schedule changed during every attempt")
 
-    def _rest(self, item: _Waiting, schedule: str, error: str) -> None:
+    def _retry_later(self, item: _Waiting, schedule: str, error: str) -> None:
         """Try it again in a while, and again; it is told of once."""
-        if not item.has_rested:
-            log.error("occurrence_not_decided", schedule=schedule, queue=item.special.queue.name, error=error)
-        item.tries, item.has_rested = 1, True
-        self._resting.append((self._clock.mono_ms() + REST_MS, item))
+        if not item.was_delayed:
+            log.error("occurrence_not_decided", schedule=schedule, queue=item.details.queue.name, error=error)
+        item.tries, item.was_delayed = 1, True
+        self._delayed.append((self._clock.mono_ms() + RETRY_DELAY_MS, item))

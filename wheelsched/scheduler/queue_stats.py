@@ -83,11 +83,11 @@ class MovingCount:
 class QueueStats:
     """Of one queue. Instants are 0 for never."""
 
-    __slots__ = ("deaths", "last_claim_at_ms", "last_dead_id", "last_error", "lateness", "no_room_at_ms", "starts")
+    __slots__ = ("deaths", "last_claim_at_ms", "last_dead_id", "last_error", "lateness", "no_capacity_at_ms", "starts")
 
     def __init__(self) -> None:
         self.last_claim_at_ms = 0  # a worker asked, or stopped waiting
-        self.no_room_at_ms = 0  # this node's share of `max_concurrency` was found used up
+        self.no_capacity_at_ms = 0  # this node's share of `max_concurrency` was found used up
         self.lateness = LatenessSamples()
         self.starts = MovingCount(STARTS_WINDOW_MS)
         self.deaths = MovingCount(DEATHS_WINDOW_MS)

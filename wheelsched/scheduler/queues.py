@@ -13,7 +13,7 @@ from typing import Final, Protocol, Self
 
 from wheelsched.core.clock import Clock
 from wheelsched.model import keys
-from wheelsched.model.rows import CALLBACK_SHELF, TIMER_BYTES, ClaimedJob, QueueSettings
+from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER_BYTES, ClaimedJob, QueueSettings
 from wheelsched.model.states import LANES, Status
 from wheelsched.scheduler.queue_stats import QueueStats
 from wheelsched.scheduler.strict_rate import NEVER_STARTED, StrictBucket
@@ -36,9 +36,9 @@ class Reservation(list[tuple[int, bytes]]):
     # No `__init__`: it would cost each claim a microsecond.
     @classmethod
     def under(cls, epoch: int) -> Self:
-        taken = cls()
-        taken.epoch = epoch
-        return taken
+        reservation = cls()
+        reservation.epoch = epoch
+        return reservation
 
 
 class CallbackReservation(Reservation):
@@ -55,7 +55,7 @@ class LimitSharingHook(Protocol):
         """The queue's settings changed."""
         ...
 
-    def on_no_room(self, queue: QueueState) -> None:
+    def on_no_capacity(self, queue: QueueState) -> None:
         """Jobs are ready and asked for, and the share of this node is used up."""
         ...
 
@@ -104,8 +104,8 @@ class QueueState:
         "last_start_ms",
         "name",
         "number",
-        "places",
         "queued",
+        "remote_demand",
         "reserved",
         "retrying",
         "settings",
@@ -115,7 +115,7 @@ class QueueState:
         "tenant_cap",
         "tokens_until_ms",
         "waiters",
-        "wanted_elsewhere",
+        "wanted_jobs",
     )
 
     def __init__(
@@ -144,8 +144,8 @@ class QueueState:
         self.queued = [0] * PRIORITY_COUNT
         self._queued_of: dict[int, list[int]] = {}  # the same by group
         self.waiters: dict[Waiter, None] = {}  # in order of arrival
-        self.places = 0  # jobs that they take, all together
-        self.wanted_elsewhere = 0  # nodes with waiters that jobs of this one may be offered to
+        self.wanted_jobs = 0  # jobs that they take, all together
+        self.remote_demand = 0  # nodes with waiters that jobs of this one may be offered to
         self.activity = QueueStats()
         self._ready: list[ReadyQueue | None] = [None] * (2 * PRIORITY_COUNT)  # tasks
         self.has_callbacks = False  # or ever had any
@@ -182,7 +182,7 @@ class QueueState:
         return prefix
 
     def set_settings(self, settings: QueueSettings) -> None:
-        self.activity.no_room_at_ms = 0
+        self.activity.no_capacity_at_ms = 0
         if settings.weights != self.settings.weights:
             self._shares = PriorityShares(settings.weights)
         if settings.strict_burst and self.settings.strict_burst:
@@ -227,9 +227,9 @@ class QueueState:
         return settings.max_concurrency > 0 or settings.rate_per_s > 0
 
     @property
-    def is_asked_for(self) -> bool:
+    def has_demand(self) -> bool:
         """A worker waits for its jobs, at this node or another."""
-        return bool(self.waiters or self.wanted_elsewhere)
+        return bool(self.waiters or self.remote_demand)
 
     @property
     def running(self) -> int:
@@ -249,24 +249,24 @@ class QueueState:
         queued = min(max(sum(self.queued), 0), waiting)
         return waiting - queued, queued, self.running + flows, retrying, cells[18] + cells[19] + cells[20]
 
-    def ready_queue(self, lane: int, shelf: int) -> ReadyQueue:
-        """`shelf` as of `model.rows.shelf_of`."""
-        place, ready = lane * PRIORITY_COUNT + shelf, self._ready
-        if shelf >= CALLBACK_SHELF:
+    def ready_queue(self, lane: int, ready_index: int) -> ReadyQueue:
+        """`shelf` as of `model.rows.ready_index_of`."""
+        index, ready = lane * PRIORITY_COUNT + ready_index, self._ready
+        if ready_index >= CALLBACK_INDEX_BASE:
             if not self.has_callbacks:
                 self.has_callbacks, self._callbacks = True, [None] * (2 * PRIORITY_COUNT)
-            place, ready = place - CALLBACK_SHELF, self._callbacks
-        queue = ready[place]
+            index, ready = index - CALLBACK_INDEX_BASE, self._callbacks
+        queue = ready[index]
         if queue is None:
-            queue = ready[place] = ReadyQueue(self._ready_max)
+            queue = ready[index] = ReadyQueue(self._ready_max)
         return queue
 
     def ready_queues(self) -> Iterator[tuple[int, int, ReadyQueue]]:
         """(lane, shelf, queue) of those that were ever used."""
-        for first, queues in ((0, self._ready), (CALLBACK_SHELF, self._callbacks)):
-            for place, queue in enumerate(queues):
+        for first, queues in ((0, self._ready), (CALLBACK_INDEX_BASE, self._callbacks)):
+            for index, queue in enumerate(queues):
                 if queue is not None:
-                    yield place // PRIORITY_COUNT, first + place % PRIORITY_COUNT, queue
+                    yield index // PRIORITY_COUNT, first + index % PRIORITY_COUNT, queue
 
     def clear_ready(self) -> None:
         self._ready = [None] * (2 * PRIORITY_COUNT)
@@ -320,23 +320,23 @@ class QueueState:
 
     def may_take(self) -> int:
         """How many jobs its own settings and its tenant's allow now."""
-        room = self.own_room()
-        return room if self.tenant_cap is None else min(room, self.tenant_cap.own_room())
+        capacity = self.own_capacity()
+        return capacity if self.tenant_cap is None else min(capacity, self.tenant_cap.own_capacity())
 
-    def own_room(self) -> int:
+    def own_capacity(self) -> int:
         """How many jobs pause, concurrency and rate allow now. O(1): a full cap costs nothing to skip."""
         settings = self.settings
         if settings.paused:
             return 0
-        room = UNLIMITED
+        capacity = UNLIMITED
         if settings.max_concurrency >= 0:
-            room = min(settings.max_concurrency, self.allowance) - self.running - self.reserved
-            if room <= 0 < self.running:
-                self.activity.no_room_at_ms = self._clock.wall_ms()
+            capacity = min(settings.max_concurrency, self.allowance) - self.running - self.reserved
+            if capacity <= 0 < self.running:
+                self.activity.no_capacity_at_ms = self._clock.wall_ms()
         if settings.rate_per_s >= 0:
             self._refill()
-            room = min(room, int(self._tokens))
-        return max(room, 0)
+            capacity = min(capacity, int(self._tokens))
+        return max(capacity, 0)
 
     def rate_wait_ms(self) -> int | None:
         """Until the rate allows another job; None where the rate is not what holds the queue back."""
@@ -410,57 +410,57 @@ class QueueState:
         count, self._stale_tokens = self._stale_tokens, 0
         return count
 
-    def _part_of(self, room: int, *, callbacks: bool) -> int:
+    def _part_of(self, capacity: int, *, callbacks: bool) -> int:
         """What one kind may take of the room there is: where both have jobs ready and are asked for, each half of it, and an odd place
         in turn. Whoever came first would else keep the other from ever running."""
-        if not 0 < room < UNLIMITED:
-            return room
+        if not 0 < capacity < UNLIMITED:
+            return capacity
         others = self.ready_count if callbacks else self.callback_count
         if not others:
-            return room
-        is_asked = self.is_asked_for if callbacks else self._wants_callbacks(self.tenant)
+            return capacity
+        is_asked = self.has_demand if callbacks else self._wants_callbacks(self.tenant)
         if not is_asked:
-            return room
-        part = max((room + (self._is_odd_for_callbacks is callbacks)) // 2, room - others)
+            return capacity
+        part = max((capacity + (self._is_odd_for_callbacks is callbacks)) // 2, capacity - others)
         self._is_odd_for_callbacks = not callbacks
         return part
 
-    def callback_room(self) -> int:
+    def callback_capacity(self) -> int:
         """How many callbacks pause, concurrency and rate allow now."""
-        room = self.own_room()
-        if not room and self.sharing is not None:
-            self.sharing.on_no_room(self)
+        capacity = self.own_capacity()
+        if not capacity and self.sharing is not None:
+            self.sharing.on_no_capacity(self)
         if self.tenant_cap is not None:
-            room = min(room, self.tenant_cap.room_for(self, min(room, 1)))
-        return self._part_of(room, callbacks=True)
+            capacity = min(capacity, self.tenant_cap.capacity_for(self, min(capacity, 1)))
+        return self._part_of(capacity, callbacks=True)
 
     def take_callbacks(self, lane: int, priority: int, count: int) -> bytes:
         """Reserve the first callbacks of one priority, `count` at most; the caller has asked `callback_room`. Reservations end as
         those of `take`."""
-        records = self.ready_queue(lane, CALLBACK_SHELF + priority).take(count)
+        records = self.ready_queue(lane, CALLBACK_INDEX_BASE + priority).take(count)
         self._reserve(len(records) // TIMER_BYTES)
         return records
 
     def take(self, jobs_max: int) -> Reservation:
         """Reserve up to `jobs_max` ready tasks: (lane, packed records), precise before flexible, then by priority shares, then
         by fire_at. Each reservation ends with the answer to its claim, or by `put_back` or `drop_reserved`."""
-        room = self.own_room()
-        if room < jobs_max and self.sharing is not None and self.ready_count > room:
-            self.sharing.on_no_room(self)
+        capacity = self.own_capacity()
+        if capacity < jobs_max and self.sharing is not None and self.ready_count > capacity:
+            self.sharing.on_no_capacity(self)
         if self.tenant_cap is not None:
-            room = min(room, self.tenant_cap.room_for(self, min(room, jobs_max, self.ready_count)))
+            capacity = min(capacity, self.tenant_cap.capacity_for(self, min(capacity, jobs_max, self.ready_count)))
         if self.has_callbacks:
-            room = self._part_of(room, callbacks=False)
-        wanted = min(jobs_max, room)
-        taken = Reservation()
-        taken.epoch = self.epoch
+            capacity = self._part_of(capacity, callbacks=False)
+        wanted = min(jobs_max, capacity)
+        reservation = Reservation()
+        reservation.epoch = self.epoch
         for lane in LANES:
             if wanted <= 0:
                 break
-            wanted -= self._take_lane(lane, wanted, taken)
-        return taken
+            wanted -= self._take_lane(lane, wanted, reservation)
+        return reservation
 
-    def _take_lane(self, lane: int, wanted: int, taken: Reservation) -> int:
+    def _take_lane(self, lane: int, wanted: int, reservation: Reservation) -> int:
         queues = self._ready[lane * PRIORITY_COUNT : (lane + 1) * PRIORITY_COUNT]
         if not any(queues):
             return 0
@@ -470,7 +470,7 @@ class QueueState:
         for queue, share in zip(queues, counts, strict=True):
             if share and queue is not None:
                 records = queue.take(share)
-                taken.append((lane, records))
+                reservation.append((lane, records))
                 count += len(records) // TIMER_BYTES
         self._reserve(count)
         return count
@@ -482,17 +482,17 @@ class QueueState:
         if self.settings.rate_per_s >= 0:
             self._add_to_tokens(-count)
 
-    def put_back(self, lane: int, shelf: int, records: bytes) -> None:
+    def put_back(self, lane: int, ready_index: int, records: bytes) -> None:
         """Records taken and not claimed go back where they were."""
         count = len(records) // TIMER_BYTES
         self.reserved -= count
-        self.let_back(lane, shelf, records)
+        self.requeue(lane, ready_index, records)
         if self.settings.rate_per_s >= 0:
             self._add_to_tokens(count)
 
-    def let_back(self, lane: int, shelf: int, records: bytes) -> None:
+    def requeue(self, lane: int, ready_index: int, records: bytes) -> None:
         """Records that were ready before return; what finds no room stays on disk, and is read again from there."""
-        queue = self.ready_queue(lane, shelf)
+        queue = self.ready_queue(lane, ready_index)
         queue.put_back(records)
         self._note_spill(queue)
 
@@ -504,12 +504,12 @@ class QueueState:
         elif self.settings.rate_per_s >= 0:
             self._add_to_tokens(1)  # nothing started
 
-    def make_ready(self, group: int, lane: int, shelf: int, records: bytes, count: int) -> None:
+    def make_ready(self, group: int, lane: int, ready_index: int, records: bytes, count: int) -> None:
         """`count` jobs of a group have become QUEUED; `records` may lack those that the same entry takes on."""
-        priority = shelf if shelf < CALLBACK_SHELF else shelf - CALLBACK_SHELF
+        priority = ready_index if ready_index < CALLBACK_INDEX_BASE else ready_index - CALLBACK_INDEX_BASE
         self.queued[priority] += count
         self._of_group(group)[priority] += count
-        queue = self.ready_queue(lane, shelf)
+        queue = self.ready_queue(lane, ready_index)
         queue.push_batch(records)
         self._note_spill(queue)
 
@@ -517,10 +517,10 @@ class QueueState:
         if queue.spilled_from is not None:
             self._spilling[self] = None
 
-    def is_on_disk_alone(self, lane: int, shelf: int, place: tuple[int, int]) -> bool:
+    def is_only_on_disk(self, lane: int, ready_index: int, sort_key: tuple[int, int]) -> bool:
         """Whether a QUEUED job at this place, (fire_at, serial), is left to the refill."""
-        mark = self.ready_queue(lane, shelf).spilled_from
-        return mark is not None and place >= mark
+        mark = self.ready_queue(lane, ready_index).spilled_from
+        return mark is not None and sort_key >= mark
 
     @property
     def will_refill(self) -> bool:
@@ -534,13 +534,13 @@ class QueueState:
 
     def spilled(self) -> Iterator[tuple[int, int, ReadyQueue]]:
         """Ready queues that are running low and have the rest of their jobs on disk alone."""
-        for lane, shelf, queue in self.ready_queues():
+        for lane, ready_index, queue in self.ready_queues():
             if queue.spilled_from is not None and len(queue) <= self._ready_max // 2:
-                yield lane, shelf, queue
+                yield lane, ready_index, queue
 
-    def note_refill(self, lane: int, shelf: int, mark: tuple[int, int] | None, records: bytes) -> None:
+    def note_refill(self, lane: int, ready_index: int, mark: tuple[int, int] | None, records: bytes) -> None:
         """Take records read from disk again; all of the queue up to `mark` (None: all there is) is in memory now."""
-        queue = self.ready_queue(lane, shelf)
+        queue = self.ready_queue(lane, ready_index)
         queue.set_spilled_from(mark)
         queue.push_batch(records)
         self._note_spill(queue)
@@ -572,21 +572,21 @@ class TenantCap(QueueState):
         return self._running
 
     @property
-    def is_asked_for(self) -> bool:
+    def has_demand(self) -> bool:
         return bool(self.held_back)
 
     @property
     def wanting_count(self) -> int:
-        return sum(min(queue.wanting_count, queue.own_room()) for queue in itertools.islice(self.held_back, _HELD_BACK_COUNTED))
+        return sum(min(queue.wanting_count, queue.own_capacity()) for queue in itertools.islice(self.held_back, _HELD_BACK_COUNTED))
 
-    def room_for(self, queue: QueueState, wanted: int) -> int:
+    def capacity_for(self, queue: QueueState, wanted: int) -> int:
         """How many more may run. Where that is less than wanted, the queue is served when there is more."""
-        room = self.own_room()
-        if room < wanted:
+        capacity = self.own_capacity()
+        if capacity < wanted:
             self.held_back[queue] = None
             if self.sharing is not None:
-                self.sharing.on_no_room(self)
-        return room
+                self.sharing.on_no_capacity(self)
+        return capacity
 
     def recount(self, queue: QueueState) -> None:
         if queue is not self:
@@ -609,7 +609,7 @@ class Waiter:
     another one, so that it is never promised jobs twice.
     """
 
-    __slots__ = ("future", "is_late", "is_promised", "is_standing", "jobs_max", "lease_ms", "number", "queues", "worker")
+    __slots__ = ("future", "is_enqueued", "is_late", "is_promised", "jobs_max", "lease_ms", "number", "queues", "worker")
 
     _numbers = itertools.count()
 
@@ -621,27 +621,27 @@ class Waiter:
         self.number = next(self._numbers)
         self.is_promised = False  # another node claims for it
         self.is_late = False  # its time ended meanwhile
-        self.is_standing = False
+        self.is_enqueued = False
         self.future: asyncio.Future[tuple[QueueState, Reservation] | list[ClaimedJob] | None] = asyncio.get_running_loop().create_future()
-        self._stand()
+        self._join()
 
-    def _stand(self) -> None:
-        self.is_standing = True
+    def _join(self) -> None:
+        self.is_enqueued = True
         for queue in self.queues:
             queue.waiters[self] = None
-            queue.places += self.jobs_max
+            queue.wanted_jobs += self.jobs_max
 
     def leave(self) -> None:
-        if self.is_standing:
-            self.is_standing = False
+        if self.is_enqueued:
+            self.is_enqueued = False
             for queue in self.queues:
                 queue.waiters.pop(self, None)
-                queue.places -= self.jobs_max
+                queue.wanted_jobs -= self.jobs_max
                 queue.note_claim()
 
-    def come_back(self) -> None:
+    def rejoin(self) -> None:
         """Stand where it stood before it left. O(waiters), for a promise that came to nothing."""
-        self._stand()
+        self._join()
         for queue in self.queues:
             for later in [other for other in queue.waiters if other.number > self.number]:
                 del queue.waiters[later]

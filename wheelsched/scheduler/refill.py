@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 
-from wheelsched.model.rows import CALLBACK_SHELF
+from wheelsched.model.rows import CALLBACK_INDEX_BASE
 from wheelsched.scheduler.claims import Claims
 from wheelsched.scheduler.firing import FireLoop
 from wheelsched.scheduler.key_limits import LargeKeys
@@ -53,23 +53,25 @@ class Refiller:
             unpark_keys(self._large_keys, self._claims)
             self._claims.serve(sorted_queue)
             busy = True
-            await self._firing.give_way()
+            await self._firing.yield_to_due_jobs()
             await asyncio.sleep(0)
         for queue in self._queues.spilled():
-            for lane, shelf, _ in list(queue.spilled()):
-                if shelf >= CALLBACK_SHELF or len(queue.ready_queue(lane, shelf)) > 2 * REFILL_ROWS:  # else workers would run dry
-                    await self._firing.give_way()
-                self._refill_slice(queue, lane, shelf)
+            for lane, ready_index, _ in list(queue.spilled()):
+                if (
+                    ready_index >= CALLBACK_INDEX_BASE or len(queue.ready_queue(lane, ready_index)) > 2 * REFILL_ROWS
+                ):  # else workers would run dry
+                    await self._firing.yield_to_due_jobs()
+                self._refill_slice(queue, lane, ready_index)
                 busy = True
                 await asyncio.sleep(0)
         return busy
 
-    def _refill_slice(self, queue: QueueState, lane: int, shelf: int) -> None:
-        mark = queue.ready_queue(lane, shelf).spilled_from
+    def _refill_slice(self, queue: QueueState, lane: int, ready_index: int) -> None:
+        mark = queue.ready_queue(lane, ready_index).spilled_from
         if mark is None:
             return  # read by the other caller meanwhile
-        records, reached = self._loader.refill(queue, lane, shelf, mark, REFILL_ROWS)
-        queue.note_refill(lane, shelf, reached, records)
+        records, reached = self._loader.refill(queue, lane, ready_index, mark, REFILL_ROWS)
+        queue.note_refill(lane, ready_index, reached, records)
         unpark_keys(self._large_keys, self._claims)
         self._claims.serve(queue)
 

@@ -34,7 +34,7 @@ SLICES_MAX = 10
 STRETCH_MS_MIN: Final = 3_600_000
 # Nobody waits for this. A group that does not answer for so long is left alone until it does.
 PATIENCE_S: Final = 1.0
-QUEUES_A_TURN: Final = 1_000
+QUEUES_PER_ITERATION: Final = 1_000
 _NEVER_MS: Final = 1 << 62
 _LAST: Final = b"\xff" * 24  # a position behind all jobs of a range
 _PURGED = sorted((*FINAL, Status.DISCARDED))
@@ -45,12 +45,12 @@ class _Stretch(NamedTuple):
     them were seen."""
 
     end: bytes
-    look_at_ms: int
+    check_at_ms: int
     job_count: int
 
 
 @dataclass(slots=True)
-class _Look:
+class _NextScan:
     """When a queue is to be looked at next, as long as its retention is this one."""
 
     retention_ms: int
@@ -72,12 +72,12 @@ class JobPurger:
         self._interval_ms = int(interval_s * 1000)
         self.on_hold = False
         self._next_ms = 0
-        self._looks: dict[QueueState, _Look] = {}
+        self._next_scans: dict[QueueState, _NextScan] = {}
         self._begun: set[int] = set()  # groups of which no queue has been looked at
         self._stretches: dict[tuple[int, int, int], list[_Stretch]] = {}  # by (group, queue's number, status), from the beginning on
-        self._flights: InflightProposals[None] = InflightProposals(replicas, on_late=lambda: None)
-        self._turn = asyncio.Lock()
-        self._waking = Wakeup(clock)
+        self._inflight: InflightProposals[None] = InflightProposals(replicas, on_late=lambda: None)
+        self._lock = asyncio.Lock()
+        self._wakeup = Wakeup(clock)
 
     def begin(self, group: int) -> None:
         """The group is led from now on."""
@@ -86,16 +86,16 @@ class JobPurger:
     def end(self, group: int) -> None:
         """The group is led no more."""
         self._begun.discard(group)
-        self._flights.forget(group)
-        self._forget(place for place in self._stretches if place[0] == group)
+        self._inflight.forget(group)
+        self._forget(range_id for range_id in self._stretches if range_id[0] == group)
 
-    def _forget(self, places: Iterable[tuple[int, int, int]]) -> None:
-        for place in list(places):
-            self._stretches.pop(place, None)
+    def _forget(self, range_ids: Iterable[tuple[int, int, int]]) -> None:
+        for range_id in list(range_ids):
+            self._stretches.pop(range_id, None)
 
-    async def turn(self) -> int:
+    async def run_once(self) -> int:
         """A whole sweep if it is time; returns how many jobs were removed."""
-        async with self._turn:
+        async with self._lock:
             now_ms = self._clock.wall_ms()
             if self.on_hold or not self._is_time(now_ms):
                 return 0
@@ -109,38 +109,38 @@ class JobPurger:
         begun, self._begun = self._begun, set()
         removed = 0
         queues = list(self._queues)
-        if deleted := {queue.number for queue in self._looks.keys() - queues}:  # with their tenants
-            self._looks = {queue: look for queue, look in self._looks.items() if queue.number not in deleted}
-            self._forget(place for place in self._stretches if place[1] in deleted)
+        if deleted := {queue.number for queue in self._next_scans.keys() - queues}:  # with their tenants
+            self._next_scans = {queue: next_scan for queue, next_scan in self._next_scans.items() if queue.number not in deleted}
+            self._forget(range_id for range_id in self._stretches if range_id[1] in deleted)
         for number, queue in enumerate(queues):
-            if groups := self._groups_to_look_at(queue, begun, now_ms):
-                removed += await self._look(queue, groups, now_ms)
-            if groups or not number % QUEUES_A_TURN:
+            if groups := self._groups_to_scan(queue, begun, now_ms):
+                removed += await self._scan_queue(queue, groups, now_ms)
+            if groups or not number % QUEUES_PER_ITERATION:
                 await asyncio.sleep(0)  # some hundred seeks a queue: let others have their turn
         return removed
 
     def _forget_looks(self) -> None:
         """The next sweep looks at everything."""
-        self._looks.clear()
+        self._next_scans.clear()
         self._stretches.clear()
 
-    def _groups_to_look_at(self, queue: QueueState, begun: set[int], now_ms: int) -> list[int]:
-        look = self._looks.get(queue)
+    def _groups_to_scan(self, queue: QueueState, begun: set[int], now_ms: int) -> list[int]:
+        next_scan = self._next_scans.get(queue)
         retention_ms = queue.settings.retention_ms
-        if look is None:
-            look = self._looks[queue] = _Look(retention_ms)
-        elif look.retention_ms != retention_ms:
+        if next_scan is None:
+            next_scan = self._next_scans[queue] = _NextScan(retention_ms)
+        elif next_scan.retention_ms != retention_ms:
             self._forget((group, queue.number, status) for group in self._led for status in _PURGED)
-            look.retention_ms, look.at_ms = retention_ms, 0
-        if look.at_ms > now_ms:
+            next_scan.retention_ms, next_scan.at_ms = retention_ms, 0
+        if next_scan.at_ms > now_ms:
             return [group for group in self._led if group in begun]
         # What ends from now on is over after that at the earliest, and the tombstone of a job that is discarded.
-        look.at_ms = now_ms + min(retention_ms, KEEP_KEYED_MS)
+        next_scan.at_ms = now_ms + min(retention_ms, KEEP_KEYED_MS)
         return list(self._led)
 
-    async def _look(self, queue: QueueState, groups: Sequence[int], now_ms: int) -> int:
+    async def _scan_queue(self, queue: QueueState, groups: Sequence[int], now_ms: int) -> int:
         """Remove what is over, and note when to come again; returns how many jobs were removed."""
-        look = self._looks[queue]
+        next_scan = self._next_scans[queue]
         removed = 0
         for status in _PURGED:
             # Nobody counts the tombstones.
@@ -148,15 +148,15 @@ class JobPurger:
                 for group in groups:
                     count, at_ms = await self._purge(group, queue, status, now_ms)
                     removed += count
-                    look.at_ms = min(look.at_ms, at_ms)
+                    next_scan.at_ms = min(next_scan.at_ms, at_ms)
         return removed
 
     async def _purge(self, group: int, queue: QueueState, status: Status, now_ms: int) -> tuple[int, int]:
         """Remove what is over of one range: how many jobs that were, and when the first of the others may be."""
         retention_ms = self._retention_ms(queue, status)
         prefix = keys.done_prefix(group, queue.tenant, queue.name, status)
-        place = (group, queue.number, status)
-        known_stretches = self._stretches.pop(place, ())
+        range_id = (group, queue.number, status)
+        known_stretches = self._stretches.pop(range_id, ())
         if not self._store.scan(keys.DONE, prefix, keys.prefix_end(prefix), 1):
             return 0, _NEVER_MS  # most ranges are empty
         # A job ends at or after its fire_at: nothing that was due later can be over, unless it was cancelled, and perhaps deleted then.
@@ -165,24 +165,24 @@ class JobPurger:
         removed = 0
         # Behind those that are known lies what has never been looked at.
         for known in (*known_stretches, _Stretch(end, 0, 0)):
-            if known.look_at_ms > now_ms:
+            if known.check_at_ms > now_ms:
                 _append(stretches, known)
                 continue
             after = stretches[-1].end if stretches else b""
             command = Purge(queue.tenant, queue.name, status, now_ms - retention_ms, SLICE_JOBS, after)
-            removed += await self._look_through(group, command, known.end, retention_ms, stretches)
+            removed += await self._scan_stretch(group, command, known.end, retention_ms, stretches)
         if len(stretches) > 1 and group in self._led:
-            self._stretches[place] = stretches  # a single one is read again as quickly, and there may be a range for every queue
+            self._stretches[range_id] = stretches  # a single one is read again as quickly, and there may be a range for every queue
         later = self._store.scan(keys.DONE, prefix + end, keys.prefix_end(prefix), 1)
         at_ms = [keys.parse_place(key[-keys.PLACE_BYTES :])[0] + retention_ms + 1 for key, _ in later]
-        return removed, min((*at_ms, *(stretch.look_at_ms for stretch in stretches)), default=_NEVER_MS)
+        return removed, min((*at_ms, *(stretch.check_at_ms for stretch in stretches)), default=_NEVER_MS)
 
-    async def _look_through(self, group: int, command: Purge, end: bytes, retention_ms: int, stretches: list[_Stretch]) -> int:
+    async def _scan_stretch(self, group: int, command: Purge, end: bytes, retention_ms: int, stretches: list[_Stretch]) -> int:
         """Remove what is over between `command.after` and `end`, and add the others to the stretches; returns how many were removed."""
         now_ms = command.before_ms + retention_ms
         prefix = keys.done_prefix(group, command.tenant, command.queue, command.status)
-        removed = in_vain = 0
-        while in_vain < SLICES_MAX or self.is_thorough:
+        removed = empty_slices = 0
+        while empty_slices < SLICES_MAX or self.is_thorough:
             start = prefix + command.after + b"\0" if command.after else prefix
             rows = self._store.scan(keys.DONE, start, prefix + end + b"\0", SLICE_JOBS)
             ends = _over_at_ms(rows, retention_ms)
@@ -193,13 +193,13 @@ class JobPurger:
                 if count < len(over):
                     break  # the group does not answer, or jobs came in between
             else:
-                in_vain += 1
+                empty_slices += 1
             if rows:
                 command = replace(command, after=rows[-1][0][len(prefix) :])
             if left_ms:
                 # What ends later may come to lie among these.
-                look_at_ms = min(*left_ms, now_ms + max(retention_ms, STRETCH_MS_MIN))
-                _append(stretches, _Stretch(command.after, look_at_ms, len(left_ms)))
+                check_at_ms = min(*left_ms, now_ms + max(retention_ms, STRETCH_MS_MIN))
+                _append(stretches, _Stretch(command.after, check_at_ms, len(left_ms)))
             if len(rows) < SLICE_JOBS:
                 return removed
             await asyncio.sleep(0)  # there may be millions
@@ -219,24 +219,26 @@ class JobPurger:
 
     async def _propose(self, group: int, command: Purge) -> int:
         """How many jobs that removed; 0 where the group has not answered, now or to what was proposed before."""
-        self._flights.take_landed()
-        if group in self._flights:
+        self._inflight.take_completed()
+        if group in self._inflight:
             return 0
-        self._flights.launch(group, [command], None)
-        await self._flights.wait(PATIENCE_S)
-        return sum(reply.count for _, _, replies in self._flights.take_landed() if not isinstance(replies, Exception) for reply in replies)
+        self._inflight.propose(group, [command], None)
+        await self._inflight.wait(PATIENCE_S)
+        return sum(
+            reply.count for _, _, replies in self._inflight.take_completed() if not isinstance(replies, Exception) for reply in replies
+        )
 
     async def run(self) -> None:
         while True:
-            await self.turn()
-            await self._waking.wait_until(self._clock.mono_ms() + self._interval_ms)
+            await self.run_once()
+            await self._wakeup.wait_until(self._clock.mono_ms() + self._interval_ms)
 
 
 def _append(stretches: list[_Stretch], stretch: _Stretch) -> None:
     """Add the next one; small ones become one, so that there are few."""
     if stretches and stretches[-1].job_count + stretch.job_count <= SLICE_JOBS:
         last = stretches.pop()
-        stretch = _Stretch(stretch.end, min(last.look_at_ms, stretch.look_at_ms), last.job_count + stretch.job_count)
+        stretch = _Stretch(stretch.end, min(last.check_at_ms, stretch.check_at_ms), last.job_count + stretch.job_count)
     stretches.append(stretch)
 
 

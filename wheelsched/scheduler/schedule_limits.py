@@ -12,8 +12,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable
 
 from wheelsched.core.ids import group_of
-from wheelsched.model.rows import JobState, shelf_of
-from wheelsched.scheduler.parked import Parked, Place
+from wheelsched.model.rows import JobState, ready_index_of
+from wheelsched.scheduler.parked import Parked, ReadyQueueRef
 from wheelsched.scheduler.queues import UNLIMITED, QueueState
 
 
@@ -50,7 +50,7 @@ class Cap(ABC):
     @abstractmethod
     def forget_parked(self) -> None: ...
 
-    def room(self) -> int:
+    def capacity(self) -> int:
         if self.limit < 0:
             return UNLIMITED
         leased = self.count_leased()
@@ -61,7 +61,7 @@ class Cap(ABC):
 
         Jobs are reserved even without a limit, because one that is set later must count the claims that are under way.
         """
-        if self.room() <= 0:
+        if self.capacity() <= 0:
             self.park(queue, state, record)
             return False
         self.reserved += 1
@@ -107,16 +107,16 @@ class ScheduleCap(Cap):
         return self._count_runs()
 
     def park(self, queue: QueueState, state: JobState, record: bytes) -> None:
-        self._parked.add(Place(queue, state.lane, shelf_of(state)), record)
+        self._parked.add(ReadyQueueRef(queue, state.lane, ready_index_of(state)), record)
 
     def unpark(self) -> list[QueueState]:
-        room = self.room() if self._parked else 0
+        capacity = self.capacity() if self._parked else 0
         # A run that is let back reserves nothing, and its queue may have no worker. So every place gets as many runs as there is room for,
         # and those that are claimed too late are parked again.
-        places = list(self._parked) if room > 0 else []
-        for place in places:
-            self._parked.let_back(place, room)
-        return [place.queue for place in places]
+        refs = list(self._parked) if capacity > 0 else []
+        for ref in refs:
+            self._parked.unpark(ref, capacity)
+        return [ref.queue for ref in refs]
 
     def forget_parked(self) -> None:
         self._parked.clear()

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from wheelsched.model.flows import is_parked_flow, is_running_flow
-from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, JobState, timer_word
+from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, JobState, timer_flags
 from wheelsched.model.schedules import Phase
 from wheelsched.model.states import Status, due_at_ms
 from wheelsched.scheduler.queues import QueueState
@@ -21,10 +21,10 @@ from wheelsched.scheduler.structures import TimingWheel, WheelSet
 
 # What one sweep may give at most; about 64 wheels share it, precise ones first.
 SWEEP_RECORDS_MAX = 32_768
-SWEEP_SPECIALS_MAX = 2_048
+SWEEP_DETAILS_MAX = 2_048
 _NEXT, _BUFFERED = int(Phase.NEXT), int(Phase.BUFFERED)
 # The kind is in the word's low byte.
-_WORD_AT = 20
+_FLAGS_AT = 20
 _KINDS = bytes(byte & 7 for byte in range(256))
 _RUNS_OF_KIND = re.compile(rb"(?s)(.)\1*")
 
@@ -70,7 +70,7 @@ class Timers:
         self._wheels = WheelSet(len(LANE_OF_RANK) * group_count, now_ms)
         self._precise = [self._wheels.wheel(group) for group in range(group_count)]
         self.precise_swept_ms = 0  # when one of those was due last
-        self._special: list[dict[int, TimerDetails]] = [{} for _ in range(group_count)]
+        self._details: list[dict[int, TimerDetails]] = [{} for _ in range(group_count)]
         self._next: list[dict[int, TimerDetails]] = [{} for _ in range(group_count)]
         self.loaded_ms: list[list[int]] = [[0] * group_count, [0] * group_count]
         self.flows = RunningFlows()
@@ -85,10 +85,10 @@ class Timers:
     def clear(self, now_ms: int) -> None:
         """Forget everything; the loader starts again from marks set by the caller."""
         self._wheels.clear(now_ms)
-        for table in self._special:
-            for special in table.values():
-                if special.retry:
-                    special.queue.retrying[special.priority] -= 1
+        for table in self._details:
+            for details in table.values():
+                if details.retry:
+                    details.queue.retrying[details.priority] -= 1
             table.clear()
         for waiting in self._next:
             waiting.clear()
@@ -97,10 +97,10 @@ class Timers:
 
     def clear_group(self, group: int) -> None:
         """The group is led no more."""
-        for special in self._special[group].values():
-            if special.retry:
-                special.queue.retrying[special.priority] -= 1
-        self._special[group].clear()
+        for details in self._details[group].values():
+            if details.retry:
+                details.queue.retrying[details.priority] -= 1
+        self._details[group].clear()
         self._next[group].clear()
         self.flows.clear_group(group)
         for rank, lane in enumerate(LANE_OF_RANK):
@@ -123,15 +123,15 @@ class Timers:
         run = state.run
         kind = KIND_RETRY if state.status == Status.RETRYING else KIND_HELD if state.held else KIND_JOB
         if kind != KIND_JOB:
-            self._forget_special(group, state.serial)
+            self._forget_details(group, state.serial)
             retry = kind == KIND_RETRY
             width = 0 if run is None else run.flow_width
-            special = TimerDetails(state.job_id, state.version, state.fire_at_ms, state.priority, queue, retry, state.serial, width)
+            details = TimerDetails(state.job_id, state.version, state.fire_at_ms, state.priority, queue, retry, state.serial, width)
             if run is not None and run.phase == _NEXT:
-                self._next[group][state.serial] = special
+                self._next[group][state.serial] = details
                 kind = KIND_NEXT
             else:
-                self._special[group][state.serial] = special
+                self._details[group][state.serial] = details
                 # A retry that is held too is fired by name, like any held job.
                 kind = KIND_HELD if state.held else KIND_RETRY
             if retry:
@@ -139,7 +139,7 @@ class Timers:
             if (state.held and run is not None and run.phase == _BUFFERED) or is_parked_flow(state):
                 return  # what it waits for is no instant
         wheel = self._wheel_of(group, state)
-        wheel.add(due_ms, state.serial, state.version, timer_word(queue.number, state.priority, kind, state.callback))
+        wheel.add(due_ms, state.serial, state.version, timer_flags(queue.number, state.priority, kind, state.callback))
 
     def add_records(self, group: int, lane: int, records: bytes) -> None:
         """Plain jobs' timers, packed, as the loader reads them."""
@@ -158,33 +158,33 @@ class Timers:
         if due_ms >= self.loaded_ms[state.lane][group] and state.status != Status.RETRYING:
             return
         if state.status == Status.RETRYING or state.held:
-            self._forget_special(group, state.serial)
+            self._forget_details(group, state.serial)
         self._wheel_of(group, state).cancel(due_ms, state.serial, state.version)
 
     def on_named(self, group: int, state: JobState) -> None:
         """A held job was fired: its timer is out of the wheel, or it never had one."""
-        self._forget_special(group, state.serial)
+        self._forget_details(group, state.serial)
 
-    def _forget_special(self, group: int, serial: int) -> None:
+    def _forget_details(self, group: int, serial: int) -> None:
         self._next[group].pop(serial, None)
-        special = self._special[group].pop(serial, None)
-        if special is not None and special.retry:
-            special.queue.retrying[special.priority] -= 1
+        details = self._details[group].pop(serial, None)
+        if details is not None and details.retry:
+            details.queue.retrying[details.priority] -= 1
 
-    def special(self, group: int, serial: int) -> TimerDetails | None:
-        return self._special[group].get(serial) or self._next[group].get(serial)
+    def details_of(self, group: int, serial: int) -> TimerDetails | None:
+        return self._details[group].get(serial) or self._next[group].get(serial)
 
-    def specials(self, group: int) -> list[TimerDetails]:
+    def all_details(self, group: int) -> list[TimerDetails]:
         """Retries whose time has not come, and held jobs."""
-        return [*self._special[group].values(), *self._next[group].values()]
+        return [*self._details[group].values(), *self._next[group].values()]
 
     def take_next(self, group: int, records: bytes) -> list[TimerDetails]:
         """The occurrences that swept records are of, but for those that have moved on; their timers are gone."""
         table = self._next[group]
         taken = []
         for _, serial, version, _ in TIMER.iter_unpack(records):
-            special = table.get(serial)
-            if special is not None and special.version == version:
+            details = table.get(serial)
+            if details is not None and details.version == version:
                 taken.append(table.pop(serial))
         return taken
 
@@ -199,8 +199,8 @@ class Timers:
     def sweep(self, now_ms: int) -> tuple[list[DueTimers], bool]:
         """Everything due by `now_ms` within the budget, and whether there is more."""
         # Special ones are looked up one by one, some 5 us each: a sweep of 32,768 of them held the loop for a third of a second.
-        are_few = sum(map(len, self._special)) <= SWEEP_SPECIALS_MAX
-        records_max = SWEEP_RECORDS_MAX if are_few else SWEEP_SPECIALS_MAX
+        are_few = sum(map(len, self._details)) <= SWEEP_DETAILS_MAX
+        records_max = SWEEP_RECORDS_MAX if are_few else SWEEP_DETAILS_MAX
         swept = self._wheels.sweep(now_ms, records_max)
         if swept and swept[0][0] < self._group_count:
             self.precise_swept_ms = now_ms
@@ -210,14 +210,14 @@ class Timers:
     def _resolve(self, index: int, records: bytes) -> DueTimers:
         """Turn records of retries into records of their rows, and set held jobs apart."""
         rank, group = divmod(index, self._group_count)
-        lane, table = LANE_OF_RANK[rank], self._special[group]
+        lane, table = LANE_OF_RANK[rank], self._details[group]
         if not table and not self._next[group]:
             return DueTimers(group, lane, records, [], b"")
         plain: list[bytes] = []
         held: list[TimerDetails] = []
         occurrences: list[bytes] = []
         # Record by record a full sweep took 33 ms; by runs of one kind it takes what the special ones cost.
-        for run in _RUNS_OF_KIND.finditer(records[_WORD_AT :: TIMER.size].translate(_KINDS)):
+        for run in _RUNS_OF_KIND.finditer(records[_FLAGS_AT :: TIMER.size].translate(_KINDS)):
             kind = run[1][0]
             part = records[run.start() * TIMER.size : run.end() * TIMER.size]
             if kind == KIND_JOB:
@@ -229,22 +229,22 @@ class Timers:
         return DueTimers(group, lane, b"".join(plain), held, b"".join(occurrences))
 
     def _look_up(self, group: int, records: bytes, plain: list[bytes], held: list[TimerDetails]) -> None:
-        table = self._special[group]
-        for _, serial, version, word in TIMER.iter_unpack(records):
-            special = table.get(serial)
-            if special is None or special.version != version:
+        table = self._details[group]
+        for _, serial, version, flags in TIMER.iter_unpack(records):
+            details = table.get(serial)
+            if details is None or details.version != version:
                 continue  # its job has moved on
-            if not special.width:  # a flow may have to wait for its turn, and is known here until then
-                self._forget_special(group, serial)
-            if word & 7 == KIND_HELD:
-                held.append(special)
+            if not details.width:  # a flow may have to wait for its turn, and is known here until then
+                self._forget_details(group, serial)
+            if flags & 7 == KIND_HELD:
+                held.append(details)
             else:
-                plain.append(TIMER.pack(special.fire_at_ms, serial, version, word & ~7 | KIND_JOB))
+                plain.append(TIMER.pack(details.fire_at_ms, serial, version, flags & ~7 | KIND_JOB))
 
 
 def pack(states: Sequence[tuple[JobState, QueueState]]) -> bytes:
     """Ready records of QUEUED jobs."""
     return b"".join(
-        TIMER.pack(state.fire_at_ms, state.serial, state.version, timer_word(queue.number, state.priority, KIND_JOB, state.callback))
+        TIMER.pack(state.fire_at_ms, state.serial, state.version, timer_flags(queue.number, state.priority, KIND_JOB, state.callback))
         for state, queue in states
     )

@@ -18,7 +18,7 @@ from wheelsched.store import Store
 TIMINGS_MAX: Final = 20_000
 _SKIP_DAYS_PER_TIMING: Final = 10  # this many skipped days take as much memory as a timing
 # Occurrences with a job of their own that are passed over in a row: those of a backfill of the future, or of a clock set back.
-TAKEN_MAX: Final = 100_000
+EXISTING_MAX: Final = 100_000
 # Steps back to the last occurrence that has started, of windows that overlap: of a day over a second they are some 350, 10 us each.
 OVERLAPPING_MAX: Final = 2_000
 
@@ -105,7 +105,7 @@ class Timetable:
         apply, which answers `outdated`."""
         timing, zone = self.timing(definition), self.zone(definition)
         version, digest = ("", "") if zone is None else (self._zones.version, zone.digest)
-        for _ in range(TAKEN_MAX):
+        for _ in range(EXISTING_MAX):
             at_ms = timing.next_after(after_ms)
             if at_ms == -1:
                 break

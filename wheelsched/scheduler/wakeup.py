@@ -7,7 +7,7 @@ import asyncio
 from wheelsched.core.clock import Clock
 
 # Bounds a wait on a clock that may be stepped or stand still: whoever waits looks again this often.
-_LOOK_AGAIN_S = 1.0
+_RECHECK_S = 1.0
 
 
 class Wakeup:
@@ -23,7 +23,7 @@ class Wakeup:
     async def wait_until(self, mono_ms: int) -> None:
         """Return at `mono_ms`, at a wake-up, or after a second at most."""
         if not self._event.is_set():
-            delay_s = min((mono_ms - self._clock.mono_ms()) / 1000, _LOOK_AGAIN_S)
+            delay_s = min((mono_ms - self._clock.mono_ms()) / 1000, _RECHECK_S)
             if delay_s > 0:
                 # A bare call_later is a third of the cost of wait_for, and these loops turn hundreds of times a second.
                 handle = asyncio.get_running_loop().call_later(delay_s, self._event.set)
@@ -35,6 +35,6 @@ class Wakeup:
                 await asyncio.sleep(0)
         self._event.clear()
 
-    async def breathe(self) -> None:
+    async def wait_for_pending_io(self) -> None:
         """Let sockets that filled up while the process stood still be read first."""
-        await asyncio.sleep(_LOOK_AGAIN_S / 4)
+        await asyncio.sleep(_RECHECK_S / 4)

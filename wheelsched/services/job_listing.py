@@ -65,7 +65,7 @@ class Listing:
         self._store = store
         self._heads = heads
         self._dispatcher = dispatcher
-        self._places = dispatcher.places
+        self._places = dispatcher.active_jobs
         self._watermark_ms = watermark_ms
 
     async def first(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, count: int) -> list[bytes]:
@@ -136,7 +136,7 @@ class Listing:
             return [(key[-keys.PLACE_BYTES :], row) for key, row in rows]
         places = [key[-keys.PLACE_BYTES :] for key, _ in rows]
         only_queued = wanted.statuses & _UNFINISHED == {Status.QUEUED}
-        return [(place, None) for place in places if not (only_queued and self._places.waits_for_no_worker(place))]
+        return [(place, None) for place in places if not (only_queued and self._places.is_active(place))]
 
     def _stretches(self, where: _Range, span: Span, descending: bool) -> Iterator[Rows]:
         """Few rows at first; more where a range turns out to matter."""

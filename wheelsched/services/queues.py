@@ -159,7 +159,7 @@ class QueueService:
         if load.ready and queue.settings.strict_burst:
             load.last_start_at_ms = max(load.last_start_at_ms, queue.last_start_ms(queue))  # it may have been before a restart
         if load.ready:
-            load.no_room_at_ms = activity.no_room_at_ms
+            load.no_capacity_at_ms = activity.no_capacity_at_ms
             load.is_at_tenant_cap = queue.tenant_cap is not None and queue in queue.tenant_cap.held_back
             for due_at_ms, lane, is_callback in await self._dispatcher.backlog.heads(queue):
                 load.note_due(due_at_ms, is_task=not is_callback, is_precise=not lane)

@@ -47,7 +47,7 @@ class Load(msgspec.Struct, array_like=True, gc=False):
     waiting_workers: int
     last_claim_at_ms: int
     last_start_at_ms: int
-    no_room_at_ms: int = 0
+    no_capacity_at_ms: int = 0
     is_at_tenant_cap: bool = False
     starts_peak: int = 0  # in one second, lately; of a queue with a rate
     due_at_ms: int = NEVER  # of the job that has waited longest,
@@ -71,7 +71,7 @@ class Load(msgspec.Struct, array_like=True, gc=False):
         self.waiting_workers += part.waiting_workers
         self.last_claim_at_ms = max(self.last_claim_at_ms, part.last_claim_at_ms)
         self.last_start_at_ms = max(self.last_start_at_ms, part.last_start_at_ms)
-        self.no_room_at_ms = max(self.no_room_at_ms, part.no_room_at_ms)
+        self.no_capacity_at_ms = max(self.no_capacity_at_ms, part.no_capacity_at_ms)
         self.is_at_tenant_cap |= part.is_at_tenant_cap
         self.starts_peak += part.starts_peak
         self.due_at_ms = min(self.due_at_ms, part.due_at_ms)
@@ -82,7 +82,7 @@ class Load(msgspec.Struct, array_like=True, gc=False):
         self.last_death = max(self.last_death, part.last_death)
 
     def is_at_cap(self, settings: QueueSettings, now_ms: int) -> bool:
-        return settings.max_concurrency >= 0 and (self.running >= settings.max_concurrency or now_ms - self.no_room_at_ms < LATELY_MS)
+        return settings.max_concurrency >= 0 and (self.running >= settings.max_concurrency or now_ms - self.no_capacity_at_ms < LATELY_MS)
 
     def is_at_rate(self, settings: QueueSettings, now_ms: int) -> bool:
         """Judged by what started, for in a cluster a node has no tokens until it asks for some."""

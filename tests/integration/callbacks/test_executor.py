@@ -307,7 +307,7 @@ async def test_where_nothing_but_the_data_directory_can_be_written_there_is_an_e
     monkeypatch.setattr(ExecutorProcess, "run", begin)
     node = await open_alone(make_settings({"store": {"kind": "rocksdb"}, "node": {"data_dir": str(tmp_path)}}), store=MemoryStore())
     running = asyncio.create_task(node.run())
-    node.dispatcher.callbacks.are_there.set()
+    node.dispatcher.callbacks.any_seen.set()
     await ExecutorPool(node).run()
     assert begun.is_set()
     node.stop()

@@ -18,13 +18,13 @@ from wheelsched.cluster.replication import proposal_queue
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.schemas.callbacks import Origin
 from wheelsched.model.commands import Cancel, Reply
-from wheelsched.model.rows import CALLBACK_SHELF, TIMER, ClaimedJob, QueueSettings
+from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER, ClaimedJob, QueueSettings
 from wheelsched.model.states import Outcome, Status
 from wheelsched.model.tenants import TenantRow
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler import callback_targets, circuit_breaker
 from wheelsched.scheduler.circuit_breaker import BreakerState, TargetHealth
-from wheelsched.scheduler.parked import Parked, Place
+from wheelsched.scheduler.parked import Parked, ReadyQueueRef
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.services.callbacks.service import CallbackResult
 
@@ -341,7 +341,7 @@ def test_thousands_of_queues_that_may_have_nothing_called_hold_up_no_other_tenan
                 for number in range(60):  # so many that they hold the last place there is for their tenant
                     await calling.create(f"{number}.example", count=1_400 if number < 4 else 1, tenant="a", timeout_ms=10_000_000)
                 await asyncio.sleep(60)
-            assert calling.node.dispatcher.callbacks.targets.tenant_room("a") == 0
+            assert calling.node.dispatcher.callbacks.targets.tenant_capacity("a") == 0
             for number in range(2_000):
                 await calling.create("0.example", tenant="a", queue=f"q{number}", timeout_ms=10_000_000)
             fast = await calling.create("fast.example", tenant="b")
@@ -500,7 +500,7 @@ def test_jobs_that_wait_for_thousands_of_hosts_are_not_all_looked_at_at_once(mon
     looks = 0
     first = Parked.first
 
-    def counted(parked: Parked, place: Place) -> tuple[int, int]:
+    def counted(parked: Parked, place: ReadyQueueRef) -> tuple[int, int]:
         nonlocal looks
         looks += 1
         return first(parked, place)
@@ -510,12 +510,12 @@ def test_jobs_that_wait_for_thousands_of_hosts_are_not_all_looked_at_at_once(mon
     for number in range(3 * callback_targets.SWEPT):
         origin = Origin(f"http://{number}.example:80", f"{number}.example")
         assert known.begin("a", origin) is None
-        known.park("a", origin, Place(queue, 0, CALLBACK_SHELF), TIMER.pack(10_000 - number, number, 1, 0))
+        known.park("a", origin, ReadyQueueRef(queue, 0, CALLBACK_INDEX_BASE), TIMER.pack(10_000 - number, number, 1, 0))
     monkeypatch.setattr(Parked, "first", counted)
     for _ in range(3):
         looks = 0
         known.sweep()
-        known.let_back()
+        known.unpark()
         assert looks <= callback_targets.SWEPT
     assert known.oldest_parked(queue, lambda lane, at: at[0]) == (10_001 - 3 * callback_targets.SWEPT, 0)
     looks = 0

@@ -260,7 +260,7 @@ async def test_a_head_start_that_comes_to_nothing_loses_no_job(node: DirectNode,
     waiting = poll(node)
     await turns(3)
     node.clock.advance(ms=1_000)
-    firing = asyncio.ensure_future(node.node.dispatcher.firing.turn())
+    firing = asyncio.ensure_future(node.node.dispatcher.firing.run_once())
     await turns(after)
     if mishap == "hangs up":
         waiting.cancel()

@@ -30,8 +30,8 @@ async def test_timers_and_leases_that_come_due_during_the_last_sync_do_not_spoil
     await asyncio.sleep(0)
     node.clock.advance(ms=5_000)
     dispatcher = node.node.dispatcher
-    dispatcher.firing.waking.wake()
-    dispatcher.leases.waking.wake()
+    dispatcher.firing.wakeup.wake()
+    dispatcher.leases.wakeup.wake()
     for _ in range(20):
         await asyncio.sleep(0)
     store.gate.set()
@@ -101,7 +101,7 @@ async def test_a_clock_set_back_between_a_sweep_and_its_fire_delays_no_job(step_
     async with open_test_node() as node:
         job = await node.create(delay_s=10)
         node.clock.advance(ms=10_000)
-        firing = asyncio.ensure_future(node.node.dispatcher.firing.turn())
+        firing = asyncio.ensure_future(node.node.dispatcher.firing.run_once())
         await asyncio.sleep(0)
         node.clock.step_wall(ms=step_ms)
         await firing
@@ -123,7 +123,7 @@ async def test_a_clock_set_back_between_a_sweep_and_the_naming_of_a_held_job_los
         held = await node.create("held", delay_s=10)
         assert (await node.get(held)).state.held
         node.clock.advance(ms=10_000)
-        firing = asyncio.ensure_future(node.node.dispatcher.firing.turn())
+        firing = asyncio.ensure_future(node.node.dispatcher.firing.run_once())
         await asyncio.sleep(0)
         node.clock.step_wall(ms=step_ms)
         await firing
@@ -145,7 +145,7 @@ async def test_a_job_cancelled_between_its_sweep_and_its_fire_is_counted_nowhere
     cancels = [asyncio.ensure_future(node.node.propose(Cancel(job.job_id, node.tenant))) for job in jobs[::2]]
     for _ in range(5):
         await asyncio.sleep(0)
-    firing = asyncio.ensure_future(node.node.dispatcher.firing.turn())
+    firing = asyncio.ensure_future(node.node.dispatcher.firing.run_once())
     for _ in range(5):
         await asyncio.sleep(0)
     store.gate.set()

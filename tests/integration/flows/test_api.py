@@ -218,14 +218,14 @@ async def test_wide_flows_that_are_due_together_start_one_after_the_other(api: S
         await create(api, tasks=WIDE, delay_s=60)
     plain = await api.node.create("plain", delay_s=60)
     dispatcher, started = api.node.node.dispatcher, []
-    turn = dispatcher.firing.turn
+    turn = dispatcher.firing.run_once
 
     async def watched(**options: Any) -> bool:
         more = await turn(**options)
         started.append(sum(dispatcher.queues.ensure("default", "wide").cells))
         return more
 
-    dispatcher.firing.turn = watched  # type: ignore[method-assign]
+    dispatcher.firing.run_once = watched  # type: ignore[method-assign]
     await api.node.advance(s=60)
     assert set(started) - {0} == {200, 400, 600, 800} and await api.node.status(plain) == "QUEUED"
 

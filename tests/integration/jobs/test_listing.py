@@ -169,7 +169,7 @@ async def test_a_held_job_is_listed_as_scheduled_though_its_time_has_come() -> N
         await node.settle()
         assert await listed(node, Status.SCHEDULED) == []
         assert await listed(node, Status.QUEUED) == [waiting.job_id]
-        assert not any(map(node.node.dispatcher.timers.specials, range(node.settings.cluster.group_count)))
+        assert not any(map(node.node.dispatcher.timers.all_details, range(node.settings.cluster.group_count)))
 
 
 @pytest.mark.parametrize("statuses", [(), (Status.RUNNING, Status.SUCCEEDED)])

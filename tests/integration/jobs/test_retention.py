@@ -240,7 +240,7 @@ async def test_a_queue_that_was_deleted_with_its_tenant_is_forgotten(node: Direc
     dispatcher = node.node.dispatcher
     queue = dispatcher.queues.ensure("gone", "mail")
     await node.advance(s=60)
-    assert queue in dispatcher.purging._looks
+    assert queue in dispatcher.purger._next_scans
     dispatcher.queues.forget("gone", "mail")
     await node.advance(s=60)
-    assert queue not in dispatcher.purging._looks
+    assert queue not in dispatcher.purger._next_scans

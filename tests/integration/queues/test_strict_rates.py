@@ -170,7 +170,7 @@ async def test_a_cluster_starts_a_daily_job_at_once_keeps_an_unused_token_and_re
         await prepare(cluster, 8, rate_per_s=1 / DAY_S)
         for face in map(cluster.face, cluster.nodes):
             queue = face.dispatcher.queues.get("default", "q")
-            face.allowances.on_no_room(queue)  # as when a worker asks and hangs up before the token arrives
+            face.allowances.on_no_capacity(queue)  # as when a worker asks and hangs up before the token arrives
         await asyncio.sleep(4)
         await with_workers(cluster, asyncio.sleep(2))
         assert len(start_times_ms(cluster)) == 1

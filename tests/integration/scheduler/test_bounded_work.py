@@ -13,7 +13,7 @@ from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand
-from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, timer_word
+from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, timer_flags
 from wheelsched.node.status import node_status
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler import leases, retention
@@ -69,9 +69,9 @@ async def test_a_sweep_for_history_lets_others_have_their_turn_where_nothing_is_
                 await asyncio.sleep(0)
 
         counting = asyncio.ensure_future(count_turns())
-        sweep = node.node.dispatcher.purging
+        sweep = node.node.dispatcher.purger
         sweep._next_ms = 0
-        assert await sweep.turn() == 0
+        assert await sweep.run_once() == 0
         counting.cancel()
         assert turns > 30, "one a slice"
 
@@ -84,7 +84,7 @@ def test_special_timers_are_told_from_plain_ones_wherever_they_stand_in_a_batch(
     for low in range(rng.randrange(40)):
         kind = rng.choice((KIND_JOB, KIND_JOB, KIND_RETRY, KIND_HELD, KIND_NEXT))
         # Bytes of 1 and 0 all over, so that a search by bytes that is off by some would show.
-        word = timer_word(rng.choice((0, 1, 0x010101)), rng.randrange(3), kind)
+        word = timer_flags(rng.choice((0, 1, 0x010101)), rng.randrange(3), kind)
         record = TIMER.pack(1 << rng.randrange(40), low, 7, word)
         records += record
         if kind == KIND_JOB:
@@ -93,12 +93,12 @@ def test_special_timers_are_told_from_plain_ones_wherever_they_stand_in_a_batch(
             occurrences += record
         elif rng.random() < 0.7:
             special = TimerDetails(bytes(16), rng.choice((7, 7, 8)), 1_000 + low, 0, None, False, low)  # type: ignore[arg-type]
-            timers._special[0][low] = special
+            timers._details[0][low] = special
             if special.version == 7 and kind == KIND_HELD:
                 held.append(special)
             elif special.version == 7:
                 plain += TIMER.pack(special.fire_at_ms, low, 7, word & ~7)
-    timers._special[0].setdefault(1_000, TimerDetails(bytes(16), 1, 0, 0, None, False, 1_000))  # type: ignore[arg-type]
+    timers._details[0].setdefault(1_000, TimerDetails(bytes(16), 1, 0, 0, None, False, 1_000))  # type: ignore[arg-type]
     due = timers._resolve(0, records)
     assert due == DueTimers(0, 0, plain, held, occurrences)
 
@@ -206,7 +206,7 @@ async def test_a_fire_goes_before_what_waits_in_the_inbox_of_its_group() -> None
         flooding = asyncio.ensure_future(node.node.propose_many(flood))
         await asyncio.sleep(0)
         node.clock.advance(ms=1_000)
-        await node.node.dispatcher.firing.turn()
+        await node.node.dispatcher.firing.run_once()
         assert not flooding.done() and await node.status(due) == "QUEUED"
         assert len(await flooding) == 1_000
 

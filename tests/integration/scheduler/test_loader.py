@@ -163,7 +163,7 @@ async def test_the_audit_finds_nothing_to_repair_while_retries_are_on_their_way_
         await node.complete(claimed, "retryable_failure", retry_after_s=30)
         await node.advance(s=29.999)
         node.clock.advance(ms=1)
-        firing = asyncio.ensure_future(node.node.dispatcher.firing.turn())
+        firing = asyncio.ensure_future(node.node.dispatcher.firing.run_once())
         await asyncio.sleep(0)
         await check_audit(node)
         await firing
@@ -197,7 +197,7 @@ async def test_jobs_created_before_a_new_leader_has_loaded_its_timers_are_counte
     async with open_test_node(settings=small()) as node:
         await node.create_many([{"delay_s": 90_000.0}] * 20)  # else a count too high would not show
         dispatcher = node.node.dispatcher
-        async with dispatcher.loader._turn:  # the loader is busy with other groups
+        async with dispatcher.loader._lock:  # the loader is busy with other groups
             dispatcher.unlead(0)
             dispatcher.lead(0)
             node.clock.advance(ms=50)

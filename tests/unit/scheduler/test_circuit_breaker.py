@@ -18,12 +18,12 @@ class Target:
         self.now_ms = 1_000_000
         self.counted = 0  # attempts
 
-    def room(self, in_flight: int = 0) -> int:
-        return self.breaker.room(in_flight, self.now_ms)
+    def capacity(self, in_flight: int = 0) -> int:
+        return self.breaker.capacity(in_flight, self.now_ms)
 
     def call(self, *ends: TargetHealth, retry_after_ms: int = -1) -> None:
         for endpoint in ends:
-            assert self.room() > 0
+            assert self.capacity() > 0
             self.end(self.breaker.begin(), endpoint, retry_after_ms=retry_after_ms)
 
     def end(self, epoch: int, endpoint: TargetHealth, *, retry_after_ms: int = -1) -> None:
@@ -33,7 +33,7 @@ class Target:
         """Go to the instant at which it may be called again; how long that took."""
         waited_ms = self.breaker.opens_at_ms - self.now_ms
         self.now_ms += waited_ms - 1
-        assert self.room() == 0
+        assert self.capacity() == 0
         self.now_ms += 1
         return waited_ms
 
@@ -47,14 +47,14 @@ def a_dead_one() -> Target:
 
 def test_the_window_grows_with_each_success_and_shrinks_with_each_failure() -> None:
     target = Target()
-    assert target.room() == 10
-    assert target.room(in_flight=10) == 0
+    assert target.capacity() == 10
+    assert target.capacity(in_flight=10) == 0
     target.call(SUCCESS, SUCCESS, SUCCESS)
-    assert target.room() == 13
+    assert target.capacity() == 13
     target.call(FAILURE, FAILURE)
-    assert target.room() == 11
+    assert target.capacity() == 11
     target.call(ALIVE)
-    assert target.room() == 11
+    assert target.capacity() == 11
 
 
 def test_ten_calls_that_fail_together_leave_no_room_for_an_eleventh() -> None:
@@ -62,7 +62,7 @@ def test_ten_calls_that_fail_together_leave_no_room_for_an_eleventh() -> None:
     epochs = [target.breaker.begin() for _ in range(10)]
     for left, epoch in reversed(list(enumerate(epochs))):
         target.end(epoch, FAILURE)
-        assert target.room(in_flight=left) == 0
+        assert target.capacity(in_flight=left) == 0
     assert target.breaker.state is BreakerState.OPEN
     assert target.counted == 10
 
@@ -72,7 +72,7 @@ def test_failures_that_are_not_in_a_row_open_nothing(between: TargetHealth) -> N
     target = Target()
     target.call(*([FAILURE] * 9 + [between]) * 5)
     assert target.breaker.state is BreakerState.CLOSED
-    assert target.room() >= 1
+    assert target.capacity() >= 1
 
 
 def test_what_tells_nothing_about_the_target_is_not_counted() -> None:
@@ -88,10 +88,10 @@ def test_an_open_one_is_probed_after_1_2_4_8_and_then_always_15_seconds() -> Non
     waited = []
     for _ in range(7):
         waited.append(target.wait_for_probe())
-        assert target.room() == 1
+        assert target.capacity() == 1
         assert target.breaker.state is BreakerState.PROBING
         epoch = target.breaker.begin()
-        assert target.room() == 0
+        assert target.capacity() == 0
         target.end(epoch, FAILURE)
     assert waited == [1_000, 2_000, 4_000, 8_000, 15_000, 15_000, 15_000]
     assert target.counted == 10  # no probe that failed is an attempt
@@ -105,7 +105,7 @@ def test_a_probe_that_is_answered_closes_it_and_it_begins_anew(answer: TargetHea
     target.wait_for_probe()
     target.call(answer)
     assert target.breaker.state is BreakerState.CLOSED
-    assert target.room() == 10
+    assert target.capacity() == 10
     target.call(*[FAILURE] * 10)
     assert target.wait_for_probe() == 1_000
 
@@ -115,7 +115,7 @@ def test_a_probe_of_which_nothing_was_heard_is_followed_by_another() -> None:
     target.wait_for_probe()
     target.call(UNKNOWN)
     assert target.breaker.state is BreakerState.PROBING
-    assert target.room() == 1
+    assert target.capacity() == 1
 
 
 def test_the_longest_retry_after_of_the_last_ten_failures_is_waited_for() -> None:
@@ -140,7 +140,7 @@ def test_a_call_that_ends_after_the_breaker_moved_changes_nothing() -> None:
     for epoch in late[10:]:
         target.end(epoch, FAILURE)
     assert target.breaker.state is BreakerState.CLOSED
-    assert target.room() == 10
+    assert target.capacity() == 10
     assert target.counted == 41
 
 
@@ -149,13 +149,13 @@ def test_after_a_day_without_an_answer_attempts_count_again() -> None:
     began_ms = target.now_ms
     while target.breaker.state is not BreakerState.FAILING:
         target.wait_for_probe()
-        assert target.room() > 0
+        assert target.capacity() > 0
         if target.breaker.state is BreakerState.PROBING:
             target.end(target.breaker.begin(), FAILURE)
     assert 24 * HOUR_MS <= target.now_ms - began_ms <= 24 * HOUR_MS + 15_000
     assert target.counted == 10
     target.call(*[FAILURE] * 100)
-    assert target.room() == 10
+    assert target.capacity() == 10
     assert target.counted == 110
     target.call(SUCCESS)
     assert target.breaker.state is BreakerState.CLOSED
@@ -167,11 +167,11 @@ def test_a_failure_long_ago_does_not_make_a_day_of_failures() -> None:
     target.now_ms += 48 * HOUR_MS
     target.call(*[FAILURE] * 10)
     target.wait_for_probe()
-    assert target.room() == 1
+    assert target.capacity() == 1
     assert target.breaker.state is BreakerState.PROBING
 
 
 def test_a_reset_closes_it_at_once() -> None:
     target = a_dead_one()
     target.breaker.reset()
-    assert target.room() == 10
+    assert target.capacity() == 10

@@ -42,28 +42,28 @@ async def groups() -> Groups:
 async def test_one_that_is_late_is_left_behind_and_told_once_when_it_lands(groups: Groups) -> None:
     told = asyncio.Event()
     flights: InflightProposals[str] = InflightProposals(groups, on_late=told.set)
-    for group, cargo in ((HELD_BACK, "late"), (QUICK, "quick"), (ELSEWHERE, "refused")):
-        flights.launch(group, [FIRE], cargo)
+    for group, context in ((HELD_BACK, "late"), (QUICK, "quick"), (ELSEWHERE, "refused")):
+        flights.propose(group, [FIRE], context)
     await flights.wait(0.001)
-    landed = {cargo: replies for _, cargo, replies in flights.take_landed()}
+    landed = {context: replies for _, context, replies in flights.take_completed()}
     assert landed.keys() == {"quick", "refused"} and isinstance(landed["refused"], NotLeader)
     assert HELD_BACK in flights and QUICK not in flights
-    flights.launch(QUICK, [FIRE], "again")
+    flights.propose(QUICK, [FIRE], "again")
     await flights.wait(3_600)  # for what is new alone
-    assert [cargo for _, cargo, _ in flights.take_landed()] == ["again"] and not told.is_set()
+    assert [context for _, context, _ in flights.take_completed()] == ["again"] and not told.is_set()
     groups.held_back[0].fail(OutcomeUnknown("lost"))
     await told.wait()
-    assert flights.have_landed
-    assert [(group, cargo) for group, cargo, _ in flights.take_landed()] == [(HELD_BACK, "late")]
-    assert flights.take_landed() == []
+    assert flights.has_completed
+    assert [(group, context) for group, context, _ in flights.take_completed()] == [(HELD_BACK, "late")]
+    assert flights.take_completed() == []
 
 
 async def test_what_becomes_of_a_group_that_is_led_no_more_concerns_nobody(groups: Groups) -> None:
     flights: InflightProposals[str] = InflightProposals(groups, on_late=lambda: None)
-    flights.launch(HELD_BACK, [FIRE], "former")
+    flights.propose(HELD_BACK, [FIRE], "former")
     assert flights.forget(HELD_BACK) == "former"
-    flights.launch(HELD_BACK, [FIRE], "anew")
+    flights.propose(HELD_BACK, [FIRE], "anew")
     groups.held_back[0].settle(0, Reply())
-    assert flights.take_landed() == []
+    assert flights.take_completed() == []
     groups.held_back[1].settle(0, Reply())
-    assert [cargo for _, cargo, _ in flights.take_landed()] == ["anew"]
+    assert [context for _, context, _ in flights.take_completed()] == ["anew"]

@@ -145,7 +145,7 @@ class Allowances:
             queue.allowance, queue.is_recalled = 0, False
         self._report_in(queue, 0)
 
-    def on_no_room(self, queue: QueueState) -> None:
+    def on_no_capacity(self, queue: QueueState) -> None:
         use = self._uses.get(queue)
         if use is None:
             return
@@ -365,7 +365,7 @@ class Allowances:
 
     def _entry(self, queue: QueueState) -> QueueReport:
         settings, use = queue.settings, self._uses[queue]
-        is_wanted = use.found_no_room or queue.is_asked_for
+        is_wanted = use.found_no_room or queue.has_demand
         ready = min(queue.wanting_count, READY_MAX) if is_wanted and not settings.paused else 0
         returned = queue.drop_tokens() if settings.rate_per_s >= 0 and not ready else 0
         tokens = queue.tokens if settings.rate_per_s >= 0 else 0

@@ -174,7 +174,7 @@ class RemoteClaims:
         self._given_back = 0  # jobs
         self._under_way: set[asyncio.Task[Any]] = set()
         self.offers = Offers(self._claims, self._queues, request, clock, self._spawn, self.give_back)
-        self._claims.elsewhere = self
+        self._claims.remote = self
 
     # Life.
 
@@ -475,8 +475,8 @@ class RemoteClaims:
             while queues := list(self._untold.pop(node, {})):
                 told = self._told.setdefault(node, {})
                 for queue in queues:
-                    told[queue] = queue.places
-                demand = [(queue.tenant, queue.name, queue.places) for queue in queues]
+                    told[queue] = queue.wanted_jobs
+                demand = [(queue.tenant, queue.name, queue.wanted_jobs) for queue in queues]
                 answered, sent_ms = self._next_hints.pop(node, None), self._clock.mono_ms()
                 try:
                     hints = DEMAND.decode_result(await self._request(node, DEMAND.name, DEMAND.encode((demand,)), RENEW_MS))
@@ -509,7 +509,7 @@ class RemoteClaims:
 
     def _renew(self, now_ms: int) -> None:
         for queue, claimed_at_ms in list(self._interest.items()):
-            if not queue.places and now_ms - claimed_at_ms > INTEREST_MS:
+            if not queue.wanted_jobs and now_ms - claimed_at_ms > INTEREST_MS:
                 del self._interest[queue]
                 self._hints.pop(queue, None)
                 for told in self._told.values():
@@ -550,8 +550,8 @@ class RemoteClaims:
             jobs_max = min(waiter.jobs_max, left)
             left -= jobs_max
             grants.append(Grant(self._promise_number, jobs_max, waiter.lease_ms, waiter.worker))
-        self._told.setdefault(sender, {})[queue] = queue.places
-        return OfferResponse(self._epoch, queue.places, grants)
+        self._told.setdefault(sender, {})[queue] = queue.wanted_jobs
+        return OfferResponse(self._epoch, queue.wanted_jobs, grants)
 
     def on_withdraw(self, sender: int, offer: int) -> None:
         """The answer to an offer came too late, or not at all: nothing will be delivered on it."""

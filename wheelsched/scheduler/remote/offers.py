@@ -147,7 +147,7 @@ class Offers:
     @property
     def wanted_count(self) -> int:
         """Queues that other nodes want jobs of."""
-        return sum(queue.wanted_elsewhere > 0 for queue in self._demand)
+        return sum(queue.remote_demand > 0 for queue in self._demand)
 
     def on_demand(self, sender: int, wanted: list[tuple[str, str, int]]) -> list[ReadyHint]:
         """Take down what a node wants, and offer it what is ready at once; what there is beyond that."""
@@ -177,7 +177,7 @@ class Offers:
 
     def _note_wanted(self, queue: QueueState) -> None:
         of_nodes = self._demand.get(queue, {})
-        queue.wanted_elsewhere = sum(demand.places > 0 and not demand.is_offered for demand in of_nodes.values())
+        queue.remote_demand = sum(demand.places > 0 and not demand.is_offered for demand in of_nodes.values())
 
     def forget(self, now_ms: int) -> None:
         for queue, of_nodes in list(self._demand.items()):
@@ -288,7 +288,7 @@ class Offers:
 
     async def _claim_for(self, queue: QueueState, grant: Grant, part: Reservation) -> Delivery:
         try:
-            jobs = await self._claims.claim_taken(queue, part, lease_ms=grant.lease_ms, worker=grant.worker)
+            jobs = await self._claims.claim_reserved(queue, part, lease_ms=grant.lease_ms, worker=grant.worker)
         except (Unavailable, OutcomeUnknown):
             jobs = []
         fitting, rest = split_to_fit(jobs)

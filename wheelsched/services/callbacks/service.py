@@ -101,7 +101,7 @@ class CallbackService:
     async def complete_many(self, ends: Sequence[CallbackResult]) -> list[Reply]:
         """Replies in order, as of `Node.complete_many`. A probe that failed is no attempt: its job goes back."""
         if all(end.endpoint is TargetHealth.FAILURE for end in ends):
-            await self._callbacks.give_way()  # they come by the thousand, and what follows is a backoff
+            await self._callbacks.yield_to_due_jobs()  # they come by the thousand, and what follows is a backoff
         commands: list[AnyCommand] = []
         for end in ends:
             counts = self._end(end)

@@ -194,13 +194,13 @@ class SinkSender:
             while True:
                 await _wait_while_paused(sink)  # another group may have been told to wait meanwhile
                 target = sink.places if sink.answers or not sink.places.in_flight else sink.doubted
-                if self._targets.take_place(target):
+                if self._targets.acquire_slot(target):
                     break
                 await asyncio.sleep(self._jitter())
         try:
             yield
         finally:
-            self._targets.leave_place(target)
+            self._targets.release_slot(target)
 
     async def _read(self, stream: Stream, count: int) -> _Batch:
         sink, group = stream.sink, stream.group

@@ -135,7 +135,7 @@ class SinkService:
         for group in self._dispatcher.led:
             self._on_events(tenant, group)
         self._are_there.set()
-        self._dispatcher.callbacks.are_there.set()  # starts the executor
+        self._dispatcher.callbacks.any_seen.set()  # starts the executor
 
     def _remove(self, sink: Sink) -> None:
         del self._sinks[sink.tenant][sink.name]
