@@ -247,33 +247,33 @@ cdef bytes done_row(bytes state_row, bytes job, bytes result):
 
 
 @cython.final
-cdef class Streaks:
+cdef class CompiledRules:
     """Each method applies what stands at `start` and behind it, up to the first with which anything is unusual, and does all that the rule
     would: rows, book, counts, effects. `context`: as the handlers get it; see `engine/fast_path.py` for the arguments."""
 
-    cdef object page_kind, create_kind, complete_kind, reply_kind, effect_kind, blank, copy
+    cdef object cached_kind, create_kind, complete_kind, reply_kind, effect_kind, blank, copy
     cdef object encode_body, decode_spec, queue_prefix, spread_hash
     cdef str jobs, states, index, done
-    cdef int64_t keep_keyed_ms, near_ms, page_bytes
+    cdef int64_t keep_keyed_ms, near_ms, overhead_bytes
 
     def __cinit__(self, *, kinds, calls, families, bounds):
-        state_kind, self.page_kind, self.create_kind, self.complete_kind, self.reply_kind, self.effect_kind = kinds
+        state_kind, self.cached_kind, self.create_kind, self.complete_kind, self.reply_kind, self.effect_kind = kinds
         self.encode_body, self.decode_spec, self.queue_prefix, self.spread_hash = calls
         self.jobs, self.states, self.index, self.done = families
-        self.keep_keyed_ms, self.near_ms, self.page_bytes = bounds
+        self.keep_keyed_ms, self.near_ms, self.overhead_bytes = bounds
         self.blank = state_kind(b"", SCHEDULED, 1, "", "", 0, 0, 0, 0, 0)
         self.copy = state_kind.__copy__
 
     def create(self, context, list commands not None, Py_ssize_t start):
         """As `jobs.create`; the replies. Unusual: a key that may have made a job, a blob, a limit for its minute."""
         txn, group_state = context.txn, context.group_state
-        book, writes = txn.book, txn.writes
-        cdef dict pages = book.pages, by_serial = book.by_serial
+        job_cache, writes = txn.job_cache, txn.writes
+        cdef dict by_id = job_cache.by_id, by_serial = job_cache.by_serial
         cdef dict job_rows = writes[self.jobs], index_rows = writes[self.index], state_rows = writes[self.states]
         cdef set absent = txn.absent
         cdef int group = context.group, lane, priority, flags = 0
         cdef int64_t now_ms = context.time_ms, stamp_ms = context.stamp_ms, watermark_ms = group_state.watermark_ms
-        cdef int64_t room_bytes = book.room_bytes, base_ms, fire_at_ms, window_ms, spread_ms
+        cdef int64_t free_bytes = job_cache.free_bytes, base_ms, fire_at_ms, window_ms, spread_ms
         cdef uint64_t spread = 0, serial, order = group_state.order, now_order = <uint64_t>min(now_ms, ORDER_MS_MAX) << 10
         cdef bint held
         cdef const char* raw_id
@@ -288,7 +288,7 @@ cdef class Streaks:
                 break
             job_id, payload = <bytes?>field(command, "job_id"), <bytes?>field(command, "payload")
             fingerprint, priority = field(command, "fingerprint"), field(command, "priority")
-            if not payload or not 0 <= priority < PRIORITIES or (job_id not in absent if fingerprint else job_id in pages):
+            if not payload or not 0 <= priority < PRIORITIES or (job_id not in absent if fingerprint else job_id in by_id):
                 break
             absent.discard(job_id)
             raw_id = id_of(job_id)
@@ -331,14 +331,14 @@ cdef class Streaks:
             job_rows[key] = row
             index_rows[index_key] = INDEX_ROWS[lane * PRIORITIES + priority]
             state_rows[state_key(group, raw_id)] = self.state_row(state, encoded)
-            if fire_at_ms <= now_ms + self.near_ms and room_bytes > 0:
-                pages[job_id] = by_serial[field(state, "serial")] = self.page_kind(state, row)
-                room_bytes -= self.page_bytes + len(row)
+            if fire_at_ms <= now_ms + self.near_ms and free_bytes > 0:
+                by_id[job_id] = by_serial[field(state, "serial")] = self.cached_kind(state, row)
+                free_bytes -= self.overhead_bytes + len(row)
                 job_keys.append(key)  # no serial comes twice
                 index_keys.append(index_key)
         if job_keys:
             txn.fresh += ((self.jobs, job_keys), (self.index, index_keys))
-        group_state.order, book.room_bytes = order, room_bytes
+        group_state.order, job_cache.free_bytes = order, free_bytes
         self.tell(context, "create", [], states)
         return [self.reply_kind("", "", state) for state in states]
 
@@ -360,7 +360,7 @@ cdef class Streaks:
     def claim(self, context, command, Py_ssize_t start):
         """As `attempts.claim`; the states. Unusual: anything but plainly QUEUED at its version, a start deadline, a schedule or flow."""
         txn, group_state = context.txn, context.group_state
-        cdef dict pages = txn.book.pages, state_rows = txn.writes[self.states]
+        cdef dict by_id = txn.job_cache.by_id, state_rows = txn.writes[self.states]
         cdef int group = context.group, status
         cdef int64_t watermark_ms = group_state.watermark_ms, fencing = group_state.fencing, due_at_ms, version, named
         cdef list jobs = field(command, "jobs"), befores = [], afters = []
@@ -369,10 +369,10 @@ cdef class Streaks:
         expires = context.stamp_ms + lease_ms
         for start in range(start, len(jobs)):
             job_id, named = <tuple?>jobs[start]
-            page = pages.get(job_id)
-            if page is None:
+            cached = by_id.get(job_id)
+            if cached is None:
                 break
-            before = field(page, "state")
+            before = field(cached, "state")
             status, version = field(before, "status"), field(before, "version")
             due_at_ms = field(before, "fire_at_ms") if status == SCHEDULED else field(before, "next_attempt_at_ms")
             if (
@@ -395,7 +395,7 @@ cdef class Streaks:
             field_set(after, "outcome", <int>OUTCOME_RUNNING)
             field_set(after, "worker", worker)
             field_set(after, "updated_at_ms", now)
-            field_set(page, "state", after)
+            field_set(cached, "state", after)
             state_rows[state_key(group, id_of(<bytes?>job_id))] = self.state_row(after, encoded)
             befores.append(before)
             afters.append(after)
@@ -405,11 +405,11 @@ cdef class Streaks:
 
     def succeed(self, context, list commands not None, Py_ssize_t start):
         """As `attempts.complete`; the replies. Unusual: anything but the success of a RUNNING job's attempt, a schedule or flow."""
-        book, writes = context.txn.book, context.txn.writes
-        cdef dict pages = book.pages, by_serial = book.by_serial, job_rows = writes[self.jobs], index_rows = writes[self.index]
+        job_cache, writes = context.txn.job_cache, context.txn.writes
+        cdef dict by_id = job_cache.by_id, by_serial = job_cache.by_serial, job_rows = writes[self.jobs], index_rows = writes[self.index]
         cdef dict state_rows = writes[self.states], done_rows = writes[self.done]
         cdef int group = context.group
-        cdef int64_t fire_at_ms, room_bytes = book.room_bytes
+        cdef int64_t fire_at_ms, free_bytes = job_cache.free_bytes
         cdef uint64_t serial
         cdef const char* raw_id
         cdef bytes job_id, prefix = None, done_prefix = None, state_row, row, result
@@ -425,10 +425,10 @@ cdef class Streaks:
             if <bytes?>field(command, "error"):  # it may say why there is no result, and is then kept
                 break
             job_id, result = <bytes?>field(command, "job_id"), <bytes?>field(command, "result")
-            page = pages.get(job_id)
-            if page is None:
+            cached = by_id.get(job_id)
+            if cached is None:
                 break
-            before = field(page, "state")
+            before = field(cached, "state")
             if (
                 <int>field(before, "status") != RUNNING or field(before, "fencing") != field(command, "fencing")
                 or field(before, "attempt") != field(command, "attempt") or field(before, "run") is not None
@@ -451,17 +451,17 @@ cdef class Streaks:
                 done_prefix = prefix + bytes((SUCCEEDED,))
             raw_id = id_of(job_id)
             fire_at_ms, serial = field(before, "fire_at_ms"), field(before, "serial")
-            state_row, row = self.state_row(after, encoded), <bytes?>field(page, "row")
+            state_row, row = self.state_row(after, encoded), <bytes?>field(cached, "row")
             job_rows[job_key(group, field(before, "lane"), fire_at_ms, serial, raw_id)] = None
             index_rows[place_key(prefix, fire_at_ms, serial, raw_id)] = None
             done_rows[place_key(done_prefix, fire_at_ms, serial, raw_id)] = done_row(state_row, row, result)
             state_rows[state_key(group, raw_id)] = state_row
-            del pages[job_id]
+            del by_id[job_id]
             by_serial.pop(field(before, "serial"), None)
-            room_bytes += self.page_bytes + len(row)
+            free_bytes += self.overhead_bytes + len(row)
             befores.append(before)
             afters.append(after)
-        book.room_bytes = room_bytes
+        job_cache.free_bytes = free_bytes
         self.tell(context, "succeeded", befores, afters)
         return [self.reply_kind("", "", after) for after in afters]
 
@@ -518,7 +518,7 @@ cdef inline int group_of_serial(uint64_t serial, int group_count) noexcept nogil
     return <int>((serial & (PARTITIONS - 1)) * group_count // PARTITIONS)
 
 
-def seeks_of(taken, dict pages not None, int group_count):
+def seeks_of(taken, dict by_serial not None, int group_count):
     cdef list seeks = []
     cdef bytes seek
     cdef Py_ssize_t place
@@ -527,7 +527,7 @@ def seeks_of(taken, dict pages not None, int group_count):
     for lane, records in taken:
         for place in range(size_of(<bytes?>records) // TIMER_BYTES):
             memcpy(&record, PyBytes_AS_STRING(records) + place * TIMER_BYTES, TIMER_BYTES)
-            if record.serial not in pages:
+            if record.serial not in by_serial:
                 seek = PyBytes_FromStringAndSize(NULL, SEEK_BYTES)
                 at = new_bytes(seek)
                 put_u16(at, group_of_serial(record.serial, group_count))
@@ -539,7 +539,7 @@ def seeks_of(taken, dict pages not None, int group_count):
     return seeks
 
 
-def found_in(taken, dict pages not None, int group_count, kind):
+def found_in(taken, dict by_serial not None, int group_count, kind):
     cdef dict by_group = {}
     cdef list runs = []
     cdef Py_ssize_t place, stale = 0
@@ -547,14 +547,14 @@ def found_in(taken, dict pages not None, int group_count, kind):
     for lane, records in taken:
         for place in range(size_of(<bytes?>records) // TIMER_BYTES):
             memcpy(&record, PyBytes_AS_STRING(records) + place * TIMER_BYTES, TIMER_BYTES)
-            page = pages.get(record.serial)
-            state = None if page is None else field(page, "state")
+            cached = by_serial.get(record.serial)
+            state = None if cached is None else field(cached, "state")
             if state is None or <int64_t>field(state, "fire_at_ms") != record.at_ms or not same(field(state, "lane"), lane):
                 stale += 1
                 continue
             packed = PyBytes_FromStringAndSize(<const char*>&record, TIMER_BYTES)
             among = by_group.setdefault(group_of_serial(record.serial, group_count), []) if field(state, "run") is None else runs
-            (<list>among).append(kind(field(state, "job_id"), record.version, lane, packed, field(page, "row")))
+            (<list>among).append(kind(field(state, "job_id"), record.version, lane, packed, field(cached, "row")))
     return by_group, runs, stale
 
 

@@ -115,13 +115,13 @@ class Group:
         self.cpu_ns = 0
         self.write_ns = 0
         self.counts: dict[tuple[str, str], QueueCounts] = {}
-        self.book = JobCache()
+        self.job_cache = JobCache()
         self._store = store
 
     def apply(self, stamp_ms: int, commands: Sequence[AnyCommand]) -> list[Reply]:
         entry = EntryPayload(NEWEST_FORMAT, stamp_ms, list(commands))
         began = time.thread_time_ns()
-        txn = Transaction(0, self.rows, self.counts, self.book)
+        txn = Transaction(0, self.rows, self.counts, self.job_cache)
         replies, _ = self.machine.apply(self.state, txn, entry)
         txn.finish()
         self.cpu_ns += time.thread_time_ns() - began

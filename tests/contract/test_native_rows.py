@@ -131,19 +131,19 @@ class WrittenStore(MemoryStore):
 class Group:
     """A group as a replica applies it: with compiled code, or one by one."""
 
-    def __init__(self, *, one_by_one: bool, keeps_book: bool) -> None:
+    def __init__(self, *, one_by_one: bool, keeps_cache: bool) -> None:
         self.store = WrittenStore()
         self.log = RaftLog(self.store, (GROUP,))
         self._effects: list[Effect] = []
         self.applier = Applier(self.store, self.log, on_effects=lambda _group, effects: self._effects.extend(effects), digest_window=4)
         self.member = Member(GROUP, self.log.group_state(GROUP))
         self._one_by_one = one_by_one
-        self._keeps_book = keeps_book
+        self._keeps_cache = keeps_cache
 
     def apply(self, entry: EntryPayload) -> Any:
         """Everything that came of it."""
-        book = self.applier.book
-        states = {job_id: page.state for job_id, page in book.pages.items()}
+        job_cache = self.applier.job_cache
+        states = {job_id: cached.state for job_id, cached in job_cache.by_id.items()}
         before = {job_id: encode_row(state) for job_id, state in states.items()}
         self._effects.clear()
         told = Told()
@@ -153,12 +153,12 @@ class Group:
         self.store.write(puts)
         with pytest.MonkeyPatch.context() as patch:
             if self._one_by_one:
-                patch.setattr(fast_path, "STREAKS", None)
+                patch.setattr(fast_path, "COMPILED_RULES", None)
             self.applier.apply(PendingEntry(self.member, index, 1, entry, (told,)))
         assert before == {job_id: encode_row(state) for job_id, state in states.items()}, "a state that others hold was written to"
-        book.check(self.store, lambda _job_id: GROUP)
-        if not self._keeps_book:
-            book.clear()
+        job_cache.check(self.store, lambda _job_id: GROUP)
+        if not self._keeps_cache:
+            job_cache.clear()
         changes = [(effect.cause, *pair) for effect in self._effects if isinstance(effect, JobsChanged) for pair in effect.pairs()]
         others = [effect for effect in self._effects if not isinstance(effect, JobsChanged)]
         counts = {name: list(counts.cells) for name, counts in self.member.counts.items()}
@@ -189,11 +189,11 @@ def _end(draw: Any, leased: list[JobState]) -> AnyCommand:
 
 
 @SETTINGS
-@given(data=st.data(), keeps_book=st.booleans())
-def test_any_entries_come_to_the_same_as_command_by_command(data: st.DataObject, keeps_book: bool) -> None:
+@given(data=st.data(), keeps_cache=st.booleans())
+def test_any_entries_come_to_the_same_as_command_by_command(data: st.DataObject, keeps_cache: bool) -> None:
     """Creates, claims and ends as they fall into entries, with and without the book. The clock steps back now
     and then, so that jobs are held."""
-    many, single = (Group(one_by_one=one_by_one, keeps_book=keeps_book) for one_by_one in (False, True))
+    many, single = (Group(one_by_one=one_by_one, keeps_cache=keeps_cache) for one_by_one in (False, True))
     stamp_ms, numbers = NOW_MS, count()
     for _ in range(data.draw(st.integers(1, 8))):
         stamp_ms += data.draw(st.sampled_from([0, 2, 700_000, -3]))
@@ -222,7 +222,7 @@ def test_what_is_usual_is_done_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The test above would pass if nothing were."""
     from wheelsched.engine import machine
 
-    group = Group(one_by_one=False, keeps_book=True)
+    group = Group(one_by_one=False, keeps_cache=True)
     monkeypatch.setattr(machine, "_HANDLERS", {Fire: machine._HANDLERS[Fire], Claim: machine._HANDLERS[Claim]})
     monkeypatch.setattr("wheelsched.engine.attempts._claim_one", None)
     made = [a_create(number) for number in range(5)]
@@ -336,14 +336,14 @@ def test_from_ready_records_to_jobs_handed_over(made: list[JobState], rank: int,
     records = [TIMER.pack(state.fire_at_ms, state.serial, state.version, timer_flags(3, state.priority, KIND_JOB)) for state in made]
     taken = [(0, b"".join(records[:4])), (1, b"".join(records[4:]))]
     by_id = {state.job_id: state for state in made}
-    pages = {
+    cached_jobs = {
         state.serial: CachedJob(state, encode_job(state, encode_spec(data.draw(st.sampled_from(SPECS))), data.draw(PAYLOADS)))
         for state in made
         if data.draw(st.integers(0, 4))
     }
-    assert native.seeks_of(taken, pages, group_count) == seeks_of(taken, pages, group_count)
-    found = native.found_in(taken, pages, group_count, ReservedJob)
-    assert found == found_in(taken, pages, group_count, ReservedJob)
+    assert native.seeks_of(taken, cached_jobs, group_count) == seeks_of(taken, cached_jobs, group_count)
+    found = native.found_in(taken, cached_jobs, group_count, ReservedJob)
+    assert found == found_in(taken, cached_jobs, group_count, ReservedJob)
     for founds in found[0].values():
         replies = tuple(data.draw(st.sampled_from([by_id[one.job_id]] * 3 + [None])) for one in founds)
 
@@ -365,7 +365,7 @@ def test_the_groups_of_commands_of_any_kind(job_id: bytes, group_count: int) -> 
 
 def test_what_is_no_job_id_or_row_is_refused() -> None:
     with pytest.raises(ValueError, match="16 bytes"):
-        Group(one_by_one=False, keeps_book=True).apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [replace(a_create(1), job_id=b"x")]))
+        Group(one_by_one=False, keeps_cache=True).apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [replace(a_create(1), job_id=b"x")]))
     with pytest.raises(ValueError, match="multiple of 24"):
         native.seeks_of([(0, b"x" * 23)], {}, 8)
     state = JobState(bytes(16), 0, 1, "t", "q", 0, 1, NOW_MS, NOW_MS, NOW_MS)
@@ -381,7 +381,7 @@ class _NoSlots:
 
 def test_jobs_with_and_without_keys_succeed_alike() -> None:
     """One with a key is kept for a day after its end, whoever ends it: the random stories come there once in thousands."""
-    many, single = (Group(one_by_one=one_by_one, keeps_book=True) for one_by_one in (False, True))
+    many, single = (Group(one_by_one=one_by_one, keeps_cache=True) for one_by_one in (False, True))
     made = [
         Create(bytes((number,)) * 16, "acme", "mail", 1, -1, 0, 0, 0, encode_spec(JobSpec()), b"1", b"f" * 16 if number % 3 == 1 else b"")
         for number in range(6)

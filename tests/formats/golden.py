@@ -41,12 +41,12 @@ class Replica:
     """Applies entries to rows in memory, as a node does."""
 
     def __init__(self) -> None:
-        self.store, self._book = MemoryStore(), JobCache()
+        self.store, self._job_cache = MemoryStore(), JobCache()
         self.states = {DATA: GroupState(), META: GroupState()}
         self.written: list[tuple[str, bytes, bytes]] = []
 
     def apply(self, group: int, payload: bytes) -> tuple[Line, list[c.Reply]]:
-        state, txn = self.states[group], Transaction(group, self.store, None, self._book)
+        state, txn = self.states[group], Transaction(group, self.store, None, self._job_cache)
         replies, _ = GroupMachine(group).apply(state, txn, c.decode_entry(payload))
         txn.finish()
         self.store.write(txn.writes, txn.ranges)

@@ -50,7 +50,7 @@ from wheelsched.store.raftlog import RaftLog
 
 PING_S: Final = 1.0
 # What a replica keeps of rows is held against the store at every entry whose index this divides: it reads all that is kept.
-CHECK_BOOK_EVERY: Final = 8
+CHECK_CACHE_EVERY: Final = 8
 
 Result = TypeVar("Result")
 
@@ -269,8 +269,8 @@ class VirtualNode(Machine):
         def watched(item: PendingEntry) -> None:
             apply(item)
             if self.life == life:
-                if not item.index % (CHECK_BOOK_EVERY << min(len(applier.book.pages) // 500, 6)):  # it reads every page
-                    applier.book.check(self.store, lambda job_id: group_of(job_id, self.cluster.settings.cluster.group_count))
+                if not item.index % (CHECK_CACHE_EVERY << min(len(applier.job_cache.by_id) // 500, 6)):  # it reads every page
+                    applier.job_cache.check(self.store, lambda job_id: group_of(job_id, self.cluster.settings.cluster.group_count))
                 self.cluster.watcher.on_applied(self, item.member.group, item.index)
 
         applier.apply = watched  # type: ignore[method-assign]

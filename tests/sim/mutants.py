@@ -294,7 +294,7 @@ def _raft(name: str) -> tuple[Patch, ...]:
 
 
 # Compiled code has a copy of some rules, in which no bug can be planted.
-_BY_HANDLERS: Final = (fast_path, "STREAKS", None)
+_BY_HANDLERS: Final = (fast_path, "COMPILED_RULES", None)
 
 BUGS: Final = (
     Bug("acknowledge before fsync", ((MultiRaft, "_await_durable", acknowledges_before_fsync),), (("cluster_sim", 5), ("simulate", 20))),
@@ -337,7 +337,7 @@ BUGS: Final = (
     Bug("pause loses what waits for its start", ((schedules_module, "_pass_until_now", passes_what_waits),), (("schedules", 30),)),
     Bug("missed by its instant, not its start", ((Timetable, "last_started", starts_at_its_instant),), (("schedules", 60),)),
     Bug("schedule that cannot be computed", ((Occurrences, "_retry_later", ends_its_node),), (("schedules", 30),)),
-    Bug("change sent again without its number", ((Forwarder, "_number", numbers_nothing),), (("plan lost_answers", 5),)),
+    Bug("change sent again without its number", ((Forwarder, "_new_dedup_id", numbers_nothing),), (("plan lost_answers", 5),)),
     Bug("draining node offers nothing", ((RemoteClaims, "drain", ends_offers),), (("plan drain", 5),)),
     Bug("lost entries told one by one", ((raft_member_module, "_has_lost", loses_by_its_place),), (("plan lost_entries", 5),)),
     Bug("spilled and forgotten", ((QueueState, "requeue", lets_back_unnoted),), (("schedules", 100),)),

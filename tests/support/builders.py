@@ -96,7 +96,7 @@ def one_by_one(effects: Sequence[Effect]) -> list[Effect]:
 class EngineGroup:
     """One group: its rows, its state, and the stamp that the next entry gets. `check()` runs after every entry."""
 
-    def __init__(self, now_ms: int = NOW_MS, group: int = GROUP, *, keeps_book: bool = True) -> None:
+    def __init__(self, now_ms: int = NOW_MS, group: int = GROUP, *, keeps_cache: bool = True) -> None:
         self.now_ms = now_ms
         self.group = group
         self.reader = DictReader()
@@ -104,19 +104,19 @@ class EngineGroup:
         self.machine = GroupMachine(group)
         self.effects: list[Effect] = []  # of the last entry
         self.last: Transaction | None = None
-        self._keeps_book = keeps_book
-        self.book = JobCache()
+        self._keeps_cache = keeps_cache
+        self.job_cache = JobCache()
 
     def apply(self, *commands: AnyCommand) -> list[Reply]:
         """Apply one entry at `now_ms`."""
         return self.apply_entry(EntryPayload(NEWEST_FORMAT, self.now_ms, list(commands)))
 
     def apply_entry(self, entry: EntryPayload) -> list[Reply]:
-        txn = self.last = Transaction(self.group, self.reader, None, self.book if self._keeps_book else None)
+        txn = self.last = Transaction(self.group, self.reader, None, self.job_cache if self._keeps_cache else None)
         replies, self.effects = self.machine.apply(self.state, txn, entry)
         txn.finish()
         self.reader.write(txn.writes, txn.ranges)
-        txn.book.check(self.reader, lambda _job_id: self.group)
+        txn.job_cache.check(self.reader, lambda _job_id: self.group)
         self.check()
         return replies
 

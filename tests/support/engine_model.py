@@ -497,9 +497,9 @@ def random_stories(rng: random.Random, count: int) -> Iterator[Story]:
         )
 
 
-def play_again(entries: list[bytes], *, keeps_book: bool) -> tuple[EngineGroup, list[Effect]]:
+def play_again(entries: list[bytes], *, keeps_cache: bool) -> tuple[EngineGroup, list[Effect]]:
     """A second replica, fed the same bytes."""
-    group, effects = EngineGroup(keeps_book=keeps_book), []
+    group, effects = EngineGroup(keeps_cache=keeps_cache), []
     for payload in entries:
         group.apply_entry(decode_entry(payload))
         effects += group.effects

@@ -59,8 +59,8 @@ def a_definition(name: str = "s", *, life: int = 0, overlap: Overlap = Overlap.A
 class ScheduleGroup(EngineGroup):
     """Plays the leader: its commands are computed from the rows as they stand. `check` knows the promises of schedules."""
 
-    def __init__(self, now_ms: int = START_MS, *, keeps_book: bool = True) -> None:
-        super().__init__(now_ms, keeps_book=keeps_book)
+    def __init__(self, now_ms: int = START_MS, *, keeps_cache: bool = True) -> None:
+        super().__init__(now_ms, keeps_cache=keeps_cache)
 
     # What is stored.
 

@@ -33,7 +33,7 @@ class ForwardedRequest(msgspec.Struct, array_like=True, frozen=True):
     scopes: int
     queues: tuple[str, ...] | None
     traceparent: str
-    number: int
+    dedup_id: int
     author: Author
 
 
@@ -66,7 +66,7 @@ class Forwarder:
     async def _at_leader(self, group: int, route: Route, request: Request) -> Response:
         node = self._node
         if route.method != "GET":
-            request.number = self._number()
+            request.dedup_id = self._new_dedup_id()
 
         async def there(leader: int) -> Response:
             body = REQUEST.encode((_passed_on(route, request),))
@@ -80,7 +80,7 @@ class Forwarder:
                 raise
         return await self._at_leader(group, route, msgspec.structs.replace(request, body=body))
 
-    def _number(self) -> int:
+    def _new_dedup_id(self) -> int:
         """By which a change is known that was sent again because its answer was lost."""
         return self._node.rng.getrandbits(63)
 
@@ -116,7 +116,7 @@ class Forwarder:
             passed.tenant,
             Principal(passed.actor, passed.tenant, passed.scopes, passed.queues),
             passed.traceparent,
-            passed.number,
+            passed.dedup_id,
             passed.author,
         )
         self._node.leaders.require(route.group(self._node, request))
@@ -139,6 +139,6 @@ def _passed_on(route: Route, request: Request) -> ForwardedRequest:
         request.caller.scopes,
         request.caller.queues,
         request.traceparent,
-        request.number,
+        request.dedup_id,
         request.author,
     )

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from wheelsched.core.ids import format_job_id
 from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, RETRYING, RUNNING, SCHEDULED, SKIPPED, SUCCEEDED, ApplyContext
-from wheelsched.engine.fast_path import claim_streak
+from wheelsched.engine.fast_path import claim_batch
 from wheelsched.model import keys
 from wheelsched.model.commands import Claim, Complete, Expire, Extend, Release, Reply
 from wheelsched.model.rates import encode_last_start, last_start_key
@@ -59,7 +59,7 @@ def claim(context: ApplyContext, command: Claim) -> Reply:
     jobs, lease_ms, worker = command.jobs, command.lease_ms, command.worker
     states: list[JobState | None] = []
     while len(states) < len(jobs):
-        states += claim_streak(context, command, len(states))
+        states += claim_batch(context, command, len(states))
         if len(states) < len(jobs):
             states.append(_claim_one(context, *jobs[len(states)], lease_ms, worker))
     if command.is_paced and (job := next(filter(None, states), None)) is not None:

@@ -14,7 +14,7 @@ from wheelsched._native import compiled
 from wheelsched.core.ids import spread_hash
 from wheelsched.core.limits import KEEP_KEYED_MS
 from wheelsched.engine.context import ApplyContext
-from wheelsched.engine.job_cache import NEAR_MS, PAGE_BYTES, CachedJob
+from wheelsched.engine.job_cache import NEAR_MS, OVERHEAD_BYTES, CachedJob
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, Reply
 from wheelsched.model.effects import JobsChanged
@@ -22,23 +22,23 @@ from wheelsched.model.rows import JobState, decode_spec, encode_body
 
 _ROWS: Final = compiled("rows")
 # None: every command goes to its handler.
-STREAKS = _ROWS and _ROWS.Streaks(
+COMPILED_RULES = _ROWS and _ROWS.CompiledRules(
     kinds=(JobState, CachedJob, Create, Complete, Reply, JobsChanged),
     calls=(encode_body, decode_spec, keys.queue_prefix, spread_hash),
     families=(keys.JOBS, keys.STATE, keys.INDEX, keys.DONE),
-    bounds=(KEEP_KEYED_MS, NEAR_MS, PAGE_BYTES),
+    bounds=(KEEP_KEYED_MS, NEAR_MS, OVERHEAD_BYTES),
 )
 
 
-def apply_streak(context: ApplyContext, commands: Sequence[AnyCommand], start: int) -> list[Reply]:
+def apply_batch(context: ApplyContext, commands: Sequence[AnyCommand], start: int) -> list[Reply]:
     """Apply the streak that begins at `start`; a reply for each of its commands, none where the first one is for its handler."""
     kind = type(commands[start])
-    if STREAKS is None or (kind is not Create and kind is not Complete):
+    if COMPILED_RULES is None or (kind is not Create and kind is not Complete):
         return []
-    replies: list[Reply] = (STREAKS.create if kind is Create else STREAKS.succeed)(context, commands, start)
+    replies: list[Reply] = (COMPILED_RULES.create if kind is Create else COMPILED_RULES.succeed)(context, commands, start)
     return replies
 
 
-def claim_streak(context: ApplyContext, command: Claim, start: int) -> list[JobState]:
+def claim_batch(context: ApplyContext, command: Claim, start: int) -> list[JobState]:
     """Lease the jobs from `start` on with which nothing is unusual."""
-    return [] if STREAKS is None else STREAKS.claim(context, command, start)
+    return [] if COMPILED_RULES is None else COMPILED_RULES.claim(context, command, start)

@@ -24,7 +24,7 @@ def clear(context: ApplyContext, command: Clear) -> Reply:
     if before is None or not is_flow(before):
         return not_found(command.job_id)
     has_not_begun = context.seen(before) is Status.SCHEDULED and not before.first_started_at_ms
-    if has_not_begun or (command.number and command.number == before.change):
+    if has_not_begun or (command.dedup_id and command.dedup_id == before.change):
         return Reply(state=before, replayed=True)
     flow, name = Flow(context, before), format_job_id(before.job_id)
     if flow.is_being_cancelled:
@@ -39,10 +39,10 @@ def clear(context: ApplyContext, command: Clear) -> Reply:
         return Reply(state=before, replayed=True)
     # A flow that has no task left to run ends at once, so it does not wait for a slot.
     if ready and _lacks_slot(context, before):
-        _go_on(context, flow, command.author.name, command.number, FLOW_PARKED)
+        _go_on(context, flow, command.author.name, command.dedup_id, FLOW_PARKED)
         flow.store()
     else:
-        _go_on(context, flow, command.author.name, command.number)
+        _go_on(context, flow, command.author.name, command.dedup_id)
         flow.advance(ready)
     context.note(command.author, before.tenant, name)
     return Reply(state=flow.state)
@@ -112,9 +112,9 @@ def _block(flow: Flow, chosen: Collection[int]) -> list[int]:
     return flow.decide(range(len(flow.tasks)))
 
 
-def _go_on(context: ApplyContext, flow: Flow, actor: str, number: int, stage: int = FLOW_RUNS) -> None:
+def _go_on(context: ApplyContext, flow: Flow, actor: str, dedup_id: int, stage: int = FLOW_RUNS) -> None:
     """Make the flow RUNNING, or park it. A flow that had ended counts again for its schedule's overlap."""
-    before, after = flow.state, replace(flow.staged(stage), change=number)
+    before, after = flow.state, replace(flow.staged(stage), change=dedup_id)
     if is_final(before):
         # It keeps its `fire_at`, unless it was cancelled ahead of that: nothing runs before its time (`never_early`).
         after = replace(after, status=SCHEDULED, held=True, finished_at_ms=0, fire_at_ms=min(before.fire_at_ms, context.stamp_ms))

@@ -136,7 +136,7 @@ def update(context: ApplyContext, command: Update) -> Reply:
     free_blobs(context.txn, before.job_id, spec_bytes)
     spec_bytes = encode_spec(new_spec)
     stored_bytes = len(spec_bytes) + len(new_payload)
-    after = replace(after, version=before.version + 1, updated_at_ms=context.time_ms, change=command.number, stored_bytes=stored_bytes)
+    after = replace(after, version=before.version + 1, updated_at_ms=context.time_ms, change=command.dedup_id, stored_bytes=stored_bytes)
     context.drop_job(before)
     context.put_job(after, spec_bytes, new_payload)
     context.record_event("update", before, after, actor=command.actor)
@@ -152,7 +152,7 @@ def _other_version(job: JobState, wanted: int) -> Reply:
 
 def _was_made(job: JobState, command: Update | RunNow | Redrive) -> bool:
     """Whether the command was applied before: whoever sent it again did not hear so. What became of the job since is no matter."""
-    return command.number != 0 and command.number == job.change
+    return command.dedup_id != 0 and command.dedup_id == job.change
 
 
 def _has_moved(before: JobState, after: JobState) -> bool:
@@ -254,7 +254,7 @@ def run_now(context: ApplyContext, command: RunNow) -> Reply:
         return Reply(state=before, replayed=True)
     if before.run is not None and before.run.phase <= _BUFFERED:
         return schedules.run_held(context, command, before)
-    changes = {"version": before.version + 1, "updated_at_ms": context.time_ms, "held": is_flow(before), "change": command.number}
+    changes = {"version": before.version + 1, "updated_at_ms": context.time_ms, "held": is_flow(before), "change": command.dedup_id}
     if before.status == RETRYING:
         after = replace(before, next_attempt_at_ms=context.stamp_ms, **changes)
         context.mark_held(before, after)
@@ -278,8 +278,8 @@ def redrive(context: ApplyContext, command: Redrive) -> Reply:
     if before.status != DEAD:
         return finished(before, "redriven")
     if is_flow(before):
-        return flow_rerun.clear(context, Clear(before.job_id, before.tenant, author=command.author, number=command.number))
-    after = replace(context.waiting_again(before, context.stamp_ms + command.delay_ms), change=command.number)
+        return flow_rerun.clear(context, Clear(before.job_id, before.tenant, author=command.author, dedup_id=command.dedup_id))
+    after = replace(context.waiting_again(before, context.stamp_ms + command.delay_ms), change=command.dedup_id)
     if before.run is not None and not before.job_key:
         if not before.run.flow_run:
             after = schedules.redriven(context, after)

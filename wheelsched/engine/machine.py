@@ -106,11 +106,11 @@ class GroupMachine:
         replies: list[Reply] = []
         is_read = False
         while (start := len(replies)) < len(commands):
-            if made := fast_path.apply_streak(context, commands, start):
+            if made := fast_path.apply_batch(context, commands, start):
                 replies += made
             elif not is_read:  # the book has all that most entries need
                 is_read = True
-                txn.read_ahead(_unread(commands[start:], txn.book.pages))
+                txn.read_ahead(_unread(commands[start:], txn.job_cache.by_id))
             else:
                 command = commands[start]
                 replies.append(_HANDLERS[type(command)](context, command))
@@ -130,17 +130,17 @@ def _run_ended(context: ApplyContext, state: JobState) -> None:
         schedules.run_ended(context, state)
 
 
-def _unread(commands: Sequence[Any], pages: Container[bytes]) -> list[bytes]:
+def _unread(commands: Sequence[Any], cached_ids: Container[bytes]) -> list[bytes]:
     """Ids of the jobs that the commands name and the book has not; of a create only where its key may have made the job before."""
     ids: list[bytes] = []
     for command in commands:
         kind = type(command)
         if kind is c.Create or kind is c.CreateWithKey:
-            if command.fingerprint and command.job_id not in pages:
+            if command.fingerprint and command.job_id not in cached_ids:
                 ids.append(command.job_id)
         elif kind in _OF_ONE_JOB:
-            if command.job_id not in pages:
+            if command.job_id not in cached_ids:
                 ids.append(command.job_id)
         elif kind is c.Claim or kind is c.Fire:
-            ids += [job_id for job_id, _ in (command.jobs if kind is c.Claim else command.held) if job_id not in pages]
+            ids += [job_id for job_id, _ in (command.jobs if kind is c.Claim else command.held) if job_id not in cached_ids]
     return ids

@@ -652,7 +652,7 @@ def _run_at_once(context: ApplyContext, command: RunNow, before: JobState, run: 
         version=before.version + 1,
         updated_at_ms=context.time_ms,
         run=run,
-        change=command.number,
+        change=command.dedup_id,
     )
     _moved(context, before, after)
     context.record_event("run", before, after, actor=command.actor)

@@ -40,19 +40,23 @@ class Transaction:
         "_kept_counts",
         "_reader",
         "absent",
-        "book",
         "fresh",
         "group",
+        "job_cache",
         "ranges",
         "writes",
     )
 
     def __init__(
-        self, group: int, reader: StateReader, kept_counts: dict[tuple[str, str], QueueCounts] | None = None, book: JobCache | None = None
+        self,
+        group: int,
+        reader: StateReader,
+        kept_counts: dict[tuple[str, str], QueueCounts] | None = None,
+        job_cache: JobCache | None = None,
     ) -> None:
         """`kept_counts` and `book` are kept by the caller from entry to entry, and brought up to date here."""
         self.group = group
-        self.book = book or JobCache()
+        self.job_cache = job_cache or JobCache()
         self._reader = reader
         self._counts: dict[tuple[str, str], QueueCounts] = {}
         self._courses: dict[tuple[str, str], Course | None] = {}
@@ -79,7 +83,7 @@ class Transaction:
         states = [state for state in found if state.status <= _UNFINISHED_MAX]
         for state, row in zip(states, self._reader.multiget(keys.JOBS, [job_key_of(self.group, state) for state in states]), strict=True):
             if row is not None:
-                self.book.add(state, row)
+                self.job_cache.add(state, row)
 
     def get(self, family: str, key: bytes) -> bytes | None:
         rows = self.writes[family]
@@ -87,14 +91,14 @@ class Transaction:
             return rows[key]
         if self.ranges and self._is_cleared(family, key):
             return None
-        if family == keys.JOBS and (page := self.book.pages.get(key[-ID_BYTES:])) and job_key_of(self.group, page.state) == key:
-            return page.row
+        if family == keys.JOBS and (cached := self.job_cache.by_id.get(key[-ID_BYTES:])) and job_key_of(self.group, cached.state) == key:
+            return cached.row
         return self._reader.get(family, key)
 
     def put(self, family: str, key: bytes, value: bytes | None) -> None:
         self.writes[family][key] = value
         if family == keys.JOBS:
-            self.book.drop(key[-ID_BYTES:])
+            self.job_cache.drop(key[-ID_BYTES:])
 
     def delete(self, family: str, key: bytes) -> None:
         self.put(family, key, None)
@@ -102,7 +106,7 @@ class Transaction:
     def delete_range(self, family: str, start: bytes, end: bytes) -> None:
         """Remove all rows of [start, end), stored and written so far; what is put there later stays."""
         assert start < end
-        assert family not in (keys.JOBS, keys.STATE), "the book would not hear of it"
+        assert family not in (keys.JOBS, keys.STATE), "this would bypass the job cache"
         rows = self.writes[family]
         # The store clears ranges before it puts rows, so a row put earlier in the transaction has to go here.
         for key in [key for key in rows if start <= key < end]:
@@ -125,8 +129,8 @@ class Transaction:
         return sorted(rows.items())[:limit]
 
     def state(self, job_id: bytes) -> JobState | None:
-        if (page := self.book.pages.get(job_id)) is not None:
-            return page.state
+        if (cached := self.job_cache.by_id.get(job_id)) is not None:
+            return cached.state
         if job_id in self.absent:
             return None
         key, rows = keys.state_key(self.group, job_id), self.writes[keys.STATE]
@@ -137,16 +141,16 @@ class Transaction:
         """Write the state row; None: delete it. A job whose row was just written gets a page, where it is near."""
         self.writes[keys.STATE][keys.state_key(self.group, job_id)] = None if state is None else encode_row(state)
         self.absent.discard(job_id)
-        book = self.book
-        page = book.pages.get(job_id)
-        if state is None or state.status > _UNFINISHED_MAX or (page is not None and page.state.serial != state.serial):
-            book.drop(job_id)
-        elif page is not None:
-            page.state = state
-        elif book.room_bytes > 0 and state.fire_at_ms <= state.updated_at_ms + NEAR_MS:
+        job_cache = self.job_cache
+        cached = job_cache.by_id.get(job_id)
+        if state is None or state.status > _UNFINISHED_MAX or (cached is not None and cached.state.serial != state.serial):
+            job_cache.drop(job_id)
+        elif cached is not None:
+            cached.state = state
+        elif job_cache.free_bytes > 0 and state.fire_at_ms <= state.updated_at_ms + NEAR_MS:
             row = self.writes[keys.JOBS].get(job_key_of(self.group, state))
             if row is not None:
-                book.add(state, row)
+                job_cache.add(state, row)
 
     def counts(self, tenant: str, queue: str) -> QueueCounts:
         """The queue's counts, to be changed in place and written when the transaction ends."""

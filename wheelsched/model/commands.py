@@ -60,7 +60,7 @@ class Clear(Command, frozen=True, tag="clear"):
     tasks: list[str] | None = None
     following: bool = True
     author: Author = NOBODY
-    number: int = 0  # as of `Update`
+    dedup_id: int = 0  # as of `Update`
 
 
 class Update(Command, frozen=True, tag="u"):
@@ -78,7 +78,7 @@ class Update(Command, frozen=True, tag="u"):
     if_version: int = 0  # 0: any
     actor: str = ""
     successor: Successor | None = None  # of a schedule's next occurrence whose time this changes
-    number: int = 0  # drawn for it, and kept by the job: sent once more, for its answer was lost, it is answered and not refused
+    dedup_id: int = 0  # drawn for it, and kept by the job: sent once more, for its answer was lost, it is answered and not refused
     payload_ref: str = ""  # with an empty `payload`
     minute_max: int = 0  # as of `Create`
 
@@ -165,7 +165,7 @@ class Redrive(Command, frozen=True, tag="v"):
     delay_ms: int = 0
     author: Author = NOBODY
     queue: str = ""
-    number: int = 0  # as of `Update`
+    dedup_id: int = 0  # as of `Update`
 
 
 class Discard(Command, frozen=True, tag="w"):
@@ -191,7 +191,7 @@ class RunNow(Command, frozen=True, tag="n"):
     tenant: str
     actor: str = ""
     successor: Successor | None = None  # of a schedule's next occurrence
-    number: int = 0  # as of `Update`
+    dedup_id: int = 0  # as of `Update`
 
 
 class Purge(Command, frozen=True, tag="p"):

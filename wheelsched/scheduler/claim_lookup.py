@@ -33,30 +33,30 @@ class ReservedJob(msgspec.Struct, frozen=True, gc=False):
 Records = Sequence[tuple[int, bytes]]  # by lane, packed
 
 
-def seeks_of(reservation: Records, pages: dict[int, CachedJob], group_count: int, /) -> list[bytes]:
+def seeks_of(reservation: Records, by_serial: dict[int, CachedJob], group_count: int, /) -> list[bytes]:
     """How the keys begin of the jobs that have no page, sorted."""
     return sorted(
         keys.job_seek(group_of_serial(serial, group_count), lane, fire_at_ms, serial)
         for lane, records in reservation
         for fire_at_ms, serial, _, _ in TIMER.iter_unpack(records)
-        if serial not in pages
+        if serial not in by_serial
     )
 
 
 def found_in(
-    reservation: Records, pages: dict[int, CachedJob], group_count: int, kind: type[ReservedJob], /
+    reservation: Records, by_serial: dict[int, CachedJob], group_count: int, kind: type[ReservedJob], /
 ) -> tuple[dict[int, list[ReservedJob]], list[ReservedJob], int]:
     by_group: dict[int, list[ReservedJob]] = {}
     runs: list[ReservedJob] = []
     stale = 0
     for lane, records in reservation:
         for fire_at_ms, serial, version, flags in TIMER.iter_unpack(records):
-            page = pages.get(serial)
-            if page is None or page.state.fire_at_ms != fire_at_ms or page.state.lane != lane:
+            cached = by_serial.get(serial)
+            if cached is None or cached.state.fire_at_ms != fire_at_ms or cached.state.lane != lane:
                 stale += 1
                 continue
-            job = kind(page.state.job_id, version, lane, TIMER.pack(fire_at_ms, serial, version, flags), page.row)
-            (by_group.setdefault(group_of_serial(serial, group_count), []) if page.state.run is None else runs).append(job)
+            job = kind(cached.state.job_id, version, lane, TIMER.pack(fire_at_ms, serial, version, flags), cached.row)
+            (by_group.setdefault(group_of_serial(serial, group_count), []) if cached.state.run is None else runs).append(job)
     return by_group, runs, stale
 
 

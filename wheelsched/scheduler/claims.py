@@ -474,7 +474,7 @@ class Claims:
 
     def _find(self, queue: QueueState, reservation: Reservation) -> dict[int, list[ReservedJob]]:
         """The jobs of reserved records that may be claimed, by group."""
-        by_group, runs, stale = find(self._store, self._replicas.book, reservation, self._group_count)
+        by_group, runs, stale = find(self._store, self._replicas.job_cache, reservation, self._group_count)
         if stale or runs or reservation.are_callbacks:
             return self._filter(queue, reservation, by_group, runs, stale)
         return by_group
@@ -494,7 +494,7 @@ class Claims:
             # A claim that has found nothing yet starts over by itself.
             if not parked or not by_group or reservation.are_callbacks or parked_count > _PARKED_AT_ONCE:
                 break
-            more, runs, stale = find(self._store, self._replicas.book, queue.take(parked), self._group_count)
+            more, runs, stale = find(self._store, self._replicas.job_cache, queue.take(parked), self._group_count)
             self._drop_stale(queue, reservation, stale)
             for group, of_group in more.items():
                 by_group.setdefault(group, []).extend(of_group)
@@ -514,7 +514,7 @@ class Claims:
         """Add the jobs that their caps let through to `by_group`, and return how many others there were."""
         parked: list[tuple[Cap, bytes]] = []
         for job in runs:
-            state = self._replicas.book.pages[job.job_id].state
+            state = self._replicas.job_cache.by_id[job.job_id].state
             cap = self._caps.ensure(queue, state)
             if cap is None or self._caps.reserve(cap, queue, state, job.record):
                 by_group.setdefault(self._group_of(job.job_id), []).append(replace(job, cap=cap))

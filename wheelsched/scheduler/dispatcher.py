@@ -122,14 +122,14 @@ class Dispatcher:
         self._led_terms: dict[int, int] = {}  # by group in `led`
         self.queues = QueueRegistry(clock, settings.ready_queue_max, self._last_start_ms, lambda tenant: self.callbacks.wants(tenant))
         self.timers = Timers(group_count, clock.wall_ms())
-        self.entry_budget = EntryBudget(store, replicas.book, self.timers.flows)
+        self.entry_budget = EntryBudget(store, replicas.job_cache, self.timers.flows)
         self._suspended: SuspendedLeases[Lease] = SuspendedLeases(clock, replicas.term_of, group_count)
         self.leases = Leases(clock, rng, self._propose, self._suspended, is_virtual=isinstance(clock, VirtualClock))
         self.key_reader = KeyReader(
             store, replicas.watermark_ms, lambda group, state: self.loader.will_read(group, state), group_count=group_count
         )
         self.caps = Caps(self._read_limit, self._count_runs, self.key_reader.new_cap, group_count=group_count)
-        self._large_keys = LargeKeys(store, replicas.book, self.caps, self.key_reader, group_count=group_count)
+        self._large_keys = LargeKeys(store, replicas.job_cache, self.caps, self.key_reader, group_count=group_count)
         recorder = JobMetrics(metrics, self.queues)
         self.claims = Claims(store, replicas, group_count, self.caps, recorder.on_started)
         self.callbacks = self.claims.callback_hook = CallbackQueue(
@@ -138,7 +138,7 @@ class Dispatcher:
         self.loader = TimerLoader(
             store,
             heads,
-            replicas.book,
+            replicas.job_cache,
             clock,
             self.timers,
             self.queues,
@@ -392,7 +392,7 @@ class Dispatcher:
             queue = self.queues.by_number(key >> 2 & QUEUE_NUMBER_MAX)
             if queue is None:
                 continue
-            waiting = early_claim.still_waiting(batch, self._replicas.book) if is_fired else batch
+            waiting = early_claim.still_waiting(batch, self._replicas.job_cache) if is_fired else batch
             if is_fired and queue.settings.max_concurrency_per_key >= 0:
                 waiting = self._large_keys.without_large_keys(queue, lane, ready_index_of_flags(key << 3), waiting)
             queue.make_ready(group, lane, ready_index_of_flags(key << 3), waiting, len(batch) // TIMER_BYTES)
@@ -405,7 +405,7 @@ class Dispatcher:
 
     def _on_swept(self, swept: Sequence[DueTimers]) -> None:
         if self.claims.waiter_count and self.claims.is_open:
-            for queue in early_claim.enqueue_copies(swept, self._replicas.book, self.queues):
+            for queue in early_claim.enqueue_copies(swept, self._replicas.job_cache, self.queues):
                 self.claims.serve(queue)
 
     def _on_fired(self, group: int, lane: int, records: bytes) -> None:

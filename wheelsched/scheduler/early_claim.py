@@ -20,18 +20,18 @@ from wheelsched.scheduler.timers import DueTimers
 _BYTES_MAX: Final = 16 * TIMER_BYTES
 
 
-def enqueue_copies(swept: Sequence[DueTimers], book: JobCache, queues: QueueRegistry) -> list[QueueState]:
+def enqueue_copies(swept: Sequence[DueTimers], job_cache: JobCache, queues: QueueRegistry) -> list[QueueState]:
     """Put copies into those ready queues whose waiters take them all; returns these, to be served at once."""
     if sum([len(due.records) for due in swept]) > _BYTES_MAX:
         return []
     by_queue: dict[QueueState, list[tuple[JobState, bytes]]] = {}
     for due in swept:
         for record in TIMER.iter_unpack(due.records):
-            page = book.by_serial.get(record[1])
-            if page is None or page.state.run is not None:
+            cached = job_cache.by_serial.get(record[1])
+            if cached is None or cached.state.run is not None:
                 return []  # its schedule or key may have a cap; and the others must not overtake it
-            if not page.state.callback:
-                by_queue.setdefault(queues.ensure(page.state.tenant, page.state.queue), []).append((page.state, TIMER.pack(*record)))
+            if not cached.state.callback:
+                by_queue.setdefault(queues.ensure(cached.state.tenant, cached.state.queue), []).append((cached.state, TIMER.pack(*record)))
     free = [queue for queue, jobs in by_queue.items() if len(jobs) <= queue.wanted_jobs and queue.may_take() == UNLIMITED]
     for queue in free:
         for state, copy in by_queue[queue]:
@@ -39,15 +39,15 @@ def enqueue_copies(swept: Sequence[DueTimers], book: JobCache, queues: QueueRegi
     return free
 
 
-def still_waiting(records: bytes, book: JobCache) -> bytes:
+def still_waiting(records: bytes, job_cache: JobCache) -> bytes:
     """Records that were fired, without those of jobs that had their head start."""
     if len(records) > _BYTES_MAX:
         return records
-    pages = book.by_serial
+    by_serial = job_cache.by_serial
     return b"".join(
         [
             TIMER.pack(*record)
             for record in TIMER.iter_unpack(records)
-            if record[1] not in pages or pages[record[1]].state.version == record[2]
+            if record[1] not in by_serial or by_serial[record[1]].state.version == record[2]
         ]
     )

@@ -56,9 +56,9 @@ _WEIGHED_WITHOUT_FLOWS: Final = WEIGHED - {*_ENDS}
 
 
 class EntryBudget:
-    def __init__(self, store: Store, book: JobCache, flows: RunningFlows) -> None:
+    def __init__(self, store: Store, job_cache: JobCache, flows: RunningFlows) -> None:
         self._store = store
-        self._book = book
+        self._job_cache = job_cache
         self._flows = flows
 
     def commands_max(self, group: int, inbox: Sequence[Proposal | ProposalRun]) -> int:
@@ -98,8 +98,8 @@ class EntryBudget:
             runs = command.instants if isinstance(command, c.Backfill) else command.runs if isinstance(command, c.Occur) else ()
             return self._work_of_runs(group, command.tenant, command.name, max(len(runs), 1))
         assert type(command) in _OF_ONE_JOB
-        if (page := self._book.pages.get(command.job_id)) is not None:
-            run = page.state.run
+        if (cached := self._job_cache.by_id.get(command.job_id)) is not None:
+            run = cached.state.run
         else:
             row = self._store.get(keys.STATE, keys.state_key(group, command.job_id))
             run = None if row is None else decode_state(row).run

@@ -31,14 +31,14 @@ if not TYPE_CHECKING and _ROWS is not None:
 
 
 def find(
-    store: Store, book: JobCache, reservation: Records, group_count: int
+    store: Store, job_cache: JobCache, reservation: Records, group_count: int
 ) -> tuple[dict[int, list[ReservedJob]], list[ReservedJob], int]:
     """(the jobs of reserved records by group, those that may have a cap, how many records are stale: their rows are gone)."""
     # Jobs that are found and put aside make no entry, which would trim it. First, for a page that went later would pass for a stale record.
-    book.trim()
-    if seeks := seeks_of(reservation, book.by_serial, group_count):
-        book.add_rows(store, store.find(keys.JOBS, seeks))
-    return found_in(reservation, book.by_serial, group_count, ReservedJob)
+    job_cache.trim()
+    if seeks := seeks_of(reservation, job_cache.by_serial, group_count):
+        job_cache.add_rows(store, store.find(keys.JOBS, seeks))
+    return found_in(reservation, job_cache.by_serial, group_count, ReservedJob)
 
 
 class BatchedJobTracker(JobTracker):

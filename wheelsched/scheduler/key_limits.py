@@ -182,9 +182,9 @@ class LargeKeys:
     So if a sample of a batch shows a large key, the records of that partition are set aside and sorted in the background.
     """
 
-    def __init__(self, store: Store, book: JobCache, caps: Caps, reader: KeyReader, *, group_count: int) -> None:
+    def __init__(self, store: Store, job_cache: JobCache, caps: Caps, reader: KeyReader, *, group_count: int) -> None:
         self._store = store
-        self._book = book
+        self._job_cache = job_cache
         self._caps = caps
         self._reader = reader
         self._group_count = group_count
@@ -255,8 +255,8 @@ class LargeKeys:
         versions, states, seeks = set(), [], []
         for fire_at_ms, serial, version, _ in TIMER.iter_unpack(records):
             versions.add((serial, version))
-            if (page := self._book.by_serial.get(serial)) is not None:
-                states.append(page.state)
+            if (cached := self._job_cache.by_serial.get(serial)) is not None:
+                states.append(cached.state)
             else:
                 seeks.append(keys.job_seek(group_of_serial(serial, self._group_count), lane, fire_at_ms, serial))
         if seeks:

@@ -57,7 +57,7 @@ class TimerLoader:
         self,
         store: Store,
         heads: ScanBounds,
-        book: JobCache,
+        job_cache: JobCache,
         clock: Clock,
         timers: Timers,
         queues: QueueRegistry,
@@ -74,7 +74,7 @@ class TimerLoader:
     ) -> None:
         self._store = store
         self._heads = heads
-        self._book = book
+        self._job_cache = job_cache
         self._is_running = False  # a start does not wait for the book
         self._clock = clock
         self._timers = timers
@@ -176,8 +176,8 @@ class TimerLoader:
     def _load_slice(self, group: int, lane: int) -> None:
         if rows := self._next_slice(self._ahead, group, lane):
             self._add_timers(group, lane, rows)
-            if lane == Lane.PRECISE and self._is_running and self._book.room_bytes > 0:
-                self._book.add_rows(self._store, rows)  # now there is time for it, at their instant there is none
+            if lane == Lane.PRECISE and self._is_running and self._job_cache.free_bytes > 0:
+                self._job_cache.add_rows(self._store, rows)  # now there is time for it, at their instant there is none
             self._on_timers()
 
     def _next_slice(self, ranges: dict[tuple[int, int], Range], group: int, lane: int) -> Rows:

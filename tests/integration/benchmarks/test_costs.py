@@ -104,8 +104,8 @@ async def test_the_short_lived_keys_of_the_sdk_stay_on_the_compiled_path() -> No
     assert marked_create <= 1.03 * create and marked_pair <= 1.03 * pair
 
 
-def one_more_object(commands: Any, pages: Any, unread: Any = machine._unread) -> Any:
-    return unread([replace(command) for command in commands], pages)
+def one_more_object(commands: Any, cached_jobs: Any, unread: Any = machine._unread) -> Any:
+    return unread([replace(command) for command in commands], cached_jobs)
 
 
 def review_all(replicas: MultiRaft, _member: object) -> None:
@@ -115,7 +115,7 @@ def review_all(replicas: MultiRaft, _member: object) -> None:
 
 @pytest.mark.parametrize(
     ("owner", "name", "waste"),
-    [(fast_path, "STREAKS", None), (MultiRaft, "_review", review_all), (machine, "_unread", one_more_object)],
+    [(fast_path, "COMPILED_RULES", None), (MultiRaft, "_review", review_all), (machine, "_unread", one_more_object)],
     ids=["each job by itself", "all groups reviewed for each entry", "one more object a job"],
 )
 async def test_a_waste_breaks_the_bound(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, waste: object) -> None:

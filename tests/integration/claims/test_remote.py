@@ -680,8 +680,8 @@ class Moving:
         return self._replicas.propose_many(commands, **options)
 
     @property
-    def book(self) -> JobCache:
-        return self._replicas.book
+    def job_cache(self) -> JobCache:
+        return self._replicas.job_cache
 
 
 @asynccontextmanager

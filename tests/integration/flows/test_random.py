@@ -65,7 +65,7 @@ class Model:
 
 class OneFlow(EngineGroup):
     def __init__(self, tasks: list[FlowTask]) -> None:
-        super().__init__(keeps_book=False)
+        super().__init__(keeps_cache=False)
         self.flow = must(self.do(CreateFlow(*astuple(a_create(graph=encode_graph(tasks))))))
 
     def check(self) -> None:

@@ -26,7 +26,7 @@ async def payloads(client):
 @pytest.mark.parametrize("engine", ["compiled", "plain"])
 async def test_only_generated_keys_give_way_to_the_retention(engine, monkeypatch):
     if engine == "plain":
-        monkeypatch.setattr(fast_path, "STREAKS", None)
+        monkeypatch.setattr(fast_path, "COMPILED_RULES", None)
         monkeypatch.setattr("wheelsched.api.handlers.create_jobs.BATCHES", None)
     async with open_test_node() as node:
         client = node.client

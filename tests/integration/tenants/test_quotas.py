@@ -371,10 +371,10 @@ async def test_a_count_ages_by_a_virtual_clock_too(tmp_path: Path) -> None:
 async def test_what_waits_behind_a_cap_is_not_looked_at_and_delays_no_other_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
     looked_at, find = 0, claiming.find
 
-    def counted(store: Any, book: Any, taken: Any, group_count: int) -> Any:
+    def counted(store: Any, job_cache: Any, taken: Any, group_count: int) -> Any:
         nonlocal looked_at
         looked_at += sum(len(records) for _, records in taken) // TIMER_BYTES
-        return find(store, book, taken, group_count)
+        return find(store, job_cache, taken, group_count)
 
     monkeypatch.setattr(claiming, "find", counted)
     async with cluster_of("n1") as cluster:

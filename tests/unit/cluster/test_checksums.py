@@ -59,7 +59,7 @@ def entries() -> list[list[AnyCommand]]:
     ]
 
 
-def state_after(store: Store, *, keeps_book: bool = True) -> GroupState:
+def state_after(store: Store, *, keeps_cache: bool = True) -> GroupState:
     raft_log = RaftLog(store, (GROUP,))
     applier = Applier(store, raft_log, on_effects=lambda _group, _effects: None, digest_window=10_000)
     member = Member(GROUP, raft_log.group_state(GROUP))
@@ -70,14 +70,14 @@ def state_after(store: Store, *, keeps_book: bool = True) -> GroupState:
         raft_log.append(puts, GROUP, [make_entry(GROUP, index, 1, EntryKind.COMMANDS, encode_entry(entry))], HardState(1, 0, index))
         store.write(puts)
         applier.apply(PendingEntry(member, index, 1, entry))
-        if not keeps_book:
-            applier.book.clear()
+        if not keeps_cache:
+            applier.job_cache.clear()
             member.counts.clear()
     return member.state
 
 
 def test_it_does_not_depend_on_what_is_kept_in_memory() -> None:
-    assert state_after(MemoryStore()) == state_after(MemoryStore(), keeps_book=False)
+    assert state_after(MemoryStore()) == state_after(MemoryStore(), keeps_cache=False)
 
 
 @pytest.mark.blocking_allowed

@@ -686,7 +686,7 @@ async def test_what_is_kept_of_leased_jobs_agrees_with_the_store_while_a_snapsho
         await cluster.create(0, delay_ms=0)
         claimed = cluster.replicas.propose(GROUP, Claim([(a_create(0).job_id, 0)], 3_600_000))
         await cluster.until(claimed.future.done)
-        await cluster.until(lambda: away.replicas.book.pages)
+        await cluster.until(lambda: away.replicas.job_cache.by_id)
         cluster.isolate(away)
         await cluster.advance(2_000)  # until nobody waits for it
         for number in range(1, 60):
@@ -697,7 +697,7 @@ async def test_what_is_kept_of_leased_jobs_agrees_with_the_store_while_a_snapsho
         def checked(copying: snapshots_module.SnapshotInstaller, rows_max: int) -> bool:
             slices.append(step(copying, rows_max))
             assert away.replicas is not None
-            away.replicas.book.check(away.store, lambda _job_id: GROUP)
+            away.replicas.job_cache.check(away.store, lambda _job_id: GROUP)
             return slices[-1]
 
         monkeypatch.setattr(snapshots_module.SnapshotInstaller, "step", checked)

@@ -44,7 +44,7 @@ def first_difference(format_version):
 @pytest.mark.parametrize("engine", ["compiled", "plain"])
 def test_each_entry_writes_the_recorded_bytes(format_version, engine, monkeypatch):
     if engine == "plain":
-        monkeypatch.setattr(fast_path, "STREAKS", None)
+        monkeypatch.setattr(fast_path, "COMPILED_RULES", None)
     assert first_difference(format_version) is None, ADVICE
 
 

@@ -41,21 +41,21 @@ class Group:
         self.check()
 
     def check(self) -> None:
-        self.applier.book.check(self.store, lambda _job_id: GROUP)
+        self.applier.job_cache.check(self.store, lambda _job_id: GROUP)
 
     def rows(self) -> dict[str, list[tuple[bytes, bytes]]]:
         return {family: self.store.scan(family, b"", b"", 10_000) for family in keys.STATE_FAMILIES}
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_any_story_leaves_the_book_as_the_store_has_it(seed: int) -> None:
+def test_any_story_leaves_the_cache_as_the_store_has_it(seed: int) -> None:
     for story in random_stories(random.Random(seed), 10):
         for entries in (story.entries, merged(story.entries)):
             keeping, reading = Group(), Group()
             for payload in entries:
                 keeping.apply(decode_entry(payload))
                 reading.apply(decode_entry(payload))
-                reading.applier.book.clear()
+                reading.applier.job_cache.clear()
             assert keeping.rows() == reading.rows()
 
 
@@ -71,29 +71,29 @@ def test_the_check_finds_what_does_not_agree() -> None:
     group = Group()
     job_id = an_id()
     group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [a_create(), Fire(NOW_MS), Claim([(job_id, 0)], 60_000, "w")]))
-    assert list(group.applier.book.pages) == [job_id]
+    assert list(group.applier.job_cache.by_id) == [job_id]
     group.store.write({keys.STATE: {keys.state_key(GROUP, job_id): None}})
-    with pytest.raises(InvariantBroken, match="book_agrees"):
+    with pytest.raises(InvariantBroken, match="cache_agrees"):
         group.check()
-    group.applier.book.clear()
+    group.applier.job_cache.clear()
     group.check()
 
 
 def test_it_keeps_its_bounds_and_makes_room_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in {"ROOM_BYTES": 10_000, "BYTES_MAX": 20_000, "AGED_PAGES": 2}.items():
+    for name, value in {"CAPACITY_BYTES": 10_000, "BYTES_MAX": 20_000, "EVICTION_BATCH": 2}.items():
         monkeypatch.setattr(job_cache, name, value)
     group = Group()
-    pages = group.applier.book.pages
+    cached_jobs = group.applier.job_cache.by_id
     group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [a_create("far", delay_ms=job_cache.NEAR_MS + 1)]))
-    assert not pages
+    assert not cached_jobs
     creates = [a_create(str(number)) for number in range(100)]
     group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [*creates, Fire(NOW_MS)]))
-    assert 5 < len(pages) < 12
+    assert 5 < len(cached_jobs) < 12
     group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [Claim([(create.job_id, 1) for create in creates], 60_000)]))
-    assert 12 < len(pages) < 23
+    assert 12 < len(cached_jobs) < 23
     for second in range(10):
         group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS + second * 1_000, []))
-    assert pages and group.applier.book.room_bytes > 0
+    assert cached_jobs and group.applier.job_cache.free_bytes > 0
 
 
 def test_it_keeps_its_bounds_where_jobs_are_found_and_never_claimed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -104,6 +104,6 @@ def test_it_keeps_its_bounds_where_jobs_are_found_and_never_claimed(monkeypatch:
     monkeypatch.setattr(job_cache, "BYTES_MAX", 10_000)
     assert len(creates) > 50
     cold = job_cache.JobCache()
-    for serial in group.applier.book.by_serial:
+    for serial in group.applier.job_cache.by_serial:
         found, _, stale = find(group.store, cold, [(0, TIMER.pack(NOW_MS, serial, 1, 0))], 4)
-        assert found and not stale and len(cold.pages) < 13
+        assert found and not stale and len(cold.by_id) < 13

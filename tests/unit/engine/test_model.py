@@ -27,8 +27,8 @@ def test_the_machine_does_what_the_obvious_model_does(steps: list[Step]) -> None
 def test_two_replicas_hold_the_same_bytes(steps: list[Step]) -> None:
     """`applied_agrees`, whether rows were read ahead or one by one, and however the commands of one stamp fall into entries."""
     story = told(steps)
-    for entries, keeps_book in ((story.entries, False), (merged(story.entries), True), (merged(story.entries), False)):
-        group, effects = play_again(entries, keeps_book=keeps_book)
+    for entries, keeps_cache in ((story.entries, False), (merged(story.entries), True), (merged(story.entries), False)):
+        group, effects = play_again(entries, keeps_cache=keeps_cache)
         assert group.reader.without_feed() == story.group.reader.without_feed()
         assert group.state == story.group.state
         assert one_by_one(effects) == one_by_one(story.all_effects)

@@ -156,7 +156,7 @@ def test_an_entry_of_another_version_stops_the_node() -> None:
 
 
 def test_a_missing_job_row_stops_the_node() -> None:
-    group = EngineGroup(keeps_book=False)  # nothing is kept from the claim
+    group = EngineGroup(keeps_cache=False)  # nothing is kept from the claim
     running = group.running()
     group.reader.families[keys.JOBS].clear()
     with pytest.raises(InvariantBroken, match="job_row_of_unfinished_job"):
@@ -173,7 +173,7 @@ def test_a_scan_reads_on_past_a_cleared_range() -> None:
 
 def test_job_rows_are_read_ahead_for_what_ends_a_job_or_moves_it() -> None:
     """Method: the reader counts what apply still reads singly: the counts row of the queue, nothing else."""
-    group = EngineGroup(keeps_book=False)
+    group = EngineGroup(keeps_cache=False)
     ending = [group.running(name) for name in ("succeeded", "fatal", "requested")]
     last, retried, lost = group.running("last", max_attempts=1), group.running("retried"), group.running("lost", max_attempts=1)
     waiting = [group.create(name, delay_ms=60_000) for name in ("cancelled", "updated", "run")]

@@ -346,8 +346,8 @@ def test_the_promises_hold_whatever_is_done_to_schedules(steps: list[Step]) -> N
 def test_two_replicas_hold_the_same_bytes(steps: list[Step]) -> None:
     """`applied_agrees`: from the same log, with and without rows read ahead."""
     story = told(steps)
-    for keeps_book in (True, False):
-        group = ScheduleGroup(keeps_book=keeps_book)
+    for keeps_cache in (True, False):
+        group = ScheduleGroup(keeps_cache=keeps_cache)
         for payload in story.entries:
             group.apply_entry(decode_entry(payload))
         assert group.rows() == story.group.rows() and group.state == story.group.state

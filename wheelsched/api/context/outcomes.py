@@ -2,7 +2,7 @@
 
 - Once a handler has made a change, it runs every further step inside `after_change`, so that a failure is reported as 504.
 - A forwarded request whose response is lost is sent again only if its route `is_safe`. Such a handler must make the same change each time
-  it runs, or pass `Request.number` to the state machine, which then recognises the repetition.
+  it runs, or pass `Request.dedup_id` to the state machine, which then recognises the repetition.
 
 `tests/integration/http/test_takes_effect_once.py` checks both halves, and fails for a route that it does not know.
 """

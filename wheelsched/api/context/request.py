@@ -35,7 +35,7 @@ class Request(msgspec.Struct, gc=False):
     tenant: str = DEFAULT
     caller: Principal = ANYBODY
     traceparent: str = ""
-    number: int = 0  # of a change: one that was sent again is known by it
+    dedup_id: int = 0  # of a change: one that was sent again is known by it
     author: Author = NOBODY  # of a change that goes on record
     pieces: AsyncIterator[bytes] | None = None  # instead of `body`, where that is no JSON
 

@@ -117,13 +117,13 @@ def _runs_with_its_flow(reply: Reply) -> bool:
 
 
 def _command(request: Request, verb: _Verb, job_id: bytes, delay_ms: int) -> _Command:
-    tenant, actor, number = request.tenant, request.actor, request.author.number >> 1
+    tenant, actor, dedup_id = request.tenant, request.actor, request.author.number >> 1
     if verb is _CANCEL:
         return Cancel(job_id, tenant, actor)
     if verb is _RUN:
-        return RunNow(job_id, tenant, actor, number=number)
+        return RunNow(job_id, tenant, actor, dedup_id=dedup_id)
     if verb is _REDRIVE:
-        return Redrive(job_id, tenant, delay_ms, Author(actor), number=number)
+        return Redrive(job_id, tenant, delay_ms, Author(actor), dedup_id=dedup_id)
     return Discard(job_id, tenant, Author(actor), finished=verb is _DISCARD_FINISHED)
 
 

@@ -217,7 +217,7 @@ def _update(node: Node, request: Request, job_id: bytes, model: job_schemas.JobP
         payload,
         0,
         request.actor,
-        number=request.number,
+        dedup_id=request.dedup_id,
         payload_ref=given(model.payload_ref, ""),
     )
 
@@ -247,13 +247,13 @@ async def delete(node: Node, request: Request) -> Response:
 
 async def run(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
-    command = RunNow(job_id, request.tenant, request.actor, number=request.number)
+    command = RunNow(job_id, request.tenant, request.actor, dedup_id=request.dedup_id)
     return await _changed(node, request, job_id, await node.schedules.change_job(command))
 
 
 async def redrive(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
-    command = Redrive(job_id, request.tenant, 0, request.author, number=request.number)
+    command = Redrive(job_id, request.tenant, 0, request.author, dedup_id=request.dedup_id)
     return await _changed(node, request, job_id, await node.propose(command))
 
 
@@ -266,7 +266,7 @@ async def clear(node: Node, request: Request) -> Response:
     for index, name in enumerate(model.tasks or ()):
         if name not in decode_graph(graph).places:
             raise invalid(f"/tasks/{index}", f"{request.name} has no task {strict_json.shown(name)}; fetch the job to see its tasks")
-    command = Clear(job_id, request.tenant, given(model.tasks, None), given(model.following, True), request.author, request.number)
+    command = Clear(job_id, request.tenant, given(model.tasks, None), given(model.following, True), request.author, request.dedup_id)
     return await _changed(node, request, job_id, await node.propose(command))
 
 

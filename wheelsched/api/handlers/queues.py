@@ -184,9 +184,9 @@ async def redrive(node: Node, request: Request) -> Response:
 
     author = Author(request.actor)
 
-    def command(job_id: bytes, number: int) -> Redrive:
+    def command(job_id: bytes, dedup_id: int) -> Redrive:
         delay_ms = ids.spread_hash(job_id) % spread_ms if spread_ms else 0
-        return Redrive(job_id, request.tenant, delay_ms, author, queue, number=number)
+        return Redrive(job_id, request.tenant, delay_ms, author, queue, dedup_id=dedup_id)
 
     return await _change_chosen(node, request, queue, model, command, lambda count: Redriven(redriven=count))
 
@@ -195,7 +195,7 @@ async def discard(node: Node, request: Request) -> Response:
     queue = _queue(request)
     model = strict_json.decode(DeadSelection, request.body)
 
-    def command(job_id: bytes, number: int) -> Discard:
+    def command(job_id: bytes, dedup_id: int) -> Discard:
         return Discard(job_id, request.tenant, queue=queue)
 
     return await _change_chosen(node, request, queue, model, command, lambda count: Discarded(discarded=count))
@@ -213,7 +213,7 @@ async def _change_chosen(
     the same answer. One that was cut short goes on with what was dead when it began."""
     _check_selection(model)
     key = header_key(request)
-    number, until_ms = 0, 2**62
+    dedup_id, until_ms = 0, 2**62
     call = KeepAnswer(ids.keyed_call_id(request.tenant, request.path, key), request.tenant, queue, b"")
     if key and await node.queues.view(request.tenant, queue) is None:
         key = ""  # nothing will be done, and what is kept for a queue that nobody knows would never be purged
@@ -226,7 +226,7 @@ async def _change_chosen(
             return Response(200, reply.detail.encode(), headers=(b"Idempotent-Replayed: true\r\n",))
         assert reply.state is not None
         # A key can be used again after it has expired, so the call's number also depends on when the call began.
-        number = (int.from_bytes(call.job_id[:7], "big") ^ reply.state.created_at_ms) + 1
+        dedup_id = (int.from_bytes(call.job_id[:7], "big") ^ reply.state.created_at_ms) + 1
         if reply.replayed:
             until_ms = reply.state.created_at_ms
     count = 0
@@ -236,7 +236,7 @@ async def _change_chosen(
             if not is_noted:
                 is_noted = True
                 await node.audit.note(request.author, request.tenant, queue)
-            replies = await node.propose_many([command(job_id, number) for job_id in chosen])
+            replies = await node.propose_many([command(job_id, dedup_id) for job_id in chosen])
             changed = sum(not reply.refusal for reply in replies)
             if changed and not count:
                 stack.enter_context(after_change("some dead letters were changed"))

@@ -62,14 +62,14 @@ class Applier:
         self._store = store
         self._log = log
         self._on_effects = on_effects
-        self.book = JobCache()
+        self.job_cache = JobCache()
 
     def apply(self, item: PendingEntry) -> None:
         """Apply an entry. Its rows and its group's applied index reach the store together; then effects and replies leave."""
         member, window = item.member, self._digest_window
         group, state = member.group, member.state
         invariant(item.index == state.applied_index + 1, "applied_agrees", group=group, index=item.index)
-        txn = Transaction(group, self._store, member.counts, self.book)
+        txn = Transaction(group, self._store, member.counts, self.job_cache)
         if item.entry is not None:
             replies, effects = self._run(member, txn, item.entry)
             if window and member.has_others:
@@ -99,6 +99,6 @@ class Applier:
             member.counts.clear()
         done = member.machine.apply(member.state, txn, entry)
         txn.finish()
-        self.book.age(entry.stamp_ms)
-        self.book.trim()
+        self.job_cache.age(entry.stamp_ms)
+        self.job_cache.trim()
         return done

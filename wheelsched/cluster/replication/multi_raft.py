@@ -210,8 +210,8 @@ class MultiRaft:
         return self._inboxes.count
 
     @property
-    def book(self) -> JobCache:
-        return self._applier.book
+    def job_cache(self) -> JobCache:
+        return self._applier.job_cache
 
     def leads(self, group: int) -> bool:
         """Whether this node may act for the group at this instant."""
@@ -574,7 +574,7 @@ class MultiRaft:
         return bool(self._snapshots.sending_from(member.group)) or any(item.member is member for item in self._to_apply)
 
     def _on_left(self, member: Replica) -> None:
-        self.book.clear()
+        self.job_cache.clear()
         self._written_turn += 1
         self._sync_wanted.set()
         self._leaderships.review(member)
@@ -625,7 +625,7 @@ class MultiRaft:
             if ready.snapshot is not None:
                 self._overtake(member)
                 if self._snapshots.begin(member, ready, puts):
-                    self.book.clear()  # its rows go now, and the new ones come a slice at a time
+                    self.job_cache.clear()  # its rows go now, and the new ones come a slice at a time
                     continue
             if member.installation is not None:
                 member.installation.waiting.append(ready)
@@ -654,7 +654,7 @@ class MultiRaft:
         group = member.group
         if ready.snapshot is not None:
             self._snapshots.put(member, ready, puts, ranges)
-            self.book.clear()
+            self.job_cache.clear()
         assert ready.hard_state is not None
         if ready.entries:
             self._log.append(puts, group, ready.entries, ready.hard_state)
