@@ -13,6 +13,7 @@ import pytest
 from tests.harness.http import call, open_api
 from tests.harness.links import free_ports
 from tests.harness.virtual_loop import LoopClock
+from wheelsched.api.codec.history import archive_line
 from wheelsched.cluster.membership.admin import ClusterView, MemberView
 from wheelsched.core.errors import NotFound, Unavailable
 from wheelsched.core.ids import format_job_id
@@ -65,7 +66,7 @@ class SocketCluster:
         )
 
     async def start(self, name: str, names: Sequence[str]) -> Node:
-        node = self.nodes[name] = await open_node(self.settings(name, names))
+        node = self.nodes[name] = await open_node(self.settings(name, names), archive_line=archive_line)
         open_api(node)
         self.running[name] = asyncio.create_task(node.run(), name=name)
         return node

@@ -21,6 +21,7 @@ from tests.harness.http import open_api
 from tests.harness.virtual_loop import START_MS, VirtualLoop
 from tests.harness.world import ClusterBroken, Machine, Network, Weather, World, ensure
 from tests.harness.zones import ZoneFiles
+from wheelsched.api.codec.history import archive_line
 from wheelsched.cluster.replication.apply import Member, PendingEntry
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.settings import ReplicaSettings
@@ -224,7 +225,17 @@ class VirtualNode(Machine):
         others = [node for node in cluster.nodes if node != self.node_id]
         network = NodeNetwork(partial(cluster.network.request, self.node_id), lambda: others, clock_guard=ClockGuard(clock, self.offsets))
         make_replicas = partial(self._make_replicas, clock, rng)
-        node = Node(settings, self.store, clock, rng, Metrics(), cluster.read_zones or self.zones.read, make_replicas, network)
+        node = Node(
+            settings,
+            self.store,
+            clock,
+            rng,
+            Metrics(),
+            cluster.read_zones or self.zones.read,
+            make_replicas,
+            network,
+            archive_line=archive_line,
+        )
         self._watch(node.replicas)
         self._watch_audit(node)
         await node.start()

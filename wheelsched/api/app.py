@@ -18,7 +18,7 @@ from multidict import CIMultiDict, MultiMapping, istr
 
 from wheelsched import tracing
 from wheelsched.api import console, openapi
-from wheelsched.api.codec import archive, preconditions
+from wheelsched.api.codec import preconditions
 from wheelsched.api.context.fair_queue import RequestLane
 from wheelsched.api.context.metrics import RequestMetrics
 from wheelsched.api.context.request import PROBLEM, Request, Response
@@ -74,14 +74,15 @@ class Api:
     def __init__(self, node: Node) -> None:
         self.node = node
         self.counters = RequestMetrics([(route.method, route.path) for route in ROUTES])
-        self.front = SharedState(node.clock, self.counters, openapi.document, node.access, node.metrics.call_turn.observe)
-        self._passing = Forwarder(node, self.front)
+        self._passing = Forwarder(node)
+        self.front = SharedState(
+            node.clock, self.counters, openapi.document, node.access, node.metrics.call_turn.observe, self._passing.ask
+        )
+        self._passing.serve(self.front)
         self._sites = OriginPolicy(node.settings.http, knows_names=node.access.is_open)
         self._scheme = "https" if node.settings.http.tls.cert_file else "http"
         self._accepts: dict[str, bool] = {}
         self._request_ids = map(f"req_{node.rng.getrandbits(40):010x}{{:06x}}".format, count())
-        if node.archive is not None:
-            node.archive.line_of = partial(archive.line_of, node)
         if node.settings.http.console:
             console.files()  # read now, so that no call waits for the disk
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -52,11 +53,12 @@ REQUEST: Rpc[ForwardedResponse] = Rpc("request", tuple[ForwardedRequest], Forwar
 class Forwarder:
     """Answers requests, here or by the leader of what they name. Raises `WheelschedError`."""
 
-    def __init__(self, node: Node, front: SharedState) -> None:
+    def __init__(self, node: Node) -> None:
         self._node = node
-        self._front = front
-        front.ask = self.ask
-        node.leaders.serve(REQUEST, self._take)
+
+    def serve(self, front: SharedState) -> None:
+        """Start to handle the requests that other nodes forward to this one."""
+        self._node.leaders.serve(REQUEST, partial(self._take, front))
 
     def answer(self, route: Route, request: Request) -> Awaitable[Response]:
         if route.group is not None:
@@ -95,17 +97,17 @@ class Forwarder:
         assert methods is not None
         _, route = methods[method]
         asked = Request(
-            self._front, method, path, {}, body, request.request_id, name, {}, request.tenant, request.caller, request.traceparent
+            request.front, method, path, {}, body, request.request_id, name, {}, request.tenant, request.caller, request.traceparent
         )
         return await self.answer(route, asked)
 
-    async def _take(self, passed: ForwardedRequest) -> ForwardedResponse:
+    async def _take(self, front: SharedState, passed: ForwardedRequest) -> ForwardedResponse:
         """What another node passes on to this one as the leader."""
         route = _ROUTES.get((passed.method, passed.path))
         if route is None or route.group is None:
             raise InvalidRequest(f"the leader does not support {passed.method} {passed.path}; upgrade all nodes to the same release")
         request = Request(
-            self._front,
+            front,
             passed.method,
             passed.path,
             passed.headers,

@@ -196,6 +196,7 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
 
 async def _open(settings: Settings, output: Output, without: tuple[str, ...]) -> Node:
     """The node, ready to run."""
+    from wheelsched.api.codec.history import archive_line
     from wheelsched.node import open_node
     from wheelsched.store.errors import StoreError
 
@@ -205,7 +206,7 @@ async def _open(settings: Settings, output: Output, without: tuple[str, ...]) ->
         output.say(f"starting {own.id} of {settings.cluster.name} ({names}); peers reach it at {own.peer}")
         sys.stdout.flush()
     try:
-        return await open_node(settings, without=without)
+        return await open_node(settings, without=without, archive_line=archive_line)
     except StoreError as error:
         # In use, foreign or corrupt: the message names directory and remedy.
         raise CommandFailed(str(error)) from error

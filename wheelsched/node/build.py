@@ -32,7 +32,7 @@ from wheelsched.model import keys
 from wheelsched.model.formats import offered_format
 from wheelsched.node.canaries import Canaries
 from wheelsched.node.clock_guard import ClockGuard
-from wheelsched.node.components import Components, Network
+from wheelsched.node.components import ArchiveLine, Components, Network
 from wheelsched.node.gauges import Gauges
 from wheelsched.node.node import Node
 from wheelsched.node.peer_handler import PeerHandler
@@ -54,7 +54,7 @@ ALONE_ID: Final = 1
 log = structlog.get_logger()
 
 
-async def open_node(settings: Settings, *, without: Collection[str] = ()) -> Node:
+async def open_node(settings: Settings, *, without: Collection[str] = (), archive_line: ArchiveLine | None = None) -> Node:
     """A node with its log replayed and its precise lane loaded, ready for `run`: member of its cluster where `cluster.nodes` names any,
     else alone. The very first start of a cluster waits for all its nodes but those in `without`, an operator's word that they never took
     part.
@@ -63,7 +63,9 @@ async def open_node(settings: Settings, *, without: Collection[str] = ()) -> Nod
     them), ValueError for a file of `cluster.tls` that cannot be used, and OSError where the peer address is taken.
     """
     try:
-        return await (open_member(settings, without=without) if settings.cluster.nodes else open_alone(settings))
+        if settings.cluster.nodes:
+            return await open_member(settings, without=without, archive_line=archive_line)
+        return await open_alone(settings, archive_line=archive_line)
     except (msgspec.DecodeError, InvariantBroken) as error:
         raise StoreCorrupt(
             f"the data of {settings.node.id} is damaged and cannot be read: {error}; restore a backup or, in a cluster, replace this node"
@@ -77,6 +79,7 @@ async def open_alone(
     clock: Clock | None = None,
     rng: Rng | None = None,
     read_zones: Callable[[], ZoneData] | None = None,
+    archive_line: ArchiveLine | None = None,
 ) -> Node:
     """A cluster of one. What is not in `settings` is for tests."""
     metrics = Metrics(version=__version__)
@@ -106,7 +109,9 @@ async def open_alone(
                 settings=ReplicaSettings(voters_min=1, log_bytes_max=settings.store.log_bytes_max),
             )
 
-        node = Node(settings, opened, clock, rng, metrics, read_zones or (lambda: read_zone_data(settings)), make_replicas)
+        node = Node(
+            settings, opened, clock, rng, metrics, read_zones or (lambda: read_zone_data(settings)), make_replicas, None, archive_line
+        )
         _observe(node)
         await node.start()
     except BaseException:
@@ -115,7 +120,7 @@ async def open_alone(
     return node
 
 
-async def open_member(settings: Settings, *, without: Collection[str] = ()) -> Node:
+async def open_member(settings: Settings, *, without: Collection[str] = (), archive_line: ArchiveLine | None = None) -> Node:
     """One node of several."""
     clock, rng = GuardedClock(open_real_clock(settings)), random.SystemRandom()
     metrics = Metrics(version=__version__)
@@ -158,7 +163,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = ()) -> N
         await _unless_ended(running, guard.settle())
         # Each job and each end of an attempt draws: what names no secret need not ask the kernel every time.
         drawing = random.Random(rng.getrandbits(256))
-        node = _member(settings, store, clock, drawing, metrics, identity, transport, running, guard)
+        node = _member(settings, store, clock, drawing, metrics, identity, transport, running, guard, archive_line)
         if settings.cluster.tls.cert_file:
             follow_tls(transport, node.files, settings.cluster.tls)
         await node.start()
@@ -198,6 +203,7 @@ def _member(
     transport: Transport,
     running: asyncio.Task[None],
     guard: ClockGuard,
+    archive_line: ArchiveLine | None,
 ) -> Node:
     groups = _groups(settings)
 
@@ -224,7 +230,7 @@ def _member(
         return [peer.node for peer in transport.statistics().peers]
 
     network = Network(transport.request, peers, running, guard, lambda: transport.statistics().peers, transport.require_format)
-    node = Node(settings, store, clock, rng, metrics, lambda: read_zone_data(settings), make_replicas, network)
+    node = Node(settings, store, clock, rng, metrics, lambda: read_zone_data(settings), make_replicas, network, archive_line)
     _observe(node)
     return node
 

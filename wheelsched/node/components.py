@@ -18,6 +18,7 @@ from wheelsched.cron import ZoneData
 from wheelsched.model import keys
 from wheelsched.model.effects import Effect
 from wheelsched.model.formats import offered_format
+from wheelsched.model.rows import JobState
 from wheelsched.node.clock_guard import ClockGuard
 from wheelsched.node.upgrade import FormatUpgrade
 from wheelsched.node.virtual_time import TimedWork, VirtualTimeDriver
@@ -57,6 +58,9 @@ from wheelsched.services.workers import Workers
 from wheelsched.store import Store
 from wheelsched.store.scan_bounds import ScanBounds
 
+# Renders a finished job as a line of the archive. The API defines that format, so the caller passes it down.
+ArchiveLine = Callable[[JobService, JobState], bytes]
+
 
 @dataclass(frozen=True, slots=True)
 class Network:
@@ -86,6 +90,7 @@ class Components:
         read_zones: Callable[[], ZoneData],
         make_replicas: Callable[[Components], MultiRaft],
         network: Network | None = None,
+        archive_line: ArchiveLine | None = None,
     ) -> None:
         """`make_replicas(parts)` gives the groups, which call the `on_` methods. `network` None: the node is alone."""
         self.settings = settings
@@ -105,6 +110,7 @@ class Components:
 
         # The log, what a leader does, and the ways to the others.
         replicas = self.replicas = make_replicas(self)
+        line_of = None if archive_line is None else lambda state: archive_line(self.jobs, state)
         dispatcher = self.dispatcher = Dispatcher(
             store,
             self.heads,
@@ -117,7 +123,7 @@ class Components:
             group_count=self.group_count,
             callback_slots=settings.executor.max_concurrency,
             weight_of=self._weight_of,
-            make_purger=partial(Archive, settings, store, replicas, clock, rng) if settings.archive.url else None,
+            make_purger=partial(Archive, settings, store, replicas, clock, rng, line_of) if settings.archive.url else None,
         )
         request, peers = (network.request, network.peers) if network is not None else (nobody, tuple)
         leaders = self.leaders = LeaderRouter(replicas, clock, self.group_count, lambda: dispatcher.led, request, peers)

@@ -27,7 +27,7 @@ from wheelsched.cron import ZoneData
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, ReleaseHold, Reply
-from wheelsched.node.components import Components, Network
+from wheelsched.node.components import ArchiveLine, Components, Network
 from wheelsched.node.self_check import release_workers, stay_fit, watch_disk
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.services.diagnostics.overview import HELD
@@ -59,8 +59,9 @@ class Node(Components):
         read_zones: Callable[[], ZoneData],
         make_replicas: Callable[[Components], MultiRaft],
         network: Network | None = None,
+        archive_line: ArchiveLine | None = None,
     ) -> None:
-        super().__init__(settings, store, clock, rng, metrics, read_zones, make_replicas, network)
+        super().__init__(settings, store, clock, rng, metrics, read_zones, make_replicas, network, archive_line)
         self._alone = SingleNodeAdmin(
             settings, self.replicas, (*range(self.group_count), keys.META_GROUP), clock, release=__version__, health=self.health
         )

@@ -13,6 +13,7 @@ from typing import Any, Final, NoReturn, TypeVar, Unpack
 import msgspec
 
 from wheelsched.api import Api, Server, serve
+from wheelsched.api.codec.history import archive_line
 from wheelsched.client import AsyncClient, ClaimedJob
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import format_instant as instant_of
@@ -161,7 +162,9 @@ class TestNode(EarlierTestNode):
             self._port = self._server.port
 
     async def _open_node(self) -> Node:
-        return await open_alone(self.settings, store=self.store, clock=self.clock, rng=self.rng, read_zones=self.read_zones)
+        return await open_alone(
+            self.settings, store=self.store, clock=self.clock, rng=self.rng, read_zones=self.read_zones, archive_line=archive_line
+        )
 
     async def _wait_loaded(self) -> None:
         while not self.node.dispatcher.is_loaded:  # noqa: ASYNC110  # each turn of the loop reads on

@@ -8,12 +8,15 @@ from typing import Final
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
+from wheelsched.api.codec import responses
 from wheelsched.api.codec.responses import OUTCOME_NAMES, STATUS_NAMES
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.attempts import Attempt, Attempts
 from wheelsched.core.schemas.jobs import Event, Events
-from wheelsched.model.rows import SCHEDULER, AttemptRow, idempotency_instant_ms
+from wheelsched.core.schemas.strict_json import encode
+from wheelsched.model.rows import SCHEDULER, AttemptRow, JobState, idempotency_instant_ms
 from wheelsched.model.states import LEASED, Outcome, Status
+from wheelsched.services.jobs import JobService
 from wheelsched.services.views import JobRecord
 
 _NULL: Final = Raw(b"null")
@@ -172,3 +175,14 @@ class _Story:
             )
         )
         self._seen = after
+
+
+def archive_line(jobs: JobService, state: JobState) -> bytes:
+    """Empty where the job is no longer in that state."""
+    record = jobs.read_here(state.tenant, state.job_id)
+    if record is None or record.state.version != state.version:
+        return b""
+    ended = attempts(record, jobs.transitions(state.job_id)).attempts
+    line = b'%b,"tenant":%b,"attempts":%b}' % (encode(responses.job(record))[:-1], encode(state.tenant), encode(ended))
+    # A payload is kept as it came, perhaps over several lines. In JSON a line break can only be white space.
+    return line.replace(b"\n", b" ").replace(b"\r", b" ") + b"\n"

@@ -35,8 +35,6 @@ class SharedState:
         "turns",
     )
 
-    ask: Callable[..., Awaitable[Any]]
-
     def __init__(
         self,
         clock: Clock,
@@ -44,7 +42,9 @@ class SharedState:
         document: Callable[[], bytes],
         access: AccessControl,
         on_waited_s: Callable[[float], None],
+        ask: Callable[..., Awaitable[Any]],
     ) -> None:
+        self.ask = ask
         self.orders = CreationOrder(clock)
         self.turns = FairQueue(access.weight_of, on_waited_s=on_waited_s)
         self.lanes = [

@@ -10,7 +10,7 @@ import asyncio
 import gzip
 import io
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -44,16 +44,24 @@ log = structlog.get_logger()
 
 
 class Archive(JobPurger):
-    """`line_of(state)`: a job as the API shows it, empty where it has changed since. The API brings it, and nothing is purged before."""
+    """`line_of(state)`: a job as the API shows it, empty where it has changed since. Without it, nothing is purged."""
 
     # The next sweep is an hour away: this one goes to the end.
     is_thorough = True
 
     def __init__(
-        self, settings: Settings, store: Store, replicas: MultiRaft, clock: Clock, rng: Rng, queues: QueueRegistry, led: Sequence[int]
+        self,
+        settings: Settings,
+        store: Store,
+        replicas: MultiRaft,
+        clock: Clock,
+        rng: Rng,
+        line_of: Callable[[JobState], bytes] | None,
+        queues: QueueRegistry,
+        led: Sequence[int],
     ) -> None:
         super().__init__(queues, store, replicas, clock, led=led, interval_s=EVERY_S)
-        self.line_of: Callable[[JobState], bytes] | None = None
+        self.line_of = line_of
         self.dropped_count = 0
         self._objects = ObjectStore(settings.archive.url, "archive.url")
         self._node_id = settings.node.id
