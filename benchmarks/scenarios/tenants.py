@@ -282,7 +282,9 @@ async def turns(scale: float) -> list[Figure]:
     request = client.same_batch("flood", size=BATCH, delay_s=3_600)
     async with AsyncExitStack() as stack:
         folder = stack.enter_context(temporary_directory())
-        (folder / "sitecustomize.py").write_text("from wheelsched.api.context.fair_queue import Turns; Turns._has_room = lambda *_: True")
+        (folder / "sitecustomize.py").write_text(
+            "from wheelsched.api.context.fair_queue import FairQueue; FairQueue._has_capacity = lambda *_: True"
+        )
         services = []
         for variables in ({}, {"PYTHONPATH": str(folder)}):
             with patch.dict(os.environ, variables):

@@ -12,14 +12,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from wheelsched.api.codec import canonical as forms
 from wheelsched.api.codec import responses
 from wheelsched.api.codec.batch_items import results_json
-from wheelsched.api.codec.fast_path import BATCHES
-from wheelsched.api.codec.idempotency import digest
-from wheelsched.api.codec.job_spec import shown
+from wheelsched.api.codec.fast_path import BATCHES, claimed_json
+from wheelsched.api.codec.idempotency import digest, plain_canonical
+from wheelsched.api.codec.job_spec import PendingCreate, parsed_spec
 from wheelsched.api.handlers import attempts, create_jobs
-from wheelsched.api.handlers.create_jobs import PendingCreate
 from wheelsched.core.ids import keyed_job_id
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.commands import Create, Reply
@@ -81,7 +79,7 @@ def test_answers_to_creates(made: list[JobState], data: st.DataObject) -> None:
     specs = [data.draw(st.sampled_from(SPECS[:3])) for _ in made]
     payloads = [data.draw(PAYLOADS) for _ in made]
     drafts = [
-        PendingCreate(Create(state.job_id, "acme", state.queue, 1, -1, 0, 0, 0, b"", payload), shown(spec))
+        PendingCreate(Create(state.job_id, "acme", state.queue, 1, -1, 0, 0, 0, b"", payload), parsed_spec(spec))
         for state, spec, payload in zip(made, specs, payloads, strict=True)
     ]
     replies = [Reply(state=state) for state in made]
@@ -98,7 +96,7 @@ def test_answers_to_creates(made: list[JobState], data: st.DataObject) -> None:
 @given(made=st.lists(states(2, 4), max_size=6), data=st.data())
 def test_answers_to_claims(made: list[JobState], data: st.DataObject) -> None:
     claimed = [ClaimedJob(state, data.draw(st.sampled_from(SPECS)), data.draw(PAYLOADS)) for state in made]
-    assert responses.claimed(claimed) == b'{"jobs":[' + b",".join(map(responses._claimed_job, claimed)) + b"]}"
+    assert claimed_json(claimed) == b'{"jobs":[' + b",".join(map(responses.claimed_job_json, claimed)) + b"]}"
 
 
 def ended(reply: Reply) -> bytes:
@@ -115,7 +113,7 @@ def test_answers_to_completions(made: list[JobState], data: st.DataObject) -> No
 
 def test_drafts_with_keys_and_without() -> None:
     """`test_api_batches.py` compares them with those of the decoder; this tells which gets which id and place."""
-    spec = shown(JobSpec())
+    spec = parsed_spec(JobSpec())
     items: list[Any] = [
         ("mail", 1, -1, 0, b"1", spec),
         ("mail", 0, 5, 0, b"2", spec, "key", b"{}"),
@@ -156,7 +154,7 @@ def test_the_canonical_form_of_a_body(value: Any, data: st.DataObject) -> None:
     """However it is written; half a surrogate pair beside its other half is a letter, so those are left to the plain twin."""
     texts = [written(value, data.draw).encode("utf-8", "surrogatepass") for _ in range(2)]
     found = [native.canonical(text) for text in texts]
-    assert found == [forms.PLAIN(text) for text in texts]
+    assert found == [plain_canonical(text) for text in texts]
     assert found[0] == found[1] or "\\ud" in json.dumps(value)
 
 
@@ -164,7 +162,7 @@ def test_the_canonical_form_of_a_body(value: Any, data: st.DataObject) -> None:
     "body", [b"", b"{", b'{"a"}', b'{"a":1,}', b"[1,]", b'"\\x"', b'"\\u12"', b'"a', b"01", b"{} {}", b'{"a":tru}', b"[" * 200]
 )
 def test_what_is_no_json_has_no_canonical_form(body: bytes) -> None:
-    for canonical in (native.canonical, forms.PLAIN):
+    for canonical in (native.canonical, plain_canonical):
         with pytest.raises(ValueError):
             canonical(body)
 

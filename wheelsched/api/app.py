@@ -37,7 +37,7 @@ from wheelsched.node import Node
 
 log = structlog.get_logger(__name__)
 
-_ACCEPTS_KEPT_MAX: Final = 1_000
+_ACCEPT_CACHE_MAX: Final = 1_000
 # A token may be revoked while a body arrives, and counts no more a second later.
 _ARRIVED_SOON_S: Final = 0.5
 # W3C Trace Context, 3.2: version, trace, parent, flags. Later versions may append fields after a dash.
@@ -74,12 +74,12 @@ class Api:
     def __init__(self, node: Node) -> None:
         self.node = node
         self.counters = RequestMetrics([(route.method, route.path) for route in ROUTES])
-        self._passing = Forwarder(node)
-        self.front = SharedState(
-            node.clock, self.counters, openapi.document, node.access, node.metrics.call_turn.observe, self._passing.ask
+        self._forwarder = Forwarder(node)
+        self.shared = SharedState(
+            node.clock, self.counters, openapi.document, node.access, node.metrics.call_turn.observe, self._forwarder.subrequest
         )
-        self._passing.serve(self.front)
-        self._sites = OriginPolicy(node.settings.http, knows_names=node.access.is_open)
+        self._forwarder.serve(self.shared)
+        self._origins = OriginPolicy(node.settings.http, checks_host=node.access.is_open)
         self._scheme = "https" if node.settings.http.tls.cert_file else "http"
         self._accepts: dict[str, bool] = {}
         self._request_ids = map(f"req_{node.rng.getrandbits(40):010x}{{:06x}}".format, count())
@@ -96,9 +96,9 @@ class Api:
             path, _, query = target.partition("?")
             route_index, route, name = _route(method, path)
             body.on_route(route)
-            self._sites.check(method, target, headers)
+            self._origins.check(method, target, headers)
             if route.tag == "clock":
-                admin.demand_virtual(self.node)
+                admin.require_virtual_clock(self.node)
             caller, tenant = await self.node.access.admit(route, headers)
             request = self._request(method, path, query, name, headers, request_id, route)
             request.caller, request.tenant = caller, tenant
@@ -125,23 +125,23 @@ class Api:
                 self.node.check_admission(new_jobs=route.creates)
             if name and route.method != "GET" and (_IF_MATCH in headers or _IF_NONE_MATCH in headers):
                 await _check_preconditions(route, request, headers)
-            if query and route.waits is not None:
+            if query and route.long_poll is not None:
                 body.on_route(replace(route, is_poll=True))
-                response = await route.waits(self.node, request, partial(self._in_turn, route))
+                response = await route.long_poll(self.node, request, partial(self._dispatch_fairly, route))
             else:
                 # A claim takes its turn by itself, and does not hold it while it waits for work.
-                response = await (self._passing.answer if route.is_poll or route.is_long else self._in_turn)(route, request)
+                response = await (self._forwarder.dispatch if route.is_poll or route.is_long else self._dispatch_fairly)(route, request)
             if response.payload_ref:
                 response = await blobs.with_blob(self.node, tenant, response.payload_ref, response.headers)
         except MethodNotAllowed as error:
-            response = self._sites.preflight(headers, error.allowed) or self.refusal(error, request_id)
+            response = self._origins.preflight(headers, error.allowed) or self.error_response(error, request_id)
         except WheelschedError as error:
             if route_index >= 0:
-                self.front.refusals.note(error, request_id, route.operation_id)
-            response = self.refusal(error, request_id)
+                self.shared.rejections.note(error, request_id, route.operation_id)
+            response = self.error_response(error, request_id)
         except Exception:
             log.exception("request_failed", request_id=request_id, method=method, path=target.partition("?")[0])
-            response = self.refusal(_internal(request_id), request_id)
+            response = self.error_response(_internal(request_id), request_id)
         except CancelledError:
             if end_span is not None:
                 end_span(None)
@@ -150,7 +150,7 @@ class Api:
             end_span(response.status)
         if response.headers and _FORWARDED_PREFIX in headers:
             response.headers = _with_prefix(response.headers, headers[_FORWARDED_PREFIX])
-        response.headers += self._sites.headers(headers)
+        response.headers += self._origins.headers(headers)
         self.counters.of(route_index).add(response.status, time.perf_counter() - began_s)
         return response, request_id
 
@@ -159,25 +159,25 @@ class Api:
             self.node.access.check_valid(request.caller, request.tenant)
             yield piece
 
-    async def _in_turn(self, route: Route, request: Request) -> Response:
+    async def _dispatch_fairly(self, route: Route, request: Request) -> Response:
         size = route.item_count(request.body)
-        turns, tenant = self.front.lanes[route.lane], request.tenant
+        queue, tenant = self.shared.lanes[route.lane], request.tenant
         if route.lane is RequestLane.WORK and b'"payload_ref"' in request.body:
-            turns = self.front.store_turns
-        turn = turns.try_take(tenant, size)
-        with turn or await turns.take(tenant, size):
-            if turn is None:
+            queue = self.shared.blob_queue
+        slot = queue.try_take(tenant, size)
+        with slot or await queue.take(tenant, size):
+            if slot is None:
                 self.node.access.check_valid(request.caller, request.tenant)  # it may have been long
-            return await self._passing.answer(route, request)
+            return await self._forwarder.dispatch(route, request)
 
     def unreadable(self, error: WheelschedError) -> tuple[Response, str]:
         """The answer to lines that are no request."""
         request_id = next(self._request_ids)
-        response = self.refusal(error, request_id)
+        response = self.error_response(error, request_id)
         self.counters.unrouted.add(response.status, 0.0)
         return response, request_id
 
-    def refusal(self, error: WheelschedError, request_id: str) -> Response:
+    def error_response(self, error: WheelschedError, request_id: str) -> Response:
         return Response(error.status, encode(problem.problem_of(error, request_id)), PROBLEM, problem.headers(error))
 
     def _request_id(self, headers: Mapping[str, str]) -> str:
@@ -185,10 +185,10 @@ class Api:
         return given if given is not None and _ID.match(given) is not None else next(self._request_ids)
 
     def _request(self, method: str, path: str, query: str, name: str, headers: MultiMapping[str], request_id: str, route: Route) -> Request:
-        request = Request(self.front, method, path, headers, b"", request_id, _decoded(name) if "%" in name else name)
+        request = Request(self.shared, method, path, headers, b"", request_id, _decoded(name) if "%" in name else name)
         if route.strict:
             accept = headers.get("Accept")
-            if accept is not None and accept != "*/*" and accept != "application/json" and route.answers.get(200) not in (bytes, Raw):
+            if accept is not None and accept != "*/*" and accept != "application/json" and route.responses.get(200) not in (bytes, Raw):
                 self._check_accept(", ".join(headers.getall("Accept")))
             if query:
                 request.query = _query(query, route)
@@ -204,7 +204,7 @@ class Api:
     def _check_accept(self, accept: str) -> None:
         allows = self._accepts.get(accept)
         if allows is None:
-            if len(self._accepts) >= _ACCEPTS_KEPT_MAX:
+            if len(self._accepts) >= _ACCEPT_CACHE_MAX:
                 self._accepts.clear()
             allows = self._accepts[accept] = _allows_json(accept)
         if not allows:

@@ -14,11 +14,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter, deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from email.utils import formatdate
 from http import HTTPStatus
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import aiohttp
 import msgspec
@@ -35,10 +35,10 @@ from wheelsched.api.disconnects import JUDGE_AFTER_S, UnconfirmedClaims, came_th
 from wheelsched.core import limits
 from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unavailable, UnsupportedTransferCoding, WheelschedError
 from wheelsched.core.schemas.strict_json import shown
+from wheelsched.model.rows import ClaimedJob
 
 if TYPE_CHECKING:
     from wheelsched.api.routes import Route
-    from wheelsched.api.server import Server
 
 log = structlog.get_logger(__name__)
 
@@ -51,7 +51,7 @@ READ_S: Final = 30.0
 # After an answer that ends the connection: how long to wait for the client to close, so that the answer is not lost in a reset.
 LINGER_S: Final = 2.0
 # What goes on its way meanwhile is the end of an answer.
-FAREWELL_S: Final = 0.25
+TLS_CLOSE_S: Final = 0.25
 # A connection beyond the bound is kept until its first request is answered: with 503, unless it is urgent.
 REFUSED_S: Final = 2.0
 
@@ -149,6 +149,39 @@ def check_aiohttp(loop: asyncio.AbstractEventLoop) -> None:
         ) from error
 
 
+class RequestHandler(Protocol):
+    """Turns requests into responses. `Api` and `ExecutorApi` implement it."""
+
+    async def handle(self, method: str, target: str, headers: MultiMapping[str], body: Connection) -> tuple[Response, str]: ...
+
+    def unreadable(self, error: WheelschedError) -> tuple[Response, str]: ...
+
+
+class ConnectionOwner(Protocol):
+    """What a connection needs from its server. `Server` implements and documents these members."""
+
+    arrive_s: float
+    idle_s: float
+    draining: bool
+    is_behind_proxy: bool
+    body_bytes: Counter[str]
+
+    @property
+    def api(self) -> RequestHandler: ...
+
+    def on_made(self, connection: Connection) -> bool: ...
+
+    def on_lost(self, connection: Connection) -> None: ...
+
+    def refuse_over_limit(self, method: str, target: str) -> Unavailable | None: ...
+
+    def give_back(self, jobs: Sequence[ClaimedJob]) -> None: ...
+
+    def give_back_unread(self, jobs: Sequence[ClaimedJob]) -> None: ...
+
+    def date_line(self) -> bytes: ...
+
+
 class Connection(BaseProtocol):
     """`deadline_s` (the loop's time; 0: none) is when `expire` is due; the server's sweep looks at it. `refusal`: the only answer there is,
     whatever is asked. `is_over_limit`: it was opened beyond `http.connections_max`, and gets one response."""
@@ -160,17 +193,17 @@ class Connection(BaseProtocol):
         "_ended",
         "_error_queued",
         "_gone",
-        "_handed",
         "_has_keepalive",
         "_is_poll",
         "_is_tls",
         "_message",
         "_messages",
         "_payload",
+        "_reserved_bytes",
         "_rest_bytes",
-        "_room",
         "_server",
         "_tenant",
+        "_unconfirmed",
         "_unfinished_bytes",
         "_upgrade_rest_bytes",
         "_waiter",
@@ -181,7 +214,7 @@ class Connection(BaseProtocol):
         "task",
     )
 
-    def __init__(self, server: Server, loop: asyncio.AbstractEventLoop, refusal: WheelschedError | None = None) -> None:
+    def __init__(self, server: ConnectionOwner, loop: asyncio.AbstractEventLoop, refusal: WheelschedError | None = None) -> None:
         super().__init__(loop, _make_parser(self, loop))
         self._server = server
         self._api = server.api
@@ -190,7 +223,7 @@ class Connection(BaseProtocol):
         self._payload: StreamReader = EMPTY_PAYLOAD
         self._waiter: asyncio.Future[None] | None = None
         self._gone: asyncio.Future[None] | None = None
-        self._handed = UnconfirmedClaims(server)
+        self._unconfirmed = UnconfirmedClaims(server)
         self._closing = False  # no request after the one being answered
         self._ended = False  # the client sends no more
         self._error_queued = False
@@ -204,7 +237,7 @@ class Connection(BaseProtocol):
         # request is still to come. Below 0 something may have been dropped, so its response ends the connection.
         self._upgrade_rest_bytes = 0
         self._waiting_bytes = 0  # that came behind a request which waits for its turn
-        self._room = 0  # taken of BODIES_BYTES_MAX by the request being answered
+        self._reserved_bytes = 0  # taken of BODIES_BYTES_MAX by the request being answered
         self._tenant = ""  # whose that is
         self.refusal = refusal
         self.is_over_limit = False
@@ -224,7 +257,7 @@ class Connection(BaseProtocol):
         if self._discarding or self._error_queued or self._parser is None:
             return
         if data:
-            self._handed.arrived()
+            self._unconfirmed.arrived()
             if not self._rest_bytes and self._take_plain(data):
                 return
             self._rest_bytes -= len(data)
@@ -285,7 +318,7 @@ class Connection(BaseProtocol):
         if self._is_tls:
             # Has no writing half to keep open. `connection_lost` comes next, and says whether it was a reset.
             return None
-        if self._handed:
+        if self._unconfirmed:
             # Read, or too late to be read? See hangup.py, 4.
             self._loop.call_later(JUDGE_AFTER_S, self._judge)
             return True
@@ -298,11 +331,11 @@ class Connection(BaseProtocol):
         was_paused = self._paused
         super().connection_lost(exc)
         if exc is not None:
-            self._handed.on_reset(self._loop.time())
+            self._unconfirmed.on_reset(self._loop.time())
         elif was_paused:
-            self._handed.lost()
+            self._unconfirmed.lost()
         else:
-            self._handed.arrived()
+            self._unconfirmed.arrived()
         self._parser = None
         self.deadline_s = 0.0
         if self._gone is not None and not self._gone.done():
@@ -337,7 +370,7 @@ class Connection(BaseProtocol):
             self.transport.close()
             if self._is_tls:
                 # Which waits for the client's farewell, and one that keeps its connections for later ones has none to say.
-                self._loop.call_later(FAREWELL_S, self.transport.abort)
+                self._loop.call_later(TLS_CLOSE_S, self.transport.abort)
 
     # --- the loop over requests -------------------------------------------------------------------------------------------------
 
@@ -348,7 +381,7 @@ class Connection(BaseProtocol):
         except Exception:
             log.exception("connection_failed")
         finally:
-            if self.transport is not None and not self._handed:
+            if self.transport is not None and not self._unconfirmed:
                 self.transport.close()
 
     async def _next(self) -> bool:
@@ -381,9 +414,9 @@ class Connection(BaseProtocol):
             try:
                 response, request_id = await self._api.handle(item.method, item.target, item.headers, self)
             finally:
-                if self._room:
-                    self._server.body_bytes -= Counter({self._tenant: self._room})
-                    self._room = 0
+                if self._reserved_bytes:
+                    self._server.body_bytes -= Counter({self._tenant: self._reserved_bytes})
+                    self._reserved_bytes = 0
         self._is_poll = False
         if self._upgrade_rest_bytes < 0 and item.parsed is not None and item.parsed.upgrade:
             self._closing = True
@@ -456,9 +489,9 @@ class Connection(BaseProtocol):
             body = self._message.body
         elif payload.is_eof() and payload.exception() is None:
             body = payload.read_nowait(-1)
-            self._take_room(len(body))
+            self._reserve_capacity(len(body))
         else:
-            self._check_room(self._announced(bytes_max))
+            self._check_capacity(self._announced(bytes_max))
             self._ask_for_body()
             body = await self._read_rest(bytes_max)
         if len(body) > bytes_max:
@@ -489,17 +522,17 @@ class Connection(BaseProtocol):
         if self._message.headers.get("Expect", "").lower() == "100-continue" and self.transport is not None:
             self.transport.write(_CONTINUE)
 
-    def _check_room(self, size: int) -> None:
+    def _check_capacity(self, size: int) -> None:
         """Raise `Unavailable` unless the body may grow to this size. Small ones pass: a heartbeat does not wait for somebody's import."""
-        held, more = self._server.body_bytes, size - self._room
+        held, more = self._server.body_bytes, size - self._reserved_bytes
         if size > _READ_BUFFER_BYTES and held[self._tenant] + more > BODIES_BYTES_MAX - held.total() - more:
             raise Unavailable("too many large requests are in progress; nothing was accepted, so retry shortly", retry_after_s=1)
 
-    def _take_room(self, size: int) -> None:
+    def _reserve_capacity(self, size: int) -> None:
         if size > _READ_BUFFER_BYTES:
-            self._check_room(size)
-            self._server.body_bytes[self._tenant] += size - self._room
-            self._room = size
+            self._check_capacity(size)
+            self._server.body_bytes[self._tenant] += size - self._reserved_bytes
+            self._reserved_bytes = size
 
     async def _read_rest(self, bytes_max: int) -> bytes:
         chunks: list[bytes] = []
@@ -509,7 +542,7 @@ class Connection(BaseProtocol):
             size += len(chunk)
             if size > bytes_max:
                 raise _body_too_large(f"more than {bytes_max}", bytes_max)
-            self._take_room(size)
+            self._reserve_capacity(size)
         return b"".join(chunks)
 
     async def _next_piece(self, began_s: float, within_s: float) -> bytes:
@@ -533,7 +566,7 @@ class Connection(BaseProtocol):
 
     async def _write(self, response: Response, request_id: str, *, is_last: bool) -> None:
         transport = self.transport
-        jobs = response.hand_out
+        jobs = response.claimed_jobs
         if transport is None or transport.is_closing():
             if jobs:
                 self._server.give_back(jobs)
@@ -567,12 +600,12 @@ class Connection(BaseProtocol):
         if message is not None and message.method == "HEAD":
             body, pieces = b"", None
         if jobs:
-            self._handed.written(jobs, self._loop.time())
+            self._unconfirmed.written(jobs, self._loop.time())
         transport.write(head + body)
         if self._paused:
             await self._drained()
         if jobs and (self._server.is_behind_proxy or (message is not None and came_through_proxy(message.headers))):
-            self._handed.arrived()  # hangup.py, 6
+            self._unconfirmed.arrived()  # hangup.py, 6
         if pieces is not None:
             await self._write_pieces(transport, pieces)
 
@@ -593,9 +626,9 @@ class Connection(BaseProtocol):
         try:
             await self._drain_helper()
         except ConnectionError:
-            self._handed.lost()
+            self._unconfirmed.lost()
         except asyncio.CancelledError:
-            self._handed.lost()
+            self._unconfirmed.lost()
             raise
         finally:
             self.deadline_s = 0.0
@@ -606,7 +639,7 @@ class Connection(BaseProtocol):
         transport = self.transport
         if transport is None or transport.is_closing() or self._ended:
             return
-        if not self._handed:
+        if not self._unconfirmed:
             if is_read:
                 return
             with contextlib.suppress(OSError, NotImplementedError):
@@ -620,16 +653,16 @@ class Connection(BaseProtocol):
             async with asyncio.timeout(LINGER_S):
                 await self._gone
         except TimeoutError:
-            self._handed.arrived()
+            self._unconfirmed.arrived()
 
     def _judge(self) -> None:
         """Some time after the end of file on a connection that was handed jobs."""
         if self.transport is None:
             return
         if was_reset(self.transport):
-            self._handed.lost()
+            self._unconfirmed.lost()
         else:
-            self._handed.arrived()
+            self._unconfirmed.arrived()
         if not self._messages and self._message is None:
             self.transport.close()
 

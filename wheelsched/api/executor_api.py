@@ -117,7 +117,7 @@ class ExecutorApi:
         self._service = service
         self.counters = RequestMetrics(())
         self._request_ids = map("exec_{:x}".format, count())
-        self._calls: dict[str, Callable[[str, bytes], Awaitable[Response]]] = {
+        self._handlers: dict[str, Callable[[str, bytes], Awaitable[Response]]] = {
             "/v1/claims": self._claim,
             "/v1/attempts:heartbeat": self._heartbeat,
             "/v1/attempts:complete": self._complete,
@@ -131,31 +131,31 @@ class ExecutorApi:
         request_id = next(self._request_ids)
         self._service.request_count += 1
         try:
-            if target.startswith("/v1/batches:") and target in self._calls:
+            if target.startswith("/v1/batches:") and target in self._handlers:
                 body.on_route(_CLAIMS)
-                return await self._calls[target]("", await body.read(_CLAIMS.body_bytes_max)), request_id
+                return await self._handlers[target]("", await body.read(_CLAIMS.body_bytes_max)), request_id
             routes, name = find(target)
             _, route = (routes or {}).get(method, (0, None))
             if route is not None and route.handler is blobs.download:
                 return await blobs.with_blob(self._node, headers["Wheelsched-Tenant"], name), request_id
-            if route is None or route.path not in self._calls:
+            if route is None or route.path not in self._handlers:
                 raise NotFound(f"{method} {target} is not an executor endpoint")
             body.on_route(route)
             raw = await body.read(route.body_bytes_max)
-            return await self._calls[route.path](name, raw), request_id
+            return await self._handlers[route.path](name, raw), request_id
         except WheelschedError as error:
-            return self._refusal(error, request_id), request_id
+            return self._error_response(error, request_id), request_id
         except Exception:
             log.exception("executor_request_failed", request_id=request_id, path=target)
-            return self._refusal(WheelschedError("an error of the node, recorded in its log"), request_id), request_id
+            return self._error_response(WheelschedError("an error of the node, recorded in its log"), request_id), request_id
 
     def unreadable(self, error: WheelschedError) -> tuple[Response, str]:
         """See `Api.unreadable`."""
         request_id = next(self._request_ids)
-        return self._refusal(error, request_id), request_id
+        return self._error_response(error, request_id), request_id
 
     @staticmethod
-    def _refusal(error: WheelschedError, request_id: str) -> Response:
+    def _error_response(error: WheelschedError, request_id: str) -> Response:
         return Response(error.status, encode(problem_of(error, request_id)), PROBLEM, problem.headers(error))
 
     async def _claim(self, _name: str, raw: bytes) -> Response:
@@ -172,11 +172,11 @@ class ExecutorApi:
         for job in jobs:
             if job.state.tenant in signing:
                 with Contained("callback encoding", tenant=job.state.tenant, queue=job.state.queue):
-                    encoded.append(encode(_shown(job, signing[job.state.tenant])))
+                    encoded.append(encode(_render_callback(job, signing[job.state.tenant])))
                     handed_out.append(job)
                     continue
                 self._service.abandon(job.state.job_id, job.state.attempt, job.state.fencing)
-        return Response(200, b'{"jobs":[%b]}' % b",".join(encoded), hand_out=handed_out or None)
+        return Response(200, b'{"jobs":[%b]}' % b",".join(encoded), claimed_jobs=handed_out or None)
 
     async def _signing_keys(self, tenants: set[str]) -> dict[str, Sequence[SigningKey]]:
         """Of those that have some. One that is to get its first while nobody leads the meta group does not keep the others waiting."""
@@ -218,14 +218,14 @@ def _decoded(raw: bytes, kind: type[T]) -> T:
         raise InvalidRequest(str(error)) from None
 
 
-def _shown(job: ClaimedJob, signing: Sequence[SigningKey]) -> CallbackInfo:
+def _render_callback(job: ClaimedJob, signing: Sequence[SigningKey]) -> CallbackInfo:
     target = decode_target(job.spec.target)
     host = origin_of(target.url).host
     return CallbackInfo(
         tenant=job.state.tenant,
         target=target,
         signing_secrets=[host_secret(key.key, host) for key in signing],
-        **responses.claimed_members(job),
+        **responses.claimed_fields(job),
     )
 
 

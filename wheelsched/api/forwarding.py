@@ -56,27 +56,27 @@ class Forwarder:
     def __init__(self, node: Node) -> None:
         self._node = node
 
-    def serve(self, front: SharedState) -> None:
+    def serve(self, shared: SharedState) -> None:
         """Start to handle the requests that other nodes forward to this one."""
-        self._node.leaders.serve(REQUEST, partial(self._take, front))
+        self._node.leaders.serve(REQUEST, partial(self._on_forwarded, shared))
 
-    def answer(self, route: Route, request: Request) -> Awaitable[Response]:
+    def dispatch(self, route: Route, request: Request) -> Awaitable[Response]:
         if route.group is not None:
             return self._at_leader(route.group(self._node, request), route, request)
-        return route.handler(self._node, request) if request.caller.queues is None else self._do(route, request)
+        return route.handler(self._node, request) if request.caller.queues is None else self._run_handler(route, request)
 
     async def _at_leader(self, group: int, route: Route, request: Request) -> Response:
         node = self._node
         if route.method != "GET":
             request.dedup_id = self._new_dedup_id()
 
-        async def there(leader: int) -> Response:
-            body = REQUEST.encode((_passed_on(route, request),))
-            answered = REQUEST.decode_result(await node.leaders.request(leader, REQUEST.name, body, int(route.patience_s * 1_000)))
-            return Response(answered.status, answered.body, answered.content_type, answered.headers, payload_ref=answered.payload_ref)
+        async def forward_to(leader: int) -> Response:
+            body = REQUEST.encode((_to_forwarded(route, request),))
+            response = REQUEST.decode_result(await node.leaders.request(leader, REQUEST.name, body, int(route.patience_s * 1_000)))
+            return Response(response.status, response.body, response.content_type, response.headers, payload_ref=response.payload_ref)
 
         try:
-            return await node.leaders.at_leader(group, lambda: self._do(route, request), there, is_safe=route.is_safe)
+            return await node.leaders.at_leader(group, lambda: self._run_handler(route, request), forward_to, is_safe=route.is_safe)
         except InvalidRequest:
             if (body := await older_leader.body_to_resend(node, request, route.body)) is None:
                 raise
@@ -86,47 +86,47 @@ class Forwarder:
         """By which a change is known that was sent again because its answer was lost."""
         return self._node.rng.getrandbits(63)
 
-    async def _do(self, route: Route, request: Request) -> Response:
-        if request.caller.queues is not None and route.keeps is not None:
-            await route.keeps(self._node, request)
+    async def _run_handler(self, route: Route, request: Request) -> Response:
+        if request.caller.queues is not None and route.check_queue_scope is not None:
+            await route.check_queue_scope(self._node, request)
         return await route.handler(self._node, request)
 
-    async def ask(self, request: Request, method: str, path: str, body: bytes = b"") -> Response:
+    async def subrequest(self, request: Request, method: str, path: str, body: bytes = b"") -> Response:
         """Another request on behalf of this one."""
         methods, name = find(path)
         assert methods is not None
         _, route = methods[method]
-        asked = Request(
-            request.front, method, path, {}, body, request.request_id, name, {}, request.tenant, request.caller, request.traceparent
+        inner = Request(
+            request.shared, method, path, {}, body, request.request_id, name, {}, request.tenant, request.caller, request.traceparent
         )
-        return await self.answer(route, asked)
+        return await self.dispatch(route, inner)
 
-    async def _take(self, front: SharedState, passed: ForwardedRequest) -> ForwardedResponse:
+    async def _on_forwarded(self, shared: SharedState, forwarded: ForwardedRequest) -> ForwardedResponse:
         """What another node passes on to this one as the leader."""
-        route = _ROUTES.get((passed.method, passed.path))
+        route = _ROUTES.get((forwarded.method, forwarded.path))
         if route is None or route.group is None:
-            raise InvalidRequest(f"the leader does not support {passed.method} {passed.path}; upgrade all nodes to the same release")
+            raise InvalidRequest(f"the leader does not support {forwarded.method} {forwarded.path}; upgrade all nodes to the same release")
         request = Request(
-            front,
-            passed.method,
-            passed.path,
-            passed.headers,
-            passed.body,
-            passed.request_id,
-            passed.name,
-            passed.query,
-            passed.tenant,
-            Principal(passed.actor, passed.tenant, passed.scopes, passed.queues),
-            passed.traceparent,
-            passed.dedup_id,
-            passed.author,
+            shared,
+            forwarded.method,
+            forwarded.path,
+            forwarded.headers,
+            forwarded.body,
+            forwarded.request_id,
+            forwarded.name,
+            forwarded.query,
+            forwarded.tenant,
+            Principal(forwarded.actor, forwarded.tenant, forwarded.scopes, forwarded.queues),
+            forwarded.traceparent,
+            forwarded.dedup_id,
+            forwarded.author,
         )
         self._node.leaders.require(route.group(self._node, request))
-        response = await self._do(route, request)
+        response = await self._run_handler(route, request)
         return ForwardedResponse(response.status, response.body, response.content_type, response.headers, response.payload_ref)
 
 
-def _passed_on(route: Route, request: Request) -> ForwardedRequest:
+def _to_forwarded(route: Route, request: Request) -> ForwardedRequest:
     headers = {param.name: value for param in route.headers if (value := request.headers.get(param.name)) is not None}
     return ForwardedRequest(
         route.method,

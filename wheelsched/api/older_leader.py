@@ -40,9 +40,9 @@ async def body_to_resend(node: Node, request: Request, kind: type | None) -> byt
         queues.checked_settings(node, model)
     else:
         await _check_schedule(node, request, model)
-    members = msgspec.json.decode(request.body, type=dict[str, msgspec.Raw])
-    kept = {name: value for name, value in members.items() if name not in _NEW_FIELDS[kind]}
-    return msgspec.json.encode(kept) if len(kept) < len(members) else None
+    fields = msgspec.json.decode(request.body, type=dict[str, msgspec.Raw])
+    kept = {name: value for name, value in fields.items() if name not in _NEW_FIELDS[kind]}
+    return msgspec.json.encode(kept) if len(kept) < len(fields) else None
 
 
 async def _check_schedule(node: Node, request: Request, model: _Schedule) -> None:
@@ -50,7 +50,7 @@ async def _check_schedule(node: Node, request: Request, model: _Schedule) -> Non
         node.upgrade.require(2, "skip_dates")
     stored = _Stored()
     if isinstance(model, SchedulePatch):
-        stored = msgspec.json.decode((await request.front.ask(request, "GET", f"/v1/schedules/{request.name}")).body, type=_Stored)
+        stored = msgspec.json.decode((await request.shared.subrequest(request, "GET", f"/v1/schedules/{request.name}")).body, type=_Stored)
     tasks: object = stored.job_template.get("tasks")
     if not isinstance(model.job_template, UnsetType):
         with inside("/job_template"):

@@ -146,7 +146,7 @@ def _version() -> str:
 def _models() -> list[type]:
     models: dict[type, None] = dict.fromkeys((BatchJob, BatchHeartbeat, BatchCompletion, FlowTask, Problem))
     for route in ROUTES:
-        for model in (route.body, *route.answers.values()):
+        for model in (route.body, *route.responses.values()):
             if model is not None and model is not bytes:
                 models[model] = None
     return [*models, *EVENT_DATA]
@@ -179,7 +179,7 @@ def _operation(route: Route) -> dict[str, Any]:
         "summary": route.summary,
         "tags": [route.tag],
         "parameters": list(_parameters(route)),
-        "responses": {str(status): _answer(route, status, model) for status, model in route.answers.items()},
+        "responses": {str(status): _response(route, status, model) for status, model in route.responses.items()},
     }
     if not operation["parameters"]:
         del operation["parameters"]
@@ -190,7 +190,7 @@ def _operation(route: Route) -> dict[str, Any]:
         errors.update(_TOKEN_ERRORS)
         operation["security"] = [{"token": [scope_name(scope) for scope in route.scope]}]
         operation["security"] += [{"token": [scope_name(scope)]} for scope in route.lesser_scope]
-    for status in sorted(errors - set(route.answers)):
+    for status in sorted(errors - set(route.responses)):
         operation["responses"][str(status)] = {"$ref": f"#/components/responses/Problem{status}"}
     if route.body is bytes:
         operation["requestBody"] = {"required": True, "content": _OCTETS}
@@ -208,8 +208,8 @@ def _parameters(route: Route) -> Iterable[dict[str, Any]]:
         yield _parameter(param, "header")
 
 
-def _parameter(param: Param, place: str) -> dict[str, Any]:
-    parameter: dict[str, Any] = {"name": param.name, "in": place, "required": False, "schema": param.schema, "description": param.doc}
+def _parameter(param: Param, location: str) -> dict[str, Any]:
+    parameter: dict[str, Any] = {"name": param.name, "in": location, "required": False, "schema": param.schema, "description": param.doc}
     if param.repeats:
         parameter |= {"style": "form", "explode": True}
     return parameter
@@ -232,29 +232,29 @@ _HEADERS: Final[dict[str, Any]] = {
 }
 
 
-def _answer(route: Route, status: int, model: type | None) -> dict[str, Any]:
-    answer: dict[str, Any] = {"description": _TITLES[status]}
+def _response(route: Route, status: int, model: type | None) -> dict[str, Any]:
+    response: dict[str, Any] = {"description": _TITLES[status]}
     if route.plain:
-        return answer | {"content": {"text/plain": {"schema": {"type": "string"}}}}
+        return response | {"content": {"text/plain": {"schema": {"type": "string"}}}}
     if model is bytes:
-        return answer | {"content": _OCTETS}
+        return response | {"content": _OCTETS}
     if route.path.endswith("/payload"):
-        return answer | {"content": {"application/json": {"schema": {}}, **_OCTETS}}
+        return response | {"content": {"application/json": {"schema": {}}, **_OCTETS}}
     if route.tag == "console":
-        return answer | {"content": {"text/html": {"schema": {"type": "string"}}}}
+        return response | {"content": {"text/html": {"schema": {"type": "string"}}}}
     if status == 204:
-        return answer
+        return response
     schema = {"type": "object"} if model is None else {} if model is msgspec.Raw else _ref(model)
     headers = []
     if model in (Job, Schedule):
         headers.append("ETag")
         if status == 201:
             headers.append("Location")
-        elif 201 in route.answers and route.method == "POST":
+        elif 201 in route.responses and route.method == "POST":
             headers += ["Location", "Idempotent-Replayed"]
     if headers:
-        answer["headers"] = {name: _HEADERS[name] for name in headers}
-    return answer | {"content": {"application/json": {"schema": schema}}}
+        response["headers"] = {name: _HEADERS[name] for name in headers}
+    return response | {"content": {"application/json": {"schema": schema}}}
 
 
 def _ref(model: type) -> dict[str, str]:

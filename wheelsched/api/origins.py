@@ -31,7 +31,7 @@ _ORIGIN: Final = istr("Origin")
 _FETCH_SITE: Final = istr("Sec-Fetch-Site")
 
 _PORTS: Final = {"http": "80", "https": "443"}
-_HOSTS_KEPT_MAX: Final = 1_000
+_HOST_CACHE_MAX: Final = 1_000
 # What a page of an allowed origin may send, and may read, beyond the headers that any page may.
 _SENT: Final = b"Authorization, Content-Type, Idempotency-Key, If-Match, traceparent, Wheelsched-Tenant, X-Request-Id"
 _READ: Final = b"ETag, Idempotent-Replayed, Location, Retry-After, X-Request-Id"
@@ -41,9 +41,9 @@ _PREFLIGHT_KEPT_S: Final = 600
 class OriginPolicy:
     """The rules as one node's settings have them."""
 
-    def __init__(self, settings: HttpSettings, *, knows_names: bool = True) -> None:
+    def __init__(self, settings: HttpSettings, *, checks_host: bool = True) -> None:
         """`knows_names` False: this node may be called by any name."""
-        self._knows_names = knows_names
+        self._checks_host = checks_host
         self._names = {_name(_split(text)[0]) for text in settings.host_names}
         self._origins = {_origin(text) for text in settings.allowed_origins}
         # As received: nearly every call names one that was looked at before.
@@ -55,7 +55,7 @@ class OriginPolicy:
         if target[:1] != "/":
             # The absolute form: the host in it counts, whatever `Host` says (RFC 9112, 3.2.2).
             host = target.partition("://")[2].partition("/")[0]
-        if self._knows_names and host not in self._good_hosts:
+        if self._checks_host and host not in self._good_hosts:
             self._check_host(host)
         if method != "GET" and method != "HEAD" and (_FETCH_SITE in headers or _ORIGIN in headers):
             self._check_site(headers, host)
@@ -64,7 +64,7 @@ class OriginPolicy:
         name = _name(_split(host)[0])
         if "." in name and name not in self._names and not _is_address(name):
             raise Forbidden(f"the host name {shown(name)} is not allowed without authentication; if it is yours, add it to http.host_names")
-        if len(self._good_hosts) >= _HOSTS_KEPT_MAX:
+        if len(self._good_hosts) >= _HOST_CACHE_MAX:
             self._good_hosts.clear()
         self._good_hosts.add(host)
 

@@ -12,31 +12,31 @@ from wheelsched.core.ids import format_job_id
 from wheelsched.node import Node
 
 
-async def queue(node: Node, request: Request) -> None:
+async def check_queue_in_path(node: Node, request: Request) -> None:
     """The path names it."""
     request.check_queue(request.name)
 
 
-async def query(node: Node, request: Request) -> None:
+async def check_queue_parameter(node: Node, request: Request) -> None:
     """The query has to."""
     if "queue" not in request.query:
         raise Forbidden(f"the token is restricted to some queues ({', '.join(request.caller.queues or ())}); select one with ?queue=")
     request.check_queue(request.query["queue"][0])
 
 
-async def job(node: Node, request: Request) -> None:
+async def check_job(node: Node, request: Request) -> None:
     """Of one job, where its group is led."""
     job_id = jobs.job_id_of(request)
     if not request.may_name((await jobs.record_of(node, request, job_id)).state.queue):
         raise NotFound(f"job {format_job_id(job_id)} not found")
 
 
-async def job_elsewhere(node: Node, request: Request) -> None:
+async def check_job_at_leader(node: Node, request: Request) -> None:
     """The same, wherever that is."""
-    await request.front.ask(request, "GET", f"/v1/jobs/{format_job_id(jobs.job_id_of(request))}")
+    await request.shared.subrequest(request, "GET", f"/v1/jobs/{format_job_id(jobs.job_id_of(request))}")
 
 
-async def schedule(node: Node, request: Request) -> None:
+async def check_schedule(node: Node, request: Request) -> None:
     """Of one schedule, where its group is led. Its name cannot be given to another one, and whoever tries has to be told why."""
     name = schedules.name_of(request)
     found = await node.schedules.read(request.tenant, name)

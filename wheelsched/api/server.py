@@ -34,7 +34,7 @@ _REFUSED_MAX: Final = 512
 _OTHER_FILES: Final = 2_000
 _CLOSE_S: Final = 5.0
 # A call may be on its way on a connection that looks idle. Closed under it, its client could not tell whether it was done.
-_LAST_CALLS_S: Final = 0.25
+_LAST_REQUESTS_S: Final = 0.25
 
 
 async def serve(node: Node, *, host: str, port: int, open_files_max: int | None = None) -> Server:
@@ -58,11 +58,11 @@ async def serve_executor(node: Node, service: CallbackService, path: str) -> Ser
 class Server:
     """Serves one node's API on one socket. `host`, `port`: where it listens."""
 
-    def __init__(self, node: Node, api: Api | ExecutorApi, handed_out: ReleaseOnDisconnect) -> None:
+    def __init__(self, node: Node, api: Api | ExecutorApi, releaser: ReleaseOnDisconnect) -> None:
         """`handed_out` is told of jobs whose answer did not arrive."""
         self.node = node
         self.api = api
-        self._handed_out = handed_out
+        self._releaser = releaser
         self.connections_max = node.settings.http.connections_max
         self._refused_max = _REFUSED_MAX
         # A request has to arrive within this, its headers from their first byte on, its body from the end of the headers: a client that
@@ -77,11 +77,11 @@ class Server:
         self.host, self.port = "", 0
         self._loop = asyncio.get_running_loop()
         self._listener: asyncio.Server | None = None
-        self._door: TlsAcceptor | None = None
+        self._tls_acceptor: TlsAcceptor | None = None
         self._connections: set[Connection] = set()
         self._over_limit: dict[Connection, None] = {}  # oldest first
-        self._without = asyncio.Event()
-        self._without.set()
+        self._no_connections = asyncio.Event()
+        self._no_connections.set()
         self._sweep_handle: asyncio.TimerHandle | None = None
         self._date_s = -1
         self._date_line = b""
@@ -101,11 +101,11 @@ class Server:
         if tls.cert_file:
             paths = [file for file in (tls.cert_file, tls.key_file, tls.client_ca_file) if file]
             followed = await asyncio.to_thread(self.node.files.follow, paths, lambda: client_port_context(tls))
-            make = self._door = TlsAcceptor(
+            make = self._tls_acceptor = TlsAcceptor(
                 make,
                 lambda: followed.value,
                 make_plain=partial(make, InvalidRequest("this port requires TLS; use an https:// URL")),
-                room=self._room_for_greetings,
+                room=self._handshake_capacity,
                 greeting_s=self.arrive_s,
                 farewell_s=LINGER_S,
             )
@@ -115,7 +115,7 @@ class Server:
         self._sweep_handle = self._loop.call_later(_SWEEP_S, self._sweep)
         log.info("http_listening", host=self.host, port=self.port)
 
-    def _room_for_greetings(self) -> int:
+    def _handshake_capacity(self) -> int:
         return self.connections_max + self._refused_max - len(self._connections) + len(self._over_limit)
 
     async def _listen_unix(self, path: str) -> None:
@@ -140,20 +140,20 @@ class Server:
         if self._listener is not None:
             self._listener.close()
         if isinstance(self.api, Api):
-            self.api.front.end_polls()
+            self.api.shared.end_polls()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(min(_LAST_CALLS_S, timeout_s)):
+            async with asyncio.timeout(min(_LAST_REQUESTS_S, timeout_s)):
                 await self.wait_without_connections()
         for connection in tuple(self._connections):
             if connection.is_idle:
                 connection.close_now()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s - min(_LAST_CALLS_S, timeout_s)):
+            async with asyncio.timeout(timeout_s - min(_LAST_REQUESTS_S, timeout_s)):
                 await self.wait_without_connections()
 
     async def wait_without_connections(self) -> None:
         """Return when no connection is open."""
-        await self._without.wait()
+        await self._no_connections.wait()
 
     async def close(self) -> None:
         """End everything now. Calls under way are cancelled."""
@@ -162,8 +162,8 @@ class Server:
             self._sweep_handle.cancel()
         if self._listener is not None:
             self._listener.close()
-        if self._door is not None:
-            self._door.close()
+        if self._tls_acceptor is not None:
+            self._tls_acceptor.close()
         tasks = [connection.task for connection in self._connections if connection.task is not None]
         for connection in tuple(self._connections):
             connection.close_now()
@@ -194,7 +194,7 @@ class Server:
             connection.deadline_s = self._loop.time() + REFUSED_S
         self._connections.add(connection)
         counters.connections = open_count + 1
-        self._without.clear()
+        self._no_connections.clear()
         return True
 
     def refuse_over_limit(self, method: str, target: str) -> Unavailable | None:
@@ -216,14 +216,14 @@ class Server:
         """The answer with these jobs did not arrive."""
         self.api.counters.given_back += len(jobs)
         log.info("claim_given_back", job_count=len(jobs))
-        self._handed_out.give_back(jobs)
+        self._releaser.give_back(jobs)
 
     def on_lost(self, connection: Connection) -> None:
         self._connections.discard(connection)
         self._over_limit.pop(connection, None)
         self.api.counters.connections = len(self._connections)
         if not self._connections:
-            self._without.set()
+            self._no_connections.set()
 
     def date_line(self) -> bytes:
         """Written anew once a second."""

@@ -131,6 +131,7 @@ class Components:
         self.upgrade = FormatUpgrade(offered_format(settings), store, replicas, leaders, on_format)
 
         # work/
+        self.jobs: JobService
         jobs = self.jobs = JobService(store, self.heads, replicas, dispatcher, leaders, clock)
         queues = self.queues = QueueService(store, dispatcher, jobs, leaders, clock)
         self.schedules = ScheduleService(

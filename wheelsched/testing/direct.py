@@ -51,7 +51,7 @@ class DirectTransport(Transport):
             async with asyncio.timeout(request.timeout_s):
                 response, _ = await self._node.while_running(answering)
         except asyncio.CancelledError:
-            if answering.done() and not answering.cancelled() and (jobs := answering.result()[0].hand_out):
+            if answering.done() and not answering.cancelled() and (jobs := answering.result()[0].claimed_jobs):
                 # Cancelled in the very turn in which it was served: as for a worker that hangs up, the jobs go back.
                 api.node.give_back(jobs)
             raise

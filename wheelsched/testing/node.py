@@ -176,7 +176,7 @@ class TestNode(EarlierTestNode):
             return
         self.node.drain()
         if self._api is not None:
-            self._api.front.end_polls()
+            self._api.shared.end_polls()
         if self._server is not None:
             await self._server.drain(self.settings.http.drain_s)
         self.node.stop()

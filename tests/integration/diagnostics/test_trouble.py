@@ -26,7 +26,7 @@ async def api(tmp_path: Path) -> AsyncIterator[Callers]:
 
 
 async def overview(api: Callers, **options: Any) -> Any:
-    api.api.front.cache.clear()
+    api.api.shared.cache.clear()
     return await api.ok("GET", "/v1/overview", **options)
 
 

@@ -91,7 +91,7 @@ def test_a_route_that_may_outlast_a_peer_call_holds_no_turn():
 @pytest.mark.parametrize("route", URGENT, ids=name_of)
 async def test_a_small_urgent_request_is_answered_while_every_other_route_hangs(monkeypatch, route):
     async with node_with_a_running_job() as (api, job), hanging(monkeypatch, api, ROUTES, 3):
-        assert api.front.turns.waiting_count
+        assert api.shared.work_queue.waiting_count
         async with asyncio.timeout(HOLD_S_MAX / 4):
             assert await status_of(api, *request_to(route, job["lease_token"])) == 200
 
@@ -107,14 +107,14 @@ async def test_a_full_urgent_batch_waits_only_for_its_own_kind(monkeypatch, rout
 @pytest.mark.virtual_time
 async def test_completions_in_a_claim_are_applied_while_the_claim_waits_for_its_turn():
     async with node_with_a_running_job() as (api, job):
-        assert api.front.turns.enter("other", 2 * ITEMS_MAX)
+        assert api.shared.work_queue.enter("other", 2 * ITEMS_MAX)
         body = {"completions": [{"token": job["lease_token"], "outcome": "succeeded"}]}
         claim = asyncio.create_task(call(api.node, "POST", "/v1/queues/mail:claim", body))
         await asyncio.sleep(0.5)
         assert not claim.done()
         (ended,) = (await call(api.node, "GET", "/v1/jobs"))["jobs"]
         assert ended["status"] == "SUCCEEDED"
-        api.front.turns.leave(2 * ITEMS_MAX)
+        api.shared.work_queue.leave(2 * ITEMS_MAX)
         assert await claim == {"jobs": [], "results": [{"status": 200, "job_id": job["job_id"], "job_status": "SUCCEEDED"}]}
 
 
@@ -122,7 +122,7 @@ async def test_completions_in_a_claim_are_applied_while_the_claim_waits_for_its_
 async def test_no_route_that_hangs_keeps_a_full_batch_waiting_for_long(monkeypatch):
     singles = [route for route in OTHERS if not route.item]
     async with node_with_a_running_job() as (api, _), hanging(monkeypatch, api, singles, 1):
-        assert api.front.turns.try_take("other", ITEMS_MAX) is None
+        assert api.shared.work_queue.try_take("other", ITEMS_MAX) is None
         async with asyncio.timeout(1.5 * HOLD_S_MAX):
             assert len((await call(api.node, "POST", "/v1/jobs:batch", FULL_BATCH))["results"]) == ITEMS_MAX
 
@@ -131,7 +131,7 @@ async def test_no_route_that_hangs_keeps_a_full_batch_waiting_for_long(monkeypat
 async def test_backfills_and_sweeps_of_dead_letters_do_not_keep_a_full_batch_waiting(monkeypatch):
     slow = [route for route in ROUTES if re.search(":backfill|dead-letters:", route.path)]
     async with node_with_a_running_job() as (api, _), hanging(monkeypatch, api, slow, 1):
-        assert api.front.turns.try_take("other", ITEMS_MAX) is not None
+        assert api.shared.work_queue.try_take("other", ITEMS_MAX) is not None
 
 
 @pytest.mark.parametrize("route", URGENT, ids=name_of)

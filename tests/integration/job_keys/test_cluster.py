@@ -9,7 +9,7 @@ import pytest
 from tests.harness.calling import Answer, on_virtual_loop, open_calling
 from tests.harness.cluster import GROUP_COUNT, open_test_cluster
 from tests.harness.http import call, open_api
-from wheelsched.api.codec import flows
+from wheelsched.api.handlers import create_jobs
 from wheelsched.cluster.routing import router
 from wheelsched.core.ids import group_of, key_digest
 from wheelsched.model.states import Outcome
@@ -48,7 +48,7 @@ async def test_a_key_stays_busy_and_in_order_when_its_leader_is_lost():
 
 @pytest.mark.virtual_time
 async def test_a_batch_that_needs_several_messages_to_its_leader_takes_effect_in_order(monkeypatch):
-    for module in (flows, router):
+    for module in (create_jobs, router):
         monkeypatch.setattr(module, "FORWARD_BYTES_MAX", 1_000)
     async with open_test_cluster() as cluster:
         follower = cluster.others(cluster.leader_of(GROUP))[0]

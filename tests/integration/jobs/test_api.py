@@ -716,7 +716,7 @@ async def test_a_large_batch_with_anything_odd_lets_others_have_their_turn(end: 
     """To say what is wrong with it takes seconds."""
     item = json.dumps({"queue": "mail", "payload": {f"name_{number}": [number] for number in range(2_000)}})
     async with open_test_node() as node:
-        request = Request(Api(node.node).front, "POST", "/v1/jobs:batch", {}, f'{{"jobs":[{f"{item}," * 250}{end}'.encode(), "req_1")
+        request = Request(Api(node.node).shared, "POST", "/v1/jobs:batch", {}, f'{{"jobs":[{f"{item}," * 250}{end}'.encode(), "req_1")
         call = asyncio.ensure_future(create_batch(node.node, request))
         longest_s = 0.0
         while not call.done():

@@ -20,9 +20,11 @@ from hypothesis import strategies as st
 from tests.harness.node import DirectNode
 from tests.harness.serving import NOW_MS
 from wheelsched.api.app import Api
+from wheelsched.api.codec import fast_path, new_jobs
 from wheelsched.api.codec.fast_path import BATCHES
+from wheelsched.api.codec.job_spec import PendingCreate
 from wheelsched.api.context.request import Request
-from wheelsched.api.handlers import attempts, create_jobs
+from wheelsched.api.handlers import attempts
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.ids import format_token
 from wheelsched.core.schemas.attempts import CompletionBatch
@@ -227,7 +229,7 @@ def outcome(way: Way, path: str, body: bytes, traceparent: str) -> Any:
     """What a way makes of a body: its items, ids that were drawn taken out, or what it raised."""
     runner, node = a_node()
     try:
-        items = runner.run(way(node, Request(Api(node).front, "POST", path, {}, body, "req_1", traceparent=traceparent)))
+        items = runner.run(way(node, Request(Api(node).shared, "POST", path, {}, body, "req_1", traceparent=traceparent)))
     except WheelschedError as error:
         return told(error)
     return None if items is None else [told(item) for item in items]
@@ -236,7 +238,7 @@ def outcome(way: Way, path: str, body: bytes, traceparent: str) -> Any:
 def told(item: Any) -> Any:
     if isinstance(item, WheelschedError):
         return type(item).__name__, str(item), item.errors
-    if isinstance(item, create_jobs.PendingCreate):
+    if isinstance(item, PendingCreate):
         command = item.command if item.command.fingerprint else msgspec.structs.replace(item.command, job_id=bytes(16))
         return command, item.spec
     return item
@@ -247,14 +249,13 @@ async def ends_scanned(node: Any, request: Request) -> Any:
 
 
 async def lone_scanned(node: Any, request: Request) -> Any:
-    return [await create_jobs._lone_draft(node, request)]
+    return [await new_jobs.parse_job(node, request)]
 
 
 def uncompiled(way: Way) -> Way:
     async def decoded(node: Any, request: Request) -> Any:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(attempts, "BATCHES", None)
-            patch.setattr(create_jobs, "BATCHES", None)
+            patch.setattr(fast_path, "BATCHES", None)
             return await way(node, request)
 
     return decoded
@@ -277,7 +278,7 @@ def check(scanned: Way, decoded: Way, path: str, body: bytes, traceparent: str =
 @given(body=bodies("jobs", JOB), traceparent=st.sampled_from(["", "", TRACEPARENT]))
 @example(body=b'{"jobs":[{"queue":"a","payload":' + deep(125).encode() + b'}],"spread_s":1}', traceparent="")
 def test_jobs_read_in_one_pass_are_those_read_item_by_item(body: bytes, traceparent: str) -> None:
-    check(create_jobs._scanned, create_jobs._decoded, "/v1/jobs:batch", body, traceparent)
+    check(new_jobs._scan_batch, new_jobs._decode_batch, "/v1/jobs:batch", body, traceparent)
 
 
 @settings(max_examples=300, deadline=None)
@@ -292,7 +293,9 @@ def test_a_job_with_one_member_more(name: str) -> None:
     queue = "" if name == "queue" else '"queue":"mail",'
     for value in [*JOB_VALUES[name], *VALUES]:
         for extra in ("", f',"{name}":{value}'):
-            check(create_jobs._scanned, create_jobs._decoded, "/v1/jobs:batch", f'{{"jobs":[{{{queue}"{name}":{value}{extra}}}]}}'.encode())
+            check(
+                new_jobs._scan_batch, new_jobs._decode_batch, "/v1/jobs:batch", f'{{"jobs":[{{{queue}"{name}":{value}{extra}}}]}}'.encode()
+            )
             check(lone_scanned, uncompiled(lone_scanned), "/v1/jobs", f'{{{queue}"{name}":{value}{extra}}}'.encode())
 
 
@@ -319,8 +322,8 @@ def test_any_payload_is_kept_byte_for_byte(payload: Any, ascii_only: bool, inden
     if "\\ud" in text or not ascii_only:
         text = text.encode("utf-8", "ignore").decode()
     body = f'{{"jobs":[{{"queue":"mail","payload":{text}}}]}}'.encode()
-    if check(create_jobs._scanned, create_jobs._decoded, "/v1/jobs:batch", body):
-        ((command, _),) = outcome(create_jobs._scanned, "/v1/jobs:batch", body, "")
+    if check(new_jobs._scan_batch, new_jobs._decode_batch, "/v1/jobs:batch", body):
+        ((command, _),) = outcome(new_jobs._scan_batch, "/v1/jobs:batch", body, "")
         assert command.payload == text.encode()
 
 
@@ -330,8 +333,8 @@ def test_what_is_usual_is_read_in_one_pass() -> None:
         b'{"queue":"mail","run_at":"2027-01-15T08:00:00+01:00","priority":"bulk","labels":{"first":"seen"},"payload":{"a":[1,"\xc3\xa9"]}}'
     )
     body = b'{"jobs":[' + usual + b"," + usual + b'],"spread_s":60}'
-    assert check(create_jobs._scanned, create_jobs._decoded, "/v1/jobs:batch", body)
-    items, spread_ms = BATCHES.scan_jobs(body, 65_536, 2**52, create_jobs._specs)
+    assert check(new_jobs._scan_batch, new_jobs._decode_batch, "/v1/jobs:batch", body)
+    items, spread_ms = BATCHES.scan_jobs(body, 65_536, 2**52, new_jobs._specs)
     assert spread_ms == 60_000 and all(len(item) == 6 for item in items)
     end = f'{{"token":"{TOKEN}","outcome":"fatal_failure","error":{{"code":"x"}},"retry_after_s":1.5}}'
     (item,), _ = BATCHES.scan_completions(f'{{"completions":[{end}]}}'.encode(), 100, 100, (2, 3, 4, 5))
@@ -342,27 +345,27 @@ def test_a_spec_is_known_by_its_bytes_alone_once_it_was_found_right() -> None:
     """A wrong one is refused each time, and is not remembered."""
     wrong = b'{"jobs":[{"queue":"mail","labels":{"never":"right","never":"right"}}]}'
     for _ in range(2):
-        assert check(create_jobs._scanned, create_jobs._decoded, "/v1/jobs:batch", wrong)
-    assert b'"labels":{"never":"right","never":"right"}' not in create_jobs._specs
+        assert check(new_jobs._scan_batch, new_jobs._decode_batch, "/v1/jobs:batch", wrong)
+    assert b'"labels":{"never":"right","never":"right"}' not in new_jobs._specs
 
 
 def test_specs_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(create_jobs, "_SPECS_MAX", 3)
+    monkeypatch.setattr(new_jobs, "_SPECS_MAX", 3)
     for number in range(10):
         body = b'{"jobs":[{"queue":"mail","labels":{"bound":"%d"}},{"queue":"mail"}]}' % number
-        assert check(create_jobs._scanned, create_jobs._decoded, "/v1/jobs:batch", body)
-        assert len(create_jobs._specs) <= 4_099
-    assert b"" in create_jobs._specs
+        assert check(new_jobs._scan_batch, new_jobs._decode_batch, "/v1/jobs:batch", body)
+        assert len(new_jobs._specs) <= 4_099
+    assert b"" in new_jobs._specs
 
 
 def test_a_job_with_a_key_is_read_in_one_pass() -> None:
     """As the SDK sends all of them."""
     body = b'{"jobs":[{"queue":"mail","payload":{"to":"ada"},"idempotency_key":"8b5d"}]}'
-    assert check(create_jobs._scanned, create_jobs._decoded, "/v1/jobs:batch", body)
-    (item,), _ = BATCHES.scan_jobs(body, 65_536, 2**52, create_jobs._specs)
+    assert check(new_jobs._scan_batch, new_jobs._decode_batch, "/v1/jobs:batch", body)
+    (item,), _ = BATCHES.scan_jobs(body, 65_536, 2**52, new_jobs._specs)
     assert item[6:] == ("8b5d", b'{"payload":{"to":"ada"},"queue":"mail"}')
 
 
 def test_a_delay_as_a_program_computes_it_is_read_in_one_pass() -> None:
-    items, _ = BATCHES.scan_jobs(b'{"jobs":[{"queue":"mail","delay_s":50004.97147703216}]}', 65_536, 2**52, create_jobs._specs)
+    items, _ = BATCHES.scan_jobs(b'{"jobs":[{"queue":"mail","delay_s":50004.97147703216}]}', 65_536, 2**52, new_jobs._specs)
     assert items[0][3] == 50_004_972

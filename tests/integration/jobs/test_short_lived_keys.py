@@ -27,7 +27,7 @@ async def payloads(client):
 async def test_only_generated_keys_give_way_to_the_retention(engine, monkeypatch):
     if engine == "plain":
         monkeypatch.setattr(fast_path, "COMPILED_RULES", None)
-        monkeypatch.setattr("wheelsched.api.handlers.create_jobs.BATCHES", None)
+        monkeypatch.setattr("wheelsched.api.codec.fast_path.BATCHES", None)
     async with open_test_node() as node:
         client = node.client
         await client.queues.put("q", retention_s=60)

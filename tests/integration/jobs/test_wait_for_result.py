@@ -88,10 +88,10 @@ async def test_a_wait_moves_to_the_next_leader(how):
 async def test_a_node_that_shuts_down_responds_at_once():
     async with open_test_cluster(1) as cluster:
         path, _ = await create(cluster)
-        front = open_api(cluster.face(1)).front
+        shared = open_api(cluster.face(1)).shared
         waiting = start_wait(cluster, 1, path)
         await asyncio.sleep(1)
-        front.end_polls()
+        shared.end_polls()
         async with asyncio.timeout(0.1):
             assert (await waiting)["status"] == "QUEUED"
             assert (await start_wait(cluster, 1, path))["status"] == "QUEUED"
@@ -101,12 +101,12 @@ async def test_a_node_that_shuts_down_responds_at_once():
 async def test_waits_are_limited_per_tenant_and_hold_no_turn(monkeypatch):
     monkeypatch.setattr("wheelsched.core.limits.RESULT_WAITS_MAX", 4)
     async with open_test_cluster(1) as cluster:
-        front = open_api(cluster.face(1)).front
+        shared = open_api(cluster.face(1)).shared
         await cluster.call(1, "PUT", "/v1/tenants/other", {})
         (path, _), (others, _) = await create(cluster), await create(cluster, Wheelsched_Tenant="other")
         waits = [start_wait(cluster, 1, path) for _ in range(2)]
         await asyncio.sleep(0.1)
-        with front.turns.try_take("other", ITEMS_MAX):
+        with shared.work_queue.try_take("other", ITEMS_MAX):
             pass
         with pytest.raises(Unavailable, match="2 requests of this tenant already wait"):
             await start_wait(cluster, 1, path)
@@ -116,7 +116,7 @@ async def test_waits_are_limited_per_tenant_and_hold_no_turn(monkeypatch):
         waits.pop().cancel()
         await cluster.call(1, "DELETE", path)
         assert (await waits[0])["status"] == "CANCELLED"
-        assert not front.result_waits
+        assert not shared.result_waits
 
 
 @pytest.mark.parametrize("text", ["-1", "61", "soon", "NaN", ""])

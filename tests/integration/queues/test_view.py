@@ -47,7 +47,7 @@ async def test_who_asks_for_a_thousand_queues_lets_others_have_their_turn() -> N
         await node.settle()
         metrics = await in_short_turns(node.node.metrics.render())
         assert metrics.count(b"wheelsched_queue_oldest_age_seconds{") == 1_000
-        request = Request(Api(node.node).front, "GET", "/v1/queues", {}, b"", "req_1", query={"limit": ["1000"]})
+        request = Request(Api(node.node).shared, "GET", "/v1/queues", {}, b"", "req_1", query={"limit": ["1000"]})
         page = await in_short_turns(list_queues(node.node, request))
         assert page.body.count(b'"oldest_ready_age_s"') == 1_000
 

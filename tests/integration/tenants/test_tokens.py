@@ -294,14 +294,14 @@ async def test_a_long_poll_may_end_for_two_reasons_at_once(tmp_path: Path) -> No
         access = callers.node.node.access
         for _ in range(3):
             access.end_polls(access.polls)
-            callers.api.front.end_polls()
+            callers.api.shared.end_polls()
         assert (await poll).status == 401 and not access.polls
 
 
 async def test_a_call_that_waits_for_its_turn_has_none_without_its_token(tmp_path: Path) -> None:
     async with open_callers(tmp_path) as callers:
         token = await callers.ok("POST", "/v1/tokens", {"name": "t", "scopes": ["produce"], "tenant": "acme"})
-        turns = callers.api.front.turns
+        turns = callers.api.shared.work_queue
         assert turns.enter("bolt", 2 * ITEMS_MAX)
         waiting = asyncio.create_task(callers.call("POST", "/v1/jobs", JOB, token=token["token"]))
         while not turns.waiting_count:  # noqa: ASYNC110  # as above

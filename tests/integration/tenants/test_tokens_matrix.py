@@ -67,7 +67,7 @@ async def test_every_call_by_everybody(tmp_path: Path, capsys: pytest.CaptureFix
     cells = refused = 0
     wrong = []
     async with open_callers(tmp_path) as callers:
-        refusals = callers.api.front.refusals.by_code
+        refusals = callers.api.shared.rejections.by_code
         for kind, (token, is_cluster, scopes) in (await everybody(callers)).items():
             for route in ROUTES:
                 body = None if route.body is None else b"[]"  # no call takes that, and none looks at it before the token
@@ -95,7 +95,9 @@ async def by_one_with_queues(callers: Callers, wrong: list[str]) -> int:
     token = await callers.token("produce", "work", "read", "operate", queues=["nowhere"])
     for route in ROUTES:
         called = await callers.call(route.method, path_of(route), None if route.body is None else b"[]", token=token)
-        is_let_in = route.scope is None or (route.keeps not in (None, queue_scope.query) and scope_name(route.scope) != "admin")
+        is_let_in = route.scope is None or (
+            route.check_queue_scope not in (None, queue_scope.check_queue_parameter) and scope_name(route.scope) != "admin"
+        )
         if called.status != 403 if not is_let_in else called.status in REFUSED:
             wrong.append(f"{id_of(route)} by one with queues: {called}")
     return len(ROUTES)

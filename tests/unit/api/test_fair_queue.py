@@ -56,7 +56,7 @@ async def test_two_who_flood_a_node_share_it_by_their_weights(sizes: tuple[int, 
     assert node.done.total() > 0.98 * 200_000
 
 
-async def test_one_call_waits_for_what_is_under_way_and_not_for_all_that_others_have_sent() -> None:
+async def test_one_call_waits_for_what_is_in_flight_and_not_for_all_that_others_have_sent() -> None:
     node = Node()
     flooding = asyncio.ensure_future(flooded(node, {"flood": (150, 100)}, 20))
     await asyncio.sleep(1)
@@ -87,7 +87,7 @@ async def test_who_gives_up_while_waiting_or_in_the_moment_of_its_turn_keeps_no_
     waiting[1].cancel()  # it was let in this very turn
     await asyncio.gather(*waiting, return_exceptions=True)
     assert node.done == {"a": 1_600, "b": 600}
-    assert node.turns.waiting_count == 0 and node.turns._under_way == 0
+    assert node.turns.waiting_count == 0 and node.turns._in_flight == 0
 
 
 def test_a_batch_is_as_large_however_its_members_are_spelled() -> None:

@@ -31,16 +31,16 @@ async def decode_envelope(kind: type[T], body: bytes, opaque: frozenset[str]) ->
     return await asyncio.to_thread(decode_batch, kind, body, opaque)
 
 
-async def in_turns(items: Sequence[Raw], at_once: int) -> AsyncIterator[tuple[int, bytes]]:
-    """The items of a batch, each with its place. Others have their turn after `at_once` of them, and after a large one."""
-    for place, raw in enumerate(items):
+async def enumerate_yielding(items: Sequence[Raw], at_once: int) -> AsyncIterator[tuple[int, bytes]]:
+    """The items of a batch, each with its index. Others have their turn after `at_once` of them, and after a large one."""
+    for index, raw in enumerate(items):
         body = bytes(raw)
-        yield place, body
-        if place % at_once == at_once - 1 or len(body) > _LARGE_ITEM_BYTES:
+        yield index, body
+        if index % at_once == at_once - 1 or len(body) > _LARGE_ITEM_BYTES:
             await asyncio.sleep(0)
 
 
-def refused(result: type[R], error: WheelschedError, request_id: str) -> R:
+def error_result(result: type[R], error: WheelschedError, request_id: str) -> R:
     """The result of an item that was not done."""
     return result(status=error.status, problem=problem_of(error, request_id))
 

@@ -46,25 +46,25 @@ class CursorCodec:
     def open(self, cursor: str) -> bytes:
         """The position; raises where the cursor is not one that this listing gave."""
         try:
-            sealed = urlsafe_b64decode(cursor.encode("ascii") + b"=" * (-len(cursor) % 4))
+            decoded = urlsafe_b64decode(cursor.encode("ascii") + b"=" * (-len(cursor) % 4))
         except ValueError:
-            raise _foreign(cursor) from None
-        position, check = sealed[:-_CHECK_BYTES], sealed[-_CHECK_BYTES:]
+            raise _invalid_cursor(cursor) from None
+        position, check = decoded[:-_CHECK_BYTES], decoded[-_CHECK_BYTES:]
         # The text is compared, too: base64 decoders pass over some changes of the last letter.
         if check != self._check(position) or self.cursor(position) != cursor:
-            raise _foreign(cursor)
+            raise _invalid_cursor(cursor)
         return position
 
     def _check(self, position: bytes) -> bytes:
         return hashlib.blake2b(position + self._scope, digest_size=_CHECK_BYTES, key=self._key, person=b"ws-cursor").digest()
 
 
-def _foreign(cursor: str) -> InvalidRequest:
+def _invalid_cursor(cursor: str) -> InvalidRequest:
     return invalid("?cursor", f"cursor {shown(cursor)} is invalid or belongs to a different list or filter; start again without a cursor")
 
 
-def position_of(query: Query, seal: CursorCodec) -> bytes | None:
-    return seal.open(query["cursor"][0]) if "cursor" in query else None
+def position_of(query: Query, codec: CursorCodec) -> bytes | None:
+    return codec.open(query["cursor"][0]) if "cursor" in query else None
 
 
 def limit_of(query: Query) -> int:

@@ -1,11 +1,127 @@
-"""Batches between JSON and commands in one pass over all items: `native/batches.pyx`, None where it was not compiled.
+"""Chooses between the compiled JSON codec (`native/batches.pyx`) and plain Python. No other module of the API knows which is in use.
 
-The item-by-item path in `jobs.py`, `attempts.py` and `answers.py` is the specification: what is read here gives the same commands, what is
-written here the same bytes, and whatever looks the least unusual (an error, an escaped name, a number with an exponent) is left to it.
+The Python code in `new_jobs.py`, `responses.py` and `handlers/attempts.py` is the specification: the compiled code must produce the same
+commands and the same bytes. It handles a whole batch in one pass, and leaves anything unusual to Python, such as an error, an escaped
+name or a number with an exponent. If a function here returns None, the caller takes the item-by-item path.
 """
 
-from typing import Final
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
 from wheelsched._native import compiled
+from wheelsched.api.codec import responses
+from wheelsched.api.codec.batch_items import results_json
+from wheelsched.api.codec.job_spec import ParsedSpec, PendingCreate
+from wheelsched.core import ids
+from wheelsched.core.errors import WheelschedError
+from wheelsched.core.schemas import strict_json
+from wheelsched.model.commands import Create, Reply
+from wheelsched.model.rows import ClaimedJob
+from wheelsched.model.states import Status
 
+# The compiled module, or None if it is not available.
 BATCHES: Final = compiled("batches")
+
+# A scan cannot yield to the event loop, and takes about a millisecond at this size. Larger bodies are decoded item by item.
+_SCAN_BYTES_MAX: Final = 1024 * 1024
+# The position of the job within the response to a batch of one.
+_ONLY_JOB: Final = slice(len('{"results":[{"status":201,"job":'), -len("}]}"))
+_RETRYING: Final = int(Status.RETRYING)
+
+_Creates = Sequence[PendingCreate | WheelschedError]
+
+
+# --- requests -------------------------------------------------------------------------------------------------------------------
+
+
+def choose_canonical(plain: Callable[[bytes], bytes]) -> Callable[[bytes], bytes]:
+    """Return the compiled function that puts JSON into canonical form, or `plain` if there is none."""
+    return plain if BATCHES is None else BATCHES.canonical
+
+
+def scan_job(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: dict[bytes, ParsedSpec]) -> Any:
+    """Scan the body of a single create. Return one item in the form that `scan_jobs` describes, or None."""
+    if BATCHES is None:
+        return None
+    strict_json.check_utf8(body)
+    return BATCHES.scan_job(body, payload_bytes_max, run_at_ms_max, specs)
+
+
+def scan_jobs(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: dict[bytes, ParsedSpec]) -> tuple[list[Any], int] | None:
+    """Scan the body of a batch create. Return its items and its spread in milliseconds, or None.
+
+    Each item is a tuple whose length tells its kind:
+
+    - 6: queue, priority, run_at in ms, delay in ms, payload and spec.
+    - 8: those fields, the idempotency key and the item's canonical form.
+    - 2: the JSON of an item that Python must decode, and the key under which its spec may then be cached in `specs`.
+    """
+    if BATCHES is None or len(body) > _SCAN_BYTES_MAX:
+        return None
+    scanned: tuple[list[Any], int] | None = BATCHES.scan_jobs(body, payload_bytes_max, run_at_ms_max, specs)
+    return scanned
+
+
+def build_creates(
+    items: list[Any], new_ids: Sequence[bytes], tenant: str, spread_ms: int, order: int, digest: Callable[[bytes], bytes]
+) -> None:
+    """Replace each tuple that `scan_jobs` left in `items` with a `PendingCreate`."""
+    assert BATCHES is not None
+    BATCHES.draft_many(items, new_ids, tenant, spread_ms, order, Create, PendingCreate, ids.keyed_job_id, digest)
+
+
+def scan_completions(body: bytes, result_bytes_max: int, error_bytes_max: int, outcomes: tuple[int, ...]) -> Any:
+    """Scan a body that has `completions`. Return the items and the JSON of the remaining fields, or None.
+
+    An item is a tuple if it was parsed, and its JSON if Python must decode it.
+    """
+    if BATCHES is None or len(body) > _SCAN_BYTES_MAX:
+        return None
+    return BATCHES.scan_completions(body, result_bytes_max, error_bytes_max, outcomes)
+
+
+# --- responses ------------------------------------------------------------------------------------------------------------------
+
+
+def created_job_json(create: PendingCreate, replies: Sequence[Reply]) -> bytes | None:
+    """Return the response body for a single create, or None unless it made an ordinary new job."""
+    body: bytes | None = None if BATCHES is None else BATCHES.created_json([create], replies, None)
+    return None if body is None else body[_ONLY_JOB]
+
+
+def created_batch_json(creates: _Creates, replies: Sequence[Reply]) -> bytes | None:
+    """Return the response body for a batch create, or None unless every item made an ordinary new job."""
+    return None if BATCHES is None else BATCHES.created_json(creates, replies, None)
+
+
+def deferred_results(creates: _Creates, replies: Sequence[Reply | None]) -> list[bool]:
+    """Return, for each item of a batch, whether the caller should leave its result for `mixed_batch_json` to render."""
+    if BATCHES is None:
+        return [False] * len(creates)
+    return [
+        reply is not None and not reply.refusal and not reply.replayed and type(create) is PendingCreate and create.command.payload != b""
+        for create, reply in zip(creates, replies, strict=True)
+    ]
+
+
+def mixed_batch_json(creates: _Creates, replies: Sequence[Reply | None], results: list[bytes | None]) -> bytes:
+    """Return the response body for a batch create. `results` holds each item's JSON, or None for a deferred item."""
+    return results_json(results) if BATCHES is None else BATCHES.created_json(creates, replies, results)
+
+
+def claimed_json(jobs: Sequence[ClaimedJob]) -> bytes:
+    """Return the response body for a claim."""
+    if BATCHES is None:
+        return b'{"jobs":[' + b",".join(map(responses.claimed_job_json, jobs)) + b"]}"
+    body: bytes = BATCHES.claimed_json(jobs, responses.claim_fragments, responses.claimed_job_json)
+    return body
+
+
+def completions_json(replies: Sequence[Reply | WheelschedError], render: Callable[[Reply | WheelschedError], bytes]) -> bytes:
+    """Return the response body for a batch of completions. `render` is the plain way to encode one result."""
+    if BATCHES is None:
+        return results_json([*map(render, replies)])
+    body: bytes = BATCHES.ended_json(replies, render, responses.STATUS_NAMES, _RETRYING)
+    return body

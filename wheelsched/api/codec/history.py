@@ -26,20 +26,20 @@ def attempts(record: JobRecord, rows: Sequence[tuple[int, AttemptRow]]) -> Attem
     """`/attempts`: recorded ends first; the attempt under way and a success are told by the state."""
     state = record.state
     ends = [row for _, row in rows if row.outcome != Outcome.NONE]
-    told = [
+    rendered = [
         _attempt(row.attempt, row.worker, row.started_at_ms, row.at_ms, row.lease_expires_at_ms, row.outcome, row.error) for row in ends
     ]
     if state.callback:
-        for attempt, row in zip(told, ends, strict=True):
+        for attempt, row in zip(rendered, ends, strict=True):
             attempt.http_status = _http_status(row.error or record.result)
     if state.status in LEASED:
-        told.append(_attempt(state.attempt, state.worker, state.started_at_ms, 0, state.lease_expires_at_ms, Outcome.RUNNING))
+        rendered.append(_attempt(state.attempt, state.worker, state.started_at_ms, 0, state.lease_expires_at_ms, Outcome.RUNNING))
     elif state.status == Status.SUCCEEDED and state.attempt and not any(row.outcome == Outcome.SUCCEEDED for row in ends):
         ended_ms = state.finished_at_ms
-        told.append(_attempt(state.attempt, state.worker, state.started_at_ms, ended_ms, state.lease_expires_at_ms, Outcome.SUCCEEDED))
+        rendered.append(_attempt(state.attempt, state.worker, state.started_at_ms, ended_ms, state.lease_expires_at_ms, Outcome.SUCCEEDED))
         if state.callback:
-            told[-1].http_status = _http_status(record.result)
-    return Attempts(attempts=told)
+            rendered[-1].http_status = _http_status(record.result)
+    return Attempts(attempts=rendered)
 
 
 def _attempt(number: int, worker: str, started_ms: int, ended_ms: int, lease_ms: int, outcome: int, error: bytes = b"") -> Attempt:
@@ -54,17 +54,17 @@ def _attempt(number: int, worker: str, started_ms: int, ended_ms: int, lease_ms:
     )
 
 
-class _Answered(msgspec.Struct):
+class _CallbackStatus(msgspec.Struct):
     """What the executor keeps of an answer, in the result or the error."""
 
     http_status: int | UnsetType = UNSET
 
 
-_decode_answered: Final = msgspec.json.Decoder(_Answered).decode
+_decode_callback_status: Final = msgspec.json.Decoder(_CallbackStatus).decode
 
 
-def _http_status(kept: bytes) -> int | UnsetType:
-    return _decode_answered(kept).http_status if kept[:1] == b"{" else UNSET
+def _http_status(stored: bytes) -> int | UnsetType:
+    return _decode_callback_status(stored).http_status if stored[:1] == b"{" else UNSET
 
 
 def _instant(ms: int) -> str | None:
@@ -73,10 +73,10 @@ def _instant(ms: int) -> str | None:
 
 def events(record: JobRecord, rows: Sequence[tuple[int, AttemptRow]]) -> Events:
     """`/events`: every transition, also those that have no row because others tell them."""
-    return Events(events=_Story(record, rows).tell())
+    return Events(events=_TransitionBuilder(record, rows).build())
 
 
-class _Story:
+class _TransitionBuilder:
     """Tells a job's transitions in order.
 
     What has a row is read from it. Creation, becoming due, claims and a success have none: a row that sets out from QUEUED
@@ -93,9 +93,9 @@ class _Story:
         self._seen = Status.SCHEDULED
         # When the job is due next: the instant in its idempotency key is that of its first run.
         self._due_ms = idempotency_instant_ms(record.state)
-        self._told: list[Event] = []
+        self._events: list[Event] = []
 
-    def tell(self) -> list[Event]:
+    def build(self) -> list[Event]:
         state = self._record.state
         self._move(state.created_at_ms, None, Status.SCHEDULED)
         for index, row in enumerate(self._rows):
@@ -103,7 +103,7 @@ class _Story:
             self._row(index, row)
         if self._seen is not Status.SUCCEEDED or self._record.status is not Status.SUCCEEDED:
             self._end()
-        return self._told
+        return self._events
 
     def _row(self, index: int, row: AttemptRow) -> None:
         if self._is_last_redrive(index):
@@ -162,7 +162,7 @@ class _Story:
 
     def _move(self, at_ms: int, before: Status | None, after: Status, *, actor: str = "", detail: str = "", counts: bool = True) -> None:
         self._version += counts
-        self._told.append(
+        self._events.append(
             Event(
                 at=format_instant(at_ms),
                 from_=None if before is None else STATUS_NAMES[before],

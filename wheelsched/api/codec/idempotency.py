@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import re
 from collections.abc import Awaitable, Callable, Iterable
 from operator import methodcaller
-from typing import Final
+from typing import Any, Final
 
-from wheelsched.api.codec.canonical import canonical
+from wheelsched.api.codec import fast_path
 from wheelsched.api.context.request import Request
 from wheelsched.core import limits
 from wheelsched.core.errors import NotFound
@@ -51,7 +52,7 @@ def _cluster_format(node: Node) -> int:
 async def job_exists(request: Request, job_id: bytes) -> bool:
     """Return whether the caller can read this job, wherever its group is led."""
     try:
-        await request.front.ask(request, "GET", f"/v1/jobs/{format_job_id(job_id)}")
+        await request.shared.subrequest(request, "GET", f"/v1/jobs/{format_job_id(job_id)}")
     except NotFound:
         return False
     return True
@@ -91,3 +92,41 @@ def digest(form: bytes) -> bytes:
     if form.find(b"blob_") >= 0:  # with `in`, or a longer word, the search costs as much as the hash
         form = _UPLOADED_AT.sub(b"", form)
     return hashlib.sha256(form).digest()[:16]  # which processors do by themselves
+
+
+def plain_canonical(body: bytes, /) -> bytes:
+    """What two JSON texts share if they say the same: members in the order of their names, no white space, strings in UTF-8 with a
+    backslash before quotes and backslashes alone, numbers as written. A member `idempotency_key` of the envelope is left out, so that
+    a batch's item and a single create agree. Raises ValueError for no JSON."""
+    document = json.loads(body, object_pairs_hook=_canonical_fields, parse_int=str.encode, parse_float=str.encode)
+    if isinstance(document, _CanonicalFields):
+        return _canonical_object(pair for pair in document if pair[0] != b'"idempotency_key"')
+    return _canonical_value(document)
+
+
+class _CanonicalFields(list[tuple[bytes, bytes]]):
+    """Names and values of an object, each in canonical form."""
+
+
+def _canonical_fields(pairs: list[tuple[str, Any]]) -> _CanonicalFields:
+    return _CanonicalFields((_canonical_value(name), _canonical_value(value)) for name, value in pairs)
+
+
+def _canonical_object(members: Iterable[tuple[bytes, bytes]]) -> bytes:
+    # Stable: members of one name, which only the client's own values may hold, stay in their order.
+    return b"{" + b",".join([name + b":" + value for name, value in sorted(members, key=lambda pair: pair[0])]) + b"}"
+
+
+def _canonical_value(value: Any) -> bytes:
+    if isinstance(value, bytes):
+        return value  # a number
+    if isinstance(value, str):
+        return b'"' + value.replace("\\", "\\\\").replace('"', '\\"').encode("utf-8", "surrogatepass") + b'"'
+    if isinstance(value, _CanonicalFields):
+        return _canonical_object(value)
+    if isinstance(value, list):
+        return b"[" + b",".join(map(_canonical_value, value)) + b"]"
+    return {None: b"null", True: b"true", False: b"false"}[value]
+
+
+canonical: Final = fast_path.choose_canonical(plain_canonical)

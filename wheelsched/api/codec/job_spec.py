@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+from graphlib import CycleError, TopologicalSorter
 from typing import Any, Final, NamedTuple
 
+import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import flows, responses
+from wheelsched.api.codec import responses
 from wheelsched.api.context.request import Request
 from wheelsched.core import instants, limits
 from wheelsched.core.errors import PayloadTooLarge, RunAtTooFar
+from wheelsched.core.schemas import flows as flow_schemas
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import check_labels, check_name, given, ms_of
 from wheelsched.core.schemas.callbacks import check_payload_allowed, store_target
-from wheelsched.core.schemas.flows import FlowTask
 from wheelsched.core.schemas.jobs import Flexible, HttpTarget, JobContent, JobPatch, JobTemplate, Retry
-from wheelsched.core.schemas.problem import Fault, invalid
+from wheelsched.core.schemas.problem import Fault, inside, invalid, refuse
 from wheelsched.core.schemas.schedules import RunCreate
 from wheelsched.model.blobs import REF, cannot_be_named
-from wheelsched.model.flows import task_queues
+from wheelsched.model.commands import Create
+from wheelsched.model.flows import FlowTask, encode_graph, task_queues
 from wheelsched.model.rows import JobSpec, RetryDefault, encode_spec
 from wheelsched.node import Node
 
 PRIORITIES: Final = {"critical": 0, "default": 1, "bulk": 2}
 DELAY_MS_MAX: Final = limits.DELAY_S_MAX * 1000
+# (priority, payload, spec) of a task in the given queue, read as those of any job.
+ReadContent = Callable[[flow_schemas.FlowTask, str, list[Fault]], tuple[int, bytes, bytes]]
+_TASK_ONLY_FIELDS: Final = ("target", "retry", "timeout_s", "start_deadline_s")
 
 
 class ParsedSpec(NamedTuple):
@@ -51,8 +58,8 @@ def content_of(node: Node, tenant: str, model: JobTemplate, traceparent: str, fa
     check_name(model.queue, "/queue", "queue")
     priority, payload, spec = _content(node, model, traceparent, faults)
     if not isinstance(model.tasks, UnsetType):
-        faults += flows.misplaced(model)
-        spec = shown(replace(spec.spec, graph=_graph(node, tenant, bytes(model.tasks))))
+        faults += task_only_faults(model)
+        spec = parsed_spec(replace(spec.spec, graph=_graph(node, tenant, bytes(model.tasks))))
     return priority, payload, spec
 
 
@@ -60,13 +67,13 @@ def _graph(node: Node, tenant: str, tasks: bytes) -> bytes:
     if len(tasks) > limits.FLOW_BYTES_MAX:
         raise too_large("tasks", len(tasks), limits.FLOW_BYTES_MAX)
 
-    def read_content(task: FlowTask, queue: str, faults: list[Fault]) -> tuple[int, bytes, bytes]:
+    def read_content(task: flow_schemas.FlowTask, queue: str, faults: list[Fault]) -> tuple[int, bytes, bytes]:
         if task.when == "failed":
             node.upgrade.require(2, "when: failed")
         priority, payload, spec = _content(node, task, "", faults)
         return priority, payload, with_default_retry(spec, node.queues.settings(tenant, queue).retry).row
 
-    return flows.graph_of(tasks, read_content)
+    return _parse_graph(tasks, read_content)
 
 
 def _content(node: Node, model: JobContent, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, ParsedSpec]:
@@ -135,13 +142,13 @@ def too_large(field: str, size: int, most: int) -> PayloadTooLarge:
     return PayloadTooLarge(detail, errors=({"pointer": "/" + field.replace(".", "/"), "detail": detail},))
 
 
-def shown(spec: JobSpec) -> ParsedSpec:
+def parsed_spec(spec: JobSpec) -> ParsedSpec:
     """A spec with its row and its words in an answer."""
-    return ParsedSpec(spec.window_ms, encode_spec(spec), spec, *responses.spec_words(spec))
+    return ParsedSpec(spec.window_ms, encode_spec(spec), spec, *responses.spec_fragments(spec))
 
 
 _DEFAULTS: Final = JobSpec()
-PLAIN: Final = shown(_DEFAULTS)
+PLAIN: Final = parsed_spec(_DEFAULTS)
 
 
 def _spec(model: JobContent, window_ms: int, traceparent: str, faults: list[Fault]) -> ParsedSpec:
@@ -157,7 +164,9 @@ def _spec(model: JobContent, window_ms: int, traceparent: str, faults: list[Faul
     ):
         return PLAIN
     payload_ref = given(model.payload_ref, "")
-    spec = shown(replace(_DEFAULTS, payload_ref=payload_ref, window_ms=window_ms, traceparent=traceparent, **spec_members(model, faults)))
+    spec = parsed_spec(
+        replace(_DEFAULTS, payload_ref=payload_ref, window_ms=window_ms, traceparent=traceparent, **spec_fields(model, faults))
+    )
     return spec if model.retry is UNSET else spec._replace(names_retry=True)
 
 
@@ -166,10 +175,10 @@ def with_default_retry(spec: ParsedSpec, default: RetryDefault | None) -> Parsed
     if default is None or spec.names_retry or spec.spec.graph:
         return spec
     fields = zip(("max_attempts", "initial_backoff_ms", "max_backoff_ms"), default, strict=True)
-    return shown(replace(spec.spec, **{name: value for name, value in fields if value >= 0}))
+    return parsed_spec(replace(spec.spec, **{name: value for name, value in fields if value >= 0}))
 
 
-def spec_members(model: JobContent | JobPatch, faults: list[Fault]) -> dict[str, Any]:
+def spec_fields(model: JobContent | JobPatch, faults: list[Fault]) -> dict[str, Any]:
     """Members of `JobSpec` that a body gives, its window apart."""
     retry = given(model.retry, Retry())
     labels = given(model.labels, None)
@@ -178,7 +187,7 @@ def spec_members(model: JobContent | JobPatch, faults: list[Fault]) -> dict[str,
     timeout_s, target = model.timeout_s, None
     if isinstance(model, JobContent) and isinstance(model.target, HttpTarget):
         target, timeout_s = store_target(model.target, timeout_s, faults)
-    members = {
+    fields = {
         "max_attempts": given(retry.max_attempts, None),
         "initial_backoff_ms": ms_of(retry.initial_backoff_s, None),
         "max_backoff_ms": ms_of(retry.max_backoff_s, None),
@@ -187,4 +196,60 @@ def spec_members(model: JobContent | JobPatch, faults: list[Fault]) -> dict[str,
         "labels": labels,
         "target": target,
     }
-    return {name: value for name, value in members.items() if value is not None}
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+def task_only_faults(model: JobTemplate | JobPatch) -> list[Fault]:
+    """What is wrong with a body if its job is a flow."""
+    return [
+        {"pointer": f"/{name}", "detail": f"{name} does not apply to a job that has tasks; set it on each task that needs it"}
+        for name in _TASK_ONLY_FIELDS
+        if getattr(model, name, UNSET) is not UNSET
+    ]
+
+
+def _parse_graph(tasks: bytes, read_content: ReadContent) -> bytes:
+    """`JobSpec.graph` from the JSON of `tasks`."""
+    by_name = strict_json.decode_part(flow_schemas.FlowTasks, b'{"tasks":%b}' % tasks).tasks
+    places = {name: index for index, name in enumerate(by_name)}
+    graph = []
+    for name, body in by_name.items():
+        pointer = f"/tasks/{strict_json.escape_pointer(name)}"
+        check_name(name, pointer, "task")
+        with inside(pointer, f"task {name}: "):
+            graph.append(_parse_task(name, strict_json.decode_part(flow_schemas.FlowTask, bytes(body)), places, read_content))
+    try:
+        TopologicalSorter({index: task.after for index, task in enumerate(graph)}).prepare()
+    except CycleError as error:
+        cycle = " → ".join(graph[index].name for index in error.args[1])
+        raise invalid("/tasks", f"the tasks form a dependency cycle: {cycle}; remove one of these dependencies from after") from None
+    return encode_graph(graph)
+
+
+def _parse_task(name: str, model: flow_schemas.FlowTask, places: Mapping[str, int], read_content: ReadContent) -> FlowTask:
+    queue = given(model.queue, name)
+    check_name(queue, "/queue", "queue")
+    after: dict[str, int] = {}
+    for index, other in enumerate(model.after or ()):
+        if other == name or other in after or other not in places:
+            fault = "is the task itself" if other == name else "is listed twice" if other in after else "is not a task of this flow"
+            raise invalid(f"/after/{index}", f"{strict_json.shown(other)} in after {fault}; list other tasks of the flow, each once")
+        after[other] = places[other]
+    when = given(model.when, "succeeded")
+    if when == "failed" and not after:
+        raise invalid("/when", "when is failed, but after is empty, so the task could never run; list the tasks whose failure starts it")
+    faults: list[Fault] = []
+    priority, payload, spec = read_content(model, queue, faults)
+    if faults:
+        raise refuse(faults)
+    # A task with a text body has no use for a copy of the flow's payload.
+    inherits_payload = model.payload is UNSET and not (isinstance(model.target, HttpTarget) and model.target.body is not UNSET)
+    priority, payload = -1 if model.priority is UNSET else priority, b"" if inherits_payload else payload
+    return FlowTask(name, queue, spec, tuple(after.values()), when != "succeeded", priority, payload, when == "failed")
+
+
+class PendingCreate(msgspec.Struct, gc=False):
+    """A create on its way to the log, and what its answer needs."""
+
+    command: Create
+    spec: ParsedSpec

@@ -61,7 +61,7 @@ async def check_first(request: Request, path: str | None) -> None:
     version: int | None = _UNVERSIONED
     if path is not None:
         try:
-            found: Response = await request.front.ask(request, "GET", path)
+            found: Response = await request.shared.subrequest(request, "GET", path)
         except NotFound:
             if request.method != "PUT":
                 return  # the handler's 404 takes precedence (RFC 9110, 13.2.1)

@@ -33,10 +33,10 @@ def hides(node: Node, request: Request, queue: str, spec: JobSpec | None = None)
     return not sees_all(request) and node.queues.is_private(request.tenant, queue, spec)
 
 
-async def cached(node: Node, request: Request, key: Hashable, keep_s: float, make: Callable[[], Awaitable[bytes]]) -> Response:
+async def cached(node: Node, request: Request, key: Hashable, ttl_s: float, make: Callable[[], Awaitable[bytes]]) -> Response:
     """An answer that is kept for the caller's tenant, until what it may show changes."""
     tenant = request.tenant
-    return Response(200, await request.front.cache.get((tenant, node.queues.privacy_epochs[tenant], key), keep_s, make))
+    return Response(200, await request.shared.cache.get((tenant, node.queues.privacy_epochs[tenant], key), ttl_s, make))
 
 
 def hides_inherited_payload(node: Node, request: Request, record: JobRecord) -> bool:
@@ -50,7 +50,7 @@ def hides_inherited_payload(node: Node, request: Request, record: JobRecord) -> 
     return hides(node, request, run.payload_queue, spec)
 
 
-def errors_shown(node: Node, request: Request) -> Callable[[FeedEvent], bool]:
+def error_visibility(node: Node, request: Request) -> Callable[[FeedEvent], bool]:
     """Of events, which do not know a flow's tasks: its error is left out if any queue is private. The task's own event has it, too."""
     queues = () if sees_all(request) else node.dispatcher.queues.of_tenant(request.tenant)
     private = {queue.name for queue in queues if queue.settings.private}
@@ -59,19 +59,19 @@ def errors_shown(node: Node, request: Request) -> Callable[[FeedEvent], bool]:
 
 def job(node: Node, request: Request, record: JobRecord, *, is_basic: bool = False) -> Job:
     """A job as the caller may see it."""
-    shown = responses.job(record)
+    rendered = responses.job(record)
     is_hidden = hides(node, request, record.state.queue, record.spec)
     if is_hidden or is_basic:
-        shown.payload = shown.result = shown.progress = shown.last_error = UNSET
+        rendered.payload = rendered.result = rendered.progress = rendered.last_error = UNSET
         if record.spec.target:
-            shown.target = responses.target_of(record.spec, has_content=False)
+            rendered.target = responses.target_of(record.spec, has_content=False)
         if is_hidden:
-            shown.payload_ref = UNSET
+            rendered.payload_ref = UNSET
         elif record.error:
-            shown.error_summary = error_summary(record.error)
+            rendered.error_summary = error_summary(record.error)
     if hides_inherited_payload(node, request, record):
-        shown.payload = shown.payload_ref = UNSET
-    return shown
+        rendered.payload = rendered.payload_ref = UNSET
+    return rendered
 
 
 def schedule(node: Node, request: Request, record: ScheduleRecord) -> Schedule:

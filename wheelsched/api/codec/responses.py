@@ -12,7 +12,6 @@ from typing import Any, Final, cast
 
 from msgspec import UNSET, Raw, UnsetType
 
-from wheelsched.api.codec.fast_path import BATCHES
 from wheelsched.core.ids import format_job_id, format_schedule_id, format_token
 from wheelsched.core.instants import format_instant, to_seconds
 from wheelsched.core.limits import CACHED_TARGET_BYTES_MAX
@@ -53,16 +52,16 @@ _TASK: Final = Raw(b'{"type":"task"}')
 
 def job(record: JobRecord) -> Job:
     """One job, as every call that answers with a job shows it."""
-    shown = job_of(record.state, STATUS_NAMES[record.status], record.spec, record.payload)
+    rendered = job_of(record.state, STATUS_NAMES[record.status], record.spec, record.payload)
     if record.error:
-        shown.last_error = Raw(record.error)
+        rendered.last_error = Raw(record.error)
     if record.result:
-        shown.result = Raw(record.result)
+        rendered.result = Raw(record.result)
     if record.progress:
-        shown.progress = Raw(record.progress)
+        rendered.progress = Raw(record.progress)
     if record.tasks:
-        shown.tasks = tasks(record.spec, record.tasks)
-    return shown
+        rendered.tasks = tasks(record.spec, record.tasks)
+    return rendered
 
 
 def job_of(state: JobState, status: StatusName, spec: JobSpec, payload: bytes) -> Job:
@@ -82,8 +81,8 @@ def job_of(state: JobState, status: StatusName, spec: JobSpec, payload: bytes) -
         finished_at=_instant_if(state.finished_at_ms),
         next_attempt_at=format_instant(state.next_attempt_at_ms) if status == "RETRYING" else UNSET,
         **_content(spec, payload),
-        **_asked(spec),
-        **_ties(state),
+        **_option_fields(spec),
+        **_origin_fields(state),
     )
 
 
@@ -103,7 +102,7 @@ def tasks(spec: JobSpec, states: Sequence[TaskState]) -> dict[str, FlowTaskInfo]
 
 
 def _in_graph(graph: Graph, task: FlowTask) -> dict[str, Any]:
-    after = [graph.tasks[place].name for place in task.after]
+    after = [graph.tasks[index].name for index in task.after]
     return {"after": after, "when": "failed" if task.when_failed else "ended" if task.when_ended else "succeeded", "queue": task.queue}
 
 
@@ -115,18 +114,18 @@ def _content(spec: JobSpec, payload: bytes) -> dict[str, Any]:
     return {"payload_ref": spec.payload_ref} if spec.payload_ref else {"payload": Raw(payload)}
 
 
-def _asked(spec: JobSpec, has_content: bool = True) -> dict[str, Any]:
+def _option_fields(spec: JobSpec, has_content: bool = True) -> dict[str, Any]:
     """The members that say how a job is to run, the same for most jobs of a queue."""
-    members: dict[str, Any] = {
+    fields: dict[str, Any] = {
         "timing": _timing(spec.window_ms),
         "target": target_of(spec, has_content=has_content) if spec.target else _TASK,
         "retry": _retry(spec.max_attempts, spec.initial_backoff_ms, spec.max_backoff_ms),
         "timeout_s": to_seconds(spec.timeout_ms),
     }
     if spec.start_deadline_ms >= 0:
-        members["start_deadline_s"] = to_seconds(spec.start_deadline_ms)
-    members["labels"] = spec.labels  # in the order of the contract's model, for those that are written by hand
-    return members
+        fields["start_deadline_s"] = to_seconds(spec.start_deadline_ms)
+    fields["labels"] = spec.labels  # in the order of the contract's model, for those that are written by hand
+    return fields
 
 
 def target_of(spec: JobSpec, *, has_content: bool) -> Raw:
@@ -166,33 +165,33 @@ def _retry(max_attempts: int, initial_ms: int, max_ms: int) -> RetryInfo:
     return RetryInfo(max_attempts=max_attempts, initial_backoff_s=to_seconds(initial_ms), max_backoff_s=to_seconds(max_ms))
 
 
-def _ties(state: JobState) -> dict[str, Any]:
+def _origin_fields(state: JobState) -> dict[str, Any]:
     """What ties a job to its schedule, its flow and its key."""
     run = state.run
     if run is None:
         return {}
-    members: dict[str, Any] = {"schedule": run.schedule, "trigger": _TRIGGER_NAMES[run.cause]} if run.schedule else {}
+    fields: dict[str, Any] = {"schedule": run.schedule, "trigger": _TRIGGER_NAMES[run.cause]} if run.schedule else {}
     if state.job_key:
-        members["job_key"] = state.job_key
+        fields["job_key"] = state.job_key
     if run.flow_run:
-        members |= {"flow_run": format_job_id(run.flow_run), "flow_task": run.flow_task}
+        fields |= {"flow_run": format_job_id(run.flow_run), "flow_task": run.flow_task}
     if run.scheduled_for_ms >= 0:
-        members["scheduled_for"] = format_instant(run.scheduled_for_ms)
+        fields["scheduled_for"] = format_instant(run.scheduled_for_ms)
     # The next run covers an occurrence that was skipped, or cancelled ahead of its time.
     was_no_run = state.status == Status.SKIPPED or (state.status == Status.CANCELLED and run.phase == Phase.NEXT)
     if run.from_ms >= 0 and (run.flow_run or not was_no_run):
         to_ms = run.scheduled_for_ms if run.to_ms == -1 else run.to_ms
-        members["data_interval"] = IntervalInfo(from_=format_instant(run.from_ms), to=format_instant(to_ms))
+        fields["data_interval"] = IntervalInfo(from_=format_instant(run.from_ms), to=format_instant(to_ms))
     if run.nominal:
-        members["scheduled_local"] = run.nominal
-    return members
+        fields["scheduled_local"] = run.nominal
+    return fields
 
 
-def spec_words(spec: JobSpec) -> tuple[bytes, bytes, bytes]:
+def spec_fragments(spec: JobSpec) -> tuple[bytes, bytes, bytes]:
     """(`timing`, the members from `retry` on, each with a comma before it, `target`), for jobs that are written by hand."""
-    members = _asked(spec)
-    timing, target = members.pop("timing"), members.pop("target")
-    return encode(timing), b"," + encode(members)[1:-1], encode(target)
+    fields = _option_fields(spec)
+    timing, target = fields.pop("timing"), fields.pop("target")
+    return encode(timing), b"," + encode(fields)[1:-1], encode(target)
 
 
 def etag(version: int) -> bytes:
@@ -202,30 +201,22 @@ def etag(version: int) -> bytes:
 # --- claims ---------------------------------------------------------------------------------------------------------------------
 
 
-def claimed(jobs: Sequence[ClaimedJob]) -> bytes:
-    """The answer to a claim."""
-    if BATCHES is None:
-        return b'{"jobs":[' + b",".join(map(_claimed_job, jobs)) + b"]}"
-    body: bytes = BATCHES.claimed_json(jobs, _claim_words, _claimed_job)
-    return body
-
-
-def _claim_words(spec: JobSpec) -> tuple[bytes, bytes]:
-    """(what stands in the place of the payload, if anything; the members from `timeout_s` on): the same for most jobs."""
+def claim_fragments(spec: JobSpec) -> tuple[bytes, bytes]:
+    """(what stands in the index of the payload, if anything; the members from `timeout_s` on): the same for most jobs."""
     head = b'"payload_ref":' + encode(spec.payload_ref) if spec.payload_ref else b""
-    return head, encode(_claim_members(spec))[1:]
+    return head, encode(_claim_fields(spec))[1:]
 
 
-def _claim_members(spec: JobSpec) -> dict[str, Any]:
-    members = {"timeout_s": to_seconds(spec.timeout_ms), "max_attempts": spec.max_attempts, "labels": spec.labels}
-    return members | {"traceparent": spec.traceparent} if spec.traceparent else members
+def _claim_fields(spec: JobSpec) -> dict[str, Any]:
+    fields = {"timeout_s": to_seconds(spec.timeout_ms), "max_attempts": spec.max_attempts, "labels": spec.labels}
+    return fields | {"traceparent": spec.traceparent} if spec.traceparent else fields
 
 
-def _claimed_job(item: ClaimedJob) -> bytes:
-    return encode(ClaimedJobInfo(**claimed_members(item)))
+def claimed_job_json(item: ClaimedJob) -> bytes:
+    return encode(ClaimedJobInfo(**claimed_fields(item)))
 
 
-def claimed_members(item: ClaimedJob) -> dict[str, Any]:
+def claimed_fields(item: ClaimedJob) -> dict[str, Any]:
     """Of `ClaimedJobInfo`."""
     state, spec = item.state, item.spec
     job_id = format_job_id(state.job_id)
@@ -240,8 +231,8 @@ def claimed_members(item: ClaimedJob) -> dict[str, Any]:
         "run_at": format_instant(state.run_at_ms),
         "fire_at": format_instant(state.fire_at_ms),
         **_content(spec, item.payload),
-        **_claim_members(spec),
-        **_ties(state),
+        **_claim_fields(spec),
+        **_origin_fields(state),
     }
 
 
@@ -299,7 +290,7 @@ def lateness(quantiles: Quantiles | None) -> LatenessInfo:
 def schedule(record: ScheduleRecord, *, has_content: bool = True) -> schedule_schemas.Schedule:
     definition, course = record.definition, record.course
     deadline_ms = definition.starting_deadline_ms
-    shown = schedule_schemas.Schedule(
+    rendered = schedule_schemas.Schedule(
         schedule_id=format_schedule_id(definition.schedule_id),
         name=definition.name,
         words=record.words,
@@ -326,30 +317,30 @@ def schedule(record: ScheduleRecord, *, has_content: bool = True) -> schedule_sc
         time_zone_data=(course.zone_version or None) if definition.cron else None,
     )
     if definition.cron:
-        shown.cron, shown.time_zone = definition.cron, definition.zone
+        rendered.cron, rendered.time_zone = definition.cron, definition.zone
     elif definition.every_ms:
-        shown.every_s, shown.anchor_at = to_seconds(definition.every_ms), format_instant(definition.anchor_ms)
-    return shown
+        rendered.every_s, rendered.anchor_at = to_seconds(definition.every_ms), format_instant(definition.anchor_ms)
+    return rendered
 
 
 def _template(definition: Definition, has_content: bool) -> schedule_schemas.JobTemplateInfo:
     spec = decode_spec(definition.spec)
     content = _content(spec, definition.payload) if has_content else {}
-    asked = _asked_of_flow(spec, has_content) if spec.graph else _asked(spec, has_content)
-    return schedule_schemas.JobTemplateInfo(queue=definition.queue, priority=PRIORITY_NAMES[definition.priority], **content, **asked)
+    options = _flow_option_fields(spec, has_content) if spec.graph else _option_fields(spec, has_content)
+    return schedule_schemas.JobTemplateInfo(queue=definition.queue, priority=PRIORITY_NAMES[definition.priority], **content, **options)
 
 
-def _asked_of_flow(spec: JobSpec, has_content: bool) -> dict[str, Any]:
+def _flow_option_fields(spec: JobSpec, has_content: bool) -> dict[str, Any]:
     graph = decode_graph(spec.graph)
-    shown = {}
+    rendered = {}
     for task in graph.tasks:
         own = decode_spec(task.spec)
-        members = shown[task.name] = _in_graph(graph, task) | _asked(own, has_content)
+        fields = rendered[task.name] = _in_graph(graph, task) | _option_fields(own, has_content)
         if has_content and (task.payload or own.payload_ref):
-            members |= _content(own, task.payload)
+            fields |= _content(own, task.payload)
         if task.priority != -1:
-            members["priority"] = PRIORITY_NAMES[task.priority]
-    return {"timing": _timing(spec.window_ms), "labels": spec.labels, "tasks": Raw(encode(shown))}
+            fields["priority"] = PRIORITY_NAMES[task.priority]
+    return {"timing": _timing(spec.window_ms), "labels": spec.labels, "tasks": Raw(encode(rendered))}
 
 
 def _last_run(record: JobRecord) -> schedule_schemas.LastRun:

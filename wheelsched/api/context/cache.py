@@ -9,7 +9,7 @@ from weakref import WeakValueDictionary
 
 # Queries are the callers' to choose. Beyond this, answers are made each time.
 _BYTES_MAX: Final = 32 * 1024 * 1024
-_ANSWERS_MAX: Final = 4_096
+_ENTRIES_MAX: Final = 4_096
 
 
 class ResponseCache:
@@ -17,16 +17,16 @@ class ResponseCache:
         self._bodies: dict[Hashable, bytes] = {}
         self._making: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
 
-    async def get(self, key: Hashable, keep_s: float, make: Callable[[], Awaitable[bytes]]) -> bytes:
+    async def get(self, key: Hashable, ttl_s: float, make: Callable[[], Awaitable[bytes]]) -> bytes:
         """What `make` gave within `keep_s` of real time, or gives now. `key` holds all that the answer depends on, the tenant included."""
         if (body := self._bodies.get(key)) is not None:
             return body
         async with self._making.setdefault(key, asyncio.Lock()):
             if (body := self._bodies.get(key)) is None:
                 body = await make()
-                if len(self._bodies) < _ANSWERS_MAX and sum(map(len, self._bodies.values())) + len(body) <= _BYTES_MAX:
+                if len(self._bodies) < _ENTRIES_MAX and sum(map(len, self._bodies.values())) + len(body) <= _BYTES_MAX:
                     self._bodies[key] = body
-                    asyncio.get_running_loop().call_later(keep_s, self._bodies.pop, key, b"")
+                    asyncio.get_running_loop().call_later(ttl_s, self._bodies.pop, key, b"")
         return body
 
     def clear(self) -> None:

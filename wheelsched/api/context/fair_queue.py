@@ -54,10 +54,10 @@ class RequestLane(IntEnum):
 class FairQueueSlot:
     """A request's share of the loop. It ends with its `with` block, or earlier if the request only waits."""
 
-    __slots__ = ("_turns", "began_s", "size")
+    __slots__ = ("_queue", "began_s", "size")
 
-    def __init__(self, turns: FairQueue, size: int, began_s: float) -> None:
-        self._turns, self.size, self.began_s = turns, size, began_s
+    def __init__(self, queue: FairQueue, size: int, began_s: float) -> None:
+        self._queue, self.size, self.began_s = queue, size, began_s
 
     def __enter__(self) -> None:
         ON_WAIT_FOR_LEADER.set(self.end)
@@ -67,7 +67,7 @@ class FairQueueSlot:
         ON_WAIT_FOR_LEADER.set(None)
 
     def end(self) -> None:
-        self._turns.end(self)
+        self._queue.end(self)
 
 
 class FairQueue:
@@ -87,7 +87,7 @@ class FairQueue:
         self._weight = weight
         self._on_waited_s = on_waited_s
         self._items_max = items_max
-        self._under_way = 0
+        self._in_flight = 0
         self._last_tenant, self._alone_from_s = "", 0.0
         # In the order of their turns, which the first one has. A tenant is here while a call of it waits.
         self._waiting: dict[str, deque[_Waiting]] = {}
@@ -105,37 +105,37 @@ class FairQueue:
 
     async def take(self, tenant: str, size: int) -> FairQueueSlot:
         """Wait for a turn for `size` items."""
-        turn = self.try_take(tenant, size)
-        if turn is None:
+        slot = self.try_take(tenant, size)
+        if slot is None:
             await self.wait(tenant, size)
-            turn = self._hold(size)
-        return turn
+            slot = self._hold(size)
+        return slot
 
-    def end(self, turn: FairQueueSlot) -> None:
+    def end(self, slot: FairQueueSlot) -> None:
         """End a turn, unless it has ended already."""
-        if turn in self._held:
-            del self._held[turn]
-            self.leave(turn.size)
+        if slot in self._held:
+            del self._held[slot]
+            self.leave(slot.size)
 
     def _hold(self, size: int) -> FairQueueSlot:
-        turn = FairQueueSlot(self, size, self._loop.time())
-        self._held[turn] = None
-        return turn
+        slot = FairQueueSlot(self, size, self._loop.time())
+        self._held[slot] = None
+        return slot
 
     def _end_overdue(self) -> None:
         """End the turns that have lasted `HOLD_S_MAX`, and look again for as long as requests wait."""
         latest_s = self._loop.time() - HOLD_S_MAX
-        for turn in [*takewhile(lambda held: held.began_s <= latest_s, self._held)]:
-            self.end(turn)
+        for slot in [*takewhile(lambda held: held.began_s <= latest_s, self._held)]:
+            self.end(slot)
         self._overdue_timer = self._loop.call_later(HOLD_S_MAX / 8, self._end_overdue) if self._waiting else None
 
     def enter(self, tenant: str, size: int) -> bool:
         """Begin a call of `size` items; False where it has to `wait` first. Each call that began is to `leave`."""
         if tenant != self._last_tenant:
             self._last_tenant, self._alone_from_s = tenant, self._loop.time() + ALONE_AFTER_S
-        if self._waiting or not self._has_room(size):
+        if self._waiting or not self._has_capacity(size):
             return False
-        self._under_way += size
+        self._in_flight += size
         return True
 
     async def pass_through(self, tenant: str, size: int) -> None:
@@ -145,59 +145,59 @@ class FairQueue:
         self.leave(size)
 
     def leave(self, size: int) -> None:
-        self._under_way -= size
+        self._in_flight -= size
         if self._waiting:
-            self._let_in()
+            self._admit_waiting()
 
     @property
     def waiting_count(self) -> int:
         return sum(map(len, self._waiting.values()))
 
-    def _has_room(self, size: int) -> bool:
+    def _has_capacity(self, size: int) -> bool:
         """One that is larger than all that may be under way goes when it is alone."""
-        total = self._under_way + size
-        if not self._under_way or total <= self._items_max:
+        total = self._in_flight + size
+        if not self._in_flight or total <= self._items_max:
             return True
         return total <= 2 * self._items_max and len(self._waiting) < 2 and self._loop.time() >= self._alone_from_s
 
     async def wait(self, tenant: str, size: int) -> None:
         """Return when it is the call's turn, and it has begun."""
-        turn: asyncio.Future[None] = self._loop.create_future()
+        slot: asyncio.Future[None] = self._loop.create_future()
         if tenant not in self._waiting:
             self._waiting[tenant] = deque()
             self._credit[tenant] = 0
-        self._waiting[tenant].append((size, turn))
+        self._waiting[tenant].append((size, slot))
         since_s = time.monotonic()
         if self._overdue_timer is None:
             self._end_overdue()
         try:
-            await turn
+            await slot
             self._on_waited_s(time.monotonic() - since_s)
         except asyncio.CancelledError:
-            if turn.done() and not turn.cancelled():
-                self._under_way -= size  # it was let in, and is gone
-            self._let_in()
+            if slot.done() and not slot.cancelled():
+                self._in_flight -= size  # it was let in, and is gone
+            self._admit_waiting()
             raise
 
-    def _let_in(self) -> None:
+    def _admit_waiting(self) -> None:
         """Let in whose turn it is, while there is room."""
         while self._waiting:
             tenant = next(iter(self._waiting))
-            calls = self._waiting[tenant]
-            while calls and calls[0][1].cancelled():
-                calls.popleft()
-            if not calls:
+            requests = self._waiting[tenant]
+            while requests and requests[0][1].cancelled():
+                requests.popleft()
+            if not requests:
                 del self._waiting[tenant], self._credit[tenant]
                 continue
-            size, turn = calls[0]
+            size, slot = requests[0]
             if size > self._credit[tenant]:
                 # Its turn is over. It comes again with more, until even its largest call has had enough.
                 self._waiting[tenant] = self._waiting.pop(tenant)
                 self._credit[tenant] += QUANTUM * self._weight(tenant)
                 continue
-            if not self._has_room(size):
+            if not self._has_capacity(size):
                 return
-            calls.popleft()
+            requests.popleft()
             self._credit[tenant] -= size
-            self._under_way += size
-            turn.set_result(None)
+            self._in_flight += size
+            slot.set_result(None)

@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+import time
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from wheelsched.runtime.metrics import Histogram, Samples
+import structlog
+
+from wheelsched.core.errors import Forbidden, QuotaExceeded, Unauthenticated, WheelschedError
+from wheelsched.runtime.metrics import Histogram, Samples, by_label
 
 # From one call's share of a loop's turn to the longest poll.
 _BOUNDS_S: Final = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1, 5, 10, 60)
+_LINES_A_SECOND: Final = 10
+# Shown from the start, for a rate cannot be taken of a series that begins at 1.
+_QUOTAS: Final = ("creates_per_s", "max_pending", "max_stored_bytes", "max_due_per_minute", "queues", "tokens")
+log = structlog.get_logger(__name__)
 
 
 class RouteCounter:
@@ -38,12 +47,12 @@ class ConnectionStatistics:
 class RequestMetrics:
     """Calls by route, and what the server counts of connections."""
 
-    __slots__ = ("_calls", "_routes", "connections", "given_back", "refused_connections", "unrouted")
+    __slots__ = ("_counters", "_routes", "connections", "given_back", "refused_connections", "unrouted")
 
     def __init__(self, routes: Sequence[tuple[str, str]]) -> None:
         """`routes`: method and path of each."""
         self._routes = routes
-        self._calls = [RouteCounter() for _ in routes]
+        self._counters = [RouteCounter() for _ in routes]
         # Calls of no route: unknown paths, methods a path does not have, lines that could not be read.
         self.unrouted = RouteCounter()
         self.connections = 0
@@ -51,18 +60,41 @@ class RequestMetrics:
         self.given_back = 0
 
     def of(self, route_index: int) -> RouteCounter:
-        return self._calls[route_index] if route_index >= 0 else self.unrouted
+        return self._counters[route_index] if route_index >= 0 else self.unrouted
 
     def statistics(self) -> ConnectionStatistics:
-        requests = sum(sum(call.statuses.values()) for call in (*self._calls, self.unrouted))
+        requests = sum(sum(counter.statuses.values()) for counter in (*self._counters, self.unrouted))
         return ConnectionStatistics(self.connections, requests, self.refused_connections, self.given_back)
 
     def samples(self) -> Samples:
-        for labels, call in (*zip(self._routes, self._calls, strict=True), (("", ""), self.unrouted)):
-            for status, count in sorted(call.statuses.items()):
+        for labels, counter in (*zip(self._routes, self._counters, strict=True), (("", ""), self.unrouted)):
+            for status, count in sorted(counter.statuses.items()):
                 yield "http_requests_total", (*labels, str(status)), count
-            if call.statuses:
-                yield "http_request_seconds", labels, call.seconds
+            if counter.statuses:
+                yield "http_request_seconds", labels, counter.seconds
         yield "http_connections", (), self.connections
         yield "http_connections_refused_total", (), self.refused_connections
         yield "http_claims_given_back_total", (), self.given_back
+
+
+class RejectionMetrics:
+    def __init__(self) -> None:
+        self.by_code = Counter({Unauthenticated.code: 0, Forbidden.code: 0})
+        self.by_quota = Counter(dict.fromkeys(_QUOTAS, 0))
+        self._second = self._lines = 0
+
+    def note(self, error: WheelschedError, request_id: str, action: str) -> None:
+        """`action`: the operation's id. Its path is not logged, for a lease token may stand in it."""
+        if isinstance(error, QuotaExceeded):
+            self.by_quota[error.quota] += 1
+        elif error.code in self.by_code:
+            self.by_code[error.code] += 1
+            if (second := int(time.monotonic())) != self._second:
+                self._second, self._lines = second, 0
+            self._lines += 1
+            if self._lines <= _LINES_A_SECOND:
+                log.info("call_refused", code=error.code, action=action, request_id=request_id, detail=error.detail)
+
+    def samples(self) -> Samples:
+        yield from by_label("auth_refusals_total", self.by_code.items())
+        yield from by_label("quota_refusals_total", self.by_quota.items())

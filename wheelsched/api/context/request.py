@@ -24,7 +24,7 @@ class Request(msgspec.Struct, gc=False):
     """`name` is the decoded `{…}` of the path, "" where it has none; `query` maps each name to its values in order. `tenant`: whose things
     it is about; empty, of the few calls that may concern several: all."""
 
-    front: SharedState
+    shared: SharedState
     method: str
     path: str
     headers: Mapping[str, str]
@@ -54,13 +54,13 @@ class Request(msgspec.Struct, gc=False):
 
 
 class Response(msgspec.Struct, gc=False):
-    """`headers` are whole lines, CRLF included. `hand_out`: jobs that go back if the answer does not arrive."""
+    """`headers` are whole lines, CRLF included. `claimed_jobs`: jobs that go back if the answer does not arrive."""
 
     status: int
     body: bytes
     content_type: bytes = JSON
     headers: tuple[bytes, ...] = ()
-    hand_out: list[ClaimedJob] | None = None
+    claimed_jobs: list[ClaimedJob] | None = None
     payload_ref: str = ""  # instead of `body`: the node that was called opens this blob, and has it in `download`
     download: Download | None = None
     may_be_stored: bool = False  # by a browser, which asks before each use

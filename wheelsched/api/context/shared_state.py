@@ -8,8 +8,7 @@ from typing import Any
 
 from wheelsched.api.context.cache import ResponseCache
 from wheelsched.api.context.fair_queue import URGENT_ITEMS_MAX, FairQueue, RequestLane
-from wheelsched.api.context.metrics import RequestMetrics
-from wheelsched.api.context.refusals import RejectionMetrics
+from wheelsched.api.context.metrics import RejectionMetrics, RequestMetrics
 from wheelsched.core.clock import Clock
 from wheelsched.core.ids import CreationOrder
 from wheelsched.services.tenants.auth import AccessControl
@@ -22,17 +21,17 @@ class SharedState:
 
     __slots__ = (
         "_access",
-        "ask",
+        "blob_queue",
         "cache",
         "counters",
         "document",
         "draining",
         "lanes",
         "orders",
-        "refusals",
+        "rejections",
         "result_waits",
-        "store_turns",
-        "turns",
+        "subrequest",
+        "work_queue",
     )
 
     def __init__(
@@ -42,19 +41,20 @@ class SharedState:
         document: Callable[[], bytes],
         access: AccessControl,
         on_waited_s: Callable[[float], None],
-        ask: Callable[..., Awaitable[Any]],
+        subrequest: Callable[..., Awaitable[Any]],
     ) -> None:
-        self.ask = ask
+        self.subrequest = subrequest
         self.orders = CreationOrder(clock)
-        self.turns = FairQueue(access.weight_of, on_waited_s=on_waited_s)
+        self.work_queue = FairQueue(access.weight_of, on_waited_s=on_waited_s)
         self.lanes = [
-            self.turns if lane is RequestLane.WORK else FairQueue(access.weight_of, free_items_max=URGENT_ITEMS_MAX) for lane in RequestLane
+            self.work_queue if lane is RequestLane.WORK else FairQueue(access.weight_of, free_items_max=URGENT_ITEMS_MAX)
+            for lane in RequestLane
         ]
         # Of calls that may wait for an object store: one that hangs holds up no others.
-        self.store_turns = FairQueue(access.weight_of)
+        self.blob_queue = FairQueue(access.weight_of)
         self.cache = ResponseCache()
         self.counters = counters
-        self.refusals = RejectionMetrics()
+        self.rejections = RejectionMetrics()
         self.document = document
         self.draining = False
         self.result_waits = Counter[str]()  # by tenant, the requests that wait for a job to finish

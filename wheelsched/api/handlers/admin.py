@@ -27,7 +27,7 @@ async def readyz(node: Node, request: Request) -> Response:
     found = node.readiness()
     reasons = list(found.reasons)
     is_ready = found.ready
-    if request.front.draining:
+    if request.shared.draining:
         is_ready = False
         reasons.append("the node is shutting down")
     return Response(200 if is_ready else 503, encode(Ready(ready=is_ready, reasons=reasons)))
@@ -38,11 +38,13 @@ async def status(node: Node, request: Request) -> Response:
 
 
 async def metrics(node: Node, request: Request) -> Response:
-    return Response(200, await node.metrics.render(chain(request.front.counters.samples(), request.front.refusals.samples())), CONTENT_TYPE)
+    return Response(
+        200, await node.metrics.render(chain(request.shared.counters.samples(), request.shared.rejections.samples())), CONTENT_TYPE
+    )
 
 
 async def openapi(node: Node, request: Request) -> Response:
-    return Response(200, request.front.document())
+    return Response(200, request.shared.document())
 
 
 async def clock(node: Node, request: Request) -> Response:
@@ -56,7 +58,7 @@ async def advance(node: Node, request: Request) -> Response:
     return _now(now_ms)
 
 
-def demand_virtual(node: Node) -> None:
+def require_virtual_clock(node: Node) -> None:
     """Of both calls on the clock, before anything else is looked at."""
     if not node.clock_is_virtual:
         raise NotFound("this node uses the real clock; start it with `wheelsched dev --clock virtual` to control time")

@@ -8,9 +8,8 @@ from typing import Any, Final, Literal, TypeVar, cast
 
 from msgspec import UNSET, Raw, UnsetType
 
-from wheelsched.api.codec import responses
-from wheelsched.api.codec.batch_items import decode_envelope, in_turns, refused, results_json
-from wheelsched.api.codec.fast_path import BATCHES
+from wheelsched.api.codec import fast_path, responses
+from wheelsched.api.codec.batch_items import decode_envelope, enumerate_yielding, error_result
 from wheelsched.api.codec.job_spec import too_large
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import ids, limits
@@ -55,9 +54,7 @@ _OUTCOMES: Final = {
 _OUTCOME_NUMBERS: Final = (_OUTCOMES["succeeded"], _OUTCOMES["retryable_failure"], _OUTCOMES["fatal_failure"], _OUTCOMES["cancelled"])
 _RETRYING: Final = int(Status.RETRYING)
 _ITEMS_AT_ONCE: Final = 100
-_SHOWN_BYTES_MAX: Final = 60
-# A longer body is decoded item by item, other connections in between; a scan of this is about a millisecond.
-_SCAN_BYTES_MAX: Final = 1024 * 1024
+_QUOTED_BYTES_MAX: Final = 60
 _BATCH_OPAQUE: Final = frozenset({"heartbeats", "completions"})
 
 
@@ -98,25 +95,25 @@ async def heartbeat_batch(node: Node, request: Request) -> Response:
     batch = await decode_envelope(HeartbeatBatch, request.body, _BATCH_OPAQUE)
     check_item_count(batch.heartbeats, "heartbeats")
     results: dict[int, HeartbeatResult] = {}
-    places: list[int] = []
+    indexes: list[int] = []
     beats: list[Beat] = []
-    async for place, body in in_turns(batch.heartbeats, _ITEMS_AT_ONCE):
+    async for index, body in enumerate_yielding(batch.heartbeats, _ITEMS_AT_ONCE):
         strict_json.check_depth(body, around=2)
         try:
             model = strict_json.decode_part(BatchHeartbeat, body)
             token = _token(model.token)
             beats.append((*token, *_heartbeat(model)))
-            places.append(place)
+            indexes.append(index)
         except WheelschedError as error:
-            results[place] = refused(HeartbeatResult, error, request.request_id)
-    for place, reply in zip(places, await node.heartbeat_many(beats, tenant=request.tenant), strict=True):
-        results[place] = beat_result(reply, request.request_id)
-    return ok(HeartbeatResults(results=[results[place] for place in range(len(results))]))
+            results[index] = error_result(HeartbeatResult, error, request.request_id)
+    for index, reply in zip(indexes, await node.heartbeat_many(beats, tenant=request.tenant), strict=True):
+        results[index] = beat_result(reply, request.request_id)
+    return ok(HeartbeatResults(results=[results[index] for index in range(len(results))]))
 
 
 def beat_result(reply: HeartbeatReply, request_id: str) -> HeartbeatResult:
     if reply.refusal:
-        return refused(HeartbeatResult, refusal(reply), request_id)
+        return error_result(HeartbeatResult, refusal(reply), request_id)
     return HeartbeatResult(status=200, lease_expires_at=format_instant(reply.lease_expires_at_ms), cancel_requested=reply.cancel_requested)
 
 
@@ -174,17 +171,14 @@ async def complete_all(node: Node, request: Request, ends: list[End]) -> bytes:
 
 def ended_json(replies: Sequence[Reply | WheelschedError], request_id: str) -> bytes:
     def result(reply: Reply | WheelschedError) -> bytes:
-        return encode(end_result(reply, request_id) if isinstance(reply, Reply) else refused(CompletionResult, reply, request_id))
+        return encode(end_result(reply, request_id) if isinstance(reply, Reply) else error_result(CompletionResult, reply, request_id))
 
-    if BATCHES is None:
-        return results_json([*map(result, replies)])
-    body: bytes = BATCHES.ended_json(replies, result, responses.STATUS_NAMES, _RETRYING)
-    return body
+    return fast_path.completions_json(replies, result)
 
 
 def end_result(reply: Reply, request_id: str) -> CompletionResult:
     if reply.refusal:
-        return refused(CompletionResult, refusal(reply), request_id)
+        return error_result(CompletionResult, refusal(reply), request_id)
     ended = _ended(reply)
     return CompletionResult(status=200, job_id=ended.job_id, job_status=ended.status, next_attempt_at=ended.next_attempt_at)
 
@@ -192,9 +186,7 @@ def end_result(reply: Reply, request_id: str) -> CompletionResult:
 async def read_ends(node: Node, body: bytes, kind: type[Envelope]) -> tuple[Envelope, list[End]]:
     """A body that may have `completions`, and those: each checked, or refused by itself."""
     strict_json.check_utf8(body)
-    scanned = None
-    if BATCHES is not None and len(body) <= _SCAN_BYTES_MAX:
-        scanned = BATCHES.scan_completions(body, node.settings.limits.payload_bytes, limits.ERROR_BYTES_MAX, _OUTCOME_NUMBERS)
+    scanned = fast_path.scan_completions(body, node.settings.limits.payload_bytes, limits.ERROR_BYTES_MAX, _OUTCOME_NUMBERS)
     items: list[Any]
     model: CompletionBatch | ClaimRequest
     if scanned is not None and issubclass(kind, ClaimRequest):
@@ -205,9 +197,9 @@ async def read_ends(node: Node, body: bytes, kind: type[Envelope]) -> tuple[Enve
         model = await decode_envelope(kind, body, _BATCH_OPAQUE)
         items = [*(model.completions or ())]
         check_item_count(items, "completions")
-    if odd := [place for place, item in enumerate(items) if type(item) is not tuple]:
-        async for number, item in in_turns([items[place] for place in odd], _ITEMS_AT_ONCE):
-            items[odd[number]] = _item(node, item)
+    if unparsed := [index for index, item in enumerate(items) if type(item) is not tuple]:
+        async for number, item in enumerate_yielding([items[index] for index in unparsed], _ITEMS_AT_ONCE):
+            items[unparsed[number]] = _item(node, item)
     return cast(Envelope, model), items
 
 
@@ -224,7 +216,7 @@ def _cut_error(raw: bytes) -> bytes:
     """Text or an object as it came, or cut to 4 KiB: text at its end, an object at its longest texts, so that it stays JSON."""
     first = raw[:1]
     if first not in (b'"', b"{"):
-        start = raw[:_SHOWN_BYTES_MAX].decode("utf-8", "ignore") + "…" * (len(raw) > _SHOWN_BYTES_MAX)
+        start = raw[:_QUOTED_BYTES_MAX].decode("utf-8", "ignore") + "…" * (len(raw) > _QUOTED_BYTES_MAX)
         raise invalid("/error", f"error {start} must be a string or an object")
     most = limits.ERROR_BYTES_MAX
     if len(raw) <= most:

@@ -7,8 +7,8 @@ from typing import Any, Final
 import msgspec
 
 from wheelsched.api.codec import cursors
+from wheelsched.api.codec.query_params import bound_of
 from wheelsched.api.context.request import Request, Response, ok
-from wheelsched.api.handlers import jobs
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import shown
@@ -21,7 +21,7 @@ _DETAIL_BYTES_MAX: Final = 2_048
 # A longer body is told by its length: nobody waits for it to be read twice.
 _BODY_BYTES_MAX: Final = 64 * 1_024
 _HIDDEN: Final = frozenset({"payload", "headers", "body"})
-_WORD_LENGTH_MAX: Final = 255
+_FILTER_LENGTH_MAX: Final = 255
 # More than clocks of nodes differ by, and less than it takes until the name of a deleted tenant is free.
 _SKEW_MS: Final = 2_000
 
@@ -30,7 +30,7 @@ def author_of(node: Node, request: Request, action: str) -> Author:
     """Whoever makes this call, with all that the record is to tell of it."""
     caller = request.caller
     # In the order in which they came, and on no other node the same.
-    number = request.front.orders.take() << 10 | node.rng.getrandbits(10)
+    number = request.shared.orders.take() << 10 | node.rng.getrandbits(10)
     return Author(caller.name, caller.token_id, action, _detail(request.body), node.clock.wall_ms(), number)
 
 
@@ -49,23 +49,23 @@ def _detail(body: bytes) -> str:
 
 def _without_secrets(value: Any) -> Any:
     if isinstance(value, dict):
-        return {name: _without_secrets(member) for name, member in value.items() if name not in _HIDDEN}
-    return [_without_secrets(member) for member in value] if isinstance(value, list) else value
+        return {name: _without_secrets(item) for name, item in value.items() if name not in _HIDDEN}
+    return [_without_secrets(item) for item in value] if isinstance(value, list) else value
 
 
 async def list_entries(node: Node, request: Request) -> Response:
     query = request.query
     wanted = AuditFilter(
         request.tenant or None,
-        _word(query, "actor"),
-        _word(query, "action"),
-        max(jobs.bound_of(query, "from", 0), _own_since_ms(node, request)),
-        jobs.bound_of(query, "to", 1 << 62),
+        _filter_value(query, "actor"),
+        _filter_value(query, "action"),
+        max(bound_of(query, "from", 0), _own_since_ms(node, request)),
+        bound_of(query, "to", 1 << 62),
     )
     limit = cursors.limit_of(query)
-    seal = cursors.CursorCodec(node.settings.cluster.name, "audit", repr(wanted))
-    rows, after = await node.audit.page(wanted, after=cursors.position_of(query, seal) or b"", limit=limit)
-    return ok(AuditPage(entries=[_entry(row) for row in rows], next_cursor=seal.cursor(after)))
+    codec = cursors.CursorCodec(node.settings.cluster.name, "audit", repr(wanted))
+    rows, after = await node.audit.page(wanted, after=cursors.position_of(query, codec) or b"", limit=limit)
+    return ok(AuditPage(entries=[_entry(row) for row in rows], next_cursor=codec.cursor(after)))
 
 
 def _own_since_ms(node: Node, request: Request) -> int:
@@ -74,10 +74,10 @@ def _own_since_ms(node: Node, request: Request) -> int:
     return 0 if row is None else max(row.created_at_ms - _SKEW_MS, 0)
 
 
-def _word(query: dict[str, list[str]], name: str) -> str:
+def _filter_value(query: dict[str, list[str]], name: str) -> str:
     text = query.get(name, [""])[0]
-    if name in query and not 0 < len(text) <= _WORD_LENGTH_MAX:
-        raise invalid(f"?{name}", f"{name} {shown(text)} has {len(text)} characters; 1 to {_WORD_LENGTH_MAX} are allowed")
+    if name in query and not 0 < len(text) <= _FILTER_LENGTH_MAX:
+        raise invalid(f"?{name}", f"{name} {shown(text)} has {len(text)} characters; 1 to {_FILTER_LENGTH_MAX} are allowed")
     return text
 
 

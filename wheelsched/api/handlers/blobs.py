@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Sequence
 from typing import Final
 
 from wheelsched.api.context.request import Request, Response
-from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable, WheelschedError
+from wheelsched.core.errors import NotFound
 from wheelsched.core.schemas.jobs import BlobInfo
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import encode, shown
-from wheelsched.model.blobs import cannot_be_named, named_by
 from wheelsched.node import Node
 
 OCTETS: Final = b"application/octet-stream"
-_LOOKED_UP_AT_ONCE: Final = 8
 
 
 async def upload(node: Node, request: Request) -> Response:
@@ -37,36 +33,3 @@ async def with_blob(node: Node, tenant: str, ref: str, headers: tuple[bytes, ...
     if found is None:
         raise NotFound(f"blob {shown(ref)[1:-1]} not found")
     return Response(200, b"", OCTETS, headers, download=found)
-
-
-async def check(node: Node, tenant: str, spec: bytes) -> None:
-    """Raise unless the tenant has the blobs that a `JobSpec` names. Whether they are young enough is decided in the log."""
-    for ref, pointer in named_by(spec).items():
-        await check_ref(node, tenant, ref, pointer)
-
-
-async def check_ref(node: Node, tenant: str, ref: str, pointer: str = "/payload_ref") -> None:
-    try:
-        found = await node.blobs.open(tenant, ref)
-    except NotFound as error:
-        raise invalid(pointer, error.detail) from None
-    if found is None:
-        raise invalid(pointer, cannot_be_named(ref))
-
-
-async def refusals(node: Node, tenant: str, specs: Sequence[bytes]) -> dict[bytes, WheelschedError]:
-    """What `check` raises, by spec. A store that has failed is not waited for again."""
-    refused: dict[bytes, WheelschedError] = {}
-    left = iter(set(specs))
-
-    async def check_next_ones() -> None:
-        for spec in left:
-            try:
-                await check(node, tenant, spec)
-            except InvalidRequest as error:
-                refused[spec] = error
-            except Unavailable as error:
-                refused.update(dict.fromkeys((spec, *left), error))
-
-    await asyncio.gather(*(check_next_ones() for _ in range(_LOOKED_UP_AT_ONCE)))
-    return refused

@@ -39,7 +39,7 @@ _COMMANDS_AT_ONCE: Final = 50
 _Command = Cancel | RunNow | Redrive | Discard
 
 
-class _Verb(NamedTuple):
+class _Action(NamedTuple):
     """`changes`: statuses that it applies to; `leaves`: those in which a job is as the caller wants it already."""
 
     name: str
@@ -48,11 +48,11 @@ class _Verb(NamedTuple):
 
 
 _TIMED: Final = frozenset({Status.SCHEDULED, Status.RETRYING})
-_CANCEL: Final = _Verb("cancel", _TIMED | {Status.QUEUED, Status.RUNNING}, (Status.CANCEL_REQUESTED, Status.CANCELLED))
-_RUN: Final = _Verb("run", _TIMED, (Status.QUEUED, Status.RUNNING))
-_REDRIVE: Final = _Verb("redrive", frozenset({Status.DEAD}))
-_DISCARD: Final = _Verb("discard", frozenset({Status.DEAD}))
-_DISCARD_FINISHED: Final = _Verb("discard finished", FINAL)
+_CANCEL: Final = _Action("cancel", _TIMED | {Status.QUEUED, Status.RUNNING}, (Status.CANCEL_REQUESTED, Status.CANCELLED))
+_RUN: Final = _Action("run", _TIMED, (Status.QUEUED, Status.RUNNING))
+_REDRIVE: Final = _Action("redrive", frozenset({Status.DEAD}))
+_DISCARD: Final = _Action("discard", frozenset({Status.DEAD}))
+_DISCARD_FINISHED: Final = _Action("discard finished", FINAL)
 
 
 async def cancel_many(node: Node, request: Request) -> Response:
@@ -63,7 +63,7 @@ async def cancel_many(node: Node, request: Request) -> Response:
         raise
     if not _selects_one_key(model):
         check_scope(request.caller, Scope.OPERATE)
-    return await _do(node, request, _CANCEL, model)
+    return await _run_action(node, request, _CANCEL, model)
 
 
 def _selects_one_key(model: BulkRequest) -> bool:
@@ -77,31 +77,31 @@ def _selects_one_key(model: BulkRequest) -> bool:
 
 
 async def run_many(node: Node, request: Request) -> Response:
-    return await _do(node, request, _RUN, strict_json.decode(BulkRequest, request.body))
+    return await _run_action(node, request, _RUN, strict_json.decode(BulkRequest, request.body))
 
 
 async def redrive_many(node: Node, request: Request) -> Response:
     model = strict_json.decode(BulkRedrive, request.body)
-    return await _do(node, request, _REDRIVE, model, ms_of(model.spread_s, 0))
+    return await _run_action(node, request, _REDRIVE, model, ms_of(model.spread_s, 0))
 
 
 async def discard_many(node: Node, request: Request) -> Response:
     model = strict_json.decode(BulkDiscard, request.body)
     if model.finished is True:
         node.upgrade.require(2, "deleting a finished job")
-    return await _do(node, request, _DISCARD_FINISHED if model.finished is True else _DISCARD, model)
+    return await _run_action(node, request, _DISCARD_FINISHED if model.finished is True else _DISCARD, model)
 
 
-async def _do(node: Node, request: Request, verb: _Verb, model: BulkRequest, spread_ms: int = 0) -> Response:
+async def _run_action(node: Node, request: Request, action: _Action, model: BulkRequest, spread_ms: int = 0) -> Response:
     if (model.job_ids is UNSET) == (model.filter is UNSET):
         raise invalid("/filter", "send exactly one of job_ids and filter")
-    job_ids, result = await (_named if model.filter is UNSET else _filtered)(node, request, verb, model)
+    job_ids, result = await (_select_by_ids if model.filter is UNSET else _select_by_filter)(node, request, action, model)
     if job_ids and model.dry_run is not True:
         await node.audit.note(request.author, request.tenant, f"{len(job_ids)} jobs")
         # In even steps, so that `limit` over `spread_s` is a rate.
-        commands = [_command(request, verb, job_id, spread_ms * place // len(job_ids)) for place, job_id in enumerate(job_ids)]
+        commands = [_command(request, action, job_id, spread_ms * index // len(job_ids)) for index, job_id in enumerate(job_ids)]
         replies = await _apply(node, request, commands)
-        if verb is _REDRIVE:
+        if action is _REDRIVE:
             replies = [Reply() if _runs_with_its_flow(reply) else reply for reply in replies]
         result.changed = sum(not reply.refusal and not reply.replayed for reply in replies)
         result.refused = dict(Counter(result.refused) + Counter(reply.refusal for reply in replies if reply.refusal))
@@ -116,15 +116,15 @@ def _runs_with_its_flow(reply: Reply) -> bool:
     return not is_final(state) and (is_running_flow(state) or state.attempt == state.attempt_base > 0)
 
 
-def _command(request: Request, verb: _Verb, job_id: bytes, delay_ms: int) -> _Command:
+def _command(request: Request, action: _Action, job_id: bytes, delay_ms: int) -> _Command:
     tenant, actor, dedup_id = request.tenant, request.actor, request.author.number >> 1
-    if verb is _CANCEL:
+    if action is _CANCEL:
         return Cancel(job_id, tenant, actor)
-    if verb is _RUN:
+    if action is _RUN:
         return RunNow(job_id, tenant, actor, dedup_id=dedup_id)
-    if verb is _REDRIVE:
+    if action is _REDRIVE:
         return Redrive(job_id, tenant, delay_ms, Author(actor), dedup_id=dedup_id)
-    return Discard(job_id, tenant, Author(actor), finished=verb is _DISCARD_FINISHED)
+    return Discard(job_id, tenant, Author(actor), finished=action is _DISCARD_FINISHED)
 
 
 async def _apply(node: Node, request: Request, commands: list[_Command]) -> list[Reply]:
@@ -132,81 +132,81 @@ async def _apply(node: Node, request: Request, commands: list[_Command]) -> list
     replies: list[Reply] = []
     async for some in in_slices(sorted(commands, key=lambda command: ids.partition_of(command.job_id)), _COMMANDS_AT_ONCE):
         try:
-            answered = await node.propose_many(some)
+            slice_replies = await node.propose_many(some)
         except Unavailable as error:
             if not replies:
                 raise
-            answered = [Reply(error.code)] * len(some)  # a 503 would say that nothing was done
-        for command, reply in zip(some, answered, strict=True):
-            replies.append(await _by_itself(request, command) if reply.refusal == OUTDATED else reply)
+            slice_replies = [Reply(error.code)] * len(some)  # a 503 would say that nothing was done
+        for command, reply in zip(some, slice_replies, strict=True):
+            replies.append(await _apply_at_leader(request, command) if reply.refusal == OUTDATED else reply)
     return replies
 
 
-async def _by_itself(request: Request, command: _Command) -> Reply:
+async def _apply_at_leader(request: Request, command: _Command) -> Reply:
     """A schedule's waiting occurrence: only its leader can name the successor."""
     method, suffix = ("DELETE", "") if isinstance(command, Cancel) else ("POST", ":run")
     try:
-        await request.front.ask(request, method, f"/v1/jobs/{ids.format_job_id(command.job_id)}{suffix}")
+        await request.shared.subrequest(request, method, f"/v1/jobs/{ids.format_job_id(command.job_id)}{suffix}")
     except WheelschedError as error:
         return Reply(error.code)
     return Reply()
 
 
-async def _named(node: Node, request: Request, verb: _Verb, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
+async def _select_by_ids(node: Node, request: Request, action: _Action, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
     names = list(dict.fromkeys(given(model.job_ids, ())))
-    seal = cursors.CursorCodec(node.settings.cluster.name, verb.name, repr((request.tenant, names)))
-    start = _position(seal, model, int) or 0
+    codec = cursors.CursorCodec(node.settings.cluster.name, action.name, repr((request.tenant, names)))
+    start = _position(codec, model, int) or 0
     end = len(names) if model.dry_run is True else start + given(model.limit, BATCH_ITEMS_MAX)
     known = await node.selections.look_up(request.tenant, list(filter(None, map(ids.parse_job_id, names[start:end]))))
     statuses = {job_id: status for job_id, (queue, status) in known.items() if request.may_name(queue)}
-    job_ids = [job_id for job_id, status in statuses.items() if status in verb.changes]
-    refused = Counter(JobFinished.code for status in statuses.values() if status not in verb.changes and status not in verb.leaves)
+    job_ids = [job_id for job_id, status in statuses.items() if status in action.changes]
+    refused = Counter(JobFinished.code for status in statuses.values() if status not in action.changes and status not in action.leaves)
     refused[NotFound.code] = len(names[start:end]) - len(statuses)
-    next_cursor = seal.cursor(msgspec.msgpack.encode(end) if end < len(names) else None)
+    next_cursor = codec.cursor(msgspec.msgpack.encode(end) if end < len(names) else None)
     return job_ids, BulkResult(matched=len(job_ids), is_exact=True, changed=0, refused=dict(+refused), next_cursor=next_cursor)
 
 
-async def _filtered(node: Node, request: Request, verb: _Verb, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
-    wanted = _filter(node, request, verb, given(model.filter, BulkFilter()))
-    seal = cursors.CursorCodec(node.settings.cluster.name, verb.name, wanted)
-    marks, after = _position(seal, model, tuple[list[Mark], bytes]) or (await node.selections.marks(), None)
+async def _select_by_filter(node: Node, request: Request, action: _Action, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
+    wanted = _filter(node, request, action, given(model.filter, BulkFilter()))
+    codec = cursors.CursorCodec(node.settings.cluster.name, action.name, wanted)
+    marks, after = _position(codec, model, tuple[list[Mark], bytes]) or (await node.selections.marks(), None)
     if len(marks) != node.settings.cluster.group_count:
-        raise _foreign()
+        raise _invalid_cursor()
     if model.dry_run is True:
         count, is_exact = await node.selections.count(wanted, marks, after)
         return [], BulkResult(matched=count, is_exact=is_exact, changed=0, refused={}, next_cursor=None)
     job_ids, after = await node.selections.choose(wanted, marks, after, given(model.limit, BATCH_ITEMS_MAX))
-    next_cursor = seal.cursor(None if after is None else msgspec.msgpack.encode((marks, after)))
+    next_cursor = codec.cursor(None if after is None else msgspec.msgpack.encode((marks, after)))
     return job_ids, BulkResult(matched=len(job_ids), is_exact=True, changed=0, refused={}, next_cursor=next_cursor)
 
 
-def _position(seal: cursors.CursorCodec, model: BulkRequest, kind: type[T]) -> T | None:
+def _position(codec: cursors.CursorCodec, model: BulkRequest, kind: type[T]) -> T | None:
     try:
-        return msgspec.msgpack.decode(seal.open(model.cursor), type=kind) if isinstance(model.cursor, str) else None
+        return msgspec.msgpack.decode(codec.open(model.cursor), type=kind) if isinstance(model.cursor, str) else None
     except (InvalidRequest, msgspec.DecodeError):
-        raise _foreign() from None
+        raise _invalid_cursor() from None
 
 
-def _foreign() -> InvalidRequest:
+def _invalid_cursor() -> InvalidRequest:
     return invalid("/cursor", "the cursor is invalid or belongs to a different action or selection of jobs; start again without a cursor")
 
 
-def _filter(node: Node, request: Request, verb: _Verb, model: BulkFilter) -> JobFilter:
+def _filter(node: Node, request: Request, action: _Action, model: BulkFilter) -> JobFilter:
     if replace(model, labels=model.labels or UNSET) == BulkFilter():
         raise invalid("/filter", "filter is empty and would match every job; set at least one field, such as queue, status or labels")
-    for member, name in (("queue", model.queue), ("schedule", model.schedule)):
+    for field, name in (("queue", model.queue), ("schedule", model.schedule)):
         if isinstance(name, str):
-            check_name(name, f"/filter/{member}", member)
+            check_name(name, f"/filter/{field}", field)
     if isinstance(model.queue, str):
         request.check_queue(model.queue)
     elif request.caller.queues is not None:
         raise Forbidden(f"the token is restricted to some queues ({', '.join(request.caller.queues)}); select one with filter.queue")
-    if model.job_key is not UNSET and verb not in (_CANCEL, _RUN):
-        raise invalid("/filter/job_key", f"job_key selects unfinished jobs, so it does not apply to {verb.name}; use job_ids")
+    if model.job_key is not UNSET and action not in (_CANCEL, _RUN):
+        raise invalid("/filter/job_key", f"job_key selects unfinished jobs, so it does not apply to {action.name}; use job_ids")
     return JobFilter(
         request.tenant,
         given(model.queue, ""),
-        frozenset(Status[name] for name in given(model.status, ())) or verb.changes,
+        frozenset(Status[name] for name in given(model.status, ())) or action.changes,
         tuple(model.labels.items()) if isinstance(model.labels, dict) else (),
         _bound(model.from_, "from", 0),
         _bound(model.to, "to", 2**62),

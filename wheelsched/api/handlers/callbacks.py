@@ -42,12 +42,12 @@ async def list_targets(node: Node, request: Request) -> Response:
     state = request.query.get("state", [""])[0]
     if "state" in request.query and state not in STATE_NAMES.values():
         raise invalid("?state", f"unknown state {strict_json.shown(state)}; expected one of {', '.join(STATE_NAMES.values())}")
-    seal = cursors.CursorCodec(node.settings.cluster.name, f"targets {state}", request.tenant)
-    position = cursors.position_of(request.query, seal)
+    codec = cursors.CursorCodec(node.settings.cluster.name, f"targets {state}", request.tenant)
+    position = cursors.position_of(request.query, codec)
     after = position.decode() if position else ""
     found = [view for view in await node.targets.all(request.tenant) if view.target > after and state in ("", STATE_NAMES[view.state])]
     shown = found[:limit]
-    next_cursor = seal.cursor(shown[-1].target.encode()) if len(found) > limit else None
+    next_cursor = codec.cursor(shown[-1].target.encode()) if len(found) > limit else None
     return ok(TargetPage(targets=[_target(view) for view in shown], next_cursor=next_cursor))
 
 

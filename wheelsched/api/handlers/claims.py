@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec import UNSET
 
-from wheelsched.api.codec import responses
+from wheelsched.api.codec import fast_path
 from wheelsched.api.context.fair_queue import RequestLane
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.handlers import attempts
@@ -27,7 +27,7 @@ from wheelsched.node import Node
 _NO_JOBS: Final = b'{"jobs":[]}'
 _SUCCEEDED: Final = int(Outcome.SUCCEEDED)
 # The place that a claim's own end freed under a cap may have to go to the node that has the next job: a few round trips.
-_PLACE_MOVES_MS: Final = 100
+_SLOT_TRANSFER_MS: Final = 100
 
 Claim = Callable[..., Awaitable[list[ClaimedJob]]]  # `Attempts.claim`, with all but `wait_ms`
 
@@ -63,24 +63,24 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: Cla
     jobs: list[ClaimedJob] = []
     results = b""
     # It takes what is ready in its turn, and does not keep others from theirs while it waits for work.
-    turns, size = request.front.turns, max(jobs_max, len(ends))
-    turn = turns.try_take(request.tenant, size)
-    if turn is None and ends:
+    work_queue, size = request.shared.work_queue, max(jobs_max, len(ends))
+    slot = work_queue.try_take(request.tenant, size)
+    if slot is None and ends:
         # Completions never wait behind other work (turns.py).
-        with await request.front.lanes[RequestLane.COMPLETIONS].take(request.tenant, len(ends)):
+        with await request.shared.lanes[RequestLane.COMPLETIONS].take(request.tenant, len(ends)):
             node.access.check_valid(request.caller, request.tenant)
             results, size = await _complete(node, request, ends), jobs_max
-    with turn or await turns.take(request.tenant, size):
+    with slot or await work_queue.take(request.tenant, size):
         node.access.check_valid(request.caller, request.tenant)  # its turn may have been long in coming
         if ends and not results and _are_independent(node, request.tenant, queues, jobs_max, ends):
-            jobs, results = await _claim_beside(node, claim, _complete(node, request, ends))
+            jobs, results = await _claim_while_completing(node, claim, _complete(node, request, ends))
         elif model.completions is not UNSET and not results:
             results = await _complete(node, request, ends)
         if not jobs and any(queue.ready_count and queue.may_take() for queue in node.queues.claimed_from(request.tenant, queues)):
             with suppress(Unavailable):  # asked again below
                 jobs = await claim(wait_ms=0)
     if ends and not jobs and any(queue.shares_a_cap for queue in node.queues.claimed_from(request.tenant, queues)):
-        wait_ms = max(wait_ms, _PLACE_MOVES_MS)
+        wait_ms = max(wait_ms, _SLOT_TRANSFER_MS)
     try:
         # An isolated node may be the only one left to lead some groups, so it hands out what is ready. It cannot know that nothing is.
         jobs = jobs or await (_poll(node, request, claim, wait_ms) if wait_ms and not reach.is_cut_off else claim(wait_ms=0))
@@ -89,8 +89,8 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: Cla
     except Unavailable:
         if not ends:
             raise  # with them, 503 would say that nothing was accepted
-    body = responses.claimed(jobs) if jobs else _NO_JOBS
-    return Response(200, b",".join((memoryview(body)[:-1], memoryview(results)[1:])) if results else body, hand_out=jobs or None)
+    body = fast_path.claimed_json(jobs) if jobs else _NO_JOBS
+    return Response(200, b",".join((memoryview(body)[:-1], memoryview(results)[1:])) if results else body, claimed_jobs=jobs or None)
 
 
 def _cut_off(node: Node) -> Unavailable:
@@ -122,7 +122,7 @@ def _are_independent(node: Node, tenant: str, queues: Sequence[str], jobs_max: i
     return True
 
 
-async def _claim_beside(node: Node, claim: Claim, completing: Coroutine[None, None, bytes]) -> tuple[list[ClaimedJob], bytes]:
+async def _claim_while_completing(node: Node, claim: Claim, completing: Coroutine[None, None, bytes]) -> tuple[list[ClaimedJob], bytes]:
     """Both share an fsync, so a busy worker waits for the disk once a job."""
     results = asyncio.Task(completing)
     jobs: list[ClaimedJob] = []
@@ -145,7 +145,7 @@ async def _poll(node: Node, request: Request, claim: Claim, wait_ms: int) -> lis
     try:
         async with asyncio.timeout(None) as scope:
             polls[scope] = request.caller
-            if request.front.draining:
+            if request.shared.draining:
                 # Began after the others were ended.
                 wait_ms = 0
             jobs = await claim(wait_ms=wait_ms)

@@ -3,128 +3,74 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
-from itertools import compress
-from operator import attrgetter, itemgetter
+from collections.abc import Iterable, Iterator, Sequence
+from operator import attrgetter
 from typing import Any, Final, cast
 
 import msgspec
-from msgspec import UnsetType
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
-from wheelsched.api.codec import credentials, flows, job_keys, responses
-from wheelsched.api.codec.batch_items import decode_envelope, in_turns, refused, results_json
-from wheelsched.api.codec.fast_path import BATCHES
-from wheelsched.api.codec.idempotency import checked_key, digest_for_keys, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
-from wheelsched.api.codec.job_spec import DELAY_MS_MAX, PLAIN, ParsedSpec, check_queues, content_of, shown, time_of, with_default_retry
+from wheelsched.api.codec import fast_path, format0, responses
+from wheelsched.api.codec.batch_items import error_result, results_json
+from wheelsched.api.codec.job_spec import ParsedSpec, PendingCreate, with_default_retry
+from wheelsched.api.codec.new_jobs import ITEMS_AT_ONCE, parse_batch, parse_job
 from wheelsched.api.context.outcomes import after_change
 from wheelsched.api.context.request import Request, Response
-from wheelsched.api.handlers import blobs, earlier
+from wheelsched.cluster.replication.proposals import command_bytes
+from wheelsched.cluster.routing.router import FORWARD_BYTES_MAX
 from wheelsched.core import ids, limits
-from wheelsched.core.errors import (
-    IdempotencyKeyReused,
-    InvalidRequest,
-    NotFound,
-    PayloadTooLarge,
-    QuotaExceeded,
-    Unavailable,
-    WheelschedError,
-)
+from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, NotFound, QuotaExceeded, Unavailable, WheelschedError
 from wheelsched.core.schemas import strict_json
-from wheelsched.core.schemas.base import check_item_count, ms_of
-from wheelsched.core.schemas.callbacks import has_body
-from wheelsched.core.schemas.jobs import BatchJob, JobBatch, JobCreate, JobResult
-from wheelsched.core.schemas.problem import Fault, refusal, refuse
+from wheelsched.core.schemas.jobs import JobResult
+from wheelsched.core.schemas.problem import refusal
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.core.surrogates import decode_with_halves
-from wheelsched.model.blobs import named_by
 from wheelsched.model.commands import Create, CreateFlow, CreateWithKey, Reply
-from wheelsched.model.flows import TaskState, decode_graph, task_queues
+from wheelsched.model.flows import TaskState, task_queues
 from wheelsched.model.job_keys import OnConflict
 from wheelsched.model.states import status_of
 from wheelsched.node import Node
 
-# So many items are decoded before other connections get their turn: about a millisecond.
-_ITEMS_AT_ONCE: Final = 100
-_ONLY_JOB: Final = slice(len('{"results":[{"status":201,"job":'), -len("}]}"))  # of the answer to a batch of one
 _ARE_PLAIN: Final = frozenset({Create})
-_BATCH_OPAQUE: Final = frozenset({"jobs"})
 _queue_of: Final = attrgetter("queue")
 _decode_members: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-# A longer one is decoded item by item, other connections in between; a scan of this is about a millisecond.
-_SCAN_BYTES_MAX: Final = 1024 * 1024
-# Specs of jobs seen lately, by the bytes of the members they come from, so that each is decoded and encoded once.
-_specs: dict[bytes, ParsedSpec] = {b"": PLAIN}
-_SPECS_MAX: Final = 4_096
-# A scanned item with an idempotency key has eight fields. These run in C, so they add no instructions per job.
-_has_key, _key_of_item = (8).__eq__, itemgetter(6)
-
-
-class PendingCreate(msgspec.Struct, gc=False):
-    """A create on its way to the log, and what its answer needs."""
-
-    command: Create
-    spec: ParsedSpec
-
-
 async def create(node: Node, request: Request) -> Response:
-    (draft,) = drafts = [await _lone_draft(node, request)]
+    (draft,) = drafts = [await parse_job(node, request)]
     if node.queues.settings(request.tenant, draft.command.queue).retry is not None:
         _apply_default_retries(node, request.tenant, drafts, [draft.command])
     command = draft.command
     replies = await _propose(node, request, [command])
-    if BATCHES is not None and type(command) is Create and (body := BATCHES.created_json(drafts, replies, None)) is not None:
-        return Response(201, body[_ONLY_JOB], headers=(_location(ids.format_job_id(command.job_id)), responses.etag(1)))
+    if type(command) is Create and (body := fast_path.created_job_json(draft, replies)) is not None:
+        return Response(201, body, headers=(_location(ids.format_job_id(command.job_id)), responses.etag(1)))
     return await _created(node, request, draft, replies[0])
-
-
-async def _lone_draft(node: Node, request: Request) -> PendingCreate:
-    """Read in one pass as an item of a batch is, where nothing about it is unusual."""
-    body, order, item, key = request.body, request.front.orders.take(), None, header_key(request)
-    if key.startswith('"'):
-        key = await unquoted_key(node, key, lambda quoted: job_exists(request, ids.keyed_job_id(request.tenant, quoted)))
-    if BATCHES is not None and not request.traceparent and not credentials.needs_check(node, request):
-        strict_json.check_utf8(body)
-        item = BATCHES.scan_job(body, node.settings.limits.payload_bytes, node.clock.wall_ms() + DELAY_MS_MAX, _specs)
-        if item is not None and len(item) == 6:
-            return _new_draft(node, request, item, body, key, 0, order)
-    model = strict_json.decode(JobCreate, body)
-    draft = _draft(node, request, model, body, key, spread_ms=0, order=order)
-    await blobs.check(node, request.tenant, draft.spec.row)
-    if item is not None and item[1]:
-        _keep_spec(item[1], draft.spec)
-    return draft
 
 
 async def create_batch(node: Node, request: Request) -> Response:
     if "Idempotency-Key" in request.headers:
         raise InvalidRequest("the Idempotency-Key header does not apply to a batch; give each job its own idempotency_key")
     strict_json.check_utf8(request.body)
-    drafts = await _scanned(node, request) or await _decoded(node, request)
+    drafts = await parse_batch(node, request)
     good = [draft.command for draft in drafts if type(draft) is PendingCreate]
     if _apply_default_retries(node, request.tenant, drafts, good):
         good = [draft.command for draft in drafts if type(draft) is PendingCreate]
     if not _ARE_PLAIN.issuperset(map(type, good)):
-        return await _batch_in_turns(node, request, drafts, good)
+        return await _create_in_chunks(node, request, drafts, good)
     replied = await _propose(node, request, good) if good else []
-    if BATCHES is not None and len(replied) == len(drafts) and (body := BATCHES.created_json(drafts, replied, None)) is not None:
+    if len(replied) == len(drafts) and (body := fast_path.created_batch_json(drafts, replied)) is not None:
         return Response(200, body)
     given = iter(replied)
-    replies: list[Reply | None] = []
+    replies = [next(given) if type(draft) is PendingCreate else None for draft in drafts]
     results: list[bytes | None] = []
-    for index, draft in enumerate(drafts):
-        reply = next(given) if type(draft) is PendingCreate else None
-        replies.append(reply)
-        is_new = reply is not None and not reply.refusal and not reply.replayed
-        if BATCHES is not None and is_new and type(draft) is PendingCreate and draft.command.payload:
-            results.append(None)  # written with its likes below
+    for index, (draft, reply, is_deferred) in enumerate(zip(drafts, replies, fast_path.deferred_results(drafts, replies), strict=True)):
+        if is_deferred:
+            results.append(None)
             continue
-        if index % _ITEMS_AT_ONCE == _ITEMS_AT_ONCE - 1:
+        if index % ITEMS_AT_ONCE == ITEMS_AT_ONCE - 1:
             await asyncio.sleep(0)
         results.append(encode(await _result(node, request, draft, reply)))
-    return Response(200, results_json(results) if BATCHES is None else BATCHES.created_json(drafts, replies, results))
+    return Response(200, fast_path.mixed_batch_json(drafts, replies, results))
 
 
 def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[PendingCreate | WheelschedError], commands: list[Create]) -> bool:
@@ -146,16 +92,16 @@ def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[PendingCrea
     return True
 
 
-async def _propose(node: Node, request: Request, creates: list[Create], *, in_turns: bool = False) -> list[Reply]:
+async def _propose(node: Node, request: Request, creates: list[Create], *, in_chunks: bool = False) -> list[Reply]:
     task_count = sum([len(task_queues(create.spec)) for create in creates]) if not _ARE_PLAIN.issuperset(map(type, creates)) else 0
     await admit(node, request, [create.job_id if create.fingerprint else None for create in creates], task_count)
     creates = node.quotas.with_minute_max(request.tenant, creates)
-    replies = await (flows.propose_in_turns(node, creates) if in_turns else node.propose_many(creates))
-    return await earlier.replay_creates(request.body, creates, replies, node.propose_many) if earlier.has_reused_key(replies) else replies
+    replies = await (_propose_in_chunks(node, creates) if in_chunks else node.propose_many(creates))
+    return await format0.replay_creates(request.body, creates, replies, node.propose_many) if format0.has_reused_key(replies) else replies
 
 
-async def _batch_in_turns(node: Node, request: Request, drafts: list[PendingCreate | WheelschedError], creates: list[Create]) -> Response:
-    replies = iter(await _propose(node, request, creates, in_turns=True))
+async def _create_in_chunks(node: Node, request: Request, drafts: list[PendingCreate | WheelschedError], creates: list[Create]) -> Response:
+    replies = iter(await _propose(node, request, creates, in_chunks=True))
     results = []
     for draft in drafts:
         results.append(encode(await _result(node, request, draft, next(replies) if type(draft) is PendingCreate else None)))
@@ -174,7 +120,7 @@ async def admit(node: Node, request: Request, keyed_ids: list[bytes | None], tas
         for job_id in keyed_ids:
             assert job_id is not None
             try:
-                await request.front.ask(request, "GET", f"/v1/jobs/{ids.format_job_id(job_id)}")
+                await request.shared.subrequest(request, "GET", f"/v1/jobs/{ids.format_job_id(job_id)}")
             except NotFound:
                 break
         else:
@@ -182,155 +128,20 @@ async def admit(node: Node, request: Request, keyed_ids: list[bytes | None], tas
         raise
 
 
-async def _scanned(node: Node, request: Request) -> list[PendingCreate | WheelschedError] | None:
-    """The items of a body in which nothing is unusual but single items; None for another body."""
-    if (
-        BATCHES is None
-        or len(request.body) > _SCAN_BYTES_MAX
-        or request.caller.queues is not None
-        or credentials.needs_check(node, request)
-    ):
-        return None
-    now_ms = node.clock.wall_ms()
-    scanned = BATCHES.scan_jobs(request.body, node.settings.limits.payload_bytes, now_ms + DELAY_MS_MAX, _specs)
-    if scanned is None:
-        return None
-    items: list[Any] = scanned[0]
-    spread_ms = scanned[1]
-    if request.traceparent:
-        _trace(items, request.traceparent)
-    order = request.front.orders.take(len(items))
-    sizes = [*map(len, items)]
-    odd = [(place, item) for place, item in enumerate(items) if len(item) == 2] if 2 in sizes else []
-    for count, (place, (body, key)) in enumerate(odd):
-        if count % _ITEMS_AT_ONCE == _ITEMS_AT_ONCE - 1:
-            await asyncio.sleep(0)
-        draft = items[place] = _item_draft(node, request, body, spread_ms, order + place)
-        if b'"tasks"' in body:
-            await asyncio.sleep(0)  # as much work as many jobs
-        elif key and isinstance(draft, PendingCreate) and not request.traceparent:
-            _keep_spec(key, draft.spec)
-    await _check_blobs(node, request, items, [place for place, _ in odd])
-    new_ids = node.new_job_ids(request.tenant, sizes.count(6))
-    marked_digest = digest_for_keys(node, map(_key_of_item, compress(items, map(_has_key, sizes))))
-    BATCHES.draft_many(items, new_ids, request.tenant, spread_ms, order, Create, PendingCreate, ids.keyed_job_id, marked_digest)
-    return items
-
-
-def _keep_spec(members: bytes, spec: ParsedSpec) -> None:
-    if has_body(spec.spec.target):
-        return  # the compiled path would not reject a payload beside it
-    if len(_specs) >= _SPECS_MAX:
-        _specs.clear()
-        _specs[b""] = PLAIN
-    _specs[members] = spec
-
-
-def _trace(items: list[Any], traceparent: str) -> None:
-    """Give every job that was read its request's trace."""
-    traced: dict[tuple[bytes, bool], ParsedSpec] = {}
-    for place, item in enumerate(items):
-        if len(item) != 2:
-            spec = item[5]
-            if (key := (spec.row, spec.names_retry)) not in traced:
-                traced[key] = shown(replace(spec.spec, traceparent=traceparent))._replace(names_retry=spec.names_retry)
-            items[place] = (*item[:5], traced[key], *item[6:])
-
-
-async def _decoded(node: Node, request: Request) -> list[PendingCreate | WheelschedError]:
-    """The items of any body, decoded one by one."""
-    batch = await decode_envelope(JobBatch, request.body, _BATCH_OPAQUE)
-    check_item_count(batch.jobs, "jobs")
-    spread_ms = ms_of(batch.spread_s, 0)
-    drafts: list[PendingCreate | WheelschedError] = []
-    async for _, body in in_turns(batch.jobs, _ITEMS_AT_ONCE):
-        drafts.append(_item_draft(node, request, body, spread_ms, request.front.orders.take()))
-        if b'"tasks"' in body:
-            await asyncio.sleep(0)
-    await _check_blobs(node, request, drafts, range(len(drafts)))
-    return drafts
-
-
-async def _check_blobs(node: Node, request: Request, items: list[PendingCreate | WheelschedError], places: Iterable[int]) -> None:
-    """Refuse those of these items that name a blob which is not there."""
-    specs = {place: item.spec.row for place in places if isinstance(item := items[place], PendingCreate) and named_by(item.spec.row)}
-    if specs:
-        refusals = await blobs.refusals(node, request.tenant, list(specs.values()))
-        for place, spec in specs.items():
-            items[place] = refusals.get(spec, items[place])
-
-
-def _item_draft(node: Node, request: Request, body: bytes, spread_ms: int, order: int) -> PendingCreate | WheelschedError:
-    if len(body) > limits.REQUEST_BYTES_MAX:
-        # As where it is sent alone: nothing of it is looked at.
-        return PayloadTooLarge(f"the job has {len(body)} bytes, but the limit is {limits.REQUEST_BYTES_MAX}; store its payload elsewhere")
-    # Too deep is a fault of the request, as it is with a body that the parser gave up on; all else is the item's own.
-    strict_json.check_depth(body, around=2)
-    try:
-        model = strict_json.decode_part(BatchJob, body)
-        key = (
-            ""
-            if isinstance(model.idempotency_key, UnsetType)
-            else checked_key(model.idempotency_key, "/idempotency_key", "idempotency_key")
-        )
-        return _draft(node, request, model, body, key, spread_ms=spread_ms, order=order)
-    except WheelschedError as error:
-        return error
-
-
 async def _result(node: Node, request: Request, draft: PendingCreate | WheelschedError, reply: Reply | None) -> JobResult:
     """What became of an item: an error, or the job that was made, perhaps by its key before."""
     if isinstance(draft, WheelschedError):
-        return refused(JobResult, draft, request.request_id)
+        return error_result(JobResult, draft, request.request_id)
     assert reply is not None
     try:
         response = await _created(node, request, draft, reply)
     except WheelschedError as error:
-        request.front.refusals.note(error, request.request_id, "jobs_create_batch")
-        return refused(JobResult, error, request.request_id)
+        request.shared.rejections.note(error, request.request_id, "jobs_create_batch")
+        return error_result(JobResult, error, request.request_id)
     if draft.spec.spec.graph:
-        members = decode_with_halves(_decode_members, response.body)
-        response.body = encode({name: value for name, value in members.items() if name != "tasks"})
+        fields = decode_with_halves(_decode_members, response.body)
+        response.body = encode({name: value for name, value in fields.items() if name != "tasks"})
     return JobResult(status=response.status, job=cast(Any, msgspec.Raw(response.body)))
-
-
-def _draft(node: Node, request: Request, model: JobCreate, body: bytes, key: str, *, spread_ms: int, order: int) -> PendingCreate:
-    """The command of one job, everything checked that can be without its group."""
-    faults: list[Fault] = []
-    priority, payload, spec = content_of(node, request.tenant, model, request.traceparent, faults)
-    credentials.check(node, request, model)
-    run_at_ms, delay_ms = time_of(node, model.run_at, model.delay_s, faults)
-    if faults:
-        raise refuse(faults)
-    draft = _new_draft(node, request, (model.queue, priority, run_at_ms, delay_ms, payload, spec), body, key, spread_ms, order)
-    draft.command = job_keys.with_key(node, request, model, draft.command, key)
-    return draft
-
-
-def _new_draft(
-    node: Node, request: Request, item: tuple[str, int, int, int, bytes, ParsedSpec], body: bytes, key: str, spread_ms: int, order: int
-) -> PendingCreate:
-    queue, priority, run_at_ms, delay_ms, payload, spec = item
-    check_queues(request, queue, spec.row)
-    tenant = request.tenant
-    job_id = ids.keyed_job_id(tenant, key) if key else node.new_job_ids(tenant, 1)[0]
-    command = Create(
-        job_id,
-        tenant,
-        queue,
-        priority,
-        run_at_ms,
-        delay_ms,
-        spec.window_ms,
-        spread_ms,
-        spec.row,
-        payload,
-        fingerprint(body) + lifetime_mark(node, key) if key else b"",
-        order,
-    )
-    if spec.spec.graph:
-        command = replace(CreateFlow(*astuple(command)), width=decode_graph(spec.spec.graph).width)
-    return PendingCreate(command, spec)
 
 
 async def _created(node: Node, request: Request, draft: PendingCreate, reply: Reply) -> Response:
@@ -341,9 +152,9 @@ async def _created(node: Node, request: Request, draft: PendingCreate, reply: Re
         raise refusal(reply)
     state = reply.state
     if state is None:
-        return await _kept(request, reply)
+        return await _existing_job(request, reply)
     if reply.replayed:
-        return await made_before(request, state.job_id)
+        return await replayed_job(request, state.job_id)
     # Due at its acceptance: the Fire that follows in the same entry makes it QUEUED before this answer leaves.
     now_ms, spec = state.created_at_ms, draft.spec.spec
     job = responses.job_of(state, responses.STATUS_NAMES[status_of(state, now_ms)], spec, draft.command.payload)
@@ -356,15 +167,15 @@ async def _created(node: Node, request: Request, draft: PendingCreate, reply: Re
     return Response(201, encode(job), headers=(_location(job.job_id), responses.etag(job.version)))
 
 
-async def _kept(request: Request, reply: Reply) -> Response:
+async def _existing_job(request: Request, reply: Reply) -> Response:
     """Return the job that already had the key, as it is now."""
     (job_id,) = reply.others
     if reply.replayed:
-        response = await made_before(request, job_id)
+        response = await replayed_job(request, job_id)
     else:
         name = ids.format_job_id(job_id)
         try:
-            response = await request.front.ask(request, "GET", f"/v1/jobs/{name}")
+            response = await request.shared.subrequest(request, "GET", f"/v1/jobs/{name}")
         except NotFound:
             raise Unavailable(f"{name} had this job_key, but was deleted before it could be read; retry", retry_after_s=1) from None
         response.headers = (_location(name), *response.headers)
@@ -372,12 +183,12 @@ async def _kept(request: Request, reply: Reply) -> Response:
     return response
 
 
-async def made_before(request: Request, job_id: bytes) -> Response:
+async def replayed_job(request: Request, job_id: bytes) -> Response:
     """The job that an Idempotency-Key made, as it is now."""
     name = ids.format_job_id(job_id)
     try:
         with after_change(f"{name} was created"):
-            response: Response = await request.front.ask(request, "GET", f"/v1/jobs/{name}")
+            response: Response = await request.shared.subrequest(request, "GET", f"/v1/jobs/{name}")
     except NotFound:
         # It was purged or discarded between the reply and the read; its key is free or refused from now on.
         raise IdempotencyKeyReused(f"{name} was created with this Idempotency-Key and has since been deleted; use a new key") from None
@@ -387,3 +198,29 @@ async def made_before(request: Request, job_id: bytes) -> Response:
 
 def _location(name: str) -> bytes:
     return b"Location: /v1/jobs/%b\r\n" % name.encode()
+
+
+async def _propose_in_chunks(node: Node, commands: Sequence[Create]) -> list[Reply]:
+    """A batch with flows or job keys in it. Proposed at once, 100 wide flows would keep all other jobs waiting for half a second."""
+    node.queues.note_all(commands)
+    replies: list[Reply] = []
+    for chunk in _chunks(commands):
+        try:
+            replies += await node.propose_many(chunk)
+        except WheelschedError as error:
+            if not replies:
+                raise
+            replies += [Reply(error.code, error.detail)] * len(chunk)
+            return replies + [Reply("unavailable", "the job was not accepted; send it again")] * (len(commands) - len(replies))
+    return replies
+
+
+def _chunks(commands: Sequence[Create]) -> Iterator[Sequence[Create]]:
+    """A turn fits into one message to a leader, so that jobs with the same key are applied in the order given."""
+    start = width = size = 0
+    for end, command in enumerate(commands, 1):
+        width += command.width if isinstance(command, CreateFlow) else 0
+        size += command_bytes(command)
+        if end == len(commands) or width >= limits.FLOW_TASKS_MAX or size + command_bytes(commands[end]) > FORWARD_BYTES_MAX:
+            yield commands[start:end]
+            start, width, size = end, 0, 0

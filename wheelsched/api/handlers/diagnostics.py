@@ -2,37 +2,54 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
-from wheelsched.api.codec import redaction, responses
+from msgspec import UNSET, Raw
+
+from wheelsched.api.codec import cursors, redaction, responses
+from wheelsched.api.codec.query_params import bound_of, name_in
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.handlers import jobs
 from wheelsched.cluster.routing.paging import in_slices
+from wheelsched.core import limits
 from wheelsched.core.errors import Forbidden, NotFound
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas import diagnostics
+from wheelsched.core.schemas.diagnostics import WorkerInfo, WorkerPage
+from wheelsched.core.schemas.problem import invalid
+from wheelsched.core.schemas.schedules import Forecast, MinuteDue, QueueDue
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.node import Node
+from wheelsched.scheduler.queue_stats import STEP_MS
 from wheelsched.services.diagnostics.dead_letters import ErrorGroup
 from wheelsched.services.error_summary import error_group
-from wheelsched.services.views import JobRecord
+from wheelsched.services.forecast import by_turns
+from wheelsched.services.trouble import Trouble, age_s
+from wheelsched.services.views import JobRecord, MinuteForecast
 
-_DEAD_KEEP_S: Final = 10.0
+_DEAD_LETTERS_TTL_S: Final = 10.0
+_TTL_S_MIN, _TTL_S_MAX = 2.0, 10.0
+# A look at a queue takes some 30 us: so what looks at all of them again and again costs under half a per cent of a core.
+_TTL_S_PER_QUEUE: Final = 0.008
+FORECAST_TOP_MAX: Final = 10_000
+_FORECAST_TTL_S: Final = 60
+_MINUTE_MS: Final = 60_000
+_HOURS_DEFAULT: Final = 24
 
 
 async def payload(node: Node, request: Request) -> Response:
-    record = await _open(node, request)
+    record = await _readable_record(node, request)
     if redaction.hides_inherited_payload(node, request, record):
         raise Forbidden(f"{request.name} inherits its payload from a flow in a private queue; use a token with the operate scope")
     return _attachment(request, "payload", record.payload, record.spec.payload_ref)
 
 
 async def result(node: Node, request: Request) -> Response:
-    return _attachment(request, "result", (await _open(node, request)).result)
+    return _attachment(request, "result", (await _readable_record(node, request)).result)
 
 
-async def _open(node: Node, request: Request) -> JobRecord:
+async def _readable_record(node: Node, request: Request) -> JobRecord:
     record = await jobs.record_of(node, request, jobs.job_id_of(request))
     if redaction.hides(node, request, record.state.queue, record.spec):
         raise Forbidden(f"{request.name} is in a private queue; use a token with the operate scope to read its payload or result")
@@ -62,14 +79,14 @@ async def waiting(node: Node, request: Request) -> Response:
 
 
 async def dead_letter_groups(node: Node, request: Request) -> Response:
-    queue, sees_all = jobs.name_in(request, "queue"), redaction.sees_all(request)
+    queue, sees_all = name_in(request, "queue"), redaction.sees_all(request)
 
     async def make() -> bytes:
         groups, is_exact = await node.dead_letters.read(request.tenant, queue)
         shown = [_group(group, sees_all) async for some in in_slices(groups, 200) for group in some]
         return encode(diagnostics.DeadLetterSummary(groups=shown, jobs=sum(group.jobs for group in groups), is_exact=is_exact))
 
-    return await redaction.cached(node, request, ("dead letters", queue, sees_all), _DEAD_KEEP_S, make)
+    return await redaction.cached(node, request, ("dead letters", queue, sees_all), _DEAD_LETTERS_TTL_S, make)
 
 
 def _group(group: ErrorGroup, sees_all: bool) -> diagnostics.DeadLetterGroup:
@@ -82,3 +99,82 @@ def _group(group: ErrorGroup, sees_all: bool) -> diagnostics.DeadLetterGroup:
         last_at=format_instant(group.last_at_ms),
         job_id=format_job_id(group.job_id),
     )
+
+
+def summary_ttl_s(node: Node, tenant: str) -> float:
+    """How long an answer is kept that is made of all of a tenant's queues."""
+    return min(max(len(node.dispatcher.queues.of_tenant(tenant)) * _TTL_S_PER_QUEUE, _TTL_S_MIN), _TTL_S_MAX)
+
+
+async def overview(node: Node, request: Request) -> Response:
+    return await redaction.cached(
+        node, request, "overview", summary_ttl_s(node, request.tenant), lambda: _render_overview(node, request.tenant)
+    )
+
+
+async def _render_overview(node: Node, tenant: str) -> bytes:
+    view = await node.overviews.read(tenant)
+    return encode(
+        diagnostics.Overview(
+            now=format_instant(view.now_ms),
+            oldest_ready_age_s=age_s(view.oldest_due_at_ms, view.now_ms),
+            lateness=diagnostics.LatenessByTiming(*map(responses.lateness, view.lateness)),
+            jobs=diagnostics.JobSums(*view.jobs),
+            trouble=list(map(_trouble, view.trouble)),
+            history=diagnostics.HistoryInfo(format_instant(view.history_from_ms), STEP_MS // 1000, *view.history),
+        )
+    )
+
+
+def _trouble(found: Trouble) -> diagnostics.TroubleInfo:
+    return diagnostics.TroubleInfo(
+        code=found.code,
+        severity=found.severity,
+        queue=found.queue or None,
+        count=found.count,
+        since=format_instant(found.since_ms),
+        detail=found.detail,
+    )
+
+
+async def forecast(node: Node, request: Request) -> Response:
+    """Whole minutes of [from, to): from now on for a day, unless asked for otherwise."""
+    now_ms = node.clock.wall_ms()
+    from_ms = bound_of(request.query, "from", now_ms)
+    to_ms = bound_of(request.query, "to", from_ms + _HOURS_DEFAULT * 3_600_000)
+    from_ms -= from_ms % _MINUTE_MS
+    to_ms = -(-to_ms // _MINUTE_MS) * _MINUTE_MS
+    if to_ms <= from_ms:
+        raise invalid("?to", "to must be later than from")
+    if to_ms - from_ms > limits.FORECAST_S_MAX * 1000:
+        raise invalid("?to", f"to is more than {limits.FORECAST_S_MAX // 86400} days after from; request a shorter time range")
+    top = cursors.count_of(request.query, "top", FORECAST_TOP_MAX, advice="omit it to get all queues")
+    # A virtual clock may be a year further within that minute.
+    key = ("forecast", repr(sorted(request.query.items())), now_ms if node.clock_is_virtual else 0)
+    return await redaction.cached(node, request, key, _FORECAST_TTL_S, lambda: _render_forecast(node, request.tenant, from_ms, to_ms, top))
+
+
+async def _render_forecast(node: Node, tenant: str, from_ms: int, to_ms: int, top: int | None) -> bytes:
+    found = await node.forecasts.minutes(tenant, from_ms=from_ms, to_ms=to_ms, top=top)
+    minutes: list[Any] = [Raw(encode(_minute(minute, top))) async for minute in by_turns(found, lambda minute: minute.queues)]
+    return encode(Forecast(from_=format_instant(from_ms), to=format_instant(to_ms), minutes=minutes))
+
+
+def _minute(minute: MinuteForecast, top: int | None) -> MinuteDue:
+    return MinuteDue(
+        at=format_instant(minute.at_ms),
+        jobs=sum(count for _, count in minute.queues) + minute.other_jobs,
+        queues=[QueueDue(queue=queue, jobs=count) for queue, count in minute.queues],
+        other_jobs=UNSET if top is None else minute.other_jobs,
+    )
+
+
+async def list_workers(node: Node, request: Request) -> Response:
+    codec = cursors.CursorCodec(node.settings.cluster.name, "workers", request.tenant)
+    after = (cursors.position_of(request.query, codec) or b"").decode(errors="replace")
+    found, has_more = await node.workers.page(request.tenant, request.caller.queues, after=after, limit=cursors.limit_of(request.query))
+    workers = [
+        WorkerInfo(worker=each.name, queues=sorted(each.queues), running=each.running, last_seen_at=format_instant(each.last_seen_at_ms))
+        for each in found
+    ]
+    return ok(WorkerPage(workers=workers, next_cursor=codec.cursor(found[-1].name.encode() if has_more else None)))

@@ -7,22 +7,28 @@ from typing import Annotated, Final, get_args
 
 import msgspec
 
-from wheelsched.api.codec import cursors, redaction
-from wheelsched.api.context.request import Request, Response
-from wheelsched.api.handlers import jobs
+from wheelsched.api.codec import credentials, cursors, redaction
+from wheelsched.api.codec.query_params import bound_of
+from wheelsched.api.context.request import Request, Response, ok
+from wheelsched.cluster.routing.paging import PageBudget
 from wheelsched.core import limits
-from wheelsched.core.errors import CursorExpired
-from wheelsched.core.schemas.base import check_name
+from wheelsched.core.errors import CursorExpired, NotFound, QuotaExceeded
+from wheelsched.core.instants import format_instant
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.base import check_name, given
+from wheelsched.core.schemas.callbacks import StoredTarget, check_target, decode_target
 from wheelsched.core.schemas.enums import EventTypeName
-from wheelsched.core.schemas.problem import invalid
+from wheelsched.core.schemas.events import SinkInfo, SinkPage, SinkPut
+from wheelsched.core.schemas.problem import Fault, invalid, refusal, refuse
 from wheelsched.core.schemas.strict_json import encode, shown
-from wheelsched.model.events import EventFilter, Position
+from wheelsched.model.commands import DropSink, PutSink
+from wheelsched.model.events import EventFilter, Position, SinkRow
 from wheelsched.node import Node
 from wheelsched.services.events.cloudevents import render
 from wheelsched.services.events.reader import BEGIN_AGAIN, SLICE_EVENTS, UNBEGUN
 
 # A reader that waits looks again, less and less often. Nothing has to tell it, so writers pay nothing for it.
-_LOOK_S_FIRST, _LOOK_S_MAX = 0.05, 0.4
+_POLL_S_FIRST, _POLL_S_MAX = 0.05, 0.4
 # A page ends after so many slices, full or not: some 100,000 events that its filter passed over.
 _SLICES_MAX: Final = 100
 _Position = tuple[Annotated[int, msgspec.Meta(ge=0)], Annotated[int, msgspec.Meta(ge=UNBEGUN)]]
@@ -33,17 +39,17 @@ async def read(node: Node, request: Request) -> Response:
     query, loop = request.query, asyncio.get_running_loop()
     wanted, limit, until_s = _filter(query), cursors.limit_of(query), loop.time() + cursors.wait_s_of(query)
     # Not by the cluster's name: another one's cursor is expired, and no mistake.
-    seal = cursors.CursorCodec("", "events", request.tenant)
-    positions = dict(enumerate(await _start(node, query, seal)))
-    pause_s = _LOOK_S_FIRST
+    codec = cursors.CursorCodec("", "events", request.tenant)
+    positions = dict(enumerate(await _start(node, query, codec)))
+    pause_s = _POLL_S_FIRST
     while True:
         events, is_cut = await _page(node, request, positions, wanted, limit)
         left_s = round(until_s - loop.time(), 3)  # a sleep for less than the loop can tell takes no time, and this would spin
-        if events or is_cut or left_s <= 0 or request.front.draining:
+        if events or is_cut or left_s <= 0 or request.shared.draining:
             break
         await asyncio.sleep(min(pause_s, left_s))
-        pause_s = min(2 * pause_s, _LOOK_S_MAX)
-    cursor = seal.cursor(msgspec.msgpack.encode((await node.feed.identity(), list(positions.values()))))
+        pause_s = min(2 * pause_s, _POLL_S_MAX)
+    cursor = codec.cursor(msgspec.msgpack.encode((await node.feed.identity(), list(positions.values()))))
     page = {"events": list(map(msgspec.Raw, events)), "next_cursor": cursor}
     return Response(200, encode(page | {"has_more": True} if is_cut else page))
 
@@ -53,27 +59,27 @@ async def _page(node: Node, request: Request, positions: dict[int, Position], wa
     events: list[bytes] = []
     for _ in range(_SLICES_MAX):
         # In its tenant's turn, which it does not hold while leaders are waited for.
-        await request.front.turns.pass_through(request.tenant, min(limit, SLICE_EVENTS))
+        await request.shared.work_queue.pass_through(request.tenant, min(limit, SLICE_EVENTS))
         found = await node.feed.read(request.tenant, positions, wanted, limit - len(events))
         node.access.check_valid(request.caller, request.tenant)
         positions.update(found.reached)
-        shows_error = redaction.errors_shown(node, request)
+        shows_error = redaction.error_visibility(node, request)
         events += [render(event, node.settings.cluster.name, with_error=shows_error(event)) for event in found.events]
         if len(events) == limit or not found.has_more:
             return events, False
     return events, True
 
 
-async def _start(node: Node, query: cursors.Query, seal: cursors.CursorCodec) -> list[Position]:
+async def _start(node: Node, query: cursors.Query, codec: cursors.CursorCodec) -> list[Position]:
     group_count = node.settings.cluster.group_count
     if "cursor" not in query:
         if query.get("from") == ["now"]:
             return await node.feed.heads()
-        return [(max(jobs.bound_of(query, "from", 0), 0), UNBEGUN)] * group_count
+        return [(max(bound_of(query, "from", 0), 0), UNBEGUN)] * group_count
     if "from" in query:
         raise invalid("?from", "from and cursor cannot be combined; send cursor to continue, or from to start over")
     try:
-        identity, positions = _decode_cursor(seal.open(query["cursor"][0]))
+        identity, positions = _decode_cursor(codec.open(query["cursor"][0]))
     except msgspec.DecodeError:
         raise invalid("?cursor", "invalid event cursor; send next_cursor from the previous response unchanged") from None
     if identity != await node.feed.identity() or len(positions) != group_count:
@@ -95,3 +101,74 @@ def _filter(query: cursors.Query) -> EventFilter:
     for queue in queues:
         check_name(queue, "?queue", "queue")
     return EventFilter(types, queues)
+
+
+async def put_sink(node: Node, request: Request) -> Response:
+    name, model = _sink_name(request), strict_json.decode(SinkPut, request.body)
+    credentials.check(node, request, model)
+    target = StoredTarget(model.url, headers=dict(sorted(given(model.headers, {}).items())))
+    faults: list[Fault] = []
+    check_target(target, faults, "")
+    if faults:
+        raise refuse(faults)
+    wanted = EventFilter(tuple(model.types or ()), tuple(model.queues or ()))
+    for index, queue in enumerate(wanted.queues):
+        check_name(queue, f"/queues/{index}", "queue")
+    sink = SinkRow(strict_json.encode(target), wanted, given(model.batch_max, limits.PAGE_DEFAULT), await node.feed.heads())
+    reply = await node.leaders.propose_meta(PutSink(request.tenant, name, sink, request.author))
+    if reply.refusal:
+        raise QuotaExceeded(reply.detail, quota="sinks", retry_after_s=60)
+    (info,) = await _render_sinks(node, request.tenant, {name: sink})
+    return Response(201 if reply.count else 200, strict_json.encode(info))
+
+
+async def get_sink(node: Node, request: Request) -> Response:
+    name = _sink_name(request)
+    sink = node.sinks.of(request.tenant).get(name)
+    if sink is None:
+        raise NotFound(f"sink {name} not found")
+    (info,) = await _render_sinks(node, request.tenant, {name: sink})
+    return ok(info)
+
+
+async def delete_sink(node: Node, request: Request) -> Response:
+    reply = await node.leaders.propose_meta(DropSink(request.tenant, _sink_name(request), request.author))
+    if reply.refusal:
+        raise refusal(reply)
+    return Response(204, b"")
+
+
+async def list_sinks(node: Node, request: Request) -> Response:
+    limit, budget = cursors.limit_of(request.query), PageBudget()
+    codec = cursors.CursorCodec(node.settings.cluster.name, "sinks", request.tenant)
+    after = cursors.position_of(request.query, codec) or b""
+    sinks = node.sinks.of(request.tenant)
+    names = sorted(name for name in sinks if name.encode() > after)
+    page = await _render_sinks(node, request.tenant, {name: sinks[name] for name in names[:limit] if budget.takes(sinks[name])})
+    return ok(SinkPage(sinks=page, next_cursor=codec.cursor(page[-1].name.encode() if len(page) < len(names) else None)))
+
+
+def _sink_name(request: Request) -> str:
+    check_name(request.name, "", "sink")
+    return request.name
+
+
+async def _render_sinks(node: Node, tenant: str, sinks: dict[str, SinkRow]) -> list[SinkInfo]:
+    infos = []
+    for name, health in (await node.sinks.health(tenant, list(sinks))).items():
+        sink, now_ms = sinks[name], node.clock.wall_ms()
+        target = decode_target(sink.target)
+        infos.append(
+            SinkInfo(
+                name=name,
+                url=target.url,
+                types=list(sink.wanted.types) or None,
+                queues=list(sink.wanted.queues) or None,
+                headers=target.headers,
+                batch_max=sink.batch_max,
+                lag_s=max(now_ms - (health.oldest_waiting_ms or now_ms), 0) / 1000,
+                last_error=health.error or None,
+                missed_until=format_instant(health.missed_until_ms) if health.missed_until_ms else None,
+            )
+        )
+    return infos

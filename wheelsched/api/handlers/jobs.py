@@ -2,25 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Final, get_args
 
 import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import credentials, cursors, flows, history, job_keys, preconditions, redaction, responses
-from wheelsched.api.codec.job_spec import PRIORITIES, check_queues, payload_of, spec_members, time_of
+from wheelsched.api.codec import blob_refs, credentials, cursors, history, job_keys, preconditions, redaction, responses
+from wheelsched.api.codec.job_spec import PRIORITIES, check_queues, payload_of, spec_fields, task_only_faults, time_of
+from wheelsched.api.codec.query_params import bound_of, choice_in, name_in
 from wheelsched.api.context.request import Request, Response, ok
-from wheelsched.api.handlers import blobs
+from wheelsched.api.context.shared_state import SharedState
 from wheelsched.cluster.routing.paging import in_slices
-from wheelsched.core import ids, instants
+from wheelsched.core import ids, instants, limits
 from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable
 from wheelsched.core.schemas import jobs as job_schemas
 from wheelsched.core.schemas import strict_json
-from wheelsched.core.schemas.base import check_name, given
+from wheelsched.core.schemas.base import given
 from wheelsched.core.schemas.callbacks import check_payload_allowed
 from wheelsched.core.schemas.diagnostics import DiscardRequest
-from wheelsched.core.schemas.enums import StatusName
+from wheelsched.core.schemas.enums import FINAL, StatusName
 from wheelsched.core.schemas.flows import FlowClear
 from wheelsched.core.schemas.jobs import Flexible
 from wheelsched.core.schemas.problem import Fault, invalid, refusal, refuse
@@ -34,7 +39,11 @@ from wheelsched.node import Node
 from wheelsched.services.views import JobFilter, JobPage, JobRecord
 
 # So many jobs of a page are written before other connections get their turn.
-_SHOWN_AT_ONCE: Final = 100
+_RENDERED_AT_ONCE: Final = 100
+# The pause before the job is read again if its leader could not wait: it was lost, or runs a release that has no such call.
+_WAIT_RETRY_S: Final = 0.25
+# The event loop may wake a timer this much too early.
+_TIMER_SLACK_S: Final = 0.002
 
 # --- read -----------------------------------------------------------------------------------------------------------------------
 
@@ -62,10 +71,10 @@ async def _record_after(node: Node, request: Request, job_id: bytes) -> JobRecor
 
 
 async def get(node: Node, request: Request) -> Response:
-    return _answer(node, request, 200, await record_of(node, request, job_id_of(request)))
+    return _job_response(node, request, 200, await record_of(node, request, job_id_of(request)))
 
 
-def _answer(node: Node, request: Request, status: int, record: JobRecord) -> Response:
+def _job_response(node: Node, request: Request, status: int, record: JobRecord) -> Response:
     return Response(status, encode(redaction.job(node, request, record)), headers=(responses.etag(record.state.version),))
 
 
@@ -94,15 +103,15 @@ async def list_jobs(node: Node, request: Request) -> Response:
     query = request.query
     wanted = _filter(node, request)
     limit = cursors.limit_of(query)
-    seal = cursors.CursorCodec(node.settings.cluster.name, "jobs", wanted)
-    position = cursors.position_of(query, seal)
+    codec = cursors.CursorCodec(node.settings.cluster.name, "jobs", wanted)
+    position = cursors.position_of(query, codec)
     found = await node.jobs.page(wanted, cursor=position, limit=limit)
-    return await page_of(node, request, found, seal, is_basic=wanted.is_basic)
+    return await page_of(node, request, found, codec, is_basic=wanted.is_basic)
 
 
-async def page_of(node: Node, request: Request, page: JobPage, seal: cursors.CursorCodec, *, is_basic: bool = False) -> Response:
-    shown = [redaction.job(node, request, job, is_basic=is_basic) async for some in in_slices(page.jobs, _SHOWN_AT_ONCE) for job in some]
-    return ok(job_schemas.JobPage(jobs=shown, next_cursor=seal.cursor(page.cursor)))
+async def page_of(node: Node, request: Request, page: JobPage, codec: cursors.CursorCodec, *, is_basic: bool = False) -> Response:
+    shown = [redaction.job(node, request, job, is_basic=is_basic) async for some in in_slices(page.jobs, _RENDERED_AT_ONCE) for job in some]
+    return ok(job_schemas.JobPage(jobs=shown, next_cursor=codec.cursor(page.cursor)))
 
 
 def _filter(node: Node, request: Request) -> JobFilter:
@@ -134,34 +143,6 @@ def _filter(node: Node, request: Request) -> JobFilter:
     )
 
 
-def name_in(request: Request, parameter: str) -> str:
-    """A name, or the beginning of one, that the query gives; empty where it gives none."""
-    if parameter not in request.query:
-        return ""
-    (name,) = request.query[parameter]
-    check_name(name, f"?{parameter}", parameter)
-    return name
-
-
-def choice_in(request: Request, parameter: str, *choices: str) -> str:
-    """Which of these the query gives; the first where it gives none."""
-    (text,) = request.query.get(parameter, choices[:1])
-    if text not in choices:
-        raise invalid(f"?{parameter}", f"unknown {parameter} {strict_json.shown(text)}; expected {' or '.join(choices)}")
-    return text
-
-
-def bound_of(query: dict[str, list[str]], name: str, default: int) -> int:
-    if name not in query:
-        return default
-    text = query[name][0]
-    try:
-        return instants.parse_instant(text)
-    except ValueError as error:
-        hint = " (encode + as %2B in a query string)" if " " in text else ""
-        raise invalid(f"?{name}", f"{name} {strict_json.shown(text)} {error}{hint}") from None
-
-
 # --- change ---------------------------------------------------------------------------------------------------------------------
 
 
@@ -170,24 +151,24 @@ async def patch(node: Node, request: Request) -> Response:
     model = strict_json.decode(job_schemas.JobPatch, request.body)
     credentials.check(node, request, model)
     command = _update(node, request, job_id, model)
-    if (faults := flows.misplaced(model)) and (await record_of(node, request, job_id)).tasks:
+    if (faults := task_only_faults(model)) and (await record_of(node, request, job_id)).tasks:
         raise refuse(faults)
     if command.payload is not None:
         record = await record_of(node, request, job_id)
         check_payload_allowed(record.spec.target, command.payload)
         check_queues(request, record.state.queue, encode_spec(record.spec))  # a flow's payload goes to its tasks
     if command.payload_ref:
-        await blobs.check_ref(node, request.tenant, command.payload_ref)
+        await blob_refs.check_ref(node, request.tenant, command.payload_ref)
     if command.payload:
-        await _check_room(node, request, job_id, command.payload)
-    command = replace(command, if_version=await _matching(node, request, job_id), minute_max=node.quotas.minute_max(request.tenant))
+        await _check_storage_quota(node, request, job_id, command.payload)
+    command = replace(command, if_version=await _required_version(node, request, job_id), minute_max=node.quotas.minute_max(request.tenant))
     reply = await node.schedules.change_job(command)
     if reply.refusal == QuotaExceeded.code:
         raise node.quotas.minute_is_full(request.tenant, reply.detail)
     return await _changed(node, request, job_id, reply)
 
 
-async def _check_room(node: Node, request: Request, job_id: bytes, payload: bytes) -> None:
+async def _check_storage_quota(node: Node, request: Request, job_id: bytes, payload: bytes) -> None:
     """A tenant that stores all it may can still make a payload smaller."""
     try:
         await node.quotas.check_stored(request.tenant)
@@ -202,7 +183,7 @@ def _update(node: Node, request: Request, job_id: bytes, model: job_schemas.JobP
     window_ms = -1
     if not isinstance(model.timing, UnsetType):
         window_ms = instants.to_ms(model.timing.window_s) if isinstance(model.timing, Flexible) else 0
-    changes = spec_members(model, faults)
+    changes = spec_fields(model, faults)
     payload = payload_of(node, model)
     if faults:
         raise refuse(faults)
@@ -222,7 +203,7 @@ def _update(node: Node, request: Request, job_id: bytes, model: job_schemas.JobP
     )
 
 
-async def _matching(node: Node, request: Request, job_id: bytes) -> int:
+async def _required_version(node: Node, request: Request, job_id: bytes) -> int:
     """The version that `If-Match` demands of the job, 0: any. One alone is left to the log to compare; of several, the one it has now."""
     versions = preconditions.versions_in(request, preconditions.IF_MATCH)
     if versions is None:
@@ -236,13 +217,13 @@ async def _matching(node: Node, request: Request, job_id: bytes) -> int:
 
 async def delete(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
-    version = await _matching(node, request, job_id)
+    version = await _required_version(node, request, job_id)
     reply = await node.schedules.change_job(Cancel(job_id, request.tenant, request.actor, if_version=version))
     if reply.refusal:
         raise refusal(reply)
     record = await _record_after(node, request, job_id)
     assert reply.state is not None
-    return _answer(node, request, 202 if status_of(reply.state, 0) is Status.CANCEL_REQUESTED else 200, record)
+    return _job_response(node, request, 202 if status_of(reply.state, 0) is Status.CANCEL_REQUESTED else 200, record)
 
 
 async def run(node: Node, request: Request) -> Response:
@@ -273,7 +254,7 @@ async def clear(node: Node, request: Request) -> Response:
 async def _changed(node: Node, request: Request, job_id: bytes, reply: Reply) -> Response:
     if reply.refusal:
         raise refusal(reply)
-    return _answer(node, request, 200, await _record_after(node, request, job_id))
+    return _job_response(node, request, 200, await _record_after(node, request, job_id))
 
 
 async def discard(node: Node, request: Request) -> Response:
@@ -285,3 +266,59 @@ async def discard(node: Node, request: Request) -> Response:
     if reply.refusal:
         raise refusal(reply)
     return ok(Discarded(discarded=1))
+
+
+class _Status(msgspec.Struct):
+    status: str
+
+
+_decode_status: Final = msgspec.json.Decoder(_Status).decode
+
+
+async def wait_for_result(node: Node, request: Request, read: Callable[[Request], Awaitable[Response]]) -> Response:
+    """Return the response of `read` once the job is final, the time is up or this node shuts down."""
+    loop, job_id = asyncio.get_running_loop(), job_id_of(request)
+    until_s = loop.time() + cursors.wait_s_of(request.query)
+    while True:
+        response = await read(request)
+        left_s = until_s - loop.time()
+        if left_s < _TIMER_SLACK_S or request.shared.draining or _decode_status(response.body).status in FINAL:
+            return response
+        with _count_wait(request.shared, request.tenant):
+            await _wait_once(node, request, job_id, left_s)
+        node.access.check_valid(request.caller, request.tenant)
+
+
+async def _wait_once(node: Node, request: Request, job_id: bytes, wait_s: float) -> None:
+    """Wait at the leader. `Access.end_polls` ends the wait if the token is revoked, or if this node shuts down or is cut off."""
+    polls = node.access.polls
+    with suppress(TimeoutError):
+        async with asyncio.timeout(None) as scope:
+            polls[scope] = request.caller
+            try:
+                # A timeout of its own: `end_polls` cannot reschedule one that is already expiring.
+                async with asyncio.timeout(wait_s):
+                    await node.results.wait(request.tenant, job_id, math.ceil(wait_s * 1_000))
+            except (Unavailable, OutcomeUnknown):
+                await asyncio.sleep(min(_WAIT_RETRY_S, wait_s))
+            finally:
+                polls.pop(scope, None)
+
+
+@contextmanager
+def _count_wait(shared: SharedState, tenant: str) -> Iterator[None]:
+    """Count a waiting request, or raise `Unavailable`. A tenant leaves as many places free as it holds, so it cannot lock others out."""
+    counts = shared.result_waits
+    if counts[tenant] >= limits.RESULT_WAITS_MAX - counts.total():
+        raise Unavailable(
+            f"{counts[tenant]:,} requests of this tenant already wait for results on this node, which is the limit; retry shortly, "
+            "or follow the event feed instead",
+            retry_after_s=1,
+        )
+    counts[tenant] += 1
+    try:
+        yield
+    finally:
+        counts[tenant] -= 1
+        if not counts[tenant]:
+            del counts[tenant]

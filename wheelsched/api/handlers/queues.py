@@ -12,10 +12,11 @@ from msgspec.structs import replace
 
 from wheelsched.api.codec import cursors, redaction, responses
 from wheelsched.api.codec.idempotency import fingerprint, header_key
+from wheelsched.api.codec.query_params import choice_in, name_in
 from wheelsched.api.context.outcomes import after_change
 from wheelsched.api.context.request import Request, Response, ok
-from wheelsched.api.handlers.jobs import choice_in, name_in, page_of
-from wheelsched.api.handlers.overview import keep_s
+from wheelsched.api.handlers.diagnostics import summary_ttl_s
+from wheelsched.api.handlers.jobs import page_of
 from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core import ids
 from wheelsched.core.errors import NotFound
@@ -55,7 +56,7 @@ def _queue(request: Request) -> str:
     return request.name
 
 
-def _shown(node: Node, view: QueueView) -> Queue:
+def _render(node: Node, view: QueueView) -> Queue:
     """Leave out the settings of format 2 until the switch, because clients send settings back, possibly to an older node."""
     queue = responses.queue(view)
     if node.upgrade.format < 2 and view.settings.max_concurrency_per_key < 0 and view.settings.rate_burst <= 0:
@@ -66,24 +67,24 @@ def _shown(node: Node, view: QueueView) -> Queue:
 async def list_queues(node: Node, request: Request) -> Response:
     tenant, limit = request.tenant, cursors.limit_of(request.query)
     prefix, order = name_in(request, "prefix"), choice_in(request, "order", "name", "trouble")
-    seal = cursors.CursorCodec(node.settings.cluster.name, "queues", f"{tenant} {prefix} {order}")
-    after = (cursors.position_of(request.query, seal) or b"").decode()
+    codec = cursors.CursorCodec(node.settings.cluster.name, "queues", f"{tenant} {prefix} {order}")
+    after = (cursors.position_of(request.query, codec) or b"").decode()
 
     async def make() -> bytes:
         if order == "name" and request.caller.queues is None:
             views, last = await node.queues.page(tenant, prefix=prefix, after=after, limit=limit)
         else:
-            places = [place for place in await _places(node, request, prefix, order) if place > after]
-            views = await node.queues.views(tenant, [place.rpartition(" ")[2] for place in places[:limit]])
-            last = places[limit - 1] if len(places) > limit else None
-        shown: list[Any] = [msgspec.Raw(encode(_shown(node, view))) async for some in in_slices(views, _VIEWS_AT_ONCE) for view in some]
-        return encode(QueuePage(queues=shown, next_cursor=seal.cursor(None if last is None else last.encode())))
+            sort_keys = [sort_key for sort_key in await _sort_keys(node, request, prefix, order) if sort_key > after]
+            views = await node.queues.views(tenant, [sort_key.rpartition(" ")[2] for sort_key in sort_keys[:limit]])
+            last = sort_keys[limit - 1] if len(sort_keys) > limit else None
+        shown: list[Any] = [msgspec.Raw(encode(_render(node, view))) async for some in in_slices(views, _VIEWS_AT_ONCE) for view in some]
+        return encode(QueuePage(queues=shown, next_cursor=codec.cursor(None if last is None else last.encode())))
 
     key = ("queues", request.caller.queues, prefix, after, limit)
-    return Response(200, await make()) if order == "name" else await redaction.cached(node, request, key, keep_s(node, tenant), make)
+    return Response(200, await make()) if order == "name" else await redaction.cached(node, request, key, summary_ttl_s(node, tenant), make)
 
 
-async def _places(node: Node, request: Request, prefix: str, order: str) -> list[str]:
+async def _sort_keys(node: Node, request: Request, prefix: str, order: str) -> list[str]:
     """Texts that sort in this order and end in the queues' names. Of the caller's alone, for a cursor can be read."""
     names = list(filter(request.may_name, await node.queues.names(request.tenant, prefix=prefix)))
     if order == "name":
@@ -97,7 +98,7 @@ async def get(node: Node, request: Request) -> Response:
     view = await node.queues.view(request.tenant, queue)
     if view is None:
         raise NotFound(f"queue {queue} not found; a queue is created by its first job, claim or settings update")
-    return ok(_shown(node, view))
+    return ok(_render(node, view))
 
 
 async def put(node: Node, request: Request) -> Response:
@@ -106,7 +107,7 @@ async def put(node: Node, request: Request) -> Response:
     view = await node.queues.put(request.tenant, queue, settings, author=request.author)
     if settings.private or settings.max_concurrency_per_key >= 0 or settings.retry is not None:
         await node.tenants.wait_known()
-    return ok(_shown(node, view))
+    return ok(_render(node, view))
 
 
 def checked_settings(node: Node, model: QueuePut) -> QueueSettings:
@@ -160,7 +161,7 @@ async def resume(node: Node, request: Request) -> Response:
 
 async def _pause(node: Node, request: Request, paused: bool, note: str = "") -> Response:
     queue = _queue(request)
-    return ok(_shown(node, await node.queues.pause(request.tenant, queue, paused, author=request.author, note=note)))
+    return ok(_render(node, await node.queues.pause(request.tenant, queue, paused, author=request.author, note=note)))
 
 
 # --- dead letters ---------------------------------------------------------------------------------------------------------------
@@ -169,12 +170,12 @@ async def _pause(node: Node, request: Request, paused: bool, note: str = "") -> 
 async def dead_letters(node: Node, request: Request) -> Response:
     wanted = JobFilter(request.tenant, _queue(request), _DEAD)
     limit = cursors.limit_of(request.query)
-    seal = cursors.CursorCodec(node.settings.cluster.name, "dead-letters", wanted)
-    position = cursors.position_of(request.query, seal)
+    codec = cursors.CursorCodec(node.settings.cluster.name, "dead-letters", wanted)
+    position = cursors.position_of(request.query, codec)
     found = await node.jobs.page(wanted, cursor=position, limit=limit)
     if not found.jobs and position is None and await node.queues.view(request.tenant, wanted.queue) is None:
         raise NotFound(f"queue {wanted.queue} not found; a queue is created by its first job, claim or settings update")
-    return await page_of(node, request, found, seal)
+    return await page_of(node, request, found, codec)
 
 
 async def redrive(node: Node, request: Request) -> Response:
@@ -188,7 +189,7 @@ async def redrive(node: Node, request: Request) -> Response:
         delay_ms = ids.spread_hash(job_id) % spread_ms if spread_ms else 0
         return Redrive(job_id, request.tenant, delay_ms, author, queue, dedup_id=dedup_id)
 
-    return await _change_chosen(node, request, queue, model, command, lambda count: Redriven(redriven=count))
+    return await _change_selected(node, request, queue, model, command, lambda count: Redriven(redriven=count))
 
 
 async def discard(node: Node, request: Request) -> Response:
@@ -198,16 +199,16 @@ async def discard(node: Node, request: Request) -> Response:
     def command(job_id: bytes, dedup_id: int) -> Discard:
         return Discard(job_id, request.tenant, queue=queue)
 
-    return await _change_chosen(node, request, queue, model, command, lambda count: Discarded(discarded=count))
+    return await _change_selected(node, request, queue, model, command, lambda count: Discarded(discarded=count))
 
 
-async def _change_chosen(
+async def _change_selected(
     node: Node,
     request: Request,
     queue: str,
     model: DeadSelection,
     command: Callable[[bytes, int], Redrive | Discard],
-    answer: Callable[[int], msgspec.Struct],
+    make_result: Callable[[int], msgspec.Struct],
 ) -> Response:
     """Propose `command(job id, number of the call)` for each job that a selection names, once for one Idempotency-Key: the same call gets
     the same answer. One that was cut short goes on with what was dead when it began."""
@@ -232,7 +233,7 @@ async def _change_chosen(
     count = 0
     is_noted = False
     with ExitStack() as stack:
-        async for chosen in _chosen(node, request, queue, model, until_ms):
+        async for chosen in _selected_ids(node, request, queue, model, until_ms):
             if not is_noted:
                 is_noted = True
                 await node.audit.note(request.author, request.tenant, queue)
@@ -241,7 +242,7 @@ async def _change_chosen(
             if changed and not count:
                 stack.enter_context(after_change("some dead letters were changed"))
             count += changed
-        body = encode(answer(count))
+        body = encode(make_result(count))
         if key:
             await node.propose(replace(call, answer=body))
     return Response(200, body)
@@ -256,7 +257,7 @@ def _check_selection(model: DeadSelection) -> None:
             raise invalid(f"/{name}", f'{name} applies only with "all": true; remove it when you send job_ids')
 
 
-async def _chosen(node: Node, request: Request, queue: str, model: DeadSelection, until_ms: int) -> AsyncIterator[list[bytes]]:
+async def _selected_ids(node: Node, request: Request, queue: str, model: DeadSelection, until_ms: int) -> AsyncIterator[list[bytes]]:
     """Ids of the dead letters that a selection names, in slices; of all, those that ended by `until_ms`."""
     if not isinstance(model.job_ids, UnsetType):
         # Whether they are dead letters, and of this queue, the log decides.

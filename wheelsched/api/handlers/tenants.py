@@ -32,13 +32,13 @@ async def put(node: Node, request: Request) -> Response:
     name = _name(request)
     if name == SYSTEM:
         raise InvalidRequest(f"the tenant name {SYSTEM} is reserved; choose another name")
-    told = asdict(strict_json.decode(TenantPut, request.body))
-    given: dict[str, Any] = {field: value for field, value in told.items() if isinstance(value, int)}
+    info = asdict(strict_json.decode(TenantPut, request.body))
+    given: dict[str, Any] = {field: value for field, value in info.items() if isinstance(value, int)}
     row = TenantRow(**given)
     if row.reject_credentials:
         node.upgrade.require(2, "reject_credentials")
     is_new = await node.tenants.put(name, row, author=request.author)
-    return await _changed(node, 201 if is_new else 200, _told(name, row))
+    return await _changed(node, 201 if is_new else 200, _render(name, row))
 
 
 async def get(node: Node, request: Request) -> Response:
@@ -46,19 +46,19 @@ async def get(node: Node, request: Request) -> Response:
     row = await node.tenants.get(name) if request.caller.tenant in ("", name) else None
     if row is None:
         raise no_tenant(name)
-    told = _told(name, row)
-    await _add_usage(node, [told])
-    return ok(told)
+    info = _render(name, row)
+    await _add_usage(node, [info])
+    return ok(info)
 
 
 async def list_tenants(node: Node, request: Request) -> Response:
     limit = cursors.limit_of(request.query)
-    seal = cursors.CursorCodec(node.settings.cluster.name, "tenants", "")
-    position = cursors.position_of(request.query, seal)
+    codec = cursors.CursorCodec(node.settings.cluster.name, "tenants", "")
+    position = cursors.position_of(request.query, codec)
     tenants, after = await node.tenants.page(after=position.decode() if position else "", limit=limit)
-    told = [_told(name, row) for name, row in tenants]
-    await _add_usage_if_known(node, told)
-    return ok(TenantPage(tenants=told, next_cursor=seal.cursor(None if after is None else after.encode())))
+    info = [_render(name, row) for name, row in tenants]
+    await _add_usage_if_known(node, info)
+    return ok(TenantPage(tenants=info, next_cursor=codec.cursor(None if after is None else after.encode())))
 
 
 async def delete(node: Node, request: Request) -> Response:
@@ -69,18 +69,18 @@ async def delete(node: Node, request: Request) -> Response:
     await node.tenants.delete(name, author=request.author)
     with after_change(f"tenant {name} is being deleted"):
         row = await node.tenants.get(name) or TenantRow()
-    return await _changed(node, 202, _told(name, replace(row, deleted_at_ms=1)))
+    return await _changed(node, 202, _render(name, replace(row, deleted_at_ms=1)))
 
 
-def _told(name: str, row: TenantRow) -> TenantInfo:
+def _render(name: str, row: TenantRow) -> TenantInfo:
     settings: dict[str, Any] = {field: None if value < 0 else value for field, value in asdict(row).items()}
     del settings["created_at_ms"], settings["deleted_at_ms"]
     return TenantInfo(name=name, settings=TenantSettings(**settings), deleting=row.deleted_at_ms > 0)
 
 
-async def _changed(node: Node, status: int, told: TenantInfo) -> Response:
-    await _add_usage_if_known(node, [told])
-    return Response(status, encode(told))
+async def _changed(node: Node, status: int, info: TenantInfo) -> Response:
+    await _add_usage_if_known(node, [info])
+    return Response(status, encode(info))
 
 
 async def _add_usage(node: Node, tenants: list[TenantInfo]) -> None:

@@ -32,7 +32,7 @@ async def create(node: Node, request: Request) -> Response:
     text, token = await node.tenants.create_token(
         tenant, model.name, _scopes(model), _queues(model), expires_at_ms or 0, author=request.author
     )
-    return _made(text, token)
+    return _created_response(text, token)
 
 
 def _tenant_of(request: Request, wanted: str | UnsetType | None) -> str:
@@ -63,9 +63,9 @@ def _queues(model: TokenCreate) -> tuple[str, ...] | None:
         raise invalid(
             "/queues", "the admin scope covers the whole tenant and cannot be restricted to queues; omit queues, or use other scopes"
         )
-    for place, name in enumerate(model.queues):
+    for index, name in enumerate(model.queues):
         if name != "*":
-            check_name(name.removesuffix("*"), f"/queues/{place}", "queue")
+            check_name(name.removesuffix("*"), f"/queues/{index}", "queue")
     return tuple(dict.fromkeys(model.queues))
 
 
@@ -89,7 +89,7 @@ async def rotate(node: Node, request: Request) -> Response:
     text, token = await node.tenants.rotate_token(
         request.tenant, request.name, ms_of(model.overlap_s, _OVERLAP_MS), _expiry(node, model.expires_at), author=request.author
     )
-    return _made(text, token)
+    return _created_response(text, token)
 
 
 async def revoke(node: Node, request: Request) -> Response:
@@ -99,17 +99,17 @@ async def revoke(node: Node, request: Request) -> Response:
 
 async def list_tokens(node: Node, request: Request) -> Response:
     limit = cursors.limit_of(request.query)
-    seal = cursors.CursorCodec(node.settings.cluster.name, "tokens", request.tenant)
-    position = cursors.position_of(request.query, seal)
+    codec = cursors.CursorCodec(node.settings.cluster.name, "tokens", request.tenant)
+    position = cursors.position_of(request.query, codec)
     tokens, after = await node.tenants.tokens(request.tenant, after=position or b"", limit=limit)
-    return ok(TokenPage(tokens=[TokenInfo(**_told(token)) for token in tokens], next_cursor=seal.cursor(after)))
+    return ok(TokenPage(tokens=[TokenInfo(**_token_fields(token)) for token in tokens], next_cursor=codec.cursor(after)))
 
 
-def _made(text: str, token: Token) -> Response:
-    return Response(201, encode(TokenMade(token=text, **_told(token))))
+def _created_response(text: str, token: Token) -> Response:
+    return Response(201, encode(TokenMade(token=text, **_token_fields(token))))
 
 
-def _told(token: Token) -> dict[str, Any]:
+def _token_fields(token: Token) -> dict[str, Any]:
     tenant, digest, row = token
     return {
         "token_id": format_token_id(digest),

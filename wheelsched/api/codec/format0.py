@@ -29,8 +29,8 @@ class _Batch(msgspec.Struct):
 
 def format_0_fingerprint(body: bytes) -> bytes:
     document = json.loads(body, object_pairs_hook=_sorted_object, parse_int=_number, parse_float=_number)
-    members = tuple(pair for pair in document[1] if pair[0] != "idempotency_key") if type(document) is tuple else document
-    return hashlib.blake2b(ascii(members).encode(), digest_size=16, person=b"ws-body").digest()
+    fields = tuple(pair for pair in document[1] if pair[0] != "idempotency_key") if type(document) is tuple else document
+    return hashlib.blake2b(ascii(fields).encode(), digest_size=16, person=b"ws-body").digest()
 
 
 def _sorted_object(pairs: list[tuple[str, Any]]) -> tuple[str, tuple[tuple[str, Any], ...]]:
@@ -49,16 +49,16 @@ async def replay_creates(
     body: bytes, creates: Sequence[Create], replies: Sequence[Reply], propose: Callable[[list[Create]], Awaitable[list[Reply]]]
 ) -> list[Reply]:
     """Return the replies with each rejected key replaced by a replay, if its job was created from the same body in format 0."""
-    rejected = [place for place, reply in enumerate(replies) if reply.refusal == IdempotencyKeyReused.code]
-    rejected = [place for place in rejected if not is_short_lived(creates[place].fingerprint)]  # format 0 had no such keys
+    rejected = [index for index, reply in enumerate(replies) if reply.refusal == IdempotencyKeyReused.code]
+    rejected = [index for index in rejected if not is_short_lived(creates[index].fingerprint)]  # format 0 had no such keys
     if not rejected:
         return list(replies)
-    wanted = {creates[place].fingerprint for place in rejected}
+    wanted = {creates[index].fingerprint for index in rejected}
     try:
         items = [bytes(item) for item in msgspec.json.decode(body, type=_Batch).jobs] or [body]
         old = {new: format_0_fingerprint(item) for item in items if (new := fingerprint(item)) in wanted}
-        again = [replace(creates[place], fingerprint=old[creates[place].fingerprint]) for place in rejected]
+        again = [replace(creates[index], fingerprint=old[creates[index].fingerprint]) for index in rejected]
     except (ValueError, KeyError, RecursionError):  # a body that the format 0 release could not have read either
         return list(replies)
     replayed = dict(zip(rejected, await propose(again), strict=True))
-    return [replayed.get(place, reply) for place, reply in enumerate(replies)]
+    return [replayed.get(index, reply) for index, reply in enumerate(replies)]

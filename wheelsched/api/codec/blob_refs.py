@@ -1,0 +1,47 @@
+"""New."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final
+
+from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable, WheelschedError
+from wheelsched.core.schemas.problem import invalid
+from wheelsched.model.blobs import cannot_be_named, named_by
+from wheelsched.node import Node
+
+_LOOKED_UP_AT_ONCE: Final = 8
+
+
+async def check(node: Node, tenant: str, spec: bytes) -> None:
+    """Raise unless the tenant has the blobs that a `JobSpec` names. Whether they are young enough is decided in the log."""
+    for ref, pointer in named_by(spec).items():
+        await check_ref(node, tenant, ref, pointer)
+
+
+async def check_ref(node: Node, tenant: str, ref: str, pointer: str = "/payload_ref") -> None:
+    try:
+        found = await node.blobs.open(tenant, ref)
+    except NotFound as error:
+        raise invalid(pointer, error.detail) from None
+    if found is None:
+        raise invalid(pointer, cannot_be_named(ref))
+
+
+async def errors_by_spec(node: Node, tenant: str, specs: Sequence[bytes]) -> dict[bytes, WheelschedError]:
+    """What `check` raises, by spec. A store that has failed is not waited for again."""
+    errors: dict[bytes, WheelschedError] = {}
+    left = iter(set(specs))
+
+    async def check_remaining() -> None:
+        for spec in left:
+            try:
+                await check(node, tenant, spec)
+            except InvalidRequest as error:
+                errors[spec] = error
+            except Unavailable as error:
+                errors.update(dict.fromkeys((spec, *left), error))
+
+    await asyncio.gather(*(check_remaining() for _ in range(_LOOKED_UP_AT_ONCE)))
+    return errors

@@ -1,0 +1,190 @@
+"""New."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from itertools import compress
+from operator import itemgetter
+from typing import Any, Final
+
+from msgspec import UnsetType
+from msgspec.structs import astuple, replace
+
+from wheelsched.api.codec import blob_refs, credentials, fast_path, job_keys
+from wheelsched.api.codec.batch_items import decode_envelope, enumerate_yielding
+from wheelsched.api.codec.idempotency import checked_key, digest_for_keys, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
+from wheelsched.api.codec.job_spec import DELAY_MS_MAX, PLAIN, ParsedSpec, PendingCreate, check_queues, content_of, parsed_spec, time_of
+from wheelsched.api.context.request import Request
+from wheelsched.core import ids, limits
+from wheelsched.core.errors import PayloadTooLarge, WheelschedError
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.base import check_item_count, ms_of
+from wheelsched.core.schemas.callbacks import has_body
+from wheelsched.core.schemas.jobs import BatchJob, JobBatch, JobCreate
+from wheelsched.core.schemas.problem import Fault, refuse
+from wheelsched.model.blobs import named_by
+from wheelsched.model.commands import Create, CreateFlow
+from wheelsched.model.flows import decode_graph
+from wheelsched.node import Node
+
+# So many items are decoded before other connections get their turn: about a millisecond.
+ITEMS_AT_ONCE: Final = 100
+_BATCH_OPAQUE: Final = frozenset({"jobs"})
+# Specs of jobs seen lately, by the bytes of the members they come from, so that each is decoded and encoded once.
+_specs: dict[bytes, ParsedSpec] = {b"": PLAIN}
+_SPECS_MAX: Final = 4_096
+# A scanned item with an idempotency key has eight fields. These run in C, so they add no instructions per job.
+_has_key, _key_of_item = (8).__eq__, itemgetter(6)
+
+
+async def parse_job(node: Node, request: Request) -> PendingCreate:
+    """Read in one pass as an item of a batch is, where nothing about it is unusual."""
+    body, order, item, key = request.body, request.shared.orders.take(), None, header_key(request)
+    if key.startswith('"'):
+        key = await unquoted_key(node, key, lambda quoted: job_exists(request, ids.keyed_job_id(request.tenant, quoted)))
+    if not request.traceparent and not credentials.needs_check(node, request):
+        item = fast_path.scan_job(body, node.settings.limits.payload_bytes, node.clock.wall_ms() + DELAY_MS_MAX, _specs)
+        if item is not None and len(item) == 6:
+            return _from_fields(node, request, item, body, key, 0, order)
+    model = strict_json.decode(JobCreate, body)
+    draft = _from_model(node, request, model, body, key, spread_ms=0, order=order)
+    await blob_refs.check(node, request.tenant, draft.spec.row)
+    if item is not None and item[1]:
+        _cache_spec(item[1], draft.spec)
+    return draft
+
+
+async def parse_batch(node: Node, request: Request) -> list[PendingCreate | WheelschedError]:
+    """Parse the body of a batch create. Return a pending create or an error for each item, in order."""
+    return await _scan_batch(node, request) or await _decode_batch(node, request)
+
+
+async def _scan_batch(node: Node, request: Request) -> list[PendingCreate | WheelschedError] | None:
+    """The items of a body in which nothing is unusual but single items; None for another body."""
+    if request.caller.queues is not None or credentials.needs_check(node, request):
+        return None
+    now_ms = node.clock.wall_ms()
+    scanned = fast_path.scan_jobs(request.body, node.settings.limits.payload_bytes, now_ms + DELAY_MS_MAX, _specs)
+    if scanned is None:
+        return None
+    items: list[Any] = scanned[0]
+    spread_ms = scanned[1]
+    if request.traceparent:
+        _add_trace(items, request.traceparent)
+    order = request.shared.orders.take(len(items))
+    sizes = [*map(len, items)]
+    unparsed = [(index, item) for index, item in enumerate(items) if len(item) == 2] if 2 in sizes else []
+    for count, (index, (body, key)) in enumerate(unparsed):
+        if count % ITEMS_AT_ONCE == ITEMS_AT_ONCE - 1:
+            await asyncio.sleep(0)
+        draft = items[index] = _parse_item(node, request, body, spread_ms, order + index)
+        if b'"tasks"' in body:
+            await asyncio.sleep(0)  # as much work as many jobs
+        elif key and isinstance(draft, PendingCreate) and not request.traceparent:
+            _cache_spec(key, draft.spec)
+    await _check_blobs(node, request, items, [index for index, _ in unparsed])
+    new_ids = node.new_job_ids(request.tenant, sizes.count(6))
+    marked_digest = digest_for_keys(node, map(_key_of_item, compress(items, map(_has_key, sizes))))
+    fast_path.build_creates(items, new_ids, request.tenant, spread_ms, order, marked_digest)
+    return items
+
+
+def _cache_spec(cache_key: bytes, spec: ParsedSpec) -> None:
+    if has_body(spec.spec.target):
+        return  # the compiled path would not reject a payload beside it
+    if len(_specs) >= _SPECS_MAX:
+        _specs.clear()
+        _specs[b""] = PLAIN
+    _specs[cache_key] = spec
+
+
+def _add_trace(items: list[Any], traceparent: str) -> None:
+    """Give every job that was read its request's trace."""
+    traced: dict[tuple[bytes, bool], ParsedSpec] = {}
+    for index, item in enumerate(items):
+        if len(item) != 2:
+            spec = item[5]
+            if (key := (spec.row, spec.names_retry)) not in traced:
+                traced[key] = parsed_spec(replace(spec.spec, traceparent=traceparent))._replace(names_retry=spec.names_retry)
+            items[index] = (*item[:5], traced[key], *item[6:])
+
+
+async def _decode_batch(node: Node, request: Request) -> list[PendingCreate | WheelschedError]:
+    """The items of any body, decoded one by one."""
+    batch = await decode_envelope(JobBatch, request.body, _BATCH_OPAQUE)
+    check_item_count(batch.jobs, "jobs")
+    spread_ms = ms_of(batch.spread_s, 0)
+    drafts: list[PendingCreate | WheelschedError] = []
+    async for _, body in enumerate_yielding(batch.jobs, ITEMS_AT_ONCE):
+        drafts.append(_parse_item(node, request, body, spread_ms, request.shared.orders.take()))
+        if b'"tasks"' in body:
+            await asyncio.sleep(0)
+    await _check_blobs(node, request, drafts, range(len(drafts)))
+    return drafts
+
+
+async def _check_blobs(node: Node, request: Request, items: list[PendingCreate | WheelschedError], indexes: Iterable[int]) -> None:
+    """Refuse those of these items that name a blob which is not there."""
+    specs = {index: item.spec.row for index in indexes if isinstance(item := items[index], PendingCreate) and named_by(item.spec.row)}
+    if specs:
+        errors = await blob_refs.errors_by_spec(node, request.tenant, list(specs.values()))
+        for index, spec in specs.items():
+            items[index] = errors.get(spec, items[index])
+
+
+def _parse_item(node: Node, request: Request, body: bytes, spread_ms: int, order: int) -> PendingCreate | WheelschedError:
+    if len(body) > limits.REQUEST_BYTES_MAX:
+        # As where it is sent alone: nothing of it is looked at.
+        return PayloadTooLarge(f"the job has {len(body)} bytes, but the limit is {limits.REQUEST_BYTES_MAX}; store its payload elsewhere")
+    # Too deep is a fault of the request, as it is with a body that the parser gave up on; all else is the item's own.
+    strict_json.check_depth(body, around=2)
+    try:
+        model = strict_json.decode_part(BatchJob, body)
+        key = (
+            ""
+            if isinstance(model.idempotency_key, UnsetType)
+            else checked_key(model.idempotency_key, "/idempotency_key", "idempotency_key")
+        )
+        return _from_model(node, request, model, body, key, spread_ms=spread_ms, order=order)
+    except WheelschedError as error:
+        return error
+
+
+def _from_model(node: Node, request: Request, model: JobCreate, body: bytes, key: str, *, spread_ms: int, order: int) -> PendingCreate:
+    """The command of one job, everything checked that can be without its group."""
+    faults: list[Fault] = []
+    priority, payload, spec = content_of(node, request.tenant, model, request.traceparent, faults)
+    credentials.check(node, request, model)
+    run_at_ms, delay_ms = time_of(node, model.run_at, model.delay_s, faults)
+    if faults:
+        raise refuse(faults)
+    draft = _from_fields(node, request, (model.queue, priority, run_at_ms, delay_ms, payload, spec), body, key, spread_ms, order)
+    draft.command = job_keys.with_key(node, request, model, draft.command, key)
+    return draft
+
+
+def _from_fields(
+    node: Node, request: Request, item: tuple[str, int, int, int, bytes, ParsedSpec], body: bytes, key: str, spread_ms: int, order: int
+) -> PendingCreate:
+    queue, priority, run_at_ms, delay_ms, payload, spec = item
+    check_queues(request, queue, spec.row)
+    tenant = request.tenant
+    job_id = ids.keyed_job_id(tenant, key) if key else node.new_job_ids(tenant, 1)[0]
+    command = Create(
+        job_id,
+        tenant,
+        queue,
+        priority,
+        run_at_ms,
+        delay_ms,
+        spec.window_ms,
+        spread_ms,
+        spec.row,
+        payload,
+        fingerprint(body) + lifetime_mark(node, key) if key else b"",
+        order,
+    )
+    if spec.spec.graph:
+        command = replace(CreateFlow(*astuple(command)), width=decode_graph(spec.spec.graph).width)
+    return PendingCreate(command, spec)

@@ -1,0 +1,37 @@
+"""New."""
+
+from __future__ import annotations
+
+from wheelsched.api.context.request import Request
+from wheelsched.core import instants
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.base import check_name
+from wheelsched.core.schemas.problem import invalid
+
+
+def name_in(request: Request, parameter: str) -> str:
+    """A name, or the beginning of one, that the query gives; empty where it gives none."""
+    if parameter not in request.query:
+        return ""
+    (name,) = request.query[parameter]
+    check_name(name, f"?{parameter}", parameter)
+    return name
+
+
+def choice_in(request: Request, parameter: str, *choices: str) -> str:
+    """Which of these the query gives; the first where it gives none."""
+    (text,) = request.query.get(parameter, choices[:1])
+    if text not in choices:
+        raise invalid(f"?{parameter}", f"unknown {parameter} {strict_json.shown(text)}; expected {' or '.join(choices)}")
+    return text
+
+
+def bound_of(query: dict[str, list[str]], name: str, default: int) -> int:
+    if name not in query:
+        return default
+    text = query[name][0]
+    try:
+        return instants.parse_instant(text)
+    except ValueError as error:
+        hint = " (encode + as %2B in a query string)" if " " in text else ""
+        raise invalid(f"?{name}", f"{name} {strict_json.shown(text)} {error}{hint}") from None

@@ -1,0 +1,194 @@
+"""New."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
+
+from wheelsched.api.codec import credentials, job_spec
+from wheelsched.api.context.request import Request
+from wheelsched.core import instants, limits
+from wheelsched.core.errors import InvalidSchedule
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.base import given, ms_of
+from wheelsched.core.schemas.problem import Fault, inside, refuse
+from wheelsched.core.schemas.schedules import Interval, MissedRuns, ScheduleCreate, SchedulePatch, SchedulePreview, SchedulePut
+from wheelsched.cron import jitter_of
+from wheelsched.cron.holidays import parse_day
+from wheelsched.model.flows import task_queues
+from wheelsched.model.schedules import Definition, Missed, Overlap
+from wheelsched.node import Node
+
+_OVERLAPS: Final = {overlap.name.lower(): int(overlap) for overlap in Overlap}
+_POLICIES: Final = {missed.name.lower(): int(missed) for missed in Missed}
+ScheduleBody = ScheduleCreate | SchedulePut | SchedulePatch | SchedulePreview
+
+
+def empty_definition(tenant: str, name: str) -> Definition:
+    """All defaults."""
+    return Definition(b"", tenant, name, "")
+
+
+def parse_definition(node: Node, request: Request, model: ScheduleBody, base: Definition) -> Definition:
+    """`base` with what the body gives; null is the default. The anchor of a new interval is left out: see `_anchored`."""
+    faults: list[Fault] = []
+    changes = _timing(model, base, faults)
+    changes |= _bounds(model, base, faults)
+    changes |= _skip_days(model, faults)
+    changes |= _policies(model, base, faults)
+    if not isinstance(model.job_template, UnsetType):
+        template_faults: list[Fault] = []
+        with inside("/job_template"):
+            # No trace: a request's would differ each time and make every replacement a new version.
+            priority, payload, spec = job_spec.content_of(node, request.tenant, model.job_template, "", template_faults)
+            spec = job_spec.with_default_retry(spec, node.queues.settings(request.tenant, model.job_template.queue).retry)
+            credentials.check(node, request, model.job_template)
+            job_spec.check_queues(request, model.job_template.queue, spec.row)
+        faults += [fault | {"pointer": "/job_template" + fault["pointer"]} for fault in template_faults]
+        changes |= {
+            "queue": model.job_template.queue,
+            "priority": priority,
+            "window_ms": spec.window_ms,
+            "spec": spec.row,
+            "payload": payload,
+        }
+    if faults:
+        raise refuse(faults)
+    definition = replace(base, **changes)
+    if definition.max_concurrency >= 0 and task_queues(definition.spec):
+        node.upgrade.require(2, "max_concurrency for a schedule of flows")
+    return definition
+
+
+def _timing(model: ScheduleBody, base: Definition, faults: list[Fault]) -> dict[str, object]:
+    """Cron in a zone, or elapsed time from an anchor, or neither: one of them given takes the other's place."""
+    gives_cron, gives_every = _is_given(model.cron), _is_given(model.every_s)
+    if model.cron == "":
+        detail = "cron is empty; write five fields (minute hour day-of-month month day-of-week), or omit it"
+        raise InvalidSchedule(detail, errors=({"pointer": "/cron", "detail": detail},))
+    if gives_cron and gives_every:
+        _contradict("cron", "every_s", faults)
+    cron = base.cron
+    if gives_cron or gives_every or model.cron is None:
+        cron = model.cron if isinstance(model.cron, str) else ""
+    every_ms = base.every_ms
+    if isinstance(model.every_s, float):
+        every_ms = instants.to_ms(model.every_s)
+    elif gives_cron or model.every_s is None:
+        every_ms = 0
+    if _is_given(model.time_zone) and not cron:
+        _misplaced("time_zone", "cron", "every_s" if every_ms else "", faults)
+    if _is_given(model.anchor_at) and not every_ms:
+        _misplaced("anchor_at", "every_s", "cron" if cron else "", faults)
+    zone = base.zone if model.time_zone is UNSET and cron and base.cron else "UTC"
+    if cron and isinstance(model.time_zone, str):
+        zone = model.time_zone
+    anchor_ms = base.anchor_ms if model.anchor_at is UNSET and every_ms and every_ms == base.every_ms else -1
+    if every_ms and isinstance(model.anchor_at, str):
+        anchor_ms = parse_instant_field(model.anchor_at, "anchor_at", faults, latest_ms=limits.RUN_MS_MAX)
+    return {"cron": cron, "zone": zone, "every_ms": every_ms, "anchor_ms": anchor_ms}
+
+
+def _is_given(value: object) -> bool:
+    return value is not UNSET and value is not None
+
+
+def _contradict(one: str, other: str, faults: list[Fault]) -> None:
+    detail = f"{one} and {other} cannot be combined; send cron with time_zone, or every_s with anchor_at, or neither"
+    faults += ({"pointer": f"/{one}", "detail": detail}, {"pointer": f"/{other}", "detail": detail})
+
+
+def _misplaced(field: str, belongs_to: str, there_is: str, faults: list[Fault]) -> None:
+    if there_is:
+        _contradict(field, there_is, faults)
+    else:
+        detail = f"{field} requires {belongs_to}; send both or neither"
+        faults.append({"pointer": f"/{field}", "detail": detail})
+
+
+def _bounds(model: ScheduleBody, base: Definition, faults: list[Fault]) -> dict[str, object]:
+    start_ms, end_ms = base.start_ms, base.end_ms
+    if not isinstance(model.start_at, UnsetType):
+        start_ms = -1 if model.start_at is None else parse_instant_field(model.start_at, "start_at", faults, latest_ms=limits.RUN_MS_MAX)
+    if not isinstance(model.end_at, UnsetType):
+        end_ms = -1 if model.end_at is None else parse_instant_field(model.end_at, "end_at", faults)
+    if 0 <= end_ms <= start_ms:
+        start, end = instants.format_instant(start_ms), instants.format_instant(end_ms)
+        detail = f"start_at {start} must be before end_at {end}"
+        faults += ({"pointer": "/start_at", "detail": detail}, {"pointer": "/end_at", "detail": detail})
+    return {"start_ms": start_ms, "end_ms": end_ms}
+
+
+def _skip_days(model: ScheduleBody, faults: list[Fault]) -> dict[str, object]:
+    if isinstance(model.skip_dates, UnsetType):
+        return {}
+    days = set()
+    for index, text in enumerate(model.skip_dates or ()):
+        try:
+            days.add(parse_day(text))
+        except ValueError as error:
+            faults.append({"pointer": f"/skip_dates/{index}", "detail": f"{strict_json.shown(text)} in skip_dates {error}"})
+            break
+    return {"skip_days": tuple(sorted(days))}
+
+
+def _policies(model: ScheduleBody, base: Definition, faults: list[Fault]) -> dict[str, object]:
+    changes: dict[str, object] = {}
+    if not isinstance(model.jitter_s, UnsetType):
+        jitter_ms = ms_of(model.jitter_s, 0)
+        changes |= {"jitter_ms": jitter_ms, "offset_ms": jitter_of(base.name, jitter_ms)}
+    if not isinstance(model.missed_runs, UnsetType):
+        missed = model.missed_runs or MissedRuns()
+        changes |= {"missed": _POLICIES[given(missed.policy, "run_latest")], "starting_deadline_ms": ms_of(missed.starting_deadline_s, -1)}
+    if not isinstance(model.overlap, UnsetType):
+        changes["overlap"] = _OVERLAPS[model.overlap or "allow"]
+    if not isinstance(model.max_concurrency, UnsetType):
+        changes["max_concurrency"] = given(model.max_concurrency, -1)
+    if not isinstance(model.shadow, UnsetType):
+        changes["shadow"] = bool(model.shadow)
+    return changes
+
+
+def paused_of(model: ScheduleBody) -> bool | None:
+    """None: as it is."""
+    return None if isinstance(model.paused, UnsetType) else bool(model.paused)
+
+
+def parse_instant_field(text: str, field: str, faults: list[Fault], *, latest_ms: int = instants.INSTANT_MS_MAX) -> int:
+    try:
+        at_ms = instants.parse_instant(text)
+        if at_ms > latest_ms:
+            raise ValueError(f"is later than the maximum of {instants.format_instant(latest_ms)}; omit it or choose an earlier time")
+    except ValueError as error:
+        faults.append({"pointer": f"/{field}", "detail": f"{field} {strict_json.shown(text)} {error}"})
+        return -1
+    return at_ms
+
+
+def lacks_anchor(definition: Definition) -> bool:
+    return definition.every_ms > 0 and definition.anchor_ms < 0
+
+
+def keep_anchor(wanted: Definition, existing: Definition) -> Definition:
+    """Replaced by the same interval it runs on at its instants, so that an identical PUT changes nothing."""
+    if lacks_anchor(wanted) and wanted.every_ms == existing.every_ms:
+        return replace(wanted, anchor_ms=existing.anchor_ms)
+    return wanted
+
+
+def with_anchor(definition: Definition, now_ms: int) -> Definition:
+    """An interval counts from when it was set, unless the client says from when."""
+    return replace(definition, anchor_ms=now_ms) if lacks_anchor(definition) else definition
+
+
+def parse_interval(model: Interval) -> tuple[int, int]:
+    faults: list[Fault] = []
+    from_ms, to_ms = parse_instant_field(model.from_, "from", faults), parse_instant_field(model.to, "to", faults)
+    if not faults and from_ms >= to_ms:
+        detail = f"from {model.from_} must be before to {model.to}; from is inclusive and to is exclusive"
+        faults += ({"pointer": "/from", "detail": detail}, {"pointer": "/to", "detail": detail})
+    if faults:
+        raise refuse(faults)
+    return from_ms, to_ms

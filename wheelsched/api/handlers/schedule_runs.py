@@ -1,0 +1,110 @@
+"""New."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from msgspec import UnsetType
+
+from wheelsched.api.codec import blob_refs, credentials, cursors, job_spec, redaction, responses
+from wheelsched.api.codec.format0 import format_0_fingerprint
+from wheelsched.api.codec.idempotency import fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
+from wheelsched.api.codec.schedule_spec import parse_interval
+from wheelsched.api.context.request import Request, Response, ok
+from wheelsched.api.handlers import create_jobs
+from wheelsched.api.handlers.schedules import missing, name_of
+from wheelsched.cluster.routing.paging import ANSWER_BYTES_MAX
+from wheelsched.core.errors import IdempotencyKeyReused, QuotaExceeded
+from wheelsched.core.ids import keyed_run_id
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.base import given
+from wheelsched.core.schemas.callbacks import check_payload_allowed
+from wheelsched.core.schemas.problem import Fault, inside, refusal, refuse
+from wheelsched.core.schemas.schedules import BackfillInfo, BackfillRequest, RunCreate, RunPage
+from wheelsched.model.flows import task_queues
+from wheelsched.model.rows import decode_spec
+from wheelsched.node import Node
+from wheelsched.services.views import ScheduleRecord
+
+
+async def start_run(node: Node, request: Request) -> Response:
+    name = name_of(request)
+    model = strict_json.decode(RunCreate, request.body)
+    key = await unquoted_key(node, header_key(request), lambda quoted: job_exists(request, keyed_run_id(request.tenant, name, quoted)))
+    faults: list[Fault] = []
+    run_at_ms, delay_ms = job_spec.time_of(node, model.run_at, model.delay_s, faults)
+    payload = job_spec.payload_of(node, model)
+    credentials.check(node, request, model)
+    if faults:
+        raise refuse(faults)
+    with inside("/data_interval"):
+        interval = (-1, -1) if isinstance(model.data_interval, UnsetType) else parse_interval(model.data_interval)
+    found = await node.schedules.read(request.tenant, name)
+    if payload is not None and found:
+        check_payload_allowed(decode_spec(found.definition.spec).target, payload)
+        job_spec.check_queues(request, found.definition.queue, found.definition.spec)  # a flow's payload goes to its tasks
+    if payload_ref := given(model.payload_ref, ""):
+        await blob_refs.check_ref(node, request.tenant, payload_ref)
+    await create_jobs.admit(node, request, [keyed_run_id(request.tenant, name, key) if key else None], _task_count(found))
+    start = partial(
+        node.schedules.start_run,
+        request.tenant,
+        name,
+        run_at_ms=run_at_ms,
+        delay_ms=delay_ms,
+        payload=payload,
+        payload_ref=payload_ref,
+        key=key,
+        actor=request.actor,
+        interval=interval,
+        traceparent=request.traceparent,
+        minute_max=node.quotas.minute_max(request.tenant),
+    )
+    reply = await start(fingerprint=fingerprint(request.body) + lifetime_mark(node, key) if key else b"")
+    if reply.refusal == IdempotencyKeyReused.code:
+        reply = await start(fingerprint=format_0_fingerprint(request.body))
+    if reply.refusal == QuotaExceeded.code:
+        raise node.quotas.minute_is_full(request.tenant, reply.detail)
+    if reply.refusal:
+        raise refusal(reply)
+    assert reply.state is not None
+    response = await create_jobs.replayed_job(request, reply.state.job_id)
+    if not reply.replayed:
+        response.status, response.headers = 201, response.headers[:-1]
+    return response
+
+
+def _task_count(found: ScheduleRecord | None) -> int:
+    """Return how many tasks each run of a schedule has. Limits count a flow as one job plus its tasks."""
+    return 0 if found is None else len(task_queues(found.definition.spec))
+
+
+async def backfill(node: Node, request: Request) -> Response:
+    name = name_of(request)
+    model = strict_json.decode(BackfillRequest, request.body)
+    from_ms, to_ms = parse_interval(model)
+    run = partial(node.schedules.backfill, request.tenant, name, from_ms=from_ms, to_ms=to_ms)
+    counts = await run(dry_run=True)
+    if model.dry_run is not True:
+        if counts.created:
+            await node.quotas.admit(request.tenant, counts.created * (1 + _task_count(await node.schedules.read(request.tenant, name))))
+        counts = await run(author=request.author)
+    return ok(BackfillInfo(created=counts.created, skipped=counts.skipped, existing=counts.existing))
+
+
+async def list_runs(node: Node, request: Request) -> Response:
+    name = name_of(request)
+    limit = cursors.limit_of(request.query)
+    codec = cursors.CursorCodec(node.settings.cluster.name, "runs", f"{request.tenant} {name}")
+    position = cursors.position_of(request.query, codec)
+    while True:
+        page = await node.schedules.runs(request.tenant, name, cursor=position, limit=limit)
+        if page is None:
+            raise missing(name)
+        jobs = [redaction.job(node, request, record) for record in page.jobs if request.may_name(record.state.queue)]
+        skipped = [responses.skipped(row) for row in page.skipped]
+        response = ok(RunPage(jobs=jobs, skipped=skipped, next_cursor=codec.cursor(page.cursor)))
+        # The page was bounded as msgpack, but is forwarded to another node as JSON, which can be several times larger.
+        if len(response.body) <= ANSWER_BYTES_MAX or len(page.jobs) <= 1:
+            return response
+        limit = len(page.jobs) // 2
