@@ -8,8 +8,10 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 from typing import Final
 
+import msgspec
 import structlog
 from msgspec.structs import replace
 
@@ -41,11 +43,11 @@ from wheelsched.model.commands import (
 )
 from wheelsched.model.flows import task_queues
 from wheelsched.model.rows import JobState, decode_course, decode_definition, decode_skip, decode_state, encode_row
-from wheelsched.model.schedules import Course, Definition, NextRun, SkipRow, Successor, same_timing
+from wheelsched.model.schedules import REASONS, Course, Definition, NextRun, Phase, SkipRow, Successor, same_timing
+from wheelsched.model.states import Status
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.forecast import MINUTE_MS, due_in_minute
-from wheelsched.services.recent_runs import recent_runs
-from wheelsched.services.views import BackfillCounts, JobRecord, Preview, RunPage, ScheduleRecord
+from wheelsched.services.views import BackfillCounts, JobRecord, Preview, RecentRun, RunPage, ScheduleRecord
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 
@@ -65,6 +67,8 @@ _BACKFILL_SLICE: Final = 50
 _SCAN: Final = 200
 # With its recent runs, and words that are not known yet, a schedule takes a millisecond.
 _RECORDS_AT_ONCE: Final = 4
+
+Complete = Callable[[JobState], JobRecord | None]
 
 log = structlog.get_logger()
 
@@ -452,6 +456,40 @@ class ScheduleService:
                     raise refusal(reply)
                 return reply
         raise _busy()
+
+
+def recent_runs(
+    store: Store, complete: Complete, group: int, schedule_id: bytes, timing: Timing, *, now_ms: int, count: int
+) -> list[RecentRun]:
+    """The last `count` whose time has come, newest first. O(count)."""
+    runs = [
+        *_with_job(store, complete, group, schedule_id, now_ms, count),
+        *islice(_left_out(store, group, schedule_id, timing, count), count),
+    ]
+    return sorted(runs, key=lambda run: (run.fire_at_ms, run.scheduled_for_ms), reverse=True)[:count]
+
+
+def _with_job(store: Store, complete: Complete, group: int, schedule_id: bytes, now_ms: int, count: int) -> Iterator[RecentRun]:
+    start, end = keys.runs_prefix(group, schedule_id), keys.run_key(group, schedule_id, now_ms + 1, 0, b"")
+    # One more: the waiting occurrence may be due and not decided yet.
+    for key, _ in store.scan_back(keys.SCHEDULES, start, end, count + 1):
+        row = store.get(keys.STATE, keys.state_key(group, keys.parse_run_key(key)[1]))
+        record = None if row is None else complete(decode_state(row))
+        if record is None or (run := record.state.run) is None or (run.phase == Phase.NEXT and record.status is Status.SCHEDULED):
+            continue
+        reason = msgspec.json.decode(record.error)["code"] if record.status is Status.SKIPPED and record.error else ""
+        yield RecentRun(record.state.fire_at_ms, run.scheduled_for_ms, record.status, reason, record.state.job_id, record.state.queue)
+
+
+def _left_out(store: Store, group: int, schedule_id: bytes, timing: Timing, count: int) -> Iterator[RecentRun]:
+    prefix = keys.skips_prefix(group, schedule_id)
+    for _, row in store.scan_back(keys.SCHEDULES, prefix, keys.prefix_end(prefix), count):
+        skip = decode_skip(row)
+        # A record names its first and its last occurrence. Those between are known as long as the pattern is the same.
+        is_same = timing.count(skip.from_ms, skip.to_ms + 1) == skip.count
+        between = timing.last_few(skip.to_ms, count, skip.from_ms) if is_same else []
+        for at_ms in sorted({skip.from_ms, *between, skip.to_ms}, reverse=True):
+            yield RecentRun(at_ms, at_ms, Status.SKIPPED, REASONS[skip.reason])
 
 
 def _busy() -> Unavailable:
