@@ -197,7 +197,7 @@ class Node(Components):
 
     async def propose(self, command: AnyCommand) -> Reply:
         """Through the log of the job's group, wherever that is led; returns when it is applied, and so durable. Not for commands that may
-        take a schedule's next occurrence away: see `Schedules.change_job`."""
+        take a schedule's next occurrence away: see `JobService.change`."""
         return (await self.propose_many((command,)))[0]
 
     async def propose_many(self, commands: Sequence[AnyCommand]) -> list[Reply]:

@@ -13,9 +13,12 @@ from wheelsched.cluster.routing.paging import PageBudget, merged
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
+from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import format_job_id, group_of, key_digest
 from wheelsched.core.invariants import invariant
+from wheelsched.engine.schedules import OUTDATED
 from wheelsched.model import keys
+from wheelsched.model.commands import Cancel, Reply, RunNow, Update
 from wheelsched.model.flows import STARTED, TaskState, decode_graph, flow_key, flow_row
 from wheelsched.model.rows import (
     AttemptRow,
@@ -31,6 +34,7 @@ from wheelsched.model.rows import (
     place_of,
     split_job,
 )
+from wheelsched.model.schedules import Successor
 from wheelsched.model.states import FINAL, LEASED, Status, status_of
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.error_summary import error_group, error_pattern
@@ -44,6 +48,8 @@ LOOKED_AT_MAX: Final = 5_000
 # A job's history shows its newest transitions and errors up to these bounds, so that the response fits a message between nodes.
 TRANSITIONS_MAX: Final = 10_000
 HISTORY_ERROR_BYTES_MAX: Final = 2 * 1024 * 1024
+# A command whose schedule changed under it is computed again; each time somebody else got on.
+TRIES_MAX: Final = 50
 _JOBS_AT_ONCE: Final = 50
 
 LIST_JOBS: Rpc[JobPage] = Rpc("list_jobs", tuple[JobFilter, list[int], bytes | None, int], JobPage, is_safe=True)
@@ -177,6 +183,29 @@ class JobService:
                 break
         return b""
 
+    # Commands on a job that may be a schedule's next occurrence.
+
+    async def change(self, command: Cancel | RunNow | Update) -> Reply:
+        """Propose it with the successor of the occurrence it takes away, where it does."""
+        group = group_of(command.job_id, self._group_count)
+        reply = await self._leaders.propose_led(group, command)
+        for _ in range(TRIES_MAX):
+            if reply.refusal != OUTDATED:
+                return reply
+            successor = self._successor(group, reply.state)
+            reply = await self._leaders.propose_led(group, replace(command, successor=successor))
+        raise schedule_busy()
+
+    def _successor(self, group: int, state: JobState | None) -> Successor | None:
+        if state is None or state.run is None:
+            return None
+        timetable = self._dispatcher.timetable
+        found = timetable.read(group, state.tenant, state.run.schedule)
+        if found is None or found[1].next_at_ms == -1:
+            return None
+        definition, course = found
+        return Successor(definition.version, course.next_at_ms, timetable.next_run(definition, course.next_at_ms))
+
     # Of all groups.
 
     async def page(self, wanted: JobFilter, *, cursor: bytes | None, limit: int) -> JobPage:
@@ -242,6 +271,10 @@ class JobService:
         if wanted.job_key and state.status in FINAL:
             return None
         return self.record_of(state) if _is_of_schedule(wanted, state) else None
+
+
+def schedule_busy() -> Unavailable:
+    return Unavailable("the schedule is being changed concurrently; retry shortly", retry_after_s=1)
 
 
 def _is_of_schedule(wanted: JobFilter, state: JobState) -> bool:

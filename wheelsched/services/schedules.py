@@ -29,24 +29,14 @@ from wheelsched.cron.words import in_words
 from wheelsched.engine.schedules import OCCURRENCE_DUE, OUTDATED, backfill_room
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
-from wheelsched.model.commands import (
-    AnyCommand,
-    Backfill,
-    Cancel,
-    DropSchedule,
-    PauseSchedule,
-    PutSchedule,
-    Reply,
-    RunNow,
-    StartRun,
-    Update,
-)
+from wheelsched.model.commands import AnyCommand, Backfill, DropSchedule, PauseSchedule, PutSchedule, Reply, StartRun
 from wheelsched.model.flows import task_queues
 from wheelsched.model.rows import JobState, decode_course, decode_definition, decode_skip, decode_state, encode_row
-from wheelsched.model.schedules import REASONS, Course, Definition, NextRun, Phase, SkipRow, Successor, same_timing
+from wheelsched.model.schedules import REASONS, Course, Definition, NextRun, Phase, SkipRow, same_timing
 from wheelsched.model.states import Status
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.forecast import MINUTE_MS, due_in_minute
+from wheelsched.services.jobs import TRIES_MAX, schedule_busy
 from wheelsched.services.views import BackfillCounts, JobRecord, Preview, RecentRun, RunPage, ScheduleRecord
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
@@ -59,8 +49,6 @@ CROWD_LOOK_MIN: Final = 2_000
 # Thousands of schedules are made for the same minute: it is looked at once in a while.
 CROWD_KEPT_MS: Final = 10_000
 CROWDS_MAX: Final = 10_000
-# A command whose schedule changed under it is computed again; each time somebody else got on.
-TRIES_MAX: Final = 50
 # One backfill call: an hour of a schedule that runs every second is 3,600.
 BACKFILL_MAX: Final = 100_000
 _BACKFILL_SLICE: Final = 50
@@ -417,28 +405,6 @@ class ScheduleService:
         start, end = keys.skip_key(group, schedule_id, from_ms), keys.skip_key(group, schedule_id, to_ms)
         return [decode_skip(row) for _, row in reversed(self._store.scan(keys.SCHEDULES, start, end, 2_000))]
 
-    # Commands on a job that may be a schedule's next occurrence.
-
-    async def change_job(self, command: Cancel | RunNow | Update) -> Reply:
-        """Propose it with the successor of the occurrence it takes away, where it does."""
-        group = group_of(command.job_id, self._group_count)
-        reply = await self._propose(group, command)
-        for _ in range(TRIES_MAX):
-            if reply.refusal != OUTDATED:
-                return reply
-            successor = self._successor(group, reply.state)
-            reply = await self._propose(group, replace(command, successor=successor))
-        raise _busy()
-
-    def _successor(self, group: int, state: JobState | None) -> Successor | None:
-        if state is None or state.run is None:
-            return None
-        found = self._timetable.read(group, state.tenant, state.run.schedule)
-        if found is None or found[1].next_at_ms == -1:
-            return None
-        definition, course = found
-        return Successor(definition.version, course.next_at_ms, self._timetable.next_run(definition, course.next_at_ms))
-
     # Shared.
 
     def _group(self, tenant: str, name: str) -> int:
@@ -455,7 +421,7 @@ class ScheduleService:
                 if reply.refusal:
                     raise refusal(reply)
                 return reply
-        raise _busy()
+        raise schedule_busy()
 
 
 def recent_runs(
@@ -490,10 +456,6 @@ def _left_out(store: Store, group: int, schedule_id: bytes, timing: Timing, coun
         between = timing.last_few(skip.to_ms, count, skip.from_ms) if is_same else []
         for at_ms in sorted({skip.from_ms, *between, skip.to_ms}, reverse=True):
             yield RecentRun(at_ms, at_ms, Status.SKIPPED, REASONS[skip.reason])
-
-
-def _busy() -> Unavailable:
-    return Unavailable("the schedule is being changed concurrently; retry shortly", retry_after_s=1)
 
 
 def _no_schedule(name: str) -> NotFound:

@@ -161,7 +161,7 @@ class EarlierTestNode(ABC):
 
     async def propose(self, command: AnyCommand) -> Reply:
         if isinstance(command, (Cancel, RunNow, Update)):
-            return await self.while_running(self.node.schedules.change_job(command))
+            return await self.while_running(self.node.jobs.change(command))
         return await self.while_running(self.node.propose(command))
 
     async def update(self, job: Job, **changes: Any) -> JobState:

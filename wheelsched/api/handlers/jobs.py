@@ -162,7 +162,7 @@ async def patch(node: Node, request: Request) -> Response:
     if command.payload:
         await _check_storage_quota(node, request, job_id, command.payload)
     command = replace(command, if_version=await _required_version(node, request, job_id), minute_max=node.quotas.minute_max(request.tenant))
-    reply = await node.schedules.change_job(command)
+    reply = await node.jobs.change(command)
     if reply.refusal == QuotaExceeded.code:
         raise node.quotas.minute_is_full(request.tenant, reply.detail)
     return await _changed(node, request, job_id, reply)
@@ -218,7 +218,7 @@ async def _required_version(node: Node, request: Request, job_id: bytes) -> int:
 async def delete(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
     version = await _required_version(node, request, job_id)
-    reply = await node.schedules.change_job(Cancel(job_id, request.tenant, request.actor, if_version=version))
+    reply = await node.jobs.change(Cancel(job_id, request.tenant, request.actor, if_version=version))
     if reply.refusal:
         raise refusal(reply)
     record = await _record_after(node, request, job_id)
@@ -229,7 +229,7 @@ async def delete(node: Node, request: Request) -> Response:
 async def run(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
     command = RunNow(job_id, request.tenant, request.actor, dedup_id=request.dedup_id)
-    return await _changed(node, request, job_id, await node.schedules.change_job(command))
+    return await _changed(node, request, job_id, await node.jobs.change(command))
 
 
 async def redrive(node: Node, request: Request) -> Response:
