@@ -32,7 +32,6 @@ class ExecutorPool:
         self._processes: list[ExecutorProcess] = []
         self._servers: list[Server] = []
         self._running: asyncio.Task[None] | None = None
-        node.executor_restarts = lambda: sum(process.restarts for process in self._processes)
 
     async def run(self) -> None:
         """Wait for the first callback; then keep the processes running."""
@@ -65,7 +64,10 @@ class ExecutorPool:
             service.end_all()
             node.sinks.outbox.on_gone(service)
 
-        process = ExecutorProcess(self._settings(path), on_end, lambda: service.request_count)
+        def on_restart() -> None:
+            node.metrics.executor_restarts += 1
+
+        process = ExecutorProcess(self._settings(path), on_end, lambda: service.request_count, on_restart)
         self._processes.append(process)
         return process
 

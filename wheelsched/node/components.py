@@ -76,40 +76,34 @@ class Network:
     on_format: Callable[[int], None] = lambda _format: None
 
 
+@dataclass(eq=False, repr=False)
 class Components:
     """A new part is made in `__init__`. If it works by itself it is named in `chores`; if a virtual clock is to move it, in `timed`;
     if it follows the log, in the `on_` methods."""
 
-    def __init__(
-        self,
-        settings: Settings,
-        store: Store,
-        clock: Clock,
-        rng: Rng,
-        metrics: Metrics,
-        read_zones: Callable[[], ZoneData],
-        make_replicas: Callable[[Components], MultiRaft],
-        network: Network | None = None,
-        archive_line: ArchiveLine | None = None,
-    ) -> None:
-        """`make_replicas(parts)` gives the groups, which call the `on_` methods. `network` None: the node is alone."""
-        self.settings = settings
-        self.store = store
-        self.clock = clock
+    settings: Settings
+    store: Store
+    clock: Clock
+    rng: Rng
+    metrics: Metrics
+    read_zones: Callable[[], ZoneData]
+    make_replicas: Callable[[Components], MultiRaft]
+    network: Network | None = None
+    archive_line: ArchiveLine | None = None
+
+    def __post_init__(self) -> None:
+        settings, store, clock, rng, metrics, network = self.settings, self.store, self.clock, self.rng, self.metrics, self.network
         self.clock_is_virtual = isinstance(clock, VirtualClock)
-        self.rng = rng
-        self.metrics = metrics
-        self.network = network
         self.group_count = settings.cluster.group_count
         self.heads = ScanBounds(store)
         self.files = FileWatcher()
         self.lag = LoopLag()
         self.membership: MembershipService | None = None  # of one that is not alone: set before it runs
-        self.executor_restarts: Callable[[], int] = lambda: 0
         self._started = False
 
         # The log, what a leader does, and the ways to the others.
-        replicas = self.replicas = make_replicas(self)
+        replicas = self.replicas = self.make_replicas(self)
+        archive_line = self.archive_line
         line_of = None if archive_line is None else lambda state: archive_line(self.jobs, state)
         dispatcher = self.dispatcher = Dispatcher(
             store,
@@ -119,7 +113,7 @@ class Components:
             rng,
             settings.scheduler,
             metrics,
-            read_zones(),
+            self.read_zones(),
             group_count=self.group_count,
             callback_slots=settings.executor.max_concurrency,
             weight_of=self._weight_of,
@@ -140,7 +134,7 @@ class Components:
         self.results = Results(jobs, leaders)
         self.workers = Workers(store, dispatcher.leases, leaders, clock)
         self.forecasts = ForecastService(store, dispatcher.timetable, leaders)
-        self.zones = TimeZoneService(store, dispatcher, leaders, read_zones, interval_s=settings.scheduler.zone_check_interval_s)
+        self.zones = TimeZoneService(store, dispatcher, leaders, self.read_zones, interval_s=settings.scheduler.zone_check_interval_s)
         attempts = AttemptService(replicas, dispatcher, queues, leaders, rng, metrics)
         self.claim = attempts.claim
         self.give_back = attempts.give_back

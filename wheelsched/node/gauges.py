@@ -48,7 +48,7 @@ class Gauges:
         yield "store_writable", (), store.writable
         yield "store_bytes", (), store.disk_bytes
         yield "disk_free_bytes", (), store.disk_free_bytes
-        yield "executor_restarts_total", (), node.executor_restarts()
+        yield "executor_restarts_total", (), node.metrics.executor_restarts
         yield "archive_lag_seconds", (), node.archive.lag_s if node.archive else 0
         yield "archive_dropped_total", (), node.archive.dropped_count if node.archive else 0
         yield "time_zone_data_info", (node.zones.version,), 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -16,23 +16,18 @@ from wheelsched.cluster.membership.admin import ClusterAdmin, SingleNodeAdmin
 from wheelsched.cluster.membership.reconciler import NodeRemoved
 from wheelsched.cluster.membership.reports import Health
 from wheelsched.cluster.membership.service import MembershipService
-from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.replication.fast_path import with_groups
 from wheelsched.cluster.routing.router import LOOK_AGAIN_S
-from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import PartitionPicker, new_job_id
-from wheelsched.core.settings import LimitSettings, Settings
-from wheelsched.cron import ZoneData
+from wheelsched.core.settings import LimitSettings
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, ReleaseHold, Reply
-from wheelsched.node.components import ArchiveLine, Components, Network
+from wheelsched.node.components import Components
 from wheelsched.node.self_check import release_workers, stay_fit, watch_disk
-from wheelsched.runtime.metrics import Metrics
 from wheelsched.services.diagnostics.overview import HELD
 from wheelsched.services.views import Readiness
-from wheelsched.store import Store
 
 # A dispatcher that has not swept its wheels for this long is stuck, whatever the API can still answer.
 STUCK_MS: Final = 5_000
@@ -49,29 +44,18 @@ class Node(Components):
     Milliseconds and bytes in and out. What changes state raises `Unavailable` before anything was accepted, or `OutcomeUnknown` after;
     refusals come back in `Reply.refusal`."""
 
-    def __init__(
-        self,
-        settings: Settings,
-        store: Store,
-        clock: Clock,
-        rng: Rng,
-        metrics: Metrics,
-        read_zones: Callable[[], ZoneData],
-        make_replicas: Callable[[Components], MultiRaft],
-        network: Network | None = None,
-        archive_line: ArchiveLine | None = None,
-    ) -> None:
-        super().__init__(settings, store, clock, rng, metrics, read_zones, make_replicas, network, archive_line)
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self._alone = SingleNodeAdmin(
-            settings, self.replicas, (*range(self.group_count), keys.META_GROUP), clock, release=__version__, health=self.health
+            self.settings, self.replicas, (*range(self.group_count), keys.META_GROUP), self.clock, release=__version__, health=self.health
         )
         self._draining = False
-        self._neighbours = PartitionPicker(rng)
+        self._neighbours = PartitionPicker(self.rng)
         self._stop = asyncio.Event()
         self.removed = ""  # why the node is no member any more, and ended by itself
         self.started_at_s = time.time()
         self.chores["disk"] = partial(watch_disk, self, self.stop)
-        if network is not None:
+        if self.network is not None:
             self.chores |= {"fitness": partial(stay_fit, self), "polls": partial(release_workers, self), "membership": self._keep_members}
 
     def join(self, membership: MembershipService) -> None:

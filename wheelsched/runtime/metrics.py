@@ -168,6 +168,7 @@ class Metrics:
     audit_repairs: int = 0
     catch_up_runs: int = 0
     elections: int = 0
+    executor_restarts: int = 0
     callback_addresses_refused: int = 0
     callbacks: list[int] = field(default_factory=lambda: [0] * len(Outcome))  # calls that ended
     occurrences_skipped: list[int] = field(default_factory=lambda: [0] * len(Reason))

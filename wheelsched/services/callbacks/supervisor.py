@@ -29,7 +29,14 @@ class ExecutorProcess:
     """`settings`: what the process reads as its first line. `on_end()` is told of each end, before the next start.
     `request_count()` returns how many requests the node has received from the executor."""
 
-    def __init__(self, settings: dict[str, Any], on_end: Callable[[], object], request_count: Callable[[], int] = lambda: 0) -> None:
+    def __init__(
+        self,
+        settings: dict[str, Any],
+        on_end: Callable[[], object],
+        request_count: Callable[[], int] = lambda: 0,
+        on_restart: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._on_restart = on_restart
         self._request_count = request_count
         self._line = msgspec.json.encode(settings) + b"\n"
         self._on_end = on_end
@@ -56,6 +63,7 @@ class ExecutorProcess:
             if self._stopping.is_set():
                 return
             self.restarts += 1
+            self._on_restart()
             if loop.time() - began_s >= WORKS_S:
                 pause_s = AGAIN_S[0]
             log.error("executor_ended", code=code, again_s=pause_s)
