@@ -26,7 +26,7 @@ from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.settings import Settings, own_address
-from wheelsched.node.reload import Reload
+from wheelsched.node.reload import ReloadHandler
 from wheelsched.node.systemd import Systemd
 from wheelsched.runtime.config import Row, Value, data_dir, load_settings
 from wheelsched.runtime.logs import setup_logs
@@ -159,7 +159,7 @@ def _first(group: BaseExceptionGroup[Any]) -> Exception:
 
 
 async def _serve(settings: Settings, load: Callable[[], Settings], output: Output, without: tuple[str, ...]) -> int:
-    stop, reload = _Stop(), Reload(settings, load)
+    stop, reload = _Stop(), ReloadHandler(settings, load)
     stop.listen()
     reload.listen()
     # Before peers are greeted: it holds the loop for longer than they should wait.

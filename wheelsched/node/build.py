@@ -49,7 +49,7 @@ from wheelsched.store.raftlog import RaftLog
 from wheelsched.store.rocks import RocksStore
 
 # The raft id of a node that is alone.
-ALONE_ID: Final = 1
+SINGLE_NODE_ID: Final = 1
 
 log = structlog.get_logger()
 
@@ -97,9 +97,9 @@ async def open_alone(
                 clock,
                 rng,
                 NoPeers(),
-                ALONE_ID,
+                SINGLE_NODE_ID,
                 groups,
-                first_configuration=lambda _group: make_configuration((ALONE_ID,)),
+                first_configuration=lambda _group: make_configuration((SINGLE_NODE_ID,)),
                 on_effects=node.on_effects,
                 on_lead=node.on_lead,
                 on_follow=node.on_follow,
@@ -112,7 +112,7 @@ async def open_alone(
         node = Node(
             settings, opened, clock, rng, metrics, read_zones or (lambda: read_zone_data(settings)), make_replicas, None, archive_line
         )
-        _observe(node)
+        _add_monitoring(node)
         await node.start()
     except BaseException:
         opened.close()
@@ -132,13 +132,13 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
         if identity.was_alone:
             await identity.found(InitialCluster.of(settings, alone=True))
             log.info("cluster_of_one", node=identity.name, advice="add the others with `wheelsched cluster add`, then start them")
-        gate = PeerHandler(BootstrapHandler(identity, settings))
+        peer_handler = PeerHandler(BootstrapHandler(identity, settings))
         handlers = Handlers(
-            on_raft=gate.on_raft,
-            on_request=format0.answering_sources(store, gate.on_request),
-            on_snapshot_chunk=gate.on_chunk,
-            on_snapshot_lost=gate.on_snapshot_lost,
-            on_unreachable=gate.on_unreachable,
+            on_raft=peer_handler.on_raft,
+            on_request=format0.answering_sources(store, peer_handler.on_request),
+            on_snapshot_chunk=peer_handler.on_chunk,
+            on_snapshot_lost=peer_handler.on_snapshot_lost,
+            on_unreachable=peer_handler.on_unreachable,
             admit=identity.admit,
         )
         transport = make_transport(
@@ -162,8 +162,8 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
         guard = ClockGuard(clock, transport.offsets)
         await _unless_ended(running, guard.settle())
         # Each job and each end of an attempt draws: what names no secret need not ask the kernel every time.
-        drawing = random.Random(rng.getrandbits(256))
-        node = _member(settings, store, clock, drawing, metrics, identity, transport, running, guard, archive_line)
+        fast_rng = random.Random(rng.getrandbits(256))
+        node = _build_member(settings, store, clock, fast_rng, metrics, identity, transport, running, guard, archive_line)
         if settings.cluster.tls.cert_file:
             follow_tls(transport, node.files, settings.cluster.tls)
         await node.start()
@@ -176,14 +176,14 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
                 _groups(settings),
                 clock,
                 node.leaders.propose_meta,
-                gate.bootstrap,
+                peer_handler.bootstrap,
                 release=__version__,
                 nodes=settings.cluster.nodes,
                 health=node.health,
                 format_max=offered_format(settings),
             )
         )
-        gate.node = node
+        peer_handler.node = node
         return node
     except BaseException:
         if running is not None:
@@ -193,7 +193,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
         raise
 
 
-def _member(
+def _build_member(
     settings: Settings,
     store: Store,
     clock: Clock,
@@ -231,14 +231,14 @@ def _member(
 
     network = Network(transport.request, peers, running, guard, lambda: transport.statistics().peers, transport.require_format)
     node = Node(settings, store, clock, rng, metrics, lambda: read_zone_data(settings), make_replicas, network, archive_line)
-    _observe(node)
+    _add_monitoring(node)
     return node
 
 
-def _observe(node: Node) -> None:
+def _add_monitoring(node: Node) -> None:
     """These look at the whole node, as from outside."""
     canaries = Canaries(node)
-    node.chores["canaries"] = canaries.run
+    node.background_tasks["canaries"] = canaries.run
     node.metrics.sources += (Gauges(node).samples, canaries.samples, node.sinks.samples)
 
 

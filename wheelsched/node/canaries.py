@@ -23,9 +23,9 @@ QUEUE: Final = "canary"
 # Longer than a commit takes: a job that is due as it is applied passes the wheel by.
 DELAY_MS: Final = 100
 # They are looked for, and not waited for: a waiter would be offered those of other nodes, and be counted as a worker.
-LOOK_S: Final = 0.1
-CLOSE_LOOK_S: Final = 0.002
-CLOSE_LOOKS: Final = 500
+POLL_S: Final = 0.1
+FAST_POLL_S: Final = 0.002
+FAST_POLLS_MAX: Final = 500
 
 _SETTINGS: Final = QueueSettings(retention_ms=3_600_000)
 # One whose node died is tried again until it succeeds: a dead letter would stay for months.
@@ -49,14 +49,14 @@ class Canaries:
     async def run(self) -> None:
         """Until cancelled. What fails is told by the timestamp that stands still."""
         while self._interval_ms:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             with suppress(WheelschedError):
                 awaited = self._create_due()
-                for _ in range(CLOSE_LOOKS):
+                for _ in range(FAST_POLLS_MAX):
                     awaited -= await self._work()
                     if not awaited:
                         break
-                    await asyncio.sleep(CLOSE_LOOK_S)
+                    await asyncio.sleep(FAST_POLL_S)
 
     def _create_due(self) -> set[int]:
         """The groups that got one. A group that was taken over is overdue here, and gets it at once."""

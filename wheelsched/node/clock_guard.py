@@ -13,7 +13,7 @@ from wheelsched.runtime.clock import GuardedClock
 SETTLE_MS = 10_000
 # Those that are up are heard of within a ping or two.
 HEARD_MS = 2_000
-LOOK_MS = 20
+POLL_MS = 20
 
 log = structlog.get_logger()
 
@@ -26,7 +26,7 @@ class ClockGuard:
     offsets: ClockOffsets
     is_off: bool = False
 
-    def look(self) -> None:
+    def check(self) -> None:
         """To be called several times a second."""
         clock = self.clock
         mono_ms = clock.mono_ms()
@@ -51,12 +51,12 @@ class ClockGuard:
         while (waited_ms := clock.mono_ms() - started_ms) < SETTLE_MS:
             offsets = self.offsets.offsets_ms(wall_ms=clock.wall_ms(), mono_ms=clock.mono_ms())
             if len(offsets) == self.offsets.node_count - 1 or (offsets and waited_ms >= HEARD_MS):
-                self._take_time_of(list(offsets.values()))
+                self._adopt_majority_time(list(offsets.values()))
                 return
-            await clock.sleep_until(clock.mono_ms() + LOOK_MS)
+            await clock.sleep_until(clock.mono_ms() + POLL_MS)
         log.warning("clocks_unknown", waited_ms=SETTLE_MS, reason="no other node is reachable")
 
-    def _take_time_of(self, offsets: list[int]) -> None:
+    def _adopt_majority_time(self, offsets: list[int]) -> None:
         # Of two clocks none can be told to be wrong: then the later start is the safer one, for nothing fires early by it.
         known = sorted([0, *offsets])
         offset_ms = known[0] if len(known) == 2 else known[(len(known) - 1) // 2]

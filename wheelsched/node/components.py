@@ -47,14 +47,14 @@ from wheelsched.services.forecast import ForecastService
 from wheelsched.services.job_selection import JobSelector
 from wheelsched.services.jobs import JobService
 from wheelsched.services.queues import QueueService
-from wheelsched.services.results import Results
+from wheelsched.services.results import ResultWaiter
 from wheelsched.services.schedules import ScheduleService
 from wheelsched.services.tenants.audit import AuditLog
 from wheelsched.services.tenants.auth import AccessControl
 from wheelsched.services.tenants.quotas import Quotas
 from wheelsched.services.tenants.service import TenantService
 from wheelsched.services.time_zones import TimeZoneService
-from wheelsched.services.workers import Workers
+from wheelsched.services.workers import WorkerRegistry
 from wheelsched.store import Store
 from wheelsched.store.scan_bounds import ScanBounds
 
@@ -131,8 +131,8 @@ class Components:
         self.schedules = ScheduleService(
             store, replicas, dispatcher, leaders, clock, rng, record_queue=queues.note, complete=jobs.record_of
         )
-        self.results = Results(jobs, leaders)
-        self.workers = Workers(store, dispatcher.leases, leaders, clock)
+        self.results = ResultWaiter(jobs, leaders)
+        self.workers = WorkerRegistry(store, dispatcher.leases, leaders, clock)
         self.forecasts = ForecastService(store, dispatcher.timetable, leaders)
         self.zones = TimeZoneService(store, dispatcher, leaders, self.read_zones, interval_s=settings.scheduler.zone_check_interval_s)
         attempts = AttemptService(replicas, dispatcher, queues, leaders, rng, metrics)
@@ -149,8 +149,8 @@ class Components:
         self.backups = BackupService(settings, store, clock, rng, read_at_leaders(store, leaders), cluster_id=self._cluster_id)
 
         # tenancy/
-        tell_meta = partial(leaders.propose_later, keys.META_GROUP)
-        self.access = AccessControl(store, clock, settings, self.files, catch_up=leaders.catch_up, tell=tell_meta)
+        propose_meta_later = partial(leaders.propose_later, keys.META_GROUP)
+        self.access = AccessControl(store, clock, settings, self.files, catch_up=leaders.catch_up, propose_later=propose_meta_later)
         self.tenants = TenantService(store, self.access, leaders, self.blobs.sweep, clock)
         self.audit = AuditLog(store, leaders)
         self.quotas = Quotas(leaders, self.access, dispatcher)
@@ -165,12 +165,16 @@ class Components:
         self.feed = FeedReader(store, replicas, leaders, clock)
         self.sinks = SinkService(store, self.feed, dispatcher, leaders, self.signing, rng, cluster=settings.cluster.name)
         alerts = TroubleMonitor(store, dispatcher, leaders, self.sinks, clock, queues.trouble)
-        feed_upkeep = FeedRetention(store, dispatcher, leaders, alerts, clock, keep_s=settings.feed.keep_s)
+        feed_retention = FeedRetention(store, dispatcher, leaders, alerts, clock, keep_s=settings.feed.keep_s)
 
-        timed = (TimedWork(self.blobs.turn), TimedWork(feed_upkeep.turn, feed_upkeep.stops), TimedWork(self.quotas.forget_counts))
+        timed = (
+            TimedWork(self.blobs.run_once),
+            TimedWork(feed_retention.run_once, feed_retention.stops),
+            TimedWork(self.quotas.forget_counts),
+        )
         self.time_travel = VirtualTimeDriver(clock, store, dispatcher, timed)
         # Each is a task of this name for as long as the node runs; one that raises ends the node.
-        self.chores: dict[str, Callable[[], Coroutine[Any, Any, None]]] = {
+        self.background_tasks: dict[str, Callable[[], Coroutine[Any, Any, None]]] = {
             "dispatcher": dispatcher.run,
             "overview": self.overviews.run,
             "lag": self.lag.run,
@@ -183,7 +187,7 @@ class Components:
             "deleted tenants": self.tenants.run,
         }
         if not self.clock_is_virtual:
-            self.chores["feed"] = feed_upkeep.run
+            self.background_tasks["feed"] = feed_retention.run
 
         # sharing/
         self.remote_claims: RemoteClaims | None = None
@@ -195,8 +199,8 @@ class Components:
             leaders.serve(CLAIM_NOW, claims.claim_now)
             leaders.serve_raw(claims.METHODS, claims.answer)
             leaders.serve_raw(self.allowances.METHODS, self.allowances.answer)
-            self.chores["format upgrade"] = self.upgrade.run
-            self.chores |= {"leaders": leaders.run, "remote claims": claims.run, "allowances of queues": self.allowances.run}
+            self.background_tasks["format upgrade"] = self.upgrade.run
+            self.background_tasks |= {"leaders": leaders.run, "remote claims": claims.run, "allowances of queues": self.allowances.run}
 
     def _name_of(self, node: int) -> str:
         if self.network is None or node == self.leaders.own_id:

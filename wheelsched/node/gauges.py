@@ -38,10 +38,10 @@ class Gauges:
         self._counting = self._count_schedules()
 
     def samples(self) -> Samples:
-        for part in (self._of_node, self._of_dispatch, self._of_cluster, self._of_schedules, self._of_queues):
-            yield from part()
+        for source in (self._node_samples, self._dispatch_samples, self._cluster_samples, self._schedule_samples, self._queue_samples):
+            yield from source()
 
-    def _of_node(self) -> Samples:
+    def _node_samples(self) -> Samples:
         node, store = self._node, self._store.statistics()
         yield "ready", (), node.readiness().ready
         yield "loop_lag_seconds", (), node.lag.lag_ms / 1000
@@ -57,7 +57,7 @@ class Gauges:
         if done_at_ms := node.backups.done_at_ms:
             yield "backup_success_timestamp_seconds", (), done_at_ms / 1000
 
-    def _of_dispatch(self) -> Samples:
+    def _dispatch_samples(self) -> Samples:
         dispatcher = self._dispatcher
         canaries = sum(queue.running for queue in dispatcher.queues.of_tenant(SYSTEM))
         yield "in_flight", (), max(len(dispatcher.leases) - canaries, 0)
@@ -70,7 +70,7 @@ class Gauges:
         yield "callbacks_waiting", (), waiting
         yield "breaker_open", (), breakers_open
 
-    def _of_cluster(self) -> Samples:
+    def _cluster_samples(self) -> Samples:
         peers, replicas = self._peers(), self._node.replicas
         led = [replicas.status(group) for group in (*self._dispatcher.led, keys.META_GROUP) if replicas.leads(group)]
         # What a node holds that is down, a new leader does not know: it would seem to lack the whole log.
@@ -86,9 +86,9 @@ class Gauges:
             if peer.clock_offset_ms is not None:
                 yield "clock_offset_seconds", (peer.name,), peer.clock_offset_ms / 1000
 
-    def _of_schedules(self) -> Samples:
-        for is_through in islice(self._counting, SLICES_A_SCRAPE):
-            if is_through:
+    def _schedule_samples(self) -> Samples:
+        for is_complete in islice(self._counting, SLICES_A_SCRAPE):
+            if is_complete:
                 break
             yield None
         for state in ("active", "paused"):
@@ -105,7 +105,7 @@ class Gauges:
                 self._schedules[group] = counts
             yield True
 
-    def _of_queues(self) -> Samples:
+    def _queue_samples(self) -> Samples:
         """Those without labels of their own as one, at the end."""
         metrics = self._node.metrics
         others: dict[tuple[str, tuple[str, ...]], float] = {}
@@ -116,16 +116,16 @@ class Gauges:
             # A counter that is first seen at 40 has not increased, as Prometheus sees it: the first jobs that die would wake nobody.
             metrics.jobs_finished.add(*labels, Status.DEAD, 0)
             if labels != OTHER:
-                yield from self._of_jobs(queue, labels)
-                yield from self._of_claims(queue, labels)
+                yield from self._job_samples(queue, labels)
+                yield from self._claim_samples(queue, labels)
                 continue
-            for name, all_labels, value in self._of_jobs(queue, labels):
+            for name, all_labels, value in self._job_samples(queue, labels):
                 before = others.get((name, all_labels), 0)
                 others[name, all_labels] = max(before, value) if name == "queue_oldest_age_seconds" else before + value
             yield None
         yield from ((name, all_labels, value) for (name, all_labels), value in others.items())
 
-    def _of_jobs(self, queue: QueueState, labels: Labels) -> Iterator[tuple[str, tuple[str, ...], float]]:
+    def _job_samples(self, queue: QueueState, labels: Labels) -> Iterator[tuple[str, tuple[str, ...], float]]:
         scheduled, queued, running, retrying, dead = queue.sums()
         cancelling = queue.cancelling if running else 0
         for status, count in zip(_UNFINISHED, (scheduled, queued, running - cancelling, retrying, cancelling), strict=True):
@@ -135,7 +135,7 @@ class Gauges:
         if (oldest_ms := self._dispatcher.backlog.oldest_ms(queue)) is not None:
             yield "queue_oldest_age_seconds", labels, self._age_s(oldest_ms)
 
-    def _of_claims(self, queue: QueueState, labels: Labels) -> Samples:
+    def _claim_samples(self, queue: QueueState, labels: Labels) -> Samples:
         yield "queue_paused", labels, queue.settings.paused
         # Callbacks need no worker: none is missed where they are all that waits.
         if queue.ready_count or not queue.has_callbacks:

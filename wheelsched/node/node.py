@@ -25,7 +25,7 @@ from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, ReleaseHold, Reply
 from wheelsched.node.components import Components
-from wheelsched.node.self_check import release_workers, stay_fit, watch_disk
+from wheelsched.node.self_check import release_workers, watch_disk, watch_leader_health
 from wheelsched.services.diagnostics.overview import HELD
 from wheelsched.services.views import Readiness
 
@@ -46,17 +46,21 @@ class Node(Components):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._alone = SingleNodeAdmin(
+        self._single_node_admin = SingleNodeAdmin(
             self.settings, self.replicas, (*range(self.group_count), keys.META_GROUP), self.clock, release=__version__, health=self.health
         )
         self._draining = False
-        self._neighbours = PartitionPicker(self.rng)
+        self._partition_picker = PartitionPicker(self.rng)
         self._stop = asyncio.Event()
         self.removed = ""  # why the node is no member any more, and ended by itself
         self.started_at_s = time.time()
-        self.chores["disk"] = partial(watch_disk, self, self.stop)
+        self.background_tasks["disk"] = partial(watch_disk, self, self.stop)
         if self.network is not None:
-            self.chores |= {"fitness": partial(stay_fit, self), "polls": partial(release_workers, self), "membership": self._keep_members}
+            self.background_tasks |= {
+                "fitness": partial(watch_leader_health, self),
+                "polls": partial(release_workers, self),
+                "membership": self._run_membership,
+            }
 
     def join(self, membership: MembershipService) -> None:
         """Who else belongs to the cluster; before `run`."""
@@ -66,7 +70,7 @@ class Node(Components):
     @property
     def cluster(self) -> ClusterAdmin | SingleNodeAdmin:
         """Members, groups and their changes."""
-        return self._alone if self.membership is None else self.membership.admin
+        return self._single_node_admin if self.membership is None else self.membership.admin
 
     # Life.
 
@@ -77,7 +81,7 @@ class Node(Components):
         self._read_settings()
         await self.replicas.lead_alone()
         if self.network is None:
-            self.upgrade.propose_alone()
+            self.upgrade.propose_single_node()
             await self.replicas.apply_alone()
         await self.dispatcher.load()
         self.queues.load()
@@ -90,13 +94,13 @@ class Node(Components):
         On a virtual clock nothing happens by itself but what is due at the start; `settles` False leaves that to `time_travel`, too.
         """
         if settles and self.clock_is_virtual:
-            self.chores["settling"] = self.time_travel.settle
+            self.background_tasks["settling"] = self.time_travel.settle
         transport = None if self.network is None else self.network.transport
         try:
             async with asyncio.TaskGroup() as tasks:
                 replicas = tasks.create_task(self.replicas.run(), name="replicas")
-                others = [tasks.create_task(chore(), name=name) for name, chore in self.chores.items()]
-                watching = tasks.create_task(_end_with(transport), name="transport")
+                others = [tasks.create_task(run_task(), name=name) for name, run_task in self.background_tasks.items()]
+                watching = tasks.create_task(_watch_transport(transport), name="transport")
                 await self._stop.wait()
                 await self._hand_over()
                 # Dispatch ends first: a timer that fires or a lease that runs out meanwhile could not be proposed any more.
@@ -143,7 +147,7 @@ class Node(Components):
         while self.leaders.has_waiting and self.clock.mono_ms() < until_ms:  # noqa: ASYNC110
             await asyncio.sleep(LOOK_AGAIN_S)
 
-    async def _keep_members(self) -> None:
+    async def _run_membership(self) -> None:
         if self.membership is not None:
             try:
                 await self.membership.run()
@@ -163,7 +167,7 @@ class Node(Components):
         their part of any batch, and `max_due_per_minute`, of which each group has its part."""
         now_ms = self.clock.wall_ms()
         if self.replicas.groups_share_fate and not self.quotas.minute_max(tenant):
-            return self._neighbours.take(count, now_ms, self.replicas.entry_count)
+            return self._partition_picker.take(count, now_ms, self.replicas.entry_count)
         return [new_job_id(now_ms, self.rng) for _ in range(count)]
 
     def check_admission(self, *, new_jobs: bool = True) -> None:
@@ -232,7 +236,7 @@ class Node(Components):
         return Health(self.readiness().reasons, free_bytes, lag_ms, self.zones.version, self.leaders.reach.unreached)
 
 
-async def _end_with(transport: asyncio.Task[None] | None) -> None:
+async def _watch_transport(transport: asyncio.Task[None] | None) -> None:
     """Raise what broke the transport, if it does."""
     if transport is not None:
         await asyncio.wait({transport})

@@ -13,14 +13,14 @@ from wheelsched.node.node import Node
 from wheelsched.raft import AnyMessage
 
 # Pieces of a snapshot that wait for the replica; the sender has four on their way.
-PIECES_MAX: Final = 4
+CHUNKS_MAX: Final = 4
 
 
 class PeerHandler:
     def __init__(self, bootstrap: BootstrapHandler) -> None:
         self.bootstrap = bootstrap
         self.node: Node | None = None
-        self._incoming: dict[tuple[int, int, int], _Incoming] = {}
+        self._incoming: dict[tuple[int, int, int], _IncomingSnapshot] = {}
 
     def on_raft(self, sender: int, batch: Sequence[tuple[int, AnyMessage]]) -> None:
         if self.node is not None:
@@ -40,18 +40,18 @@ class PeerHandler:
     async def on_chunk(self, sender: int, group: int, snapshot_id: int, sequence: int, data: bytes, last: bool) -> bool:
         if self.node is None:
             return False
-        place = (sender, group, snapshot_id)
-        incoming = self._incoming.get(place)
+        key = (sender, group, snapshot_id)
+        incoming = self._incoming.get(key)
         if incoming is None:
             if sequence:
                 return False  # its beginning was refused
-            incoming = self._incoming[place] = _Incoming()
-            incoming.start(self.node.replicas, *place)
+            incoming = self._incoming[key] = _IncomingSnapshot()
+            incoming.start(self.node.replicas, *key)
         try:
             return await incoming.take(data, last)
         finally:
             if last or incoming.is_over:
-                self._incoming.pop(place, None)
+                self._incoming.pop(key, None)
 
     def on_snapshot_lost(self, sender: int, group: int, snapshot_id: int) -> None:
         incoming = self._incoming.pop((sender, group, snapshot_id), None)
@@ -59,36 +59,36 @@ class PeerHandler:
             incoming.end()
 
 
-class _Incoming:
+class _IncomingSnapshot:
     """One snapshot on its way from the transport's pieces to the replica that asks for them."""
 
     def __init__(self) -> None:
-        self._pieces: asyncio.Queue[bytes | None] = asyncio.Queue(PIECES_MAX)
-        self._taking: asyncio.Task[bool] | None = None
+        self._queue: asyncio.Queue[bytes | None] = asyncio.Queue(CHUNKS_MAX)
+        self._install_task: asyncio.Task[bool] | None = None
 
     def start(self, replicas: MultiRaft, sender: int, group: int, snapshot_id: int) -> None:
-        self._taking = asyncio.create_task(
+        self._install_task = asyncio.create_task(
             replicas.take_snapshot(sender, group, snapshot_id, self._chunks()), name=f"snapshot of group {group}"
         )
 
     @property
     def is_over(self) -> bool:
-        return self._taking is not None and self._taking.done()
+        return self._install_task is not None and self._install_task.done()
 
     async def _chunks(self) -> AsyncIterator[bytes]:
-        while (piece := await self._pieces.get()) is not None:
-            yield piece
+        while (chunk := await self._queue.get()) is not None:
+            yield chunk
 
     async def take(self, data: bytes, last: bool) -> bool:
         """Hand a piece on; whether the sender may go on, or with the last one whether all of it is installed."""
-        assert self._taking is not None
-        putting = asyncio.ensure_future(self._pieces.put(None if last else data))
-        await asyncio.wait({putting, self._taking}, return_when=asyncio.FIRST_COMPLETED)
+        assert self._install_task is not None
+        putting = asyncio.ensure_future(self._queue.put(None if last else data))
+        await asyncio.wait({putting, self._install_task}, return_when=asyncio.FIRST_COMPLETED)
         putting.cancel()
-        if last or self._taking.done():
-            return await self._taking
+        if last or self._install_task.done():
+            return await self._install_task
         return True
 
     def end(self) -> None:
-        assert self._taking is not None
-        self._taking.cancel()
+        assert self._install_task is not None
+        self._install_task.cancel()

@@ -22,13 +22,13 @@ from wheelsched.runtime.logs import setup_logs
 if TYPE_CHECKING:
     from wheelsched.node import Node
 
-_TAKEN_UP: Final = ("limits.", "logging.")
+_RELOADABLE: Final = ("limits.", "logging.")
 _STDOUT, _STDERR = 1, 2
 
 log = structlog.get_logger()
 
 
-class Reload:
+class ReloadHandler:
     """`load` reads the settings anew, as at the start."""
 
     def __init__(self, settings: Settings, load: Callable[[], Settings]) -> None:
@@ -61,7 +61,7 @@ class Reload:
 
     async def _read_again(self, node: Node) -> None:
         try:
-            self._take_up(node, await asyncio.to_thread(self._load))
+            self._apply(node, await asyncio.to_thread(self._load))
         except SettingsError as error:
             faults = [str(fault) for fault in error.faults]
             log.warning("settings_not_reloaded", faults=faults, remedy="fix them and send SIGHUP again; the old settings remain in use")
@@ -70,13 +70,13 @@ class Reload:
         except Unavailable as error:
             log.warning("zones_not_reloaded", error=error.detail)
 
-    def _take_up(self, node: Node, fresh: Settings) -> None:
+    def _apply(self, node: Node, fresh: Settings) -> None:
         changed = changed_settings(self._settings, fresh)
         self._settings = replace(self._settings, limits=fresh.limits, logging=fresh.logging)
         node.use_limits(fresh.limits)
         setup_logs(level=fresh.logging.level, format=fresh.logging.format)
         log.info(
             "settings_reloaded",
-            changed=[name for name in changed if name.startswith(_TAKEN_UP)],
-            need_restart=[name for name in changed if not name.startswith(_TAKEN_UP)],
+            changed=[name for name in changed if name.startswith(_RELOADABLE)],
+            need_restart=[name for name in changed if not name.startswith(_RELOADABLE)],
         )

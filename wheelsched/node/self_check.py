@@ -17,40 +17,40 @@ UPKEEP_INTERVAL_S: Final = 0.25
 TRIM_PREFIXES: Final = 2
 # A node that can talk but not write is worse than none: whoever waits for it would wait for ever.
 SYNC_STALL_MS: Final = 30_000
-FITNESS_LOOK_S: Final = 0.1
+HEALTH_CHECK_INTERVAL_S: Final = 0.1
 # What is led waits for the disk of its leader as well. One that is slow for a moment has its chance again.
 SLOW_SYNC_MS: Final = 250
-SLOW_AGAIN_MS: Final = 10_000
-HAND_OVER_AGAIN_S: Final = 2.0
+SLOW_COOLDOWN_MS: Final = 10_000
+HAND_OVER_RETRY_S: Final = 2.0
 
 log = structlog.get_logger()
 
 
-async def stay_fit(node: Components) -> None:
+async def watch_leader_health(node: Components) -> None:
     """A node whose clock is wrong hands over what it leads, again whenever it was elected nevertheless; and so does one whose disk
     hangs or whose link is slow: the others need it for nothing. Where all are slow, that comes once in ten seconds.
 
     A node that cannot reach a leader whom its peers reach hands over too, because that leader's workers cannot reach this node's groups."""
     assert node.network is not None
-    guard, again_ms = node.network.clock_guard, 0
+    guard, cooldown_until_ms = node.network.clock_guard, 0
     while True:
         if guard is not None:
-            guard.look()
+            guard.check()
         now_ms, pending_ms = node.clock.mono_ms(), int(node.store.sync_pending_ms())
         is_slow = False
-        if now_ms >= again_ms and node.replicas.is_answered_late:
+        if now_ms >= cooldown_until_ms and node.replicas.is_answered_late:
             is_slow = True
             log.warning("peers_slow", remedy="check this node's network and load; it is transferring its leaderships")
-        elif now_ms >= again_ms and pending_ms >= SLOW_SYNC_MS and node.dispatcher.led:
+        elif now_ms >= cooldown_until_ms and pending_ms >= SLOW_SYNC_MS and node.dispatcher.led:
             is_slow = True
             log.warning("disk_slow", fsync_takes_ms=pending_ms, groups_handed_over=len(node.dispatcher.led))
         if is_slow:
-            again_ms = now_ms + SLOW_AGAIN_MS
+            cooldown_until_ms = now_ms + SLOW_COOLDOWN_MS
         is_clock_off = guard is not None and guard.is_off and node.dispatcher.led
         if (is_slow or is_clock_off or node.leaders.reach.standing is Connectivity.BEHIND) and await node.replicas.hand_over():
             # A group takes nothing while it is being handed over, and behind a slow link that may fail again and again.
-            await asyncio.sleep(HAND_OVER_AGAIN_S)
-        await asyncio.sleep(FITNESS_LOOK_S)
+            await asyncio.sleep(HAND_OVER_RETRY_S)
+        await asyncio.sleep(HEALTH_CHECK_INTERVAL_S)
 
 
 async def release_workers(node: Components) -> None:

@@ -53,7 +53,7 @@ class Systemd:
     @contextmanager
     def reloading(self) -> Iterator[None]:
         """A reload ends with READY=1, which a node that does not listen yet must not say."""
-        is_told = self._is_started and notify_systemd("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
+        is_notified = self._is_started and notify_systemd("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
         yield
-        if is_told and self._is_started:
+        if is_notified and self._is_started:
             self._is_started = notify_systemd("READY=1")

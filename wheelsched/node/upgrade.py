@@ -46,7 +46,7 @@ class FormatUpgrade:
         self._seen_format = self.format
         self._waiting_for: list[int] = []
         self._wake = asyncio.Event()
-        leaders.serve(OFFERED, self._answer)
+        leaders.serve(OFFERED, self._report_offered)
 
     @property
     def format(self) -> int:
@@ -62,7 +62,7 @@ class FormatUpgrade:
                 retry_after_s=1,
             )
 
-    async def _answer(self) -> int:
+    async def _report_offered(self) -> int:
         return self._offered
 
     def wake(self) -> None:
@@ -73,7 +73,7 @@ class FormatUpgrade:
         if any(type(effect) is FormatRaised for effect in effects):
             self._wake.set()
 
-    def propose_alone(self) -> None:
+    def propose_single_node(self) -> None:
         """Propose the switch for all groups of a single node, which has nobody to wait for."""
         command = RaiseFormat(self._offered)
         self._replicas.propose_many([(group, command) for group in self._behind((META_GROUP, *self._groups), self._offered)], own=True)
@@ -111,8 +111,8 @@ class FormatUpgrade:
         table = MemberTable(self._store)
         # Before a new cluster has recorded its members, they are the nodes of the configuration file.
         members = [row.raft_id for row in table.live()] or [self._leaders.own_id, *self._leaders.peers()]
-        answers = await self._leaders.ask_everyone(OFFERED)
-        offers = {node: answers.get(node, OLDEST_SERVED) for node in members}
+        responses = await self._leaders.ask_everyone(OFFERED)
+        offers = {node: responses.get(node, OLDEST_SERVED) for node in members}
         if (agreed := min(offers.values())) > self.format:
             await self._leaders.propose_led(META_GROUP, RaiseFormat(agreed, table.version))
         elif (waiting_for := [node for node, offer in offers.items() if offer <= self.format]) != self._waiting_for:

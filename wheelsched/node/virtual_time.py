@@ -23,7 +23,7 @@ class TimedWork(NamedTuple):
     """Work beside the dispatcher's that is due by the node's clock. `turn()` does what it is time for, wherever the clock stops: at
     its goal, and at the instants before it that any `stops(to_ms)` names."""
 
-    turn: Callable[[], Awaitable[None]]
+    run_once: Callable[[], Awaitable[None]]
     stops: Callable[[int], Iterable[int]] = lambda _to_ms: ()
 
 
@@ -69,4 +69,4 @@ class VirtualTimeDriver:
             await self._dispatcher.run_once()
         self.is_settled = True
         for work in self._timed:
-            await work.turn()
+            await work.run_once()

@@ -41,12 +41,12 @@ class AttemptService:
     ) -> list[ClaimedJob]:
         """Lease up to `jobs_max` ready jobs of the groups that are led here; with none ready wait up to `wait_ms` (real time) for the
         first. Cancelling the call while it waits or claims gives back whatever was claimed for it, uncounted."""
-        memories = self._queues.claimed_from(tenant, queues)
+        queue_states = self._queues.claimed_from(tenant, queues)
         started = time.monotonic()
-        handed = await self._dispatcher.claims.claim(memories, jobs_max=jobs_max, lease_ms=lease_ms, wait_ms=wait_ms, worker=worker)
-        if handed:
+        claimed = await self._dispatcher.claims.claim(queue_states, jobs_max=jobs_max, lease_ms=lease_ms, wait_ms=wait_ms, worker=worker)
+        if claimed:
             self._metrics.claim_wait.observe(time.monotonic() - started)
-        return handed
+        return claimed
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
         """The answer with these jobs did not reach the worker: release them, uncounted, in the background."""
@@ -62,13 +62,13 @@ class AttemptService:
     async def heartbeat_many(self, beats: Sequence[Beat], *, tenant: str = "") -> list[HeartbeatReply]:
         """In order, with one wait. `tenant`: whose caller has the tokens, here and below; empty: this node or another."""
 
-        async def ask(node: int | None, places: list[int]) -> list[HeartbeatReply]:
+        async def ask(node: int | None, indexes: list[int]) -> list[HeartbeatReply]:
             if node is None:
-                return [HeartbeatReply(Unavailable.code, NO_LEADER)] * len(places)
+                return [HeartbeatReply(Unavailable.code, NO_LEADER)] * len(indexes)
             try:
-                return await self._leaders.ask_node(node, HEARTBEAT, [beats[place] for place in places], tenant)
+                return await self._leaders.ask_node(node, HEARTBEAT, [beats[index] for index in indexes], tenant)
             except (Unavailable, OutcomeUnknown) as error:
-                return [HeartbeatReply(error.code, error.detail)] * len(places)
+                return [HeartbeatReply(error.code, error.detail)] * len(indexes)
 
         groups = [group_of(beat[0], self._group_count) for beat in beats]
         return await self._leaders.ask_each(groups, ask, lambda reply: reply.refusal in AGAIN)
@@ -76,23 +76,23 @@ class AttemptService:
     async def _beat_all(self, beats: Sequence[Beat], tenant: str) -> list[HeartbeatReply]:
         """Of leases in groups that are led here."""
         longer: list[tuple[int, AnyCommand]] = []
-        places: list[int] = []
-        for place, (job_id, attempt, fencing, lease_ms, _) in enumerate(beats):
+        indexes: list[int] = []
+        for index, (job_id, attempt, fencing, lease_ms, _) in enumerate(beats):
             lease = None if lease_ms is None else self._live_lease(job_id, attempt, fencing, tenant)
             if lease is not None and lease_ms is not None and lease_ms > lease.lease_ms:
                 longer.append((group_of(job_id, self._group_count), Extend(job_id, attempt, fencing, lease_ms, tenant)))
-                places.append(place)
+                indexes.append(index)
         # All at once: the log may keep those waiting that go through it.
         replies = [self._beat(tenant, *beat) for beat in beats]
         # A longer one than the log knows has to outlive this node.
         extended = await propose_each(self._replicas, longer, urgent=True) if longer else []
-        for place, answer in zip(places, extended, strict=True):
-            if isinstance(answer, WheelschedError):
-                replies[place] = HeartbeatReply(answer.code, answer.detail)
-            elif isinstance(answer, Exception):
-                raise answer
+        for index, response in zip(indexes, extended, strict=True):
+            if isinstance(response, WheelschedError):
+                replies[index] = HeartbeatReply(response.code, response.detail)
+            elif isinstance(response, Exception):
+                raise response
             else:
-                replies[place] = self._beat(tenant, *beats[place])
+                replies[index] = self._beat(tenant, *beats[index])
         return replies
 
     def _beat(self, tenant: str, job_id: bytes, attempt: int, fencing: int, lease_ms: int | None, progress: bytes | None) -> HeartbeatReply:

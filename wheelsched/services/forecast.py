@@ -35,9 +35,9 @@ _SCAN_ROWS: Final = 20  # to begin a scan costs as much as so many rows
 # Occurrences of one schedule looked at one by one; of a schedule with more, minutes are counted instead.
 _LISTED_MAX: Final = 2_000
 # Instants computed before others have their turn: half a millisecond.
-_LOOKED_AT_MAX: Final = 100
+_INSTANTS_AT_ONCE: Final = 100
 # Queues of minutes that are packed, summed or written before others have their turn: a millisecond or so.
-_QUEUES_A_TURN: Final = 1_000
+_QUEUES_AT_ONCE: Final = 1_000
 
 T = TypeVar("T")
 Due = defaultdict[int, Counter[str]]  # jobs by start of the minute and queue
@@ -70,13 +70,13 @@ class ForecastService:
             return first + await self.minutes(tenant, from_ms=middle_ms, to_ms=to_ms, top=top)
         minutes = groupby(heapq.merge(*found), key=itemgetter(0))
         summed = ((at_ms, _sum(packed for _, packed in parts)) for at_ms, parts in minutes)
-        return [_busiest(at_ms, queues, top) async for at_ms, queues in by_turns(summed, lambda minute: minute[1])]
+        return [_busiest(at_ms, queues, top) async for at_ms, queues in iterate_yielding(summed, lambda minute: minute[1])]
 
     async def _here(self, groups: Sequence[int], tenant: str, from_ms: int, to_ms: int) -> list[tuple[int, bytes]]:
         """(minute, jobs by queue) of groups that are led here, in order."""
         self._leaders.require(*groups)
         counts = await forecast(self._store, self._timetable, groups, tenant, from_ms=from_ms, to_ms=to_ms)
-        return [(at_ms, encode(counts.pop(at_ms))) async for at_ms in by_turns(sorted(counts), counts.__getitem__)]
+        return [(at_ms, encode(counts.pop(at_ms))) async for at_ms in iterate_yielding(sorted(counts), counts.__getitem__)]
 
 
 async def forecast(store: Store, timetable: Timetable, groups: Sequence[int], tenant: str, *, from_ms: int, to_ms: int) -> Due:
@@ -121,10 +121,10 @@ async def _count_occurrences(store: Store, timetable: Timetable, group: int, ten
             definition = decode_definition(definition_row)
             timing, offset_ms = timetable.timing(definition), definition.offset_ms
             spread = _spread(timing, max(course.next_at_ms + 1, from_ms - offset_ms), to_ms - offset_ms)
-            for looked_at, (at_ms, count) in enumerate(spread):
+            for index, (at_ms, count) in enumerate(spread):
                 if count:
                     counts[_minute(at_ms + offset_ms)][definition.queue] += count
-                if looked_at % _LOOKED_AT_MAX == _LOOKED_AT_MAX - 1:
+                if index % _INSTANTS_AT_ONCE == _INSTANTS_AT_ONCE - 1:
                     await asyncio.sleep(0)
             await asyncio.sleep(0)
         await asyncio.sleep(0)
@@ -143,13 +143,13 @@ def _spread(timing: Timing, from_ms: int, to_ms: int) -> Iterator[tuple[int, int
         yield at_ms, timing.count(max(at_ms, from_ms), min(at_ms + MINUTE_MS, to_ms))
 
 
-async def by_turns(minutes: Iterable[T], queues_of: Callable[[T], Sized]) -> AsyncIterator[T]:
+async def iterate_yielding(minutes: Iterable[T], queues_of: Callable[[T], Sized]) -> AsyncIterator[T]:
     """The minutes; others have their turn in between."""
     count = 0
     for minute in minutes:
         count += 5 + len(queues_of(minute))  # a minute itself costs as much as five of its queues
         yield minute
-        if count >= _QUEUES_A_TURN:
+        if count >= _QUEUES_AT_ONCE:
             count = 0
             await asyncio.sleep(0)
 
@@ -162,8 +162,8 @@ def _sum(parts: Iterable[bytes]) -> Counter[str]:
 
 
 def _busiest(at_ms: int, queues: Counter[str], top: int | None) -> MinuteForecast:
-    shown = sorted(queues.items(), key=lambda item: (-item[1], item[0]))[:top]
-    return MinuteForecast(at_ms, tuple(shown), queues.total() - sum(count for _, count in shown))
+    busiest = sorted(queues.items(), key=lambda item: (-item[1], item[0]))[:top]
+    return MinuteForecast(at_ms, tuple(busiest), queues.total() - sum(count for _, count in busiest))
 
 
 def due_in_minute(store: Store, group: int, at_ms: int, *, most: int) -> int:

@@ -25,9 +25,9 @@ from wheelsched.services.views import JobFilter
 from wheelsched.store import Rows, Store
 from wheelsched.store.scan_bounds import ScanBounds
 
-_STRETCH_MIN, _STRETCH_MAX = 8, 256
+_BATCH_ROWS_MIN, _BATCH_ROWS_MAX = 8, 256
 # A stretch is as long as comes to this: rows hold payloads and results.
-_STRETCH_BYTES: Final = 512 * 1024
+_BATCH_BYTES: Final = 512 * 1024
 # In the time of one seek, so many rows are read.
 _SEEK_ROWS: Final = 8
 _ROWS_AT_ONCE: Final = 400
@@ -55,7 +55,7 @@ class Span:
         return cls(start, min(end, cursor)) if wanted.descending else cls(max(start, cursor + b"\0"), end)
 
 
-class Listing:
+class JobScanner:
     """What it finds are candidates: whoever reads their rows sees whether they match. Yields to the loop while it reads."""
 
     def __init__(
@@ -65,7 +65,7 @@ class Listing:
         self._store = store
         self._heads = heads
         self._dispatcher = dispatcher
-        self._places = dispatcher.active_jobs
+        self._active_jobs = dispatcher.active_jobs
         self._watermark_ms = watermark_ms
 
     async def first(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, count: int) -> list[bytes]:
@@ -75,8 +75,8 @@ class Listing:
         known: set[bytes] = set()
         sorted_count = 0
         async for rows in self.walk(wanted, groups, span, one_in=8):
-            best += [place for place, _ in rows if place not in known]
-            known.update(place for place, _ in rows)
+            best += [sort_key for sort_key, _ in rows if sort_key not in known]
+            known.update(sort_key for sort_key, _ in rows)
             # Often, so that no sort has much to do.
             if len(best) - sorted_count > count // 8:
                 best.sort(reverse=wanted.descending)
@@ -96,17 +96,17 @@ class Listing:
         statuses = wanted.statuses or frozenset(Status)
         unfinished = statuses & _UNFINISHED
         reads_fired = bool(unfinished)
-        if unfinished and Status.QUEUED not in unfinished and self._places.knows(groups):
+        if unfinished and Status.QUEUED not in unfinished and self._active_jobs.knows(groups):
             reads_fired = False
-            async for places in self._places.find(frozenset(groups), wanted.tenant, wanted.queue, unfinished):
-                yield [(place, None) for place in places if span.start <= place < span.end]
+            async for sort_keys in self._active_jobs.find(frozenset(groups), wanted.tenant, wanted.queue, unfinished):
+                yield [(sort_key, None) for sort_key in sort_keys if span.start <= sort_key < span.end]
         sources = [self._finished(wanted, groups, span, sorted(statuses & FINAL))]
         if reads_fired or Status.SCHEDULED in unfinished:
             sources.insert(0, self._unfinished(wanted, groups, span, fired=reads_fired, unfired=Status.SCHEDULED in unfinished))
         cost = 0
         for source in sources:
             async for where in source:
-                for rows in self._stretches(where, span, wanted.descending):
+                for rows in self._scan_batches(where, span, wanted.descending):
                     if rows:
                         yield self._candidates(wanted, where[0], rows, one_in)
                     cost += _SEEK_ROWS + len(rows) + sum([len(row) for _, row in rows]) // 2_048
@@ -121,7 +121,7 @@ class Listing:
         row = job_keys.decode_key_row(self._store.get(keys.SCHEDULES, job_keys.key_row_key(group, digest)))
         if group in groups and row.job_count:
             prefix = job_keys.section_prefix(group, digest, job_keys.UNFINISHED)
-            yield from self._stretches((keys.SCHEDULES, prefix, row.firsts[job_keys.UNFINISHED], span.end), span, wanted.descending)
+            yield from self._scan_batches((keys.SCHEDULES, prefix, row.firsts[job_keys.UNFINISHED], span.end), span, wanted.descending)
 
     def _candidates(self, wanted: JobFilter, family: str, rows: Rows, one_in: int) -> list[Row]:
         if wanted.labels and family != keys.INDEX:
@@ -134,14 +134,14 @@ class Listing:
             rows = [row for row in rows if is_job_of(row[1], tenant, queue)]
         if family == keys.DONE:
             return [(key[-keys.PLACE_BYTES :], row) for key, row in rows]
-        places = [key[-keys.PLACE_BYTES :] for key, _ in rows]
+        sort_keys = [key[-keys.PLACE_BYTES :] for key, _ in rows]
         only_queued = wanted.statuses & _UNFINISHED == {Status.QUEUED}
-        return [(place, None) for place in places if not (only_queued and self._places.is_active(place))]
+        return [(sort_key, None) for sort_key in sort_keys if not (only_queued and self._active_jobs.is_active(sort_key))]
 
-    def _stretches(self, where: _Range, span: Span, descending: bool) -> Iterator[Rows]:
+    def _scan_batches(self, where: _Range, span: Span, descending: bool) -> Iterator[Rows]:
         """Few rows at first; more where a range turns out to matter."""
         family, prefix, start, end = where
-        size = _STRETCH_MIN
+        size = _BATCH_ROWS_MIN
         while (low := prefix + max(start, span.start)) < (high := prefix + min(end, span.end)):
             if family in (keys.JOBS, keys.INDEX):
                 low = max(low, self._heads.lower_bound(family, prefix))
@@ -156,7 +156,7 @@ class Listing:
             else:
                 start = rows[-1][0][len(prefix) :] + b"\0"
             yield rows
-            size = max(_STRETCH_MIN, min(size * 4, _STRETCH_MAX, _STRETCH_BYTES // max(1, *(len(row) for _, row in rows))))
+            size = max(_BATCH_ROWS_MIN, min(size * 4, _BATCH_ROWS_MAX, _BATCH_BYTES // max(1, *(len(row) for _, row in rows))))
 
     async def _unfinished(
         self, wanted: JobFilter, groups: Sequence[int], span: Span, *, fired: bool, unfired: bool

@@ -24,7 +24,7 @@ from wheelsched.store import Store
 
 COUNT_MAX: Final = 100_000
 # A few seconds of reading each: of one group for a count, and for the jobs of one call.
-_LOOKED_AT_MAX: Final = 120_000
+_SCANNED_MAX: Final = 120_000
 _PAGES_MAX: Final = 10
 _JOBS_AT_ONCE: Final = 50
 _TRANSITIONS_MAX: Final = 16
@@ -58,17 +58,17 @@ class JobSelector:
 
     async def choose(self, wanted: JobFilter, marks: list[Mark], cursor: bytes | None, limit: int) -> tuple[list[bytes], bytes | None]:
         """Ids of the next jobs by `fire_at`, fewer where they lie far apart; the place to go on after, None at the end."""
-        places: list[bytes] = []
+        sort_keys: list[bytes] = []
 
         def arguments(groups: list[int]) -> tuple[object, ...]:
-            return wanted, groups, marks, cursor, limit - len(places)
+            return wanted, groups, marks, cursor, limit - len(sort_keys)
 
         for _ in range(_PAGES_MAX):
-            found, cursor = merged(await self._leaders.ask_all(CHOOSE, arguments), bytes, limit - len(places))
-            places += found
-            if cursor is None or len(places) == limit:
+            found, cursor = merged(await self._leaders.ask_all(CHOOSE, arguments), bytes, limit - len(sort_keys))
+            sort_keys += found
+            if cursor is None or len(sort_keys) == limit:
                 break
-        return [keys.parse_place(place)[2] for place in places], cursor
+        return [keys.parse_place(sort_key)[2] for sort_key in sort_keys], cursor
 
     async def count(self, wanted: JobFilter, marks: list[Mark], cursor: bytes | None) -> tuple[int, bool]:
         """How many there are, to `COUNT_MAX`; and whether that is all."""
@@ -102,11 +102,11 @@ class JobSelector:
         ], page.cursor
 
     async def _count_here(self, wanted: JobFilter, group: int, mark: Mark, cursor: bytes | None, most: int) -> tuple[int, bool]:
-        count = looked_at = 0
+        count = scanned = 0
         async for record in self._jobs.each(wanted, [group], Span.of(wanted, cursor)):
             count += record is not None and (cursor is None or self._matched_at(mark, record.state, wanted))
-            looked_at += 1
-            if count > most or looked_at > _LOOKED_AT_MAX:
+            scanned += 1
+            if count > most or scanned > _SCANNED_MAX:
                 return count, False
         return count, True
 

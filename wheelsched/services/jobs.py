@@ -38,13 +38,13 @@ from wheelsched.model.schedules import Successor
 from wheelsched.model.states import FINAL, LEASED, Status, status_of
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.error_summary import error_group, error_pattern
-from wheelsched.services.job_listing import Listing, Span
+from wheelsched.services.job_listing import JobScanner, Span
 from wheelsched.services.views import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
 from wheelsched.store.scan_bounds import ScanBounds
 
 # Jobs looked at for one page at most: what has no index (labels) is filtered on the way, and a page may then be short.
-LOOKED_AT_MAX: Final = 5_000
+SCANNED_MAX: Final = 5_000
 # A job's history shows its newest transitions and errors up to these bounds, so that the response fits a message between nodes.
 TRANSITIONS_MAX: Final = 10_000
 HISTORY_ERROR_BYTES_MAX: Final = 2 * 1024 * 1024
@@ -65,7 +65,7 @@ class JobService:
         self._leaders = leaders
         self._clock = clock
         self._group_count = leaders.group_count
-        self.listing = Listing(store, heads, dispatcher, replicas.watermark_ms, leaders.group_count)
+        self.listing = JobScanner(store, heads, dispatcher, replicas.watermark_ms, leaders.group_count)
         leaders.serve(LIST_JOBS, self.page_here)
 
     # At the leader.
@@ -222,31 +222,31 @@ class JobService:
         """The next `limit` matching jobs after `cursor`, or as many as one answer holds."""
         self._leaders.require(*groups)
         jobs: list[JobRecord] = []
-        room = PageBudget()
+        budget = PageBudget()
         # One more, to know whether it is the last page; and far more where that was not enough.
-        for count in (limit + limit // 8 + 1, LOOKED_AT_MAX):
-            places = await self.listing.first(wanted, groups, cursor, count)
+        for count in (limit + limit // 8 + 1, SCANNED_MAX):
+            sort_keys = await self.listing.first(wanted, groups, cursor, count)
             self._leaders.require(*groups)
-            for number, place in enumerate(places):
-                if number % _JOBS_AT_ONCE == 0:
+            for index, place in enumerate(sort_keys):
+                if index % _JOBS_AT_ONCE == 0:
                     await asyncio.sleep(0)
                 if len(jobs) == limit:
                     return JobPage(jobs, cursor)
                 if (record := self._matching(wanted, place, None)) is not None:
-                    if not room.takes(record):
+                    if not budget.takes(record):
                         return JobPage(jobs, cursor)
                     jobs.append(record)
                 cursor = place
-            if len(places) < count:
+            if len(sort_keys) < count:
                 return JobPage(jobs, None)
         return JobPage(jobs, cursor)
 
     async def each(self, wanted: JobFilter, groups: Sequence[int], span: Span) -> AsyncIterator[JobRecord | None]:
         """All that match, in no order; and None for each that was looked at in vain."""
-        number = 0
+        index = 0
         async for rows in self.listing.walk(wanted, groups, span):
             for place, row in rows:
-                if (number := number + 1) % _JOBS_AT_ONCE == 0:
+                if (index := index + 1) % _JOBS_AT_ONCE == 0:
                     await asyncio.sleep(0)
                 yield self._matching(wanted, place, row)
         self._leaders.require(*groups)

@@ -25,7 +25,7 @@ from wheelsched.scheduler.queue_stats import Quantiles
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.services.error_summary import error_pattern
 from wheelsched.services.jobs import JobService
-from wheelsched.services.trouble import LATELY_MS, Load, Trouble, trouble_of
+from wheelsched.services.trouble import LIMIT_GRACE_MS, Load, Trouble, trouble_of
 from wheelsched.services.views import QueueView
 from wheelsched.store import Store
 
@@ -39,7 +39,7 @@ _VIEWS_AT_ONCE, _LOADS_AT_ONCE = 15, 40
 # The first starts after a quiet minute are not taken for a rate.
 _RATE_SPAN_MS_MIN: Final = 10_000
 # A call whose answer is only good to have.
-GLANCE_MS: Final = 500
+BEST_EFFORT_TIMEOUT_MS: Final = 500
 
 QUEUE_VIEWS: Rpc[list[QueueView]] = Rpc("queue_views", tuple[str, list[str]], list[QueueView], is_safe=True)
 QUEUE_LOADS: Rpc[list[Load]] = Rpc("queue_loads", tuple[str], list[Load], is_safe=True)
@@ -129,9 +129,9 @@ class QueueService:
 
     async def trouble(self, tenant: str) -> list[Trouble]:
         """What is wrong with a tenant's queues, the worst first. Raises `Unavailable` where some group has no leader."""
-        return sorted(await self.judge(tenant, await self._ask_all(QUEUE_LOADS, tenant)), key=Trouble.rank)
+        return sorted(await self.find_trouble(tenant, await self._ask_all(QUEUE_LOADS, tenant)), key=Trouble.rank)
 
-    async def judge(self, tenant: str, parts: Sequence[list[Load]]) -> list[Trouble]:
+    async def find_trouble(self, tenant: str, parts: Sequence[list[Load]]) -> list[Trouble]:
         """The same, in no order, of what each node said by `loads_here`."""
         by_name = {load.name: load for load in parts[0]}
         async for loads in in_slices([load for part in parts[1:] for load in part], 10 * _LOADS_AT_ONCE):
@@ -155,7 +155,7 @@ class QueueService:
             queue.name, max(sum(queue.queued), 0), queue.running, len(queue.waiters), activity.last_claim_at_ms, activity.starts.last_at_ms
         )
         if queue.settings.rate_per_s >= 0:
-            load.starts_peak = activity.starts.peak(now_ms - LATELY_MS)
+            load.starts_peak = activity.starts.peak(now_ms - LIMIT_GRACE_MS)
         if load.ready and queue.settings.strict_burst:
             load.last_start_at_ms = max(load.last_start_at_ms, queue.last_start_ms(queue))  # it may have been before a restart
         if load.ready:
@@ -182,7 +182,7 @@ class QueueService:
         """Every leader, for the jobs; and whoever else answers at once, for workers may wait there."""
         found = await self._leaders.ask_all(call, lambda _: arguments)
         leading = set(map(self._leaders.leader_of, range(self._group_count)))
-        return [*found, *(await self._leaders.ask_everyone(call, *arguments, but=leading, timeout_ms=GLANCE_MS)).values()]
+        return [*found, *(await self._leaders.ask_everyone(call, *arguments, but=leading, timeout_ms=BEST_EFFORT_TIMEOUT_MS)).values()]
 
     # Views.
 
@@ -190,9 +190,9 @@ class QueueService:
         views = await self.views(tenant, [queue])
         return views[0] if views else None
 
-    async def glance(self, tenant: str, queue: str) -> QueueView | None:
+    async def view_best_effort(self, tenant: str, queue: str) -> QueueView | None:
         """The same of the nodes that answer at once: it never fails, and may lack jobs."""
-        found = await self._leaders.ask_everyone(QUEUE_VIEWS, tenant, [queue], timeout_ms=GLANCE_MS)
+        found = await self._leaders.ask_everyone(QUEUE_VIEWS, tenant, [queue], timeout_ms=BEST_EFFORT_TIMEOUT_MS)
         views = [view for views in found.values() for view in views]
         return _summed(views) if views else None
 
@@ -248,7 +248,7 @@ class QueueService:
         await self._leaders.propose([(keys.META_GROUP, command)])
         row = self._store.get(keys.META, keys.queue_row_key(tenant, queue))
         # The change is made, and is not refused because somebody cannot say how many jobs there are: they are counted where that is known.
-        view = await self.glance(tenant, queue)
+        view = await self.view_best_effort(tenant, queue)
         if row is None or view is None:
             raise NotFound(f"queue {queue} not found")
         # The other nodes learn it by their replica of the meta group, within a moment; the caller sees it now.

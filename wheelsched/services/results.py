@@ -18,7 +18,7 @@ from wheelsched.services.jobs import JobService
 WAIT_FOR_END: Final[Rpc[None]] = Rpc("wait_for_end", tuple[str, bytes, int], None, is_safe=True)
 
 
-class Results:
+class ResultWaiter:
     """Lets any node wait for the end of any job. The nodes that receive the requests limit their number (`api/handlers/results.py`)."""
 
     def __init__(self, jobs: JobService, leaders: LeaderRouter) -> None:

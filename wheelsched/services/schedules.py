@@ -42,13 +42,13 @@ from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 
 # The year 9998 ends here: a zone's clock may be a day ahead, and after 9999 there is no way to write an instant (RFC 3339).
-SHOWN_MS_MAX: Final = 253_370_764_799_999
+RENDERABLE_MS_MAX: Final = 253_370_764_799_999
 # Fewer jobs in a minute than this are no crowd; rows looked at to tell.
-CROWD_MIN: Final = 10_000
-CROWD_LOOK_MIN: Final = 2_000
+SPIKE_JOBS_MIN: Final = 10_000
+SPIKE_SCAN_ROWS_MIN: Final = 2_000
 # Thousands of schedules are made for the same minute: it is looked at once in a while.
-CROWD_KEPT_MS: Final = 10_000
-CROWDS_MAX: Final = 10_000
+SPIKE_CACHE_TTL_MS: Final = 10_000
+SPIKE_CACHE_SIZE: Final = 10_000
 # One backfill call: an hour of a schedule that runs every second is 3,600.
 BACKFILL_MAX: Final = 100_000
 _BACKFILL_SLICE: Final = 50
@@ -93,8 +93,8 @@ class ScheduleService:
         self._group_count = leaders.group_count
         self._record_queue = record_queue
         self._complete = complete
-        self._crowd_look = max(CROWD_LOOK_MIN, CROWD_MIN // leaders.group_count)
-        self._crowds: dict[tuple[int, int], tuple[int, int]] = {}  # (group, minute) -> (looked at, mono ms; jobs due)
+        self._spike_scan_rows = max(SPIKE_SCAN_ROWS_MIN, SPIKE_JOBS_MIN // leaders.group_count)
+        self._spike_cache: dict[tuple[int, int], tuple[int, int]] = {}  # (group, minute) -> (looked at, mono ms; jobs due)
         leaders.serve(LIST_SCHEDULES, self._page_here)
 
     # Definitions.
@@ -118,27 +118,27 @@ class ScheduleService:
     def _preview(self, definition: Definition, *, after_ms: int, count: int) -> Preview:
         zone = self._timetable.zone(definition)
         # What cannot be written is not shown.
-        runs = [at_ms for at_ms in self._timetable.timing(definition).upcoming(after_ms, count) if at_ms <= SHOWN_MS_MAX]
+        runs = [at_ms for at_ms in self._timetable.timing(definition).upcoming(after_ms, count) if at_ms <= RENDERABLE_MS_MAX]
         advice = self._timetable.advice(definition, self._clock.wall_ms())
         if runs:
-            advice += self._crowd(definition, runs[0])
+            advice += self._spike_warning(definition, runs[0])
         local = () if zone is None else tuple(zone.local_text(at_ms) for at_ms in runs)
         return Preview(tuple(runs), local, advice)
 
-    def _crowd(self, definition: Definition, at_ms: int) -> tuple[str, ...]:
+    def _spike_warning(self, definition: Definition, at_ms: int) -> tuple[str, ...]:
         """A warning where the next run joins many others; estimated from one group, which has its part of all, give or take an entry."""
         at_ms += definition.offset_ms
         group = self._group(definition.tenant, definition.name)
         place = (group, at_ms // MINUTE_MS)
-        looked_ms, count = self._crowds.get(place, (-CROWD_KEPT_MS, 0))
-        if self._clock.mono_ms() - looked_ms >= CROWD_KEPT_MS:
-            count = due_in_minute(self._store, group, at_ms, most=self._crowd_look)
-            if len(self._crowds) >= CROWDS_MAX:
-                self._crowds.clear()
-            self._crowds[place] = (self._clock.mono_ms(), count)
-        if count * self._group_count < CROWD_MIN:
+        counted_ms, count = self._spike_cache.get(place, (-SPIKE_CACHE_TTL_MS, 0))
+        if self._clock.mono_ms() - counted_ms >= SPIKE_CACHE_TTL_MS:
+            count = due_in_minute(self._store, group, at_ms, most=self._spike_scan_rows)
+            if len(self._spike_cache) >= SPIKE_CACHE_SIZE:
+                self._spike_cache.clear()
+            self._spike_cache[place] = (self._clock.mono_ms(), count)
+        if count * self._group_count < SPIKE_JOBS_MIN:
             return ()
-        more = "more than " if count >= self._crowd_look else "about "
+        more = "more than " if count >= self._spike_scan_rows else "about "
         return (
             f"{more}{count * self._group_count:,} jobs are due in the same minute as the next run; set jitter_s or choose another minute",
         )
@@ -157,18 +157,18 @@ class ScheduleService:
         def command() -> PutSchedule:
             found = self._timetable.read(group, tenant, name)
             following = self._first_run(definition, found)
-            left_out = None if found is None else self._left_out_by_pause(*found, definition)
+            left_out = None if found is None else self._skipped_by_pause(*found, definition)
             flag = -1 if paused is None else int(paused)
             return PutSchedule(encode_row(definition), following, create, if_version, flag, author, left_out)
 
-        reply = await self._settle(tenant, name, command)
+        reply = await self._propose_with_retry(tenant, name, command)
         return self._required(tenant, name), reply.count == 1
 
     def _first_run(self, definition: Definition, found: tuple[Definition, Course] | None) -> NextRun:
         """The occurrence that a definition begins with, or goes on with where it replaces one."""
         now_ms = self._clock.wall_ms()
         if found is None:
-            return self._with_stretch(definition, self._timetable.next_run(definition, now_ms, check=False))
+            return self._with_interval_start(definition, self._timetable.next_run(definition, now_ms, check=False))
         existing, course = found
         definition = replace(definition, schedule_id=existing.schedule_id)
         after_ms = now_ms
@@ -178,12 +178,12 @@ class ScheduleService:
                 after_ms = min(after_ms, course.next_at_ms - 1)  # it may have come, and be yet to start
             # What was run or cancelled ahead of its time stays so, whatever else changes.
             after_ms = max(after_ms, course.decided_ms)
-        return self._with_stretch(definition, self._timetable.next_run(definition, after_ms, besides=course.next_job))
+        return self._with_interval_start(definition, self._timetable.next_run(definition, after_ms, besides=course.next_job))
 
-    def _with_stretch(self, definition: Definition, first: NextRun) -> NextRun:
+    def _with_interval_start(self, definition: Definition, first: NextRun) -> NextRun:
         return first if first.at_ms == -1 else replace(first, before_ms=self._timetable.timing(definition).stretch_from(first.at_ms))
 
-    def _left_out_by_pause(self, existing: Definition, course: Course, wanted: Definition) -> tuple[int, int, int] | None:
+    def _skipped_by_pause(self, existing: Definition, course: Course, wanted: Definition) -> tuple[int, int, int] | None:
         """(first, last, count) of what was to start since a schedule stands still; None where it does not, or there was nothing."""
         if not existing.paused:
             return None
@@ -223,7 +223,7 @@ class ScheduleService:
         timing, runs = self._timetable.timing(definition), []
         if recent:
             group = self._group(definition.tenant, definition.name)
-            runs = recent_runs(self._store, self._complete, group, course.schedule_id, timing, now_ms=self._clock.wall_ms(), count=recent)
+            runs = _recent_runs(self._store, self._complete, group, course.schedule_id, timing, now_ms=self._clock.wall_ms(), count=recent)
         return ScheduleRecord(definition, course, preview, last_run, in_words(timing), runs)
 
     def _from_next(self, definition: Definition, course: Course, preview: Preview) -> Preview:
@@ -235,7 +235,7 @@ class ScheduleService:
 
     async def drop(self, tenant: str, name: str, *, author: Author = NOBODY) -> None:
         """Raises NotFound."""
-        await self._settle(tenant, name, lambda: DropSchedule(tenant, name, author))
+        await self._propose_with_retry(tenant, name, lambda: DropSchedule(tenant, name, author))
 
     async def pause(self, tenant: str, name: str, paused: bool, *, note: str = "", author: Author = NOBODY) -> ScheduleRecord:
         """Raises NotFound."""
@@ -246,9 +246,9 @@ class ScheduleService:
             if paused or found is None or not found[0].paused:
                 return PauseSchedule(tenant, name, paused, author=author, note=note)
             following = self._first_run(found[0], found)
-            return PauseSchedule(tenant, name, False, found[0].version, following, self._left_out_by_pause(*found, found[0]), author)
+            return PauseSchedule(tenant, name, False, found[0].version, following, self._skipped_by_pause(*found, found[0]), author)
 
-        await self._settle(tenant, name, command)
+        await self._propose_with_retry(tenant, name, command)
         return self._required(tenant, name)
 
     async def page(
@@ -266,16 +266,16 @@ class ScheduleService:
         self._leaders.require(*groups)
         sources = [self._definitions(group, tenant, prefix, after) for group in groups]
         records: list[ScheduleRecord] = []
-        room = PageBudget()
-        for looked_at, definition in enumerate(heapq.merge(*sources, key=lambda definition: definition.name)):
-            if looked_at % 100 == 99:
+        budget = PageBudget()
+        for scanned, definition in enumerate(heapq.merge(*sources, key=lambda definition: definition.name)):
+            if scanned % 100 == 99:
                 await asyncio.sleep(0)
             if queue and definition.queue != queue:
                 continue
             row = self._store.get(keys.SCHEDULES, keys.course_key(self._group(tenant, definition.name), tenant, definition.name))
             if row is None:
                 continue
-            if len(records) == limit or not room.takes(record := self._record(definition, decode_course(row), recent)):
+            if len(records) == limit or not budget.takes(record := self._record(definition, decode_course(row), recent)):
                 return records, records[-1].definition.name
             records.append(record)
             if len(records) % _RECORDS_AT_ONCE == 0:
@@ -386,13 +386,13 @@ class ScheduleService:
         rows = self._store.scan_back(keys.SCHEDULES, prefix, end, limit)
         jobs: list[JobRecord] = []
         is_last = len(rows) < limit
-        room = PageBudget()
+        budget = PageBudget()
         for place, (key, _) in enumerate(rows):
             state_row = self._store.get(keys.STATE, keys.state_key(group, keys.parse_run_key(key)[1]))
             record = None if state_row is None else self._complete(decode_state(state_row))
             if record is None:
                 continue
-            if not room.takes(record):
+            if not budget.takes(record):
                 rows, is_last = rows[:place], False
                 break
             jobs.append(record)
@@ -410,7 +410,7 @@ class ScheduleService:
     def _group(self, tenant: str, name: str) -> int:
         return self._dispatcher.group_of_schedule(tenant, name)
 
-    async def _settle(self, tenant: str, name: str, command: Callable[[], AnyCommand]) -> Reply:
+    async def _propose_with_retry(self, tenant: str, name: str, command: Callable[[], AnyCommand]) -> Reply:
         """Propose what `command` computes, again and again while the schedule moves on under it."""
         group = self._group(tenant, name)
         for _ in range(TRIES_MAX):
@@ -424,18 +424,18 @@ class ScheduleService:
         raise schedule_busy()
 
 
-def recent_runs(
+def _recent_runs(
     store: Store, complete: Complete, group: int, schedule_id: bytes, timing: Timing, *, now_ms: int, count: int
 ) -> list[RecentRun]:
     """The last `count` whose time has come, newest first. O(count)."""
     runs = [
-        *_with_job(store, complete, group, schedule_id, now_ms, count),
-        *islice(_left_out(store, group, schedule_id, timing, count), count),
+        *_runs_with_job(store, complete, group, schedule_id, now_ms, count),
+        *islice(_skipped_runs(store, group, schedule_id, timing, count), count),
     ]
     return sorted(runs, key=lambda run: (run.fire_at_ms, run.scheduled_for_ms), reverse=True)[:count]
 
 
-def _with_job(store: Store, complete: Complete, group: int, schedule_id: bytes, now_ms: int, count: int) -> Iterator[RecentRun]:
+def _runs_with_job(store: Store, complete: Complete, group: int, schedule_id: bytes, now_ms: int, count: int) -> Iterator[RecentRun]:
     start, end = keys.runs_prefix(group, schedule_id), keys.run_key(group, schedule_id, now_ms + 1, 0, b"")
     # One more: the waiting occurrence may be due and not decided yet.
     for key, _ in store.scan_back(keys.SCHEDULES, start, end, count + 1):
@@ -447,7 +447,7 @@ def _with_job(store: Store, complete: Complete, group: int, schedule_id: bytes, 
         yield RecentRun(record.state.fire_at_ms, run.scheduled_for_ms, record.status, reason, record.state.job_id, record.state.queue)
 
 
-def _left_out(store: Store, group: int, schedule_id: bytes, timing: Timing, count: int) -> Iterator[RecentRun]:
+def _skipped_runs(store: Store, group: int, schedule_id: bytes, timing: Timing, count: int) -> Iterator[RecentRun]:
     prefix = keys.skips_prefix(group, schedule_id)
     for _, row in store.scan_back(keys.SCHEDULES, prefix, keys.prefix_end(prefix), count):
         skip = decode_skip(row)

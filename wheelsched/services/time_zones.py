@@ -50,7 +50,7 @@ class TimeZoneService:
         self._propose = leaders.propose_led
         self._read = read
         self._interval_s = interval_s
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         # Led groups to be looked through, and whether other rules count there whatever their version says.
         self._unseen: dict[int, bool] = {}
         leaders.serve(RELOAD_ZONES, self.reload)
@@ -62,7 +62,7 @@ class TimeZoneService:
     @property
     def is_followed(self) -> bool:
         """Every group that is led here was looked through."""
-        return not self._unseen and not self._turn.locked()
+        return not self._unseen and not self._lock.locked()
 
     def on_lead(self, group: int) -> None:
         # Only a newer version recomputes then, so that nodes with different ones do not take turns.
@@ -74,11 +74,11 @@ class TimeZoneService:
     async def run(self) -> None:
         """Look for newer data, and through groups that were won since, until cancelled."""
         while True:
-            async with self._turn:
+            async with self._lock:
                 await self._follow()
             await asyncio.sleep(self._interval_s)
             try:
-                await self._look()
+                await self._check_for_update()
             except (OSError, ValueError) as error:
                 log.warning("zones_unreadable", error=str(error), remedy="repair the time zone data; the previous data is still in use")
 
@@ -96,17 +96,17 @@ class TimeZoneService:
         except (OSError, ValueError) as error:
             detail = f"the time zone data cannot be read ({error}); repair it, and the previous data stays in use until then"
             raise Unavailable(detail, retry_after_s=60) from error
-        async with self._turn:
+        async with self._lock:
             self._use(fresh)
             return await self._follow()
 
-    async def _look(self) -> None:
+    async def _check_for_update(self) -> None:
         if await asyncio.to_thread(self._timetable.zones.is_current):
             return
         fresh = await asyncio.to_thread(self._read)
         await asyncio.sleep(SETTLE_S)
         if await asyncio.to_thread(fresh.is_current):
-            async with self._turn:
+            async with self._lock:
                 self._use(fresh)
 
     def _use(self, zones: ZoneData) -> None:

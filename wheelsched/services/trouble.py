@@ -15,7 +15,7 @@ from wheelsched.model.rows import QueueSettings
 NEVER: Final = 1 << 62
 AT_CAP_MS: Final = 10_000
 # A limit counts as reached for this long after it was: between one job's end and the next claim there is always room.
-LATELY_MS: Final = 2_000
+LIMIT_GRACE_MS: Final = 2_000
 # Somebody meant it, or jobs start on time all the same.
 _WARNINGS: Final = frozenset({"paused", "at-cap", "dying", "clock-off"})
 
@@ -82,16 +82,18 @@ class Load(msgspec.Struct, array_like=True, gc=False):
         self.last_death = max(self.last_death, part.last_death)
 
     def is_at_cap(self, settings: QueueSettings, now_ms: int) -> bool:
-        return settings.max_concurrency >= 0 and (self.running >= settings.max_concurrency or now_ms - self.no_capacity_at_ms < LATELY_MS)
+        return settings.max_concurrency >= 0 and (
+            self.running >= settings.max_concurrency or now_ms - self.no_capacity_at_ms < LIMIT_GRACE_MS
+        )
 
     def is_at_rate(self, settings: QueueSettings, now_ms: int) -> bool:
         """Judged by what started, for in a cluster a node has no tokens until it asks for some."""
         rate = settings.rate_per_s
         if rate < 1:
-            return rate > 0 and now_ms - self.last_start_at_ms < 1000 / rate + LATELY_MS
+            return rate > 0 and now_ms - self.last_start_at_ms < 1000 / rate + LIMIT_GRACE_MS
         return self.starts_peak >= 0.8 * int(rate)
 
-    def is_deserted(self, settings: QueueSettings, now_ms: int) -> bool:
+    def has_no_workers(self, settings: QueueSettings, now_ms: int) -> bool:
         return not self.waiting_workers and now_ms - self.last_claim_at_ms >= settings.late_after_ms
 
 
@@ -111,15 +113,15 @@ def trouble_of(load: Load, settings: QueueSettings, now_ms: int) -> list[Trouble
 
 def _cause(load: Load, settings: QueueSettings, now_ms: int) -> tuple[TroubleCode, int, str] | None:
     if settings.pause is not None:
-        return "paused", max(settings.pause.at_ms, 0 if load.due_at_ms == NEVER else load.due_at_ms), pause_words(settings)
+        return "paused", max(settings.pause.at_ms, 0 if load.due_at_ms == NEVER else load.due_at_ms), format_pause(settings)
     if now_ms - load.due_at_ms >= AT_CAP_MS:
         if load.is_at_cap(settings, now_ms):
-            return "at-cap", load.due_at_ms, cap_words(load, settings)
+            return "at-cap", load.due_at_ms, format_concurrency_limit(load, settings)
         if load.is_at_rate(settings, now_ms):
-            return "at-cap", load.due_at_ms, rate_words(settings)
+            return "at-cap", load.due_at_ms, format_rate_limit(settings)
         if load.is_at_tenant_cap:
             return "at-cap", load.due_at_ms, "the tenant is at its concurrency limit (max_concurrency)"
-    if now_ms - load.task_due_at_ms >= settings.late_after_ms and load.is_deserted(settings, now_ms):
+    if now_ms - load.task_due_at_ms >= settings.late_after_ms and load.has_no_workers(settings, now_ms):
         return "no-worker", max(load.task_due_at_ms, load.last_claim_at_ms), "no worker polling"
     if now_ms - load.precise_due_at_ms >= settings.late_after_ms:
         why = "their callback targets cannot keep up" if load.task_due_at_ms == NEVER else "workers cannot keep up"
@@ -131,15 +133,15 @@ def age_s(due_at_ms: int, now_ms: int) -> float | None:
     return None if due_at_ms == NEVER else max(now_ms - due_at_ms, 0) / 1000
 
 
-def pause_words(settings: QueueSettings) -> str:
+def format_pause(settings: QueueSettings) -> str:
     pause = settings.pause
     assert pause is not None
     return "the queue is paused" + (pause.by and f" by {pause.by}") + (pause.note and f": {pause.note}")
 
 
-def cap_words(load: Load, settings: QueueSettings) -> str:
+def format_concurrency_limit(load: Load, settings: QueueSettings) -> str:
     return f"the queue is running {load.running:,} of at most {settings.max_concurrency:,} jobs (max_concurrency)"
 
 
-def rate_words(settings: QueueSettings) -> str:
+def format_rate_limit(settings: QueueSettings) -> str:
     return f"the queue is at its rate limit of {settings.rate_per_s:g} per second (rate_per_s)"

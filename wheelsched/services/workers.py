@@ -38,7 +38,7 @@ LIST_WORKERS: Final[Rpc[list[SeenWorker]]] = Rpc(
 )
 
 
-class Workers:
+class WorkerRegistry:
     """Keeps nothing on disk: after a restart, a worker appears again with its next claim, or at once if it holds a lease."""
 
     def __init__(self, store: Store, leases: Leases, leaders: LeaderRouter, clock: Clock) -> None:

@@ -243,7 +243,7 @@ async def test_the_hour_of_the_last_use_is_told(tmp_path: Path, monkeypatch: pyt
         token = await callers.token("read")
 
         async def used() -> Any:
-            callers.node.node.access.tell_uses()
+            callers.node.node.access.report_uses()
             await callers.node.node.replicas.wait_idle()
             return (await callers.ok("GET", "/v1/tokens"))["tokens"][0]["last_used_at"]
 

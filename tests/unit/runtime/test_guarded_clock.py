@@ -46,13 +46,13 @@ def test_a_leap_counts_once_most_clocks_confirm_it() -> None:
     machine.step_wall(ms=HOUR_MS)
     for peer in (2, 3):
         _told(guard.offsets, machine, peer, ahead_ms=0)
-    guard.look()
+    guard.check()
     assert guard.clock.wall_ms() == START_MS, "the others have the old time"
     assert not guard.is_off
     machine.advance(ms=61_000)
     for peer in (2, 3):
         _told(guard.offsets, machine, peer, ahead_ms=HOUR_MS)
-    guard.look()
+    guard.check()
     assert guard.clock.wall_ms() == START_MS + 61_000 + HOUR_MS
     assert not guard.is_off
 
@@ -62,14 +62,14 @@ def test_a_clock_that_most_others_contradict_is_off() -> None:
     guard = ClockGuard(GuardedClock(machine), ClockOffsets(3))
     for peer in (2, 3):
         _told(guard.offsets, machine, peer, ahead_ms=0)
-    guard.look()
+    guard.check()
     assert not guard.is_off and guard.reasons() == ()
     machine.step_wall(ms=-2_000)
-    guard.look()
+    guard.check()
     assert guard.is_off and "clock" in guard.reasons()[0]
     machine.step_wall(ms=2_000)
     guard.clock.believe()
-    guard.look()
+    guard.check()
     assert not guard.is_off
 
 
@@ -96,7 +96,7 @@ async def test_a_node_that_starts_with_its_clock_ahead_takes_the_time_of_the_oth
         _told(guard.offsets, machine, peer, ahead_ms=0)
     await guard.settle()
     assert guard.clock.wall_ms() == START_MS
-    guard.look()
+    guard.check()
     assert not guard.is_off
     assert guard.clock.wall_ms() == START_MS, "its own is still not believed"
 

@@ -24,7 +24,7 @@ from wheelsched.node import Node
 from wheelsched.scheduler.queue_stats import STEP_MS
 from wheelsched.services.diagnostics.dead_letters import ErrorGroup
 from wheelsched.services.error_summary import error_group
-from wheelsched.services.forecast import by_turns
+from wheelsched.services.forecast import iterate_yielding
 from wheelsched.services.trouble import Trouble, age_s
 from wheelsched.services.views import JobRecord, MinuteForecast
 
@@ -156,7 +156,7 @@ async def forecast(node: Node, request: Request) -> Response:
 
 async def _render_forecast(node: Node, tenant: str, from_ms: int, to_ms: int, top: int | None) -> bytes:
     found = await node.forecasts.minutes(tenant, from_ms=from_ms, to_ms=to_ms, top=top)
-    minutes: list[Any] = [Raw(encode(_minute(minute, top))) async for minute in by_turns(found, lambda minute: minute.queues)]
+    minutes: list[Any] = [Raw(encode(_minute(minute, top))) async for minute in iterate_yielding(found, lambda minute: minute.queues)]
     return encode(Forecast(from_=format_instant(from_ms), to=format_instant(to_ms), minutes=minutes))
 
 

@@ -38,7 +38,7 @@ EVERY_S: Final = 3_600
 AGAIN_MS: Final = 60_000
 # Of all lines that wait to be written, and so of a file before it is compressed.
 FILE_BYTES_MAX = 32 * 1024 * 1024
-_LINES_A_TURN: Final = 16
+_LINES_AT_ONCE: Final = 16
 
 log = structlog.get_logger()
 
@@ -115,7 +115,7 @@ class Archive(JobPurger):
             # A range may be read again from its beginning, where the rows still are.
             if state.job_id not in self._collected:
                 await self._collect(group, command, state)
-            if number % _LINES_A_TURN == 0:
+            if number % _LINES_AT_ONCE == 0:
                 await asyncio.sleep(0)
         if self._is_failing:
             await self._write_and_purge()  # a few lines tell as well as 32 MiB whether the store is back

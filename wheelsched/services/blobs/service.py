@@ -33,10 +33,10 @@ UPLOAD_BYTES_PER_S: Final = 32 * 1024 * 1024
 # Less than a node waits for a call that it has passed on.
 LOOK_UP_S: Final = 5.0
 SWEEP_EVERY_MS: Final = 86_400_000
-SWEEP_AGAIN_MS: Final = 600_000
-LOOK_S: Final = 10.0
+SWEEP_RETRY_MS: Final = 600_000
+CHECK_INTERVAL_S: Final = 10.0
 
-NAMED: Final[Rpc[set[str]]] = Rpc("blobs_named", tuple[list[int], list[str]], set[str], is_safe=True)
+REFERENCED: Final[Rpc[set[str]]] = Rpc("blobs_named", tuple[list[int], list[str]], set[str], is_safe=True)
 
 log = structlog.get_logger()
 
@@ -75,8 +75,8 @@ class BlobService:
         self._uploading: list[str] = []  # a tenant for each upload
         self._writing = asyncio.Lock()
         self._sweep_at_ms = 0
-        self._turn = asyncio.Lock()
-        leaders.serve(NAMED, self._named_here)
+        self._sweep_lock = asyncio.Lock()
+        leaders.serve(REFERENCED, self._referenced_here)
 
     def _required(self) -> ObjectStore:
         if self.objects is None:
@@ -129,16 +129,16 @@ class BlobService:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_S)
-            await self.turn()
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            await self.run_once()
 
-    async def turn(self) -> None:
+    async def run_once(self) -> None:
         """Where the meta group is led: sweep, if it is time."""
-        async with self._turn:
+        async with self._sweep_lock:
             now_ms = self._clock.mono_ms()
             if now_ms >= self._sweep_at_ms and self._replicas.leads(keys.META_GROUP) and not self._is_held():
                 is_done = await self.sweep("", self._clock.wall_ms() - KEPT_MS)
-                self._sweep_at_ms = now_ms + (SWEEP_EVERY_MS if is_done else SWEEP_AGAIN_MS)
+                self._sweep_at_ms = now_ms + (SWEEP_EVERY_MS if is_done else SWEEP_RETRY_MS)
 
     async def sweep(self, tenant: str, before_ms: int) -> bool:
         """Delete a tenant's blobs (empty: everybody's) that were uploaded before an instant and that nobody names. False where the store
@@ -153,9 +153,9 @@ class BlobService:
             for day in await objects.folders():
                 if day <= _day(max(before_ms, 0)):
                     async for names in objects.names(f"{day}/{tenant}"):
-                        unnamed = await self._unnamed(names, before_ms)
-                        await objects.delete(unnamed)
-                        count += len(unnamed)
+                        unreferenced = await self._unreferenced(names, before_ms)
+                        await objects.delete(unreferenced)
+                        count += len(unreferenced)
         except WheelschedError as error:
             log.warning("blob_sweep_postponed", deleted=count, error=error.detail)
             return False
@@ -163,29 +163,29 @@ class BlobService:
             log.info("blobs_swept", deleted=count)
         return True
 
-    async def _unnamed(self, names: list[str], before_ms: int) -> list[str]:
+    async def _unreferenced(self, names: list[str], before_ms: int) -> list[str]:
         # With what a crash left half written, and without whatever else lies there.
         refs = {name: name.rpartition("/")[2].partition(".")[0] for name in names if name.count("/") == 2}
         old = {ref for ref in refs.values() if (at_ms := uploaded_at_ms(ref)) is not None and at_ms < before_ms}
-        free = old and old.difference(*await self._leaders.ask_all(NAMED, lambda groups: (groups, sorted(old))))
+        free = old and old.difference(*await self._leaders.ask_all(REFERENCED, lambda groups: (groups, sorted(old))))
         return [name for name, ref in refs.items() if ref in free]
 
-    async def _named_here(self, groups: list[int], refs: list[str]) -> set[str]:
+    async def _referenced_here(self, groups: list[int], refs: list[str]) -> set[str]:
         """Those of the sorted references that have a row in one of the groups."""
-        named = set()
+        referenced = set()
         for group in groups:
             await self._replicas.read_barrier(group)
             prefixes = [naming_key(group, ref) for ref in refs]
-            place, end = 0, keys.prefix_end(prefixes[-1])
-            while place < len(refs) and (rows := self._store.scan(keys.META, prefixes[place], end, 1)):
+            index, end = 0, keys.prefix_end(prefixes[-1])
+            while index < len(refs) and (rows := self._store.scan(keys.META, prefixes[index], end, 1)):
                 found = rows[0][0][: len(prefixes[0])]
-                place = bisect_left(prefixes, found)
-                if prefixes[place] == found:
-                    named.add(refs[place])
-                    place += 1
+                index = bisect_left(prefixes, found)
+                if prefixes[index] == found:
+                    referenced.add(refs[index])
+                    index += 1
                 await asyncio.sleep(0)
             self._leaders.require(group)  # else its rows may have left this node meanwhile
-        return named
+        return referenced
 
 
 def _day(at_ms: int) -> str:

@@ -20,7 +20,7 @@ from wheelsched.scheduler.leases import Beat, HeartbeatReply
 
 # An executor keeps the lease of each call alive every 15 s, or more often.
 SILENT_S_MAX: Final = 60.0
-LOOK_S: Final = 1.0
+CHECK_INTERVAL_S: Final = 1.0
 ADDRESS_REFUSED: Final = "address-refused"  # of an error
 _PROBE_MESSAGE_LENGTH_MAX: Final = 100
 
@@ -56,17 +56,17 @@ class CallbackService:
     """Callbacks for one executor, and its reports."""
 
     def __init__(
-        self, proposing: CommandProposer, callbacks: CallbackQueue, metrics: Metrics, propose_later: Callable[[Expire], None]
+        self, proposer: CommandProposer, callbacks: CallbackQueue, metrics: Metrics, propose_later: Callable[[Expire], None]
     ) -> None:
         """`propose_later`: until it is applied."""
-        self._give_back = proposing.give_back
-        self._proposing = proposing
+        self._give_back = proposer.give_back
+        self._proposer = proposer
         self._callbacks = callbacks
         self._metrics = metrics
         self._propose_later = propose_later
         # Handed out and not over, by job and fencing token: (attempt, when the executor was last heard to make this call).
         self._held: dict[tuple[bytes, int], tuple[int, float]] = {}
-        self._looked_at_s = 0.0
+        self._checked_at_s = 0.0
         self._uncounted: set[tuple[bytes, int]] = set()  # probes that failed, and whose release is not in the log yet
         self.request_count = 0  # grows while the executor is responsive
 
@@ -81,11 +81,11 @@ class CallbackService:
 
     async def heartbeat_many(self, tokens: Sequence[tuple[bytes, int, int]]) -> list[HeartbeatReply]:
         """As of `Node.heartbeat_many`. Where an attempt is over for its group the call is too: the executor breaks it off."""
-        replies = await self._proposing.heartbeat_many([(*token, None, None) for token in tokens])
+        replies = await self._proposer.heartbeat_many([(*token, None, None) for token in tokens])
         now_s = time.monotonic()
         for (job_id, attempt, fencing), reply in zip(tokens, replies, strict=True):
             if reply.refusal == StaleLease.code:
-                self._over(job_id, fencing)
+                self._finish_request(job_id, fencing)
             elif (job_id, fencing) in self._held:
                 self._held[job_id, fencing] = (attempt, now_s)
         return replies
@@ -93,10 +93,10 @@ class CallbackService:
     def _end_forgotten(self) -> None:
         """A report may have been given up, for nobody could take it: what is not kept alive is no call, and holds no place."""
         now_s = time.monotonic()
-        if now_s - self._looked_at_s >= LOOK_S:
-            self._looked_at_s = now_s
+        if now_s - self._checked_at_s >= CHECK_INTERVAL_S:
+            self._checked_at_s = now_s
             for job_id, fencing in [key for key, (_, heard_s) in self._held.items() if now_s - heard_s > SILENT_S_MAX]:
-                self._over(job_id, fencing)
+                self._finish_request(job_id, fencing)
 
     async def complete_many(self, ends: Sequence[CallbackResult]) -> list[Reply]:
         """Replies in order, as of `Node.complete_many`. A probe that failed is no attempt: its job goes back."""
@@ -112,7 +112,7 @@ class CallbackService:
                         end.attempt,
                         end.fencing,
                         end.outcome,
-                        self._proposing.rng.getrandbits(32),
+                        self._proposer.rng.getrandbits(32),
                         end.error,
                         end.result,
                         end.retry_after_ms,
@@ -120,7 +120,7 @@ class CallbackService:
                 )
             else:
                 commands.append(Release(end.job_id, end.attempt, end.fencing, error=_probe_error(end)))
-        replies = await self._proposing.propose_many(commands)
+        replies = await self._proposer.propose_many(commands)
         for end, reply in zip(ends, replies, strict=True):
             if reply.refusal in ("", StaleLease.code, NotFound.code):  # else the executor says it again
                 self._uncounted.discard((end.job_id, end.fencing))
@@ -131,13 +131,15 @@ class CallbackService:
         """Whether the attempt counts."""
         self._metrics.callback_addresses_refused += end.kind == ADDRESS_REFUSED
         key = (end.job_id, end.fencing)
-        counts = self._over(*key, end.endpoint, retry_after_ms=end.retry_after_ms, error=end.message) and key not in self._uncounted
+        counts = (
+            self._finish_request(*key, end.endpoint, retry_after_ms=end.retry_after_ms, error=end.message) and key not in self._uncounted
+        )
         if not counts:
             self._uncounted.add(key)
         self._metrics.callbacks[end.outcome if counts else Outcome.RELEASED] += 1
         return counts
 
-    def _over(
+    def _finish_request(
         self, job_id: bytes, fencing: int, endpoint: TargetHealth = TargetHealth.UNKNOWN, *, retry_after_ms: int = -1, error: str = ""
     ) -> bool:
         counts, took_ms = self._callbacks.end(job_id, fencing, endpoint, retry_after_ms=retry_after_ms, error=error)
@@ -147,9 +149,9 @@ class CallbackService:
 
     async def release(self, job_id: bytes, attempt: int, fencing: int) -> Reply:
         """A call that was broken off, or not made: uncounted."""
-        self._over(job_id, fencing)
+        self._finish_request(job_id, fencing)
         self._metrics.callbacks[Outcome.RELEASED] += 1
-        (reply,) = await self._proposing.propose_many((Release(job_id, attempt, fencing),))
+        (reply,) = await self._proposer.propose_many((Release(job_id, attempt, fencing),))
         return reply
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
@@ -171,7 +173,7 @@ class CallbackService:
         self._held.pop((job_id, fencing), None)
         self._callbacks.end(job_id, fencing)
         self._metrics.callbacks[Outcome.LEASE_EXPIRED] += 1
-        self._propose_later(Expire(job_id, attempt, fencing, int(Outcome.LEASE_EXPIRED), self._proposing.rng.getrandbits(32)))
+        self._propose_later(Expire(job_id, attempt, fencing, int(Outcome.LEASE_EXPIRED), self._proposer.rng.getrandbits(32)))
 
 
 def _probe_error(end: CallbackResult) -> bytes:

@@ -13,8 +13,8 @@ import msgspec
 import structlog
 
 # Between two starts: at first, and at most. One that ran for so long has shown that it works.
-AGAIN_S: Final = (0.1, 5.0)
-WORKS_S: Final = 30.0
+RESTART_DELAY_S: Final = (0.1, 5.0)
+STABLE_AFTER_S: Final = 30.0
 # Beyond the time that calls under way are given: reports, and jobs that are given back.
 END_S: Final = 6.0
 # A working executor polls for batches every five seconds. It is killed after this many checks in a row without a request. Checks are
@@ -51,7 +51,7 @@ class ExecutorProcess:
 
     async def run(self) -> None:
         """Keep one running until `stop`; cancelled, it is killed."""
-        pause_s, most_s = AGAIN_S
+        pause_s, most_s = RESTART_DELAY_S
         loop = asyncio.get_running_loop()
         while not self._stopping.is_set():
             began_s = loop.time()
@@ -64,8 +64,8 @@ class ExecutorProcess:
                 return
             self.restarts += 1
             self._on_restart()
-            if loop.time() - began_s >= WORKS_S:
-                pause_s = AGAIN_S[0]
+            if loop.time() - began_s >= STABLE_AFTER_S:
+                pause_s = RESTART_DELAY_S[0]
             log.error("executor_ended", code=code, again_s=pause_s)
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):

@@ -45,12 +45,12 @@ class TargetAdmin:
         for views in (await self._leaders.ask_everyone(TARGET_VIEWS, tenant)).values():
             for view in views:
                 by_name.setdefault(view.target, []).append(view)
-        return [_together(by_name[name]) for name in sorted(by_name)]
+        return [_merge_views(by_name[name]) for name in sorted(by_name)]
 
     async def reset(self, tenant: str, target: str) -> TargetView | None:
         """Close its breaker on all nodes; None where none knows it."""
         views = [view for view in (await self._leaders.ask_everyone(RESET_TARGET, tenant, target)).values() if view is not None]
-        return _together(views) if views else None
+        return _merge_views(views) if views else None
 
     async def _views_here(self, tenant: str) -> list[TargetView]:
         return [self._view(host) for host in self._callbacks.targets.hosts(tenant)]
@@ -68,7 +68,7 @@ class TargetAdmin:
         return None if found is None else self._view(found)
 
 
-def _together(views: Sequence[TargetView]) -> TargetView:
+def _merge_views(views: Sequence[TargetView]) -> TargetView:
     """One target as several nodes see it: how it is where it is worst."""
     worst = max(views, key=lambda view: (view.state, view.failures))
     return msgspec.structs.replace(

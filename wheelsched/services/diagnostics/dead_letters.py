@@ -42,7 +42,7 @@ _Groups = dict[tuple[str, str], ErrorGroup]
 _Part = tuple[list[ErrorGroup], int]  # and how many jobs were looked at
 
 DEAD_COUNT: Final[Rpc[int]] = Rpc("dead_count", tuple[JobFilter], int, is_safe=True)
-DEAD_PLACES: Final[Rpc[list[bytes]]] = Rpc("dead_places", tuple[JobFilter, list[int], None, int], list[bytes], is_safe=True)
+DEAD_SORT_KEYS: Final[Rpc[list[bytes]]] = Rpc("dead_places", tuple[JobFilter, list[int], None, int], list[bytes], is_safe=True)
 DEAD_GROUPS: Final[Rpc[_Part]] = Rpc("dead_groups", tuple[JobFilter, list[int], Span], _Part, is_safe=True)
 
 
@@ -53,7 +53,7 @@ class DeadLetterGroups:
         self._queues = queues
         self._leaders = leaders
         leaders.serve(DEAD_COUNT, self._count_here)
-        leaders.serve(DEAD_PLACES, jobs.listing.first)
+        leaders.serve(DEAD_SORT_KEYS, jobs.listing.first)
         leaders.serve(DEAD_GROUPS, self._groups_here)
 
     async def read(self, tenant: str, queue: str) -> tuple[list[ErrorGroup], bool]:
@@ -63,11 +63,11 @@ class DeadLetterGroups:
         is_all = sum(await self._leaders.ask_all(DEAD_COUNT, lambda _: (wanted,))) <= JOBS_MAX
         if not is_all:
             newest: list[bytes] = []
-            for places in await self._leaders.ask_all(
-                DEAD_PLACES, lambda groups: (replace(wanted, descending=True), groups, None, JOBS_MAX)
+            for sort_keys in await self._leaders.ask_all(
+                DEAD_SORT_KEYS, lambda groups: (replace(wanted, descending=True), groups, None, JOBS_MAX)
             ):
                 await asyncio.sleep(0)
-                newest = sorted(newest + places, reverse=True)[:JOBS_MAX]
+                newest = sorted(newest + sort_keys, reverse=True)[:JOBS_MAX]
             span.start = newest[-1] if newest else span.start
         parts = await self._leaders.ask_all(DEAD_GROUPS, lambda groups: (wanted, groups, span))
         merged: _Groups = {}

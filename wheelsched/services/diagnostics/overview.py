@@ -33,7 +33,7 @@ HELD: Final = (
 _WATCH_S: Final = 10.0
 
 
-class _Part(msgspec.Struct, array_like=True, frozen=True):
+class _NodeOverview(msgspec.Struct, array_like=True, frozen=True):
     """What one node knows of a tenant. `history`: as far back as the node runs."""
 
     jobs: list[int]
@@ -49,7 +49,7 @@ class _Condition(msgspec.Struct, array_like=True, frozen=True):
     lag_ms: int
 
 
-OVERVIEW: Final[Rpc[_Part]] = Rpc("overview", tuple[str, int], _Part, is_safe=True)
+OVERVIEW: Final[Rpc[_NodeOverview]] = Rpc("overview", tuple[str, int], _NodeOverview, is_safe=True)
 CONDITION: Final[Rpc[_Condition]] = Rpc("condition", tuple[()], _Condition, is_safe=True)
 
 
@@ -88,14 +88,14 @@ class OverviewService:
         self._is_clock_off = is_clock_off
         self._first_step = clock.wall_ms() // STEP_MS
         self._since_ms: dict[tuple[str, int], int] = {}  # by code and node
-        leaders.serve(OVERVIEW, self._part)
+        leaders.serve(OVERVIEW, self._overview_here)
         leaders.serve(CONDITION, self._condition)
 
     async def read(self, tenant: str) -> OverviewView:
         step = self._clock.wall_ms() // STEP_MS
-        answers, trouble = await asyncio.gather(self._leaders.ask_everyone(OVERVIEW, tenant, step), self._cluster_trouble())
-        parts = list(answers.values())
-        trouble += await self._queues.judge(tenant, [part.loads for part in parts])
+        responses, trouble = await asyncio.gather(self._leaders.ask_everyone(OVERVIEW, tenant, step), self._cluster_trouble())
+        parts = list(responses.values())
+        trouble += await self._queues.find_trouble(tenant, [part.loads for part in parts])
         return OverviewView(
             self._clock.wall_ms(),
             min((load.due_at_ms for part in parts for load in part.loads), default=NEVER),
@@ -115,13 +115,13 @@ class OverviewService:
 
     # Jobs.
 
-    async def _part(self, tenant: str, step: int) -> _Part:
+    async def _overview_here(self, tenant: str, step: int) -> _NodeOverview:
         now_ms = self._clock.wall_ms()
-        jobs = await self._take_down(tenant, now_ms // STEP_MS)
+        jobs = await self._record_totals(tenant, now_ms // STEP_MS)
         hour = self._dispatcher.queues.hours.get(tenant) or HourlySeries()
         known = max(step - self._first_step + 1, 1)
         history = [values[-known:] for values in hour.read(now_ms // STEP_MS)]
-        return _Part(jobs, [lane.quantiles(now_ms) for lane in hour.lateness], history, await self._queues.loads_here(tenant))
+        return _NodeOverview(jobs, [lane.quantiles(now_ms) for lane in hour.lateness], history, await self._queues.loads_here(tenant))
 
     async def _keep_history(self) -> None:
         clock = self._clock
@@ -129,10 +129,10 @@ class OverviewService:
             step, within_ms = divmod(clock.wall_ms(), STEP_MS)
             await clock.sleep_until(clock.mono_ms() + STEP_MS - within_ms)
             for tenant in list(self._dispatcher.queues.hours):
-                await self._take_down(tenant, step)
+                await self._record_totals(tenant, step)
                 await asyncio.sleep(0)
 
-    async def _take_down(self, tenant: str, from_step: int) -> list[int]:
+    async def _record_totals(self, tenant: str, from_step: int) -> list[int]:
         """The tenant's sums; they go into its history from a step on. A virtual clock leaps over many steps, in which nothing happened."""
         sums = [0] * 5
         async for queues in in_slices(list(self._dispatcher.queues.of_tenant(tenant)), 200):

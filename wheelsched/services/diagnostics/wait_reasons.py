@@ -25,12 +25,12 @@ from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.diagnostics.overview import HELD
 from wheelsched.services.jobs import JobService
 from wheelsched.services.queues import QueueService
-from wheelsched.services.trouble import cap_words, pause_words, rate_words
+from wheelsched.services.trouble import format_concurrency_limit, format_pause, format_rate_limit
 from wheelsched.services.views import JobRecord, QueueView
 
 AHEAD_MAX: Final = 1_000
 # Longer than an election, and than the leader waits for the others.
-_PATIENCE_S: Final = 3.0
+_TIMEOUT_S: Final = 3.0
 # A worker that claimed this recently is taken to be between two claims.
 _BETWEEN_CLAIMS_MS: Final = 5_000
 
@@ -67,7 +67,7 @@ class WaitReasons:
     async def read(self, tenant: str, job_id: bytes) -> JobWait | None:
         """None: no such job. Where nobody leads, that is the reason, of the job as this node last heard of it."""
         try:
-            async with asyncio.timeout(_PATIENCE_S if self._leaders.peers() else None):
+            async with asyncio.timeout(_TIMEOUT_S if self._leaders.peers() else None):
                 return await self._leaders.ask(group_of(job_id, self._group_count), WAITING, tenant, job_id)
         except (TimeoutError, Unavailable, OutcomeUnknown):
             if (state := self._jobs.state_here(tenant, job_id)) is None:
@@ -80,35 +80,35 @@ class WaitReasons:
             return None
         state, status = record.state, record.status
         if status in FINAL or status in LEASED:
-            return _wait(state, status, [] if status in FINAL else [("running", self._lease_words(record))])
+            return _wait(state, status, [] if status in FINAL else [("running", self._format_lease(record))])
         reasons: list[_Reason] = [("held", HELD)] if self._dispatcher.on_hold else []
         if status is not Status.QUEUED:
-            reasons += self._of_time(state, status)
+            reasons += self._timing_reasons(state, status)
         if (settings := self._queues.settings(tenant, state.queue)).paused:
-            reasons.append(("queue-paused", pause_words(settings)))
+            reasons.append(("queue-paused", format_pause(settings)))
         if status is not Status.QUEUED:
             return _wait(state, status, reasons)
-        view = await self._queues.glance(tenant, state.queue)  # first, for it clears stale records away
+        view = await self._queues.view_best_effort(tenant, state.queue)  # first, for it clears stale records away
         counts = await self._leaders.ask_everyone(AHEAD, state)
         if view is None:
             return None  # it went with its tenant
         ahead = min(sum(ahead for ahead, _ in counts.values()), AHEAD_MAX)
-        reasons += self._of_limits(record, view, sum(running for _, running in counts.values()))
-        return _wait(state, status, reasons or list(_of_turn(state, view, ahead)), ahead)
+        reasons += self._limit_reasons(record, view, sum(running for _, running in counts.values()))
+        return _wait(state, status, reasons or list(_backlog_reasons(state, view, ahead)), ahead)
 
     async def _ahead_here(self, state: JobState) -> tuple[int, int]:
         if (queue := self._dispatcher.queues.get(state.tenant, state.queue)) is None:
             return 0, 0
         return await self._dispatcher.backlog.count_ahead(queue, state, AHEAD_MAX), queue.tenant_cap.running if queue.tenant_cap else 0
 
-    def _lease_words(self, record: JobRecord) -> str:
+    def _format_lease(self, record: JobRecord) -> str:
         state = record.state
         if (lease := self._dispatcher.find_lease(state.job_id)) is None:
             return "its tasks are in progress"
         until = format_instant(self._clock.wall_ms() + lease.deadline_ms - self._clock.mono_ms())
         return f"attempt {state.attempt} is running on {state.worker or 'an unnamed worker'}, with a lease until {until}"
 
-    def _of_time(self, state: JobState, status: Status) -> Iterator[_Reason]:
+    def _timing_reasons(self, state: JobState, status: Status) -> Iterator[_Reason]:
         now_ms, due = self._clock.wall_ms(), format_instant(due_at_ms(state))
         if state.run is not None and _is_buffered(state):
             yield "overlap", f"an earlier run of schedule {state.run.schedule} has not finished (overlap)"
@@ -125,12 +125,12 @@ class WaitReasons:
         else:
             yield "not-due", f"it is not due until {due}"
 
-    def _of_limits(self, record: JobRecord, view: QueueView, tenant_running: int) -> Iterator[_Reason]:
+    def _limit_reasons(self, record: JobRecord, view: QueueView, tenant_running: int) -> Iterator[_Reason]:
         state, settings = record.state, view.settings
         if 0 <= settings.max_concurrency <= view.running:
-            yield "queue-cap", cap_words(view.load, settings)
+            yield "queue-cap", format_concurrency_limit(view.load, settings)
         if view.load.is_at_rate(settings, view.now_ms):
-            yield "queue-rate", rate_words(settings)
+            yield "queue-rate", format_rate_limit(settings)
         if state.run is not None and state.run.schedule_id:
             name = state.run.schedule
             if (
@@ -155,11 +155,11 @@ class WaitReasons:
             yield "quota", f"the tenant is at its concurrency limit, with {tenant_running:,} of {limit:,} jobs running (max_concurrency)"
 
 
-def _of_turn(state: JobState, view: QueueView, ahead: int) -> Iterator[_Reason]:
+def _backlog_reasons(state: JobState, view: QueueView, ahead: int) -> Iterator[_Reason]:
     """Of a job that nothing holds back."""
     load = view.load
     is_unasked = not ahead and view.now_ms - load.last_claim_at_ms >= _BETWEEN_CLAIMS_MS
-    if not state.callback and not load.waiting_workers and (is_unasked or load.is_deserted(view.settings, view.now_ms)):
+    if not state.callback and not load.waiting_workers and (is_unasked or load.has_no_workers(view.settings, view.now_ms)):
         last = f"; the last poll was at {format_instant(load.last_claim_at_ms)}" if load.last_claim_at_ms else ""
         yield "no-worker", f"no worker is polling queue {state.queue}{last}"
     elif not ahead and state.callback:

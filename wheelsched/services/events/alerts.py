@@ -53,7 +53,7 @@ class TroubleMonitor:
     def tenants(self) -> list[str]:
         return self._sinks.tenants_wanting("trouble")
 
-    async def look(self) -> None:
+    async def check(self) -> None:
         """Tell what has begun, and what is over. Raises `WheelschedError` where some group has no leader."""
         tenants = dict.fromkeys(self.tenants)
         seen: dict[_Name, Trouble] = {}
@@ -63,12 +63,12 @@ class TroubleMonitor:
         now_ms = self._clock.wall_ms()
         before = {name: self._unseen.get(name, (0, now_ms)) for name in begun if name not in seen}
         self._unseen = {name: (count + 1, since_ms) for name, (count, since_ms) in before.items()}
-        news = [TellTrouble(name[0], _row(trouble)) for name, trouble in seen.items() if name not in begun]
+        commands = [TellTrouble(name[0], _row(trouble)) for name, trouble in seen.items() if name not in begun]
         for name, (count, since_ms) in self._unseen.items():
             if count >= _OVER_AFTER:
-                news.append(TellTrouble(name[0], replace(begun[name], until_ms=since_ms), is_event=name[0] in tenants))
-        for start in range(0, len(news), _AT_ONCE):
-            await self._tell(news[start : start + _AT_ONCE])
+                commands.append(TellTrouble(name[0], replace(begun[name], until_ms=since_ms), is_event=name[0] in tenants))
+        for start in range(0, len(commands), _AT_ONCE):
+            await self._propose_own(commands[start : start + _AT_ONCE])
 
     async def _begun(self) -> dict[_Name, TroubleRow]:
         found = {}
@@ -80,9 +80,9 @@ class TroubleMonitor:
                 await asyncio.sleep(0)
         return found
 
-    async def _tell(self, news: list[TellTrouble]) -> None:
+    async def _propose_own(self, commands: list[TellTrouble]) -> None:
         """Those of the groups that are led here. A queue's name leads to a group as a schedule's does."""
-        pairs = [(self._dispatcher.group_of_schedule(command.tenant, command.trouble.queue), command) for command in news]
+        pairs = [(self._dispatcher.group_of_schedule(command.tenant, command.trouble.queue), command) for command in commands]
         own = [(group, command) for group, command in pairs if group in self._dispatcher.led]
         await (self._leaders.propose(own) if own else asyncio.sleep(0))
 

@@ -115,12 +115,12 @@ def _job_data(event: FeedEvent, *, with_error: bool) -> JobEventData:
     if record is not None and record.error and with_error:
         data.error = msgspec.Raw(record.error)
     if state.run is not None:
-        _add_ties(data, state.run)
+        _add_run_fields(data, state.run)
         data.job_key = state.job_key or msgspec.UNSET
     return data
 
 
-def _add_ties(data: JobEventData, run: Run) -> None:
+def _add_run_fields(data: JobEventData, run: Run) -> None:
     if run.flow_run:
         data.flow_run, data.flow_task = format_job_id(run.flow_run), run.flow_task
     if run.schedule:

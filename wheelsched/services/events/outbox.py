@@ -29,37 +29,37 @@ class Outbox:
         self._numbers = count()
         self._waiting: dict[int, OutgoingCall] = {}
         self._takers: dict[int, object] = {}
-        self._ends: dict[int, asyncio.Future[SendResult]] = {}
-        self._news = asyncio.Event()
+        self._results: dict[int, asyncio.Future[SendResult]] = {}
+        self._has_waiting = asyncio.Event()
 
     async def send(self, call: OutgoingCall) -> SendResult:
         """Hand a batch to an executor and wait for its report."""
         number = next(self._numbers)
-        self._ends[number] = asyncio.get_running_loop().create_future()
+        self._results[number] = asyncio.get_running_loop().create_future()
         self._waiting[number] = call
-        self._news.set()
+        self._has_waiting.set()
         try:
             async with asyncio.timeout(call.timeout_s + _SLACK_S):
-                return await self._ends[number]
+                return await self._results[number]
         except TimeoutError:
             return SendResult("timeout: the executor did not report in time")
         finally:
-            for table in (self._waiting, self._takers, self._ends):
+            for table in (self._waiting, self._takers, self._results):
                 table.pop(number, None)
 
     async def take(self, taker: object, wait_s: float) -> dict[int, OutgoingCall]:
         """Calls by their numbers; waits so long for the first."""
         if not self._waiting:
-            self._news.clear()
+            self._has_waiting.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
-                    await self._news.wait()
+                    await self._has_waiting.wait()
         numbers = list(islice(self._waiting, _TAKEN_MAX))
         self._takers.update(dict.fromkeys(numbers, taker))
         return {number: self._waiting.pop(number) for number in numbers}
 
     def report(self, number: int, error: str, *, http_status: int = 0, retry_after_s: float = 0.0) -> None:
-        end = self._ends.get(number)
+        end = self._results.get(number)
         if end is not None and not end.done():
             end.set_result(SendResult(error, http_status, retry_after_s))
 

@@ -17,8 +17,7 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import CursorExpired, OutcomeUnknown, Unavailable
 from wheelsched.core.instants import format_instant
-from wheelsched.model import events as feed
-from wheelsched.model import keys
+from wheelsched.model import events, keys
 from wheelsched.model.commands import NameFeed
 from wheelsched.model.events import EVENTS, POSITION, TRIMMED, EventFilter, Position, key_of
 from wheelsched.services.events.cloudevents import FeedEvent, events_in
@@ -28,12 +27,12 @@ T = TypeVar("T")
 
 # One read holds the loop for 2 or 3 ms: so many events are found and made JSON, or so many passed over. A row costs as much as four.
 SLICE_EVENTS: Final = 200
-_LOOKED_AT_MAX, _ROW_COST = 1_500, 4
+_SCANNED_MAX, _ROW_COST = 1_500, 4
 # As the number of a position: reading has not begun, so nothing can have been lost.
 UNBEGUN: Final = -1
 BEGIN_AGAIN: Final = "start again with from=now, list jobs to find what you missed, then continue from the new cursor"
 # A leader that has not answered by then is being replaced.
-_ANSWER_MS: Final = 2_000
+_RPC_TIMEOUT_MS: Final = 2_000
 # A group without a leader is waited for so long: in a healthy cluster it is only being handed over.
 _HAND_OVER_S: Final = 0.2
 # More than the clocks of two nodes differ by.
@@ -66,7 +65,7 @@ class FeedReader:
 
     async def identity(self) -> bytes:
         """What tells this feed from that of another cluster, and from the one before a restore; drawn for the first reader."""
-        while (found := self._store.get(keys.META, feed.FEED_ID_KEY)) is None:
+        while (found := self._store.get(keys.META, events.FEED_ID_KEY)) is None:
             await self._leaders.propose([(keys.META_GROUP, NameFeed(secrets.token_bytes(8)))])
             await self._leaders.catch_up()
         return found
@@ -102,14 +101,14 @@ class FeedReader:
         for group in self._groups:
             if (leader := self._leaders.leader_of(group)) is not None:
                 by_leader.setdefault(leader, []).append(group)
-        answers: list[T] = []
+        responses: list[T] = []
 
         async def ask(node: int) -> None:
             with suppress(Unavailable, OutcomeUnknown):
-                answers.append(await self._leaders.ask_node(node, call, *arguments(by_leader[node]), timeout_ms=_ANSWER_MS))
+                responses.append(await self._leaders.ask_node(node, call, *arguments(by_leader[node]), timeout_ms=_RPC_TIMEOUT_MS))
 
         await asyncio.gather(*map(ask, by_leader))
-        return answers
+        return responses
 
     # The groups that are led here.
 
@@ -133,16 +132,16 @@ class FeedReader:
     def trimmed(self, group: int, tenant: str) -> Position:
         """Of the last event that is kept no longer."""
         row = self._store.get(keys.META, key_of(group, TRIMMED, tenant))
-        return (0, 0) if row is None else feed.position_in(row)
+        return (0, 0) if row is None else events.position_in(row)
 
     def read_here(self, tenant: str, positions: Mapping[int, Position], wanted: EventFilter, limit: int) -> FeedSlice:
         """From positions that are not below `trimmed`. It does not wait, so nothing is trimmed meanwhile."""
-        found, budget = FeedSlice([], dict(positions)), _LOOKED_AT_MAX
+        found, budget = FeedSlice([], dict(positions)), _SCANNED_MAX
         for at_ms, group, number, data in heapq.merge(*(self.rows(group, tenant, after) for group, after in positions.items())):
             if len(found.events) >= limit or budget <= 0:
                 found.has_more = True
                 break
-            row = feed.decode(data)
+            row = events.decode(data)
             budget -= _ROW_COST + len(row.states)
             found.events += events_in(row, group, (at_ms, number), positions[group], wanted)
             found.reached[group] = (at_ms, number)
@@ -158,7 +157,7 @@ class FeedReader:
         last, count = prefix + POSITION.pack(*after), 1  # of most groups a slice needs few
         while rows := self._store.scan(keys.META, last + b"\0", keys.prefix_end(prefix), count):
             for key, data in rows:
-                at_ms, number = feed.position_in(key)
+                at_ms, number = events.position_in(key)
                 yield at_ms, group, number, data
             if len(rows) < count:
                 return
@@ -167,8 +166,8 @@ class FeedReader:
 
 def _merged(parts: Sequence[FeedSlice], limit: int) -> FeedSlice:
     """The oldest `limit` events; a group goes on before the first of its own that was left out."""
-    events = sorted((event for part in parts for event in part.events), key=lambda event: (event.at_ms, event.group, event.number))
+    ordered = sorted((event for part in parts for event in part.events), key=lambda event: (event.at_ms, event.group, event.number))
     reached = {group: position for part in parts for group, position in part.reached.items()}
-    for event in reversed(events[limit:]):
+    for event in reversed(ordered[limit:]):
         reached[event.group] = event.position_before
-    return FeedSlice(events[:limit], reached, len(events) > limit or any(part.has_more for part in parts))
+    return FeedSlice(ordered[:limit], reached, len(ordered) > limit or any(part.has_more for part in parts))

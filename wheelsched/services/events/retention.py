@@ -17,8 +17,8 @@ from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.events.alerts import TroubleMonitor
 from wheelsched.store import Store
 
-_LOOK_EVERY_MS, _TRIM_EVERY_MS = 15_000, 60_000
-_TURN_S: Final = 0.5
+_CHECK_EVERY_MS, _TRIM_EVERY_MS = 15_000, 60_000
+_POLL_S: Final = 0.5
 _TRIMMED_AT_ONCE: Final = 50  # tenants
 # A virtual clock stops for the looks of one hour, and then at its goal: a year is to take seconds.
 _STOPS_MAX: Final = 240
@@ -36,26 +36,26 @@ class FeedRetention:
         self._alerts = alerts
         self._clock = clock
         self._keep_ms = keep_s * 1000
-        self._look_at_ms = self._trim_at_ms = clock.mono_ms() + _LOOK_EVERY_MS
+        self._check_at_ms = self._trim_at_ms = clock.mono_ms() + _CHECK_EVERY_MS
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(_TURN_S)
-            await self.turn()
+            await asyncio.sleep(_POLL_S)
+            await self.run_once()
 
     def stops(self, to_ms: int) -> Iterable[int]:
-        first_ms = self._clock.wall_ms() + max(self._look_at_ms - self._clock.mono_ms(), 0)
-        return range(first_ms, to_ms, _LOOK_EVERY_MS)[:_STOPS_MAX] if self._alerts.tenants else ()
+        first_ms = self._clock.wall_ms() + max(self._check_at_ms - self._clock.mono_ms(), 0)
+        return range(first_ms, to_ms, _CHECK_EVERY_MS)[:_STOPS_MAX] if self._alerts.tenants else ()
 
-    async def turn(self) -> None:
+    async def run_once(self) -> None:
         """Do what it is time for."""
         now_ms = self._clock.mono_ms()
         if self._dispatcher.on_hold or not self._dispatcher.led:
             return
-        if now_ms >= self._look_at_ms:
+        if now_ms >= self._check_at_ms:
             with suppress(WheelschedError):  # again at the next turn
-                await self._alerts.look()
-                self._look_at_ms = now_ms + _LOOK_EVERY_MS
+                await self._alerts.check()
+                self._check_at_ms = now_ms + _CHECK_EVERY_MS
         if now_ms >= self._trim_at_ms:
             self._trim_at_ms = now_ms + _TRIM_EVERY_MS
             for group in list(self._dispatcher.led):

@@ -51,14 +51,14 @@ class ProbeQueue:
     """Where the sinks of a tenant that are down wait for their next call."""
 
     def __init__(self) -> None:
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._count = 0
 
     @asynccontextmanager
-    async def turn(self) -> AsyncIterator[None]:
+    async def wait_to_probe(self) -> AsyncIterator[None]:
         self._count += 1
         try:
-            async with self._turn:
+            async with self._lock:
                 await asyncio.sleep(min(self._count * _DOWN_GAP_S, _DOWN_GAP_S_MAX))
                 yield
         finally:
@@ -73,17 +73,17 @@ class Sink:
     tenant: str
     name: str
     row: SinkRow
-    places: Target
-    doubted: Target
-    line: ProbeQueue
-    answers: bool | None = None
+    slots: Target
+    unproven_slots: Target
+    probes: ProbeQueue
+    is_healthy: bool | None = None
     down_from_s: float = 0.0
     paused_until_s: float = 0.0  # by Retry-After, for all groups
     smaller_bytes: int = _BATCH_BYTES  # half of the last batch that was rejected as too large
     smaller_until_s: float = 0.0
     streams: dict[int, Stream] = field(default_factory=dict)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
-    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    slot_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def replace(self, row: SinkRow) -> None:
         """Apply new settings. Forget the pause and size limit that the receiver asked for, and wake the streams that wait."""
@@ -170,7 +170,7 @@ class SinkSender:
             if not first.events:
                 self._move(stream, first.end, has_sent=False)
                 return False
-        async with self._place(sink):
+        async with self._slot(sink):
             batch = await self._read(stream, stream.failed_count or sink.row.batch_max)
             error = await self._post(sink, batch) if batch.events else ""
         if error is None:
@@ -183,17 +183,17 @@ class SinkSender:
         return batch.is_full
 
     @asynccontextmanager
-    async def _place(self, sink: Sink) -> AsyncIterator[None]:
+    async def _slot(self, sink: Sink) -> AsyncIterator[None]:
         """One of the places that callbacks have too. Sinks that may hang count as one target, but for a call each that finds out."""
-        async with sink.turn:  # so that sinks take turns, not their groups
+        async with sink.slot_lock:  # so that sinks take turns, not their groups
             await _wait_while_paused(sink)
-            if sink.answers is False or (sink.answers is None and sink.places.in_flight):
-                is_down = sink.answers is False and asyncio.get_running_loop().time() >= sink.down_from_s
-                async with sink.line.turn() if is_down else nullcontext(), self._failing:
+            if sink.is_healthy is False or (sink.is_healthy is None and sink.slots.in_flight):
+                is_down = sink.is_healthy is False and asyncio.get_running_loop().time() >= sink.down_from_s
+                async with sink.probes.wait_to_probe() if is_down else nullcontext(), self._failing:
                     await asyncio.sleep(_FAILING_GAP_S)
             while True:
                 await _wait_while_paused(sink)  # another group may have been told to wait meanwhile
-                target = sink.places if sink.answers or not sink.places.in_flight else sink.doubted
+                target = sink.slots if sink.is_healthy or not sink.slots.in_flight else sink.unproven_slots
                 if self._targets.acquire_slot(target):
                     break
                 await asyncio.sleep(self._jitter())
@@ -251,7 +251,7 @@ class SinkSender:
             return None
         if error and not any(stream.error for stream in sink.streams.values()):
             log.warning("sink_failing", tenant=sink.tenant, sink=sink.name, error=error)
-        sink.answers = not error
+        sink.is_healthy = not error
         if not error:
             sink.down_from_s = now_s + _DOWN_AFTER_S
         return error

@@ -12,8 +12,7 @@ import structlog
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Rng
-from wheelsched.model import events as feed
-from wheelsched.model import keys
+from wheelsched.model import events, keys
 from wheelsched.model.commands import NoteSinkProgress
 from wheelsched.model.effects import Effect, JobsChanged, SinkChanged, TroubleTold
 from wheelsched.model.events import PROGRESS, SINKS, SinkProgress, SinkRow, key_of
@@ -29,9 +28,9 @@ from wheelsched.store.scanning import scan_slices
 log = structlog.get_logger()
 
 # Progress goes into the log so long after a batch; where events were only passed over, nothing would come twice.
-_NOTE_S, _NOTE_PASSED_S = 1.0, 60.0
+_SAVE_S, _SAVE_FILTERED_S = 1.0, 60.0
 # A millisecond or two each.
-_STARTED_AT_ONCE, _NOTED_AT_ONCE, _SCAN = 50, 250, 1_000
+_STARTED_AT_ONCE, _SAVED_AT_ONCE, _SCAN = 50, 250, 1_000
 
 
 class SinkHealth(msgspec.Struct, array_like=True):
@@ -52,25 +51,17 @@ HEALTH: Final[Rpc[dict[str, SinkHealth]]] = Rpc("sink_health", tuple[str, list[s
 
 class SinkService:
     def __init__(
-        self,
-        store: Store,
-        events: FeedReader,
-        dispatcher: Dispatcher,
-        leaders: LeaderRouter,
-        signing: SigningKeys,
-        rng: Rng,
-        *,
-        cluster: str,
+        self, store: Store, feed: FeedReader, dispatcher: Dispatcher, leaders: LeaderRouter, signing: SigningKeys, rng: Rng, *, cluster: str
     ) -> None:
         self._store = store
-        self._feed = events
+        self._feed = feed
         self._dispatcher = dispatcher
         self._leaders = leaders
-        self._sender = SinkSender(events, dispatcher.callbacks.targets, signing, rng, cluster, self._on_moved)
+        self._sender = SinkSender(feed, dispatcher.callbacks.targets, signing, rng, cluster, self._on_moved)
         self.outbox = self._sender.outbox
         self._sinks: dict[str, dict[str, Sink]] = {}  # by tenant and name
-        self._news: dict[tuple[str, int], None] = {}  # (tenant, group) that may have events to send
-        self._unnoted: dict[Stream, float] = {}  # when their progress is to go into the log
+        self._pending: dict[tuple[str, int], None] = {}  # (tenant, group) that may have events to send
+        self._unsaved: dict[Stream, float] = {}  # when their progress is to go into the log
         self._are_there = asyncio.Event()
         leaders.serve(HEALTH, self._health_here)
 
@@ -92,8 +83,8 @@ class SinkService:
     async def health(self, tenant: str, names: list[str]) -> dict[str, SinkHealth]:
         """Over all groups that have a leader."""
         found = {name: SinkHealth() for name in names}
-        for answer in await self._feed.ask_leaders(HEALTH, lambda _groups: (tenant, names)):
-            for name, health in answer.items():
+        for response in await self._feed.ask_leaders(HEALTH, lambda _groups: (tenant, names)):
+            for name, health in response.items():
                 found[name].add(health)
         return found
 
@@ -111,13 +102,13 @@ class SinkService:
         """All from the rows, at the start and after a snapshot."""
         names = [(tenant, name) for tenant, sinks in self._sinks.items() for name in sinks]
         for rows in scan_slices(self._store, keys.META, key_of(keys.META_GROUP, SINKS), size=_SCAN):
-            names += [(feed.name_in(key, 0), feed.name_in(key, 1)) for key, _ in rows]
+            names += [(events.name_in(key, 0), events.name_in(key, 1)) for key, _ in rows]
         for tenant, name in dict.fromkeys(names):
             self._read_one(tenant, name)
 
     def _read_one(self, tenant: str, name: str) -> None:
         data = self._store.get(keys.META, key_of(keys.META_GROUP, SINKS, tenant, name))
-        row = None if data is None else feed.decode_sink(data)
+        row = None if data is None else events.decode_sink(data)
         sink = self._sinks.get(tenant, {}).get(name)
         if sink is not None and row is not None and row.starts == sink.row.starts:
             sink.replace(row)
@@ -130,8 +121,8 @@ class SinkService:
     def _add(self, tenant: str, name: str, row: SinkRow) -> None:
         sinks = self._sinks.setdefault(tenant, {})
         other = next(iter(sinks.values()), None)
-        doubted, line = (other.doubted, other.line) if other else (Target(tenant, "", 0, answers=True), ProbeQueue())
-        sinks[name] = Sink(tenant, name, row, Target(tenant, name, 0, answers=True), doubted, line)
+        unproven_slots, probes = (other.unproven_slots, other.probes) if other else (Target(tenant, "", 0, answers=True), ProbeQueue())
+        sinks[name] = Sink(tenant, name, row, Target(tenant, name, 0, answers=True), unproven_slots, probes)
         for group in self._dispatcher.led:
             self._on_events(tenant, group)
         self._are_there.set()
@@ -161,7 +152,7 @@ class SinkService:
 
     def _on_events(self, tenant: str, group: int) -> None:
         if tenant in self._sinks:
-            self._news[tenant, group] = None
+            self._pending[tenant, group] = None
 
     def on_lead(self, group: int) -> None:
         for tenant in self._sinks:
@@ -172,7 +163,7 @@ class SinkService:
             for sink in sinks.values():
                 if (stream := sink.streams.get(group)) is not None:
                     self._close(stream)
-                    self._unnoted.pop(stream, None)
+                    self._unsaved.pop(stream, None)
 
     # Streams.
 
@@ -182,19 +173,19 @@ class SinkService:
         async with asyncio.TaskGroup() as tasks:
             while True:
                 await asyncio.sleep(GATHER_S)
-                self._note_progress()
+                self._save_progress()
                 if not self._dispatcher.on_hold:
                     await self._start_streams(tasks)
 
     async def _start_streams(self, tasks: asyncio.TaskGroup) -> None:
-        news, self._news, looked_at = self._news, {}, 0
-        for tenant, group in news:
+        pending, self._pending, checked = self._pending, {}, 0
+        for tenant, group in pending:
             for name in list(self._sinks.get(tenant, ())):
                 sink = self._sinks.get(tenant, {}).get(name)
                 if sink is not None and group in self._dispatcher.led and (stream := self._stream(sink, group)).task is None:
                     stream.task = tasks.create_task(self._catch_up(stream), name=f"sink {sink.name} of group {group}")
-                looked_at += 1
-                if not looked_at % _STARTED_AT_ONCE:
+                checked += 1
+                if not checked % _STARTED_AT_ONCE:
                     await asyncio.sleep(0)
 
     async def _catch_up(self, stream: Stream) -> None:
@@ -211,9 +202,9 @@ class SinkService:
         if group not in sink.streams:
             start = SinkProgress(sink.row.starts[group])
             row = self._store.get(keys.META, key_of(group, PROGRESS, sink.tenant, sink.name))
-            noted = start if row is None else feed.decode_progress(row)
+            saved = start if row is None else events.decode_progress(row)
             # What lies before the start is of an earlier sink of this name.
-            sink.streams[group] = Stream(sink, group, noted if noted.position > start.position else start)
+            sink.streams[group] = Stream(sink, group, saved if saved.position > start.position else start)
         return sink.streams[group]
 
     @staticmethod
@@ -223,13 +214,13 @@ class SinkService:
             stream.task.cancel()
 
     def _on_moved(self, stream: Stream, has_sent: bool) -> None:
-        at_s = asyncio.get_running_loop().time() + (_NOTE_S if has_sent else _NOTE_PASSED_S)
-        self._unnoted[stream] = min(at_s, self._unnoted.get(stream, at_s))
+        at_s = asyncio.get_running_loop().time() + (_SAVE_S if has_sent else _SAVE_FILTERED_S)
+        self._unsaved[stream] = min(at_s, self._unsaved.get(stream, at_s))
 
-    def _note_progress(self) -> None:
+    def _save_progress(self) -> None:
         now_s = asyncio.get_running_loop().time()
-        for stream in [stream for stream, at_s in self._unnoted.items() if at_s <= now_s][:_NOTED_AT_ONCE]:
-            del self._unnoted[stream]
+        for stream in [stream for stream, at_s in self._unsaved.items() if at_s <= now_s][:_SAVED_AT_ONCE]:
+            del self._unsaved[stream]
             sink = stream.sink
             progress = stream.progress if stream.group in sink.streams else None
             self._leaders.propose_later(stream.group, NoteSinkProgress(sink.tenant, sink.name, progress))

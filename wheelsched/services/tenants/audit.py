@@ -19,7 +19,7 @@ from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 
 # A page ends after so many, found or not: the next one goes on from there.
-LOOKED_AT_MAX: Final = 20_000
+SCANNED_MAX: Final = 20_000
 _SCAN: Final = 200
 
 
@@ -32,7 +32,7 @@ class AuditFilter(msgspec.Struct, array_like=True, frozen=True):
     from_ms: int = 0
     to_ms: int = 1 << 62
 
-    def takes(self, row: AuditRow) -> bool:
+    def matches(self, row: AuditRow) -> bool:
         author = row.author
         return self.tenant in (None, row.tenant) and self.actor in ("", author.name, author.token_id) and self.action in ("", author.action)
 
@@ -61,17 +61,17 @@ class AuditLog:
     async def _page_here(self, wanted: AuditFilter, groups: Sequence[int], after: bytes, limit: int) -> AuditPage:
         self._leaders.require(*groups)
         found: list[AuditRow] = []
-        room = PageBudget()
+        budget = PageBudget()
         rows = heapq.merge(*(self._rows(group, wanted, after) for group in groups))
-        for count, (place, data) in enumerate(rows):
-            if count == LOOKED_AT_MAX:
-                return found, place
+        for count, (sort_key, data) in enumerate(rows):
+            if count == SCANNED_MAX:
+                return found, sort_key
             if count % 500 == 499:
                 await asyncio.sleep(0)
             row = audit.decode(data)
-            if not wanted.takes(row):
+            if not wanted.matches(row):
                 continue
-            if len(found) == limit or not room.takes(row):
+            if len(found) == limit or not budget.takes(row):
                 return found, audit.place_of(found[-1])
             found.append(row)
         return found, None

@@ -24,8 +24,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import Forbidden, InvalidRequest, NotFound, Unauthenticated, Unavailable, WheelschedError
 from wheelsched.core.settings import Settings
 from wheelsched.core.tokens import tokens_of
-from wheelsched.model import keys
-from wheelsched.model import tenants as access
+from wheelsched.model import keys, tenants
 from wheelsched.model.commands import AnyCommand, NoteTokensUsed
 from wheelsched.model.effects import Effect, TenantChanged, TokenChanged
 from wheelsched.model.tenants import DEFAULT, SYSTEM, Scope, TenantRow, TokenRow, scope_name
@@ -36,8 +35,8 @@ from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 
 # How long a poll may outlive a token that expired, or left the file; one that is revoked ends it at once.
-LOOK_S: Final = 1.0
-TELL_USES_S: Final = 30.0
+CHECK_INTERVAL_S: Final = 1.0
+REPORT_USES_S: Final = 30.0
 USES_MAX: Final = 1_000  # at once
 HOUR_MS: Final = 3_600_000
 _SCAN: Final = 1_000
@@ -114,7 +113,7 @@ class AccessControl:
         files: FileWatcher,
         *,
         catch_up: Callable[[], Awaitable[None]],
-        tell: Callable[[AnyCommand], None],
+        propose_later: Callable[[AnyCommand], None],
     ) -> None:
         """`catch_up()` returns when the meta group's rows here hold all that was acknowledged before; `tell(command)` lets the group have
         it, sooner or later, or raises `Unavailable`. Raises OSError or ValueError for a file of tokens that cannot be used."""
@@ -124,10 +123,10 @@ class AccessControl:
         self._catching_up = asyncio.Lock()
         self._begun = self._ended_round = 0  # rounds of catching up
         self._failed: WheelschedError | None = None  # the last one
-        self._tell = tell
+        self._propose_later = propose_later
         self.is_open = settings.auth.mode == "none"
         http = settings.http
-        self._tells_anybody = http.open_metrics
+        self._has_open_metrics = http.open_metrics
         self._takes_cookies = http.console
         self.cookie_name = SECURE_COOKIE if http.tls.cert_file or http.behind_proxy or not is_loopback(http.host) else _LOOPBACK_COOKIE
         self._callers: dict[bytes, Principal] = {}  # by the token's digest
@@ -147,7 +146,7 @@ class AccessControl:
         Raises `Unauthenticated`, `Forbidden`, `NotFound`, or `Unavailable` where nobody can say whether a token is one.
         """
         caller = ANYBODY
-        if not self.is_open and route.scope is not None and not (self._tells_anybody and route.level is Level.NODE):
+        if not self.is_open and route.scope is not None and not (self._has_open_metrics and route.level is Level.NODE):
             seen = self._seen.get(headers.get(_AUTHORIZATION, ""))
             caller = seen[0] if seen is not None and self._clock.wall_ms() < seen[1] else await self._identify(headers)
         named = headers.get(_TENANT)
@@ -253,7 +252,7 @@ class AccessControl:
 
     def find_token(self, token_id: str) -> Principal | None:
         """O(tokens)."""
-        start = access.parse_token_id(token_id)
+        start = tenants.parse_token_id(token_id)
         return None if start is None else next((caller for caller in self._callers.values() if caller.digest.startswith(start)), None)
 
     def settings_of(self, tenant: str) -> TenantRow | None:
@@ -273,11 +272,11 @@ class AccessControl:
 
     def read(self) -> None:
         """All tokens and tenants from the rows, at the start and after a snapshot."""
-        self._tenants = {access.parse_tenant_key(key): access.decode_tenant(row) for key, row in self._rows(access.TENANTS_PREFIX)}
+        self._tenants = {tenants.parse_tenant_key(key): tenants.decode_tenant(row) for key, row in self._rows(tenants.TENANTS_PREFIX)}
         self._callers = {}
         self._seen.clear()
-        for key, row in self._rows(access.TOKENS_PREFIX):
-            self._take(*access.parse_token_key(key), access.decode_token(row))
+        for key, row in self._rows(tenants.TOKENS_PREFIX):
+            self._cache_token(*tenants.parse_token_key(key), tenants.decode_token(row))
         self._ended.set()
 
     def _rows(self, prefix: bytes) -> Iterable[tuple[bytes, bytes]]:
@@ -288,48 +287,48 @@ class AccessControl:
         self._seen.clear()
         for effect in effects:
             if isinstance(effect, TokenChanged):
-                row = self._store.get(keys.META, access.token_key(effect.tenant, effect.digest))
+                row = self._store.get(keys.META, tenants.token_key(effect.tenant, effect.digest))
                 if row is None:
                     self._callers.pop(effect.digest, None)
                     self._ended.set()
                 else:
-                    self._take(effect.tenant, effect.digest, access.decode_token(row))
+                    self._cache_token(effect.tenant, effect.digest, tenants.decode_token(row))
             elif isinstance(effect, TenantChanged):
                 self._tenant_changed(effect.tenant)
 
     def _tenant_changed(self, tenant: str) -> None:
-        data = self._store.get(keys.META, access.tenant_key(tenant))
+        data = self._store.get(keys.META, tenants.tenant_key(tenant))
         if data is None:
             self._tenants.pop(tenant, None)
             return
-        row = self._tenants[tenant] = access.decode_tenant(data)
+        row = self._tenants[tenant] = tenants.decode_tenant(data)
         if row.deleted_at_ms:
             self._callers = {digest: caller for digest, caller in self._callers.items() if caller.tenant != tenant}
             self._ended.set()
 
-    def _take(self, tenant: str, digest: bytes, row: TokenRow) -> None:
+    def _cache_token(self, tenant: str, digest: bytes, row: TokenRow) -> None:
         if tenant and not self._has(tenant):
             return  # it is being deleted, and its tokens with it
         scopes = _ALL if row.scopes & Scope.ADMIN else row.scopes
         used_until_ms = row.used_at_ms + HOUR_MS if row.used_at_ms else 0
         self._callers[digest] = Principal(
-            row.name, tenant, scopes, row.queues, digest, row.expires_at_ms, used_until_ms, access.format_token_id(digest)
+            row.name, tenant, scopes, row.queues, digest, row.expires_at_ms, used_until_ms, tenants.format_token_id(digest)
         )
 
     # What goes on.
 
     async def run(self) -> None:
         """End the polls of tokens that ended, and tell when tokens were used, until cancelled."""
-        told_at_ms = self._clock.mono_ms()
+        reported_at_ms = self._clock.mono_ms()
         while not self.is_open:
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S):
+                async with asyncio.timeout(CHECK_INTERVAL_S):
                     await self._ended.wait()
             self._ended.clear()
             self.end_polls(scope for scope, caller in self.polls.items() if not self._is_valid(caller))
-            if self._clock.mono_ms() >= told_at_ms + TELL_USES_S * 1_000:
-                told_at_ms = self._clock.mono_ms()
-                self.tell_uses()
+            if self._clock.mono_ms() >= reported_at_ms + REPORT_USES_S * 1_000:
+                reported_at_ms = self._clock.mono_ms()
+                self.report_uses()
 
     def end_polls(self, scopes: Iterable[asyncio.Timeout]) -> None:
         """Let these claims wait no longer. Each is told once: it may take some turns to give back what was on its way."""
@@ -344,13 +343,13 @@ class AccessControl:
         if caller.digest in self._callers:  # those of the file are in no list
             self._used[caller.tenant, caller.digest] = hour_ms
 
-    def tell_uses(self) -> None:
+    def report_uses(self) -> None:
         by_hour: dict[int, list[tuple[str, bytes]]] = {}
         for token, hour_ms in islice(self._used.items(), USES_MAX):
             by_hour.setdefault(hour_ms, []).append(token)
         with suppress(Unavailable):  # what is not taken now is told the next time
             for hour_ms, tokens in by_hour.items():
-                self._tell(NoteTokensUsed(tokens, hour_ms))
+                self._propose_later(NoteTokensUsed(tokens, hour_ms))
                 for token in tokens:
                     del self._used[token]
 

@@ -31,9 +31,9 @@ from wheelsched.services.tenants.auth import AccessControl
 from wheelsched.services.tenants.ttl_cache import TtlCache
 from wheelsched.services.tenants.usage import JobTotals, Usage
 
-ANSWER_MS: Final = 100
+RPC_TIMEOUT_MS: Final = 100
 # The wait for the bucket grows with the round trip to its node, up to twice the longest round trip that a cluster supports.
-ANSWER_MS_MAX: Final = 700
+RPC_TIMEOUT_MS_MAX: Final = 700
 COUNT_S: Final = 1.0  # how old a count may be
 RETRY_AFTER_S: Final = 60  # where no time can be told
 
@@ -59,7 +59,7 @@ class _Bucket:
         return 0.0
 
 
-class _Asked:
+class _TokenRequest:
     """Creates that wait to be let in. `wait_s` None: nobody said yet."""
 
     __slots__ = ("count", "tenant", "wait_s")
@@ -70,15 +70,15 @@ class _Asked:
         self.wait_s: float | None = None
 
 
-class _Count:
+class _CachedTotals:
     """What a tenant had when it was counted last. `asking`: for the next count, since `asked_at_s`."""
 
-    __slots__ = ("asked_at_s", "asking", "stock")
+    __slots__ = ("asked_at_s", "asking", "totals")
 
     def __init__(self) -> None:
         self.asked_at_s = -COUNT_S
         self.asking: asyncio.Task[None] | None = None
-        self.stock = JobTotals()
+        self.totals = JobTotals()
 
 
 class Quotas:
@@ -90,11 +90,13 @@ class Quotas:
         self._dispatcher = dispatcher
         self._group_count = leaders.group_count
         self._buckets: dict[str, _Bucket] = {}
-        self._passed: TtlCache[_Bucket | None] = TtlCache()  # buckets kept here, of tenants that were just found under their other limits
-        self._counts: dict[str, _Count] = {}
-        self._asked: list[_Asked] = []
+        self._recently_admitted: TtlCache[_Bucket | None] = (
+            TtlCache()
+        )  # buckets kept here, of tenants that were just found under their other limits
+        self._counts: dict[str, _CachedTotals] = {}
+        self._asked: list[_TokenRequest] = []
         self._asking = asyncio.Lock()
-        self._answer_ms = ANSWER_MS
+        self._rpc_timeout_ms = RPC_TIMEOUT_MS
         self._tasks: asyncio.TaskGroup | None = None
         leaders.serve(TAKE_CREATES, self._take_here)
 
@@ -120,7 +122,7 @@ class Quotas:
     def _on_changed(self, tenant: str) -> None:
         row = self._limits_of(tenant) or TenantRow()
         self._counts.pop(tenant, None)
-        self._passed.clear()
+        self._recently_admitted.clear()
         if row.creates_per_s <= 0:
             self._buckets.pop(tenant, None)
         for queue in self._dispatcher.queues.cap_tenant(tenant, row.max_concurrency):
@@ -129,13 +131,13 @@ class Quotas:
     async def forget_counts(self) -> None:
         """A virtual clock has moved: they are older than real time tells."""
         self._counts.clear()
-        self._passed.clear()
+        self._recently_admitted.clear()
 
     # New jobs.
 
     async def admit(self, tenant: str, count: int) -> None:
         """Let so many new jobs in, all or none. Raises `QuotaExceeded`."""
-        bucket = self._passed.get(tenant)
+        bucket = self._recently_admitted.get(tenant)
         if bucket is not None and bucket.level >= 1:
             bucket.level -= count
         elif (row := self._limits_of(tenant)) is not None:
@@ -144,7 +146,7 @@ class Quotas:
 
     async def _check(self, tenant: str, row: TenantRow, count: int) -> None:
         if row.max_pending >= 0 or row.max_stored_bytes >= 0:
-            _check_stock(tenant, row, await self._stock(tenant))
+            _check_totals(tenant, row, await self._totals(tenant))
         if row.creates_per_s == 0:
             detail = f"tenant {tenant} is not allowed to create jobs (creates_per_s is 0)"
             raise QuotaExceeded(detail, quota="creates_per_s", retry_after_s=RETRY_AFTER_S)
@@ -159,7 +161,7 @@ class Quotas:
     async def check_stored(self, tenant: str) -> None:
         """For what stores more and is no new job. Raises `QuotaExceeded` where `max_stored_bytes` is reached."""
         if (row := self._limits_of(tenant)) is not None and row.max_stored_bytes >= 0:
-            _check_stock(tenant, replace(row, max_pending=-1), await self._stock(tenant))
+            _check_totals(tenant, replace(row, max_pending=-1), await self._totals(tenant))
 
     async def check_new_schedule(self, tenant: str) -> None:
         """Raise `QuotaExceeded` if the tenant has no storage left, or has been stopped by a limit of 0."""
@@ -187,21 +189,21 @@ class Quotas:
             quota="max_due_per_minute",
         )
 
-    async def _stock(self, tenant: str) -> JobTotals:
+    async def _totals(self, tenant: str) -> JobTotals:
         count = self._counts.get(tenant)
         if count is None:
-            count = self._counts[tenant] = _Count()
+            count = self._counts[tenant] = _CachedTotals()
         now_s = _now_s()
         if count.asking is None and now_s >= count.asked_at_s + COUNT_S and self._tasks is not None:
             count.asked_at_s, count.asking = now_s, self._tasks.create_task(self._count(tenant, count), name="count a tenant's jobs")
         # An answer that comes later is still taken: under a flood, when the limit matters, all of them may be slow.
-        if count.asking is not None and (left_s := count.asked_at_s + ANSWER_MS / 1_000 - now_s) > 0:
+        if count.asking is not None and (left_s := count.asked_at_s + RPC_TIMEOUT_MS / 1_000 - now_s) > 0:
             await asyncio.wait({count.asking}, timeout=left_s)
-        return count.stock
+        return count.totals
 
-    async def _count(self, tenant: str, count: _Count) -> None:
+    async def _count(self, tenant: str, count: _CachedTotals) -> None:
         with suppress(WheelschedError):
-            (count.stock,) = await self.usage.stocks([tenant])
+            (count.totals,) = await self.usage.stocks([tenant])
         count.asking = None
 
     async def _take(self, tenant: str, count: int) -> float:
@@ -210,9 +212,9 @@ class Quotas:
             return self._take_share(tenant, count)
         if leader == self._leaders.own_id:
             wait_s = self._take_from(tenant, count)
-            self._passed.keep(tenant, self._buckets.get(tenant))
+            self._recently_admitted.keep(tenant, self._buckets.get(tenant))
             return wait_s
-        asked = _Asked(tenant, count)
+        asked = _TokenRequest(tenant, count)
         self._asked.append(asked)
         async with self._asking:
             if asked.wait_s is None:
@@ -224,15 +226,15 @@ class Quotas:
         assert asked.wait_s is not None
         return asked.wait_s
 
-    async def _take_at(self, leader: int, asked: list[_Asked]) -> list[float]:
+    async def _take_at(self, leader: int, asked: list[_TokenRequest]) -> list[float]:
         creates = [(each.tenant, each.count) for each in asked]
         began_s = _now_s()
         try:
-            waits_s = await self._leaders.ask_node(leader, TAKE_CREATES, creates, timeout_ms=self._answer_ms)
+            waits_s = await self._leaders.ask_node(leader, TAKE_CREATES, creates, timeout_ms=self._rpc_timeout_ms)
         except WheelschedError:
             waits_s = [self._take_share(tenant, count) for tenant, count in creates]
         # After a timeout this makes the next wait longer, so a distant leader is heard on the second or third try.
-        self._answer_ms = min(ANSWER_MS + round(2_000 * (_now_s() - began_s)), ANSWER_MS_MAX)
+        self._rpc_timeout_ms = min(RPC_TIMEOUT_MS + round(2_000 * (_now_s() - began_s)), RPC_TIMEOUT_MS_MAX)
         return waits_s
 
     def _take_share(self, tenant: str, count: int) -> float:
@@ -252,10 +254,10 @@ class Quotas:
         return bucket.take(row.creates_per_s, count, _now_s())
 
 
-def _check_stock(tenant: str, row: TenantRow, stock: JobTotals) -> None:
+def _check_totals(tenant: str, row: TenantRow, totals: JobTotals) -> None:
     for quota, most, used, what in (
-        ("max_pending", row.max_pending, stock.pending, "unfinished jobs"),
-        ("max_stored_bytes", row.max_stored_bytes, stock.stored_bytes, "bytes of job data, including finished jobs"),
+        ("max_pending", row.max_pending, totals.pending, "unfinished jobs"),
+        ("max_stored_bytes", row.max_stored_bytes, totals.stored_bytes, "bytes of job data, including finished jobs"),
     ):
         if 0 <= most <= used:
             raise QuotaExceeded(

@@ -21,7 +21,7 @@ from wheelsched.model.tenants import TenantRow, TokenRow
 from wheelsched.services.tenants.auth import AccessControl
 from wheelsched.store import Store
 
-LOOK_S: Final = 1.0
+CHECK_INTERVAL_S: Final = 1.0
 WIPED_AT_ONCE: Final = 100  # in one group: some milliseconds of its log
 UNDER_WAY_MS: Final = 15_000  # longer than a call of one node to another may take
 PASSES_ALONE: Final = 6
@@ -35,24 +35,24 @@ class TenantService:
     """Who was told of a change finds it in the next answer of any node. `tenant` empty: of all tenants, and of none."""
 
     def __init__(
-        self, store: Store, known: AccessControl, leaders: LeaderRouter, sweep_blobs: Callable[[str, int], Awaitable[object]], clock: Clock
+        self, store: Store, access: AccessControl, leaders: LeaderRouter, sweep_blobs: Callable[[str, int], Awaitable[object]], clock: Clock
     ) -> None:
         self._store = store
-        self._known = known
+        self._access = access
         self._leaders = leaders
         self._sweep_blobs = sweep_blobs
         self._clock = clock
         self._group_count = leaders.group_count
         self._passes: dict[tuple[str, int], int] = {}  # by deleted tenant, and when that was
-        leaders.serve(CATCH_UP, known.catch_up)
+        leaders.serve(CATCH_UP, access.catch_up)
 
     # Tokens.
 
     async def tokens(self, tenant: str, *, after: bytes, limit: int) -> tuple[list[Token], bytes | None]:
         """From the first after a position on; the position to go on after, None at the end. Raises `NotFound` for a tenant there is not."""
-        await self._known.catch_up()
+        await self._access.catch_up()
         if tenant:
-            await self._known.require_tenant(tenant)
+            await self._access.require_tenant(tenant)
         prefix = tenants.tokens_prefix(tenant) if tenant else tenants.TOKENS_PREFIX
         rows = self._store.scan(keys.META, prefix + after + b"\0" if after else prefix, keys.prefix_end(prefix), limit + 1)
         now_ms = self._clock.wall_ms()
@@ -66,7 +66,7 @@ class TenantService:
     ) -> tuple[str, Token]:
         """(the token itself, what is known of it). `expires_at_ms` 0: never."""
         text, digest = _new_token()
-        return text, await self._made(CreateToken(tenant, digest, name, scopes, queues, expires_at_ms, author))
+        return text, await self._propose_token(CreateToken(tenant, digest, name, scopes, queues, expires_at_ms, author))
 
     async def rotate_token(
         self, tenant: str, token_id: str, overlap_ms: int, expires_at_ms: int | None, *, author: Author = NOBODY
@@ -74,28 +74,30 @@ class TenantService:
         """`expires_at_ms` None: it lives as long as the old one was meant to."""
         tenant, old = await self._find(tenant, token_id)
         text, digest = _new_token()
-        return text, await self._made(RotateToken(tenant, old, digest, overlap_ms, -1 if expires_at_ms is None else expires_at_ms, author))
+        return text, await self._propose_token(
+            RotateToken(tenant, old, digest, overlap_ms, -1 if expires_at_ms is None else expires_at_ms, author)
+        )
 
-    async def _made(self, command: CreateToken | RotateToken) -> Token:
-        await self._do(command)
-        await self._known.catch_up()
+    async def _propose_token(self, command: CreateToken | RotateToken) -> Token:
+        await self._propose(command)
+        await self._access.catch_up()
         row = self._store.get(keys.META, tenants.token_key(command.tenant, command.digest))
         if row is None:
             raise NotFound(f"token {tenants.format_token_id(command.digest)} was revoked immediately after it was created")
         return command.tenant, command.digest, tenants.decode_token(row)
 
     async def revoke_token(self, tenant: str, token_id: str, *, author: Author = NOBODY) -> None:
-        await self._do(RevokeToken(*await self._find(tenant, token_id), author))
+        await self._propose(RevokeToken(*await self._find(tenant, token_id), author))
 
     async def _find(self, tenant: str, token_id: str) -> tuple[str, bytes]:
         """(tenant, digest)."""
-        await self._known.catch_up()
-        found = self._known.find_token(token_id)
+        await self._access.catch_up()
+        found = self._access.find_token(token_id)
         if found is None or tenant not in ("", found.tenant):
             raise NotFound(f"token {token_id} not found")
         return found.tenant, found.digest
 
-    async def _do(self, command: AnyCommand) -> Reply:
+    async def _propose(self, command: AnyCommand) -> Reply:
         (reply,) = await self._leaders.propose([(keys.META_GROUP, command)])
         if reply.refusal == QuotaExceeded.code:
             raise QuotaExceeded(reply.detail, quota="tokens", retry_after_s=60)
@@ -107,13 +109,13 @@ class TenantService:
 
     async def put(self, tenant: str, settings: TenantRow, *, author: Author = NOBODY) -> bool:
         """Whether it was made now."""
-        reply = await self._do(PutTenant(tenant, author, settings))
+        reply = await self._propose(PutTenant(tenant, author, settings))
         await self.wait_known()
         return reply.count == 1
 
     async def delete(self, tenant: str, *, author: Author = NOBODY) -> None:
         """From now on nobody knows it; `run` takes away what it has."""
-        await self._do(DropTenant(tenant, author))
+        await self._propose(DropTenant(tenant, author))
         await self.wait_known()
 
     async def wait_known(self) -> None:
@@ -122,13 +124,13 @@ class TenantService:
 
     async def get(self, tenant: str) -> TenantRow | None:
         """Also of one that is being deleted."""
-        await self._known.catch_up()
-        return TenantRow() if tenant == tenants.SYSTEM else self._known.tenants().get(tenant)
+        await self._access.catch_up()
+        return TenantRow() if tenant == tenants.SYSTEM else self._access.tenants().get(tenant)
 
     async def page(self, *, after: str, limit: int) -> tuple[list[tuple[str, TenantRow]], str | None]:
         """By name, from the first after `after`; the name to go on after, None at the end."""
-        await self._known.catch_up()
-        found = sorted((name, row) for name, row in self._known.tenants().items() if name > after)
+        await self._access.catch_up()
+        found = sorted((name, row) for name, row in self._access.tenants().items() if name > after)
         return found[:limit], found[limit - 1][0] if len(found) > limit else None
 
     # The end of one.
@@ -136,14 +138,14 @@ class TenantService:
     async def run(self) -> None:
         """Where the meta group is led: take away what deleted tenants have, until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
             with suppress(WheelschedError):  # what is left is found the next time
                 if self._leaders.leader_of(keys.META_GROUP) == self._leaders.own_id:
                     await self.wipe()
 
     async def wipe(self) -> None:
         """One pass over all groups for each deleted tenant."""
-        deleted = [(tenant, row.deleted_at_ms) for tenant, row in self._known.tenants().items() if row.deleted_at_ms]
+        deleted = [(tenant, row.deleted_at_ms) for tenant, row in self._access.tenants().items() if row.deleted_at_ms]
         self._passes = {each: self._passes.get(each, 0) + 1 for each in deleted}
         for (tenant, at_ms), passes in list(self._passes.items()):
             # A call that was let in before may bring it one more job. A node that is alone passes none on, and its clock may stand still.

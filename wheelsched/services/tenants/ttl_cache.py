@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 from typing import Final, TypeVar
 
-Found = TypeVar("Found")
+Value = TypeVar("Value")
 
 # A hundredth of the second that a revocation, or a count of a tenant's jobs, may be late by.
-KEPT_S: Final = 0.01
+TTL_S: Final = 0.01
 
 
-class TtlCache(dict[str, Found]):
+class TtlCache(dict[str, Value]):
     """What was found out a moment ago."""
 
-    def keep(self, key: str, found: Found) -> None:
+    def keep(self, key: str, value: Value) -> None:
         if not self:
-            asyncio.get_running_loop().call_later(KEPT_S, self.clear)
-        self[key] = found
+            asyncio.get_running_loop().call_later(TTL_S, self.clear)
+        self[key] = value
