@@ -25,9 +25,19 @@ from wheelsched.model.audit import Author
 from wheelsched.model.cluster import GroupRow, MemberRow
 from wheelsched.model.events import EventFilter, SinkProgress, SinkRow, TroubleRow
 from wheelsched.model.flows import FlowTask, encode_graph
-from wheelsched.model.rows import GroupState, JobSpec, JobState, QueueSettings, decode_course, decode_state, encode_row, encode_spec
+from wheelsched.model.rows import (
+    GroupState,
+    JobSpec,
+    JobState,
+    QueueSettings,
+    decode_course,
+    decode_state,
+    encode_row,
+    encode_spec,
+    status_of,
+)
 from wheelsched.model.schedules import Course, Definition, NextRun, Successor
-from wheelsched.model.states import Outcome, Status, status_of
+from wheelsched.model.states import Outcome, Status
 from wheelsched.model.tenants import TenantRow
 from wheelsched.store.memory import MemoryStore
 

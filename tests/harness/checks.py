@@ -29,9 +29,10 @@ from wheelsched.model.rows import (
     place_of,
     run_instant_ms,
     split_job,
+    status_of,
 )
 from wheelsched.model.schedules import Course, Definition, Phase
-from wheelsched.model.states import Status, status_of
+from wheelsched.model.states import Status
 from wheelsched.store import Store
 
 

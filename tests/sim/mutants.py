@@ -25,6 +25,10 @@ import wheelsched.cluster.replication.multi_raft as replicas_module
 import wheelsched.cluster.replication.replica as raft_member_module
 import wheelsched.engine.attempts as attempts_module
 import wheelsched.engine.schedules as schedules_module
+import wheelsched.engine.schedules.common as schedule_lookups
+import wheelsched.engine.schedules.definitions as definitions_module
+import wheelsched.engine.schedules.occurrences as occurrences_module
+import wheelsched.engine.schedules.overlap as overlap_module
 import wheelsched.raft.raft as raft_module
 from tests.harness.virtual_loop import OWNER
 from tests.harness.world import Machine
@@ -248,7 +252,7 @@ def has_none(context: ApplyContext, schedule_id: bytes, at_ms: int) -> bool:
 
 def counts_at_once(context: ApplyContext, state: JobState) -> JobState:
     assert state.run is not None
-    return msgspec.structs.replace(state, run=msgspec.structs.replace(state.run, phase=schedules_module._count_again(context, state)))
+    return msgspec.structs.replace(state, run=msgspec.structs.replace(state.run, phase=overlap_module.count_again(context, state)))
 
 
 def passes_what_waits(context: ApplyContext, course: Course, waiting_ms: int) -> None:
@@ -332,9 +336,13 @@ BUGS: Final = (
     Bug("lease unknown until its row is read", ((Dispatcher, "find_lease", forgets_unread_leases),), (("plan new_leader", 12),)),
     Bug("cap before all leases are read", ((Dispatcher, "_count_runs", counts_what_was_read),), (("plan new_leader", 30),)),
     Bug("groups fire together or not at all", ((InflightProposals, "wait", waits_for_all_groups),), (("plan two_quorums", 5),)),
-    Bug("missed occurrence over a backfilled one", ((schedules_module, "_has_job", has_none),), (("schedules", 30), ("plan held", 10))),
+    Bug(
+        "missed occurrence over a backfilled one",
+        ((schedule_lookups, "has_job", has_none), (occurrences_module, "has_job", has_none)),
+        (("schedules", 30), ("plan held", 10)),
+    ),
     Bug("redriven run counts before it begins", ((schedules_module, "redriven", counts_at_once),), (("schedules", 60),)),
-    Bug("pause loses what waits for its start", ((schedules_module, "_pass_until_now", passes_what_waits),), (("schedules", 30),)),
+    Bug("pause loses what waits for its start", ((definitions_module, "_pass_until_now", passes_what_waits),), (("schedules", 30),)),
     Bug("missed by its instant, not its start", ((Timetable, "last_started", starts_at_its_instant),), (("schedules", 60),)),
     Bug("schedule that cannot be computed", ((Occurrences, "_retry_later", ends_its_node),), (("schedules", 30),)),
     Bug("change sent again without its number", ((Forwarder, "_new_dedup_id", numbers_nothing),), (("plan lost_answers", 5),)),

@@ -68,9 +68,21 @@ from wheelsched.core.instants import format_instant, parse_instant
 from wheelsched.model import keys
 from wheelsched.model.commands import Create, Release
 from wheelsched.model.effects import Effect, JobsChanged
-from wheelsched.model.rows import TIMER, ClaimedJob, JobSpec, JobState, decode_counts, decode_done, decode_state, encode_spec, split_job
+from wheelsched.model.rows import (
+    TIMER,
+    ClaimedJob,
+    JobSpec,
+    JobState,
+    decode_counts,
+    decode_done,
+    decode_state,
+    due_at_ms,
+    encode_spec,
+    split_job,
+    status_of,
+)
 from wheelsched.model.schedules import Cause, Definition, Missed, Overlap, Phase
-from wheelsched.model.states import FINAL, LEASED, Lane, Outcome, Priority, Status, due_at_ms, status_of
+from wheelsched.model.states import FINAL, LEASED, Lane, Outcome, Priority, Status
 from wheelsched.node import Node
 from wheelsched.raft import Configuration, RaftConfig
 from wheelsched.scheduler.timers import LANE_OF_RANK

@@ -29,8 +29,8 @@ from tests.harness.node import DirectNode, make_settings
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.ids import group_of
 from wheelsched.model import keys
-from wheelsched.model.rows import ClaimedJob, JobState
-from wheelsched.model.states import FINAL, LEASED, Outcome, Status, due_at_ms
+from wheelsched.model.rows import ClaimedJob, JobState, due_at_ms
+from wheelsched.model.states import FINAL, LEASED, Outcome, Status
 from wheelsched.services.views import JobRecord
 
 STEPS_DEFAULT: Final = 60

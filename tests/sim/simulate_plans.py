@@ -45,9 +45,9 @@ from tests.sim.simulate import (
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.model import keys
-from wheelsched.model.rows import ClaimedJob, decode_state, encode_spec
+from wheelsched.model.rows import ClaimedJob, decode_state, due_at_ms, encode_spec, status_of
 from wheelsched.model.schedules import Missed, Overlap
-from wheelsched.model.states import LEASED, Outcome, Status, due_at_ms, status_of
+from wheelsched.model.states import LEASED, Outcome, Status
 from wheelsched.node import Node
 from wheelsched.raft import Configuration, make_configuration
 

@@ -33,8 +33,9 @@ from wheelsched.model.rows import (
     index_key_of,
     is_final,
     job_key_of,
+    status_of,
 )
-from wheelsched.model.states import Outcome, Status, status_of
+from wheelsched.model.states import Outcome, Status
 
 GROUP = 3
 NOW_MS = 1_800_000_000_000

@@ -37,7 +37,8 @@ from wheelsched.model.commands import (
 )
 from wheelsched.model.effects import Effect
 from wheelsched.model.formats import NEWEST_FORMAT
-from wheelsched.model.states import LEGAL, MOVES, Outcome, Status, status_of
+from wheelsched.model.rows import status_of
+from wheelsched.model.states import LEGAL, MOVES, Outcome, Status
 
 S = Status
 JOBS = ("a", "b", "c", "d")

@@ -36,9 +36,10 @@ from wheelsched.model.rows import (
     job_key_of,
     run_instant_ms,
     split_job,
+    status_of,
 )
 from wheelsched.model.schedules import Run
-from wheelsched.model.states import Lane, Outcome, Status, status_of
+from wheelsched.model.states import Lane, Outcome, Status
 
 # Plain integers: rows hold those, and an enum member costs 0.1 us a look.
 SCHEDULED: Final = int(Status.SCHEDULED)

@@ -8,23 +8,28 @@ from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
+from wheelsched.core.limits import SINKS_MAX
 from wheelsched.engine.context import ApplyContext
 from wheelsched.model import keys
-from wheelsched.model.commands import NameFeed, Reply, TellTrouble, TrimFeed
-from wheelsched.model.effects import JobsChanged, TroubleTold
+from wheelsched.model.commands import DropSink, NameFeed, NoteSinkProgress, PutSink, Reply, TellTrouble, TrimFeed
+from wheelsched.model.effects import JobsChanged, SinkChanged, TroubleTold
 from wheelsched.model.events import (
     EVENTS,
     FEED_ID_KEY,
     POSITION,
     PROGRESS,
     ROW_BYTES_MAX,
+    SINKS,
     TRIMMED,
     TROUBLE,
     FeedRow,
     decode,
+    decode_sink,
     encode,
     key_of,
+    name_in,
 )
 from wheelsched.model.rows import AttemptRow, JobState
 from wheelsched.model.tenants import SYSTEM
@@ -139,3 +144,50 @@ def wipe_feed(context: ApplyContext, tenant: str, _limit: int) -> int:
         if context.txn.scan(keys.META, prefix, keys.prefix_end(prefix), 1):
             context.txn.delete_range(keys.META, prefix, keys.prefix_end(prefix))
     return 0
+
+
+def put_sink(context: ApplyContext, command: PutSink) -> Reply:
+    """`count` 1: it is new. One that exists keeps its start."""
+    key, sink = key_of(context.group, SINKS, command.tenant, command.name), command.sink
+    row = context.txn.get(keys.META, key)
+    if row is not None:
+        before = decode_sink(row)
+        sink = replace(sink, starts=before.starts)
+        if sink == before:
+            return Reply(replayed=True)
+    elif len(_sink_names(context, command.tenant, SINKS_MAX)) == SINKS_MAX:
+        return Reply("quota-exceeded", f"tenant {command.tenant} has {SINKS_MAX} sinks, which is the limit; delete one")
+    context.txn.put(keys.META, key, encode(sink))
+    context.effects.append(SinkChanged(command.tenant, command.name))
+    context.note(command.author, command.tenant, command.name)
+    return Reply(count=int(row is None))
+
+
+def drop_sink(context: ApplyContext, command: DropSink) -> Reply:
+    key = key_of(context.group, SINKS, command.tenant, command.name)
+    if context.txn.get(keys.META, key) is None:
+        return Reply("not-found", f"sink {command.name} not found")
+    context.txn.delete(keys.META, key)
+    context.effects.append(SinkChanged(command.tenant, command.name))
+    context.note(command.author, command.tenant, command.name)
+    return Reply()
+
+
+def note_sink_progress(context: ApplyContext, command: NoteSinkProgress) -> Reply:
+    key = key_of(context.group, PROGRESS, command.tenant, command.name)
+    if command.progress is None:
+        context.txn.delete(keys.META, key)
+    else:
+        context.txn.put(keys.META, key, encode(command.progress))
+    return Reply()
+
+
+def drop_sinks_of(context: ApplyContext, tenant: str) -> None:
+    """A tenant that is deleted is sent nothing more."""
+    for name in _sink_names(context, tenant, SINKS_MAX):
+        drop_sink(context, DropSink(tenant, name))
+
+
+def _sink_names(context: ApplyContext, tenant: str, limit: int) -> list[str]:
+    prefix = key_of(context.group, SINKS, tenant)
+    return [name_in(key, 1) for key, _ in context.txn.scan(keys.META, prefix, keys.prefix_end(prefix), limit)]

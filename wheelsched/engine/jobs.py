@@ -29,9 +29,20 @@ from wheelsched.model import keys
 from wheelsched.model.commands import Cancel, Clear, Create, CreateFlow, Discard, Fire, Redrive, Reply, RunNow, Update
 from wheelsched.model.effects import Fired, JobsChanged
 from wheelsched.model.flows import awaits_slot, is_flow
-from wheelsched.model.rows import DoneRow, JobSpec, JobState, decode_spec, done_key_of, encode_row, encode_spec, is_final, split_job
+from wheelsched.model.rows import (
+    DoneRow,
+    JobSpec,
+    JobState,
+    decode_spec,
+    done_key_of,
+    due_at_ms,
+    encode_row,
+    encode_spec,
+    is_final,
+    split_job,
+)
 from wheelsched.model.schedules import Cause, Phase
-from wheelsched.model.states import Status, due_at_ms
+from wheelsched.model.states import Status
 
 _SET, _BUFFERED = int(Phase.SET), int(Phase.BUFFERED)
 _CHANGEABLE: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "timeout_ms", "labels")

@@ -16,7 +16,7 @@ from wheelsched.core.limits import CACHED_TARGET_BYTES_MAX, LEASE_MS_DEFAULT, RE
 from wheelsched.model import keys
 from wheelsched.model.appended import used_fields
 from wheelsched.model.audit import Pause
-from wheelsched.model.schedules import Course, Definition, Run, SkipRow
+from wheelsched.model.schedules import FLOW_RUNS, Course, Definition, Run, SkipRow
 from wheelsched.model.states import Outcome, Status
 
 FORMAT: Final = b"\x01"
@@ -416,3 +416,25 @@ def run_instant_ms(state: JobState) -> int:
 
 def is_final(state: JobState) -> bool:
     return Status.SUCCEEDED <= state.status <= Status.SKIPPED
+
+
+# Looked up once: an enum member costs 0.1 us a time.
+_STATUSES: Final = tuple(Status)
+_QUEUED: Final = Status.QUEUED
+_RETRYING: Final = int(Status.RETRYING)
+
+
+def due_at_ms(job: JobState) -> int:
+    """The instant a waiting job is due: `next_attempt_at` of a retry, else `fire_at`."""
+    return job.next_attempt_at_ms if job.status == _RETRYING else job.fire_at_ms
+
+
+def status_of(job: JobState, watermark_ms: int) -> Status:
+    """The status everybody sees. O(1)."""
+    status = job.status
+    # Hot: every claim asks. Plain integers (SCHEDULED 0, RETRYING 3) cost a tenth of enum members.
+    if (status == 0 or status == 3) and not job.held and due_at_ms(job) <= watermark_ms:
+        return _QUEUED
+    if job.held and job.run is not None and job.run.flow >= FLOW_RUNS:
+        return Status.RUNNING if job.run.flow == FLOW_RUNS else Status.CANCEL_REQUESTED
+    return _STATUSES[status]

@@ -8,12 +8,7 @@ A flow is held, and stored as SCHEDULED, also while it runs.
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import TYPE_CHECKING, Final
-
-from wheelsched.model.schedules import FLOW_RUNS
-
-if TYPE_CHECKING:
-    from wheelsched.model.rows import JobState
+from typing import Final
 
 
 class Status(IntEnum):
@@ -105,25 +100,4 @@ FLOW_MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
     *((before, "redrive", after) for before in (Status.CANCELLED, Status.SKIPPED) for after in (Status.SCHEDULED, Status.QUEUED)),
 )
 
-# Looked up once: an enum member costs 0.1 us a time.
-_STATUSES: Final = tuple(Status)
-_QUEUED: Final = Status.QUEUED
-_RETRYING: Final = int(Status.RETRYING)
-
 LEGAL: Final = frozenset((before, after) for before, _cause, after in MOVES)
-
-
-def due_at_ms(job: JobState) -> int:
-    """The instant a waiting job is due: `next_attempt_at` of a retry, else `fire_at`."""
-    return job.next_attempt_at_ms if job.status == _RETRYING else job.fire_at_ms
-
-
-def status_of(job: JobState, watermark_ms: int) -> Status:
-    """The status everybody sees. O(1)."""
-    status = job.status
-    # Hot: every claim asks. Plain integers (SCHEDULED 0, RETRYING 3) cost a tenth of enum members.
-    if (status == 0 or status == 3) and not job.held and due_at_ms(job) <= watermark_ms:
-        return _QUEUED
-    if job.held and job.run is not None and job.run.flow >= FLOW_RUNS:
-        return Status.RUNNING if job.run.flow == FLOW_RUNS else Status.CANCEL_REQUESTED
-    return _STATUSES[status]

@@ -8,8 +8,8 @@ from typing import Final
 
 from wheelsched.core.ids import group_of_serial
 from wheelsched.model import keys
-from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER, JobState, decode_state, ready_index_of
-from wheelsched.model.states import Status, due_at_ms, status_of
+from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER, JobState, decode_state, due_at_ms, ready_index_of, status_of
+from wheelsched.model.states import Status
 from wheelsched.scheduler.callback_targets import CallbackTargets
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.store import Store

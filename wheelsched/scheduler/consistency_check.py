@@ -16,9 +16,9 @@ from wheelsched.cluster.replication import MultiRaft
 from wheelsched.core.ids import format_job_id
 from wheelsched.model import keys
 from wheelsched.model.flows import is_running_flow
-from wheelsched.model.rows import JobState, decode_state, ready_index_of
+from wheelsched.model.rows import JobState, decode_state, due_at_ms, ready_index_of, status_of
 from wheelsched.model.schedules import Phase
-from wheelsched.model.states import LEASED, Lane, Status, due_at_ms, status_of
+from wheelsched.model.states import LEASED, Lane, Status
 from wheelsched.scheduler.callback_targets import CallbackTargets
 from wheelsched.scheduler.key_limits import LargeKeys
 from wheelsched.scheduler.leases import Leases

@@ -41,8 +41,9 @@ from wheelsched.model.rows import (
     decode_state,
     ready_index_of,
     ready_index_of_flags,
+    status_of,
 )
-from wheelsched.model.states import LANES, Lane, Status, status_of
+from wheelsched.model.states import LANES, Lane, Status
 from wheelsched.model.tenants import SYSTEM, tenant_key
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics

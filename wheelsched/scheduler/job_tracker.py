@@ -9,8 +9,8 @@ from collections.abc import Callable
 
 from wheelsched.model import keys
 from wheelsched.model.effects import JobsChanged
-from wheelsched.model.rows import JobState, job_key_of, place_of, ready_index_of
-from wheelsched.model.states import Lane, Status, due_at_ms, status_of
+from wheelsched.model.rows import JobState, due_at_ms, job_key_of, place_of, ready_index_of, status_of
+from wheelsched.model.states import Lane, Status
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler.callback_queue import CallbackQueue

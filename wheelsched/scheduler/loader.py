@@ -21,12 +21,14 @@ from wheelsched.model.rows import (
     decode_header,
     decode_spec,
     decode_state,
+    due_at_ms,
     job_key_of,
     ready_index_of,
     split_job,
+    status_of,
     timer_flags,
 )
-from wheelsched.model.states import LEASED, Lane, Status, due_at_ms, status_of
+from wheelsched.model.states import LEASED, Lane, Status
 from wheelsched.scheduler.leases import Lease, Leases
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState

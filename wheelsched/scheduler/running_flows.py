@@ -6,8 +6,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
-from wheelsched.model.rows import JobState
-from wheelsched.model.states import status_of
+from wheelsched.model.rows import JobState, status_of
 from wheelsched.scheduler.queues import QueueState
 
 

@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from wheelsched.model.flows import is_parked_flow, is_running_flow
-from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, JobState, timer_flags
+from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, JobState, due_at_ms, timer_flags
 from wheelsched.model.schedules import Phase
-from wheelsched.model.states import Status, due_at_ms
+from wheelsched.model.states import Status
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.running_flows import RunningFlows
 from wheelsched.scheduler.structures import TimingWheel, WheelSet

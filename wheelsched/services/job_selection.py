@@ -15,8 +15,8 @@ from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.ids import group_of, order_of
 from wheelsched.model import keys
-from wheelsched.model.rows import JobState, decode_attempt, place_of
-from wheelsched.model.states import FINAL, Status, due_at_ms
+from wheelsched.model.rows import JobState, decode_attempt, due_at_ms, place_of
+from wheelsched.model.states import FINAL, Status
 from wheelsched.services.job_listing import Span
 from wheelsched.services.jobs import JobService
 from wheelsched.services.views import JobFilter

@@ -33,9 +33,10 @@ from wheelsched.model.rows import (
     job_key_of,
     place_of,
     split_job,
+    status_of,
 )
 from wheelsched.model.schedules import Successor
-from wheelsched.model.states import FINAL, LEASED, Status, status_of
+from wheelsched.model.states import FINAL, LEASED, Status
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.error_summary import error_group, error_pattern
 from wheelsched.services.job_listing import JobScanner, Span

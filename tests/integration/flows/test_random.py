@@ -22,8 +22,8 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Cancel, Clear, CreateFlow, Redrive, Reply, WipeTenant
 from wheelsched.model.flows import BLOCKED, NOT_NEEDED, STARTED, UPSTREAM_FAILED, FlowTask, TaskState, decode_flow, encode_graph, flow_key
-from wheelsched.model.rows import JobSpec, encode_spec
-from wheelsched.model.states import FLOW_MOVES, MOVES, Outcome, Status, status_of
+from wheelsched.model.rows import JobSpec, encode_spec, status_of
+from wheelsched.model.states import FLOW_MOVES, MOVES, Outcome, Status
 
 STORIES, KILLS = size("FLOW_STORIES", 100), size("FLOW_KILLS", 4)
 SPEC = encode_spec(JobSpec())

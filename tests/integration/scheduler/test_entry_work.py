@@ -80,7 +80,7 @@ async def test_replacing_the_jobs_of_many_keys_is_spread_over_several_entries(en
 
 
 async def test_a_schedule_counts_a_bounded_number_of_redriven_runs(monkeypatch):
-    monkeypatch.setattr(schedules, "_ADOPTED_MAX", 3)
+    monkeypatch.setattr(schedules.overlap, "_ADOPTED_MAX", 3)
     async with open_test_node(settings=ONE_GROUP) as node:
         await node.put_schedule("s", overlap="forbid")
         dead = []

@@ -751,7 +751,7 @@ def test_what_was_moved_gets_a_record_of_its_own(group: ScheduleGroup) -> None:
 
 def test_records_are_kept_up_to_their_number_and_the_oldest_go_first(group: ScheduleGroup, monkeypatch: pytest.MonkeyPatch) -> None:
     """Method: each outage makes one, for something ran in between; and the bound is five instead of a thousand."""
-    monkeypatch.setattr(schedules, "SKIP_ROWS_MAX", 5)
+    monkeypatch.setattr(schedules.skips, "SKIP_ROWS_MAX", 5)
     group.put()
     for number in range(8):
         first = 1 + number * 4

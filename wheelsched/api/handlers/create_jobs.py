@@ -28,7 +28,7 @@ from wheelsched.core.surrogates import decode_with_halves
 from wheelsched.model.commands import Create, CreateFlow, CreateWithKey, Reply
 from wheelsched.model.flows import TaskState, task_queues
 from wheelsched.model.job_keys import OnConflict
-from wheelsched.model.states import status_of
+from wheelsched.model.rows import status_of
 from wheelsched.node import Node
 
 _ARE_PLAIN: Final = frozenset({Create})

@@ -33,8 +33,8 @@ from wheelsched.core.schemas.queues import Discarded
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.commands import Cancel, Clear, Discard, Redrive, Reply, RunNow, Update
 from wheelsched.model.flows import decode_graph
-from wheelsched.model.rows import AttemptRow, encode_spec
-from wheelsched.model.states import Status, status_of
+from wheelsched.model.rows import AttemptRow, encode_spec, status_of
+from wheelsched.model.states import Status
 from wheelsched.node import Node
 from wheelsched.services.views import JobFilter, JobPage, JobRecord
 

@@ -17,9 +17,9 @@ from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.callbacks import decode_target, origin_of
 from wheelsched.core.schemas.enums import WaitCode
 from wheelsched.model.flows import is_parked_flow
-from wheelsched.model.rows import JobState
+from wheelsched.model.rows import JobState, due_at_ms
 from wheelsched.model.schedules import Phase
-from wheelsched.model.states import FINAL, LEASED, Lane, Outcome, Status, due_at_ms
+from wheelsched.model.states import FINAL, LEASED, Lane, Outcome, Status
 from wheelsched.scheduler.circuit_breaker import BreakerState
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.diagnostics.overview import HELD

@@ -1,0 +1,72 @@
+"""Constants and row lookups that the schedule rules share."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from wheelsched.core.ids import occurrence_id
+from wheelsched.core.invariants import invariant
+from wheelsched.engine.context import ApplyContext
+from wheelsched.model import keys
+from wheelsched.model.commands import Reply
+from wheelsched.model.rows import JobState, decode_definition
+from wheelsched.model.schedules import Cause, Course, Definition, NextRun, Overlap, Phase
+
+OUTDATED: Final = "outdated"
+OCCURRENCE_DUE: Final = "occurrence-due"
+NEXT, SET, BUFFERED, FREE, COUNTED = (int(phase) for phase in Phase)
+ALLOW, FORBID, REPLACE, BUFFER_ONE = (int(overlap) for overlap in Overlap)
+ON_TIME, CATCH_UP, MANUAL, BACKFILL = (int(cause) for cause in Cause)
+
+
+def load_definition(context: ApplyContext, tenant: str, name: str) -> Definition | None:
+    row = context.txn.get(keys.SCHEDULES, keys.definition_key(context.group, tenant, name))
+    return None if row is None else decode_definition(row)
+
+
+def load_course(context: ApplyContext, definition: Definition) -> Course:
+    course = context.txn.course(definition.tenant, definition.name)
+    if course is None:
+        invariant(False, "course_of_schedule", schedule=definition.name)
+    assert course is not None
+    return course
+
+
+def load_at_version(context: ApplyContext, tenant: str, name: str, version: int) -> tuple[Definition | None, Course | None]:
+    """Both, where the definition stands at this version."""
+    definition = load_definition(context, tenant, name)
+    if definition is None or definition.version != version:
+        return None, None
+    return definition, load_course(context, definition)
+
+
+def schedule_of_run(context: ApplyContext, state: JobState) -> tuple[Definition | None, Course | None]:
+    """The schedule a run belongs to; none where it was deleted, also if another has its name now."""
+    run = state.run
+    assert run is not None
+    definition = load_definition(context, state.tenant, run.schedule)
+    if definition is None or definition.schedule_id != run.schedule_id:
+        return None, None
+    return definition, load_course(context, definition)
+
+
+def load_run(context: ApplyContext, job_id: bytes) -> JobState:
+    state = context.txn.state(job_id)
+    if state is None:
+        invariant(False, "state_of_run")
+    assert state is not None
+    return state
+
+
+def schedule_not_found(name: str) -> Reply:
+    return Reply("not-found", f"schedule {name} not found")
+
+
+def is_already_created(context: ApplyContext, schedule_id: bytes, following: NextRun, *, besides: bytes = b"") -> bool:
+    """Whether the occurrence has a job already: backfilled, or run before the clock was set back."""
+    is_other = following.at_ms != -1 and occurrence_id(schedule_id, following.at_ms) != besides
+    return is_other and has_job(context, schedule_id, following.at_ms)
+
+
+def has_job(context: ApplyContext, schedule_id: bytes, at_ms: int) -> bool:
+    return context.txn.state(occurrence_id(schedule_id, at_ms)) is not None

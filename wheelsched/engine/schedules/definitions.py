@@ -1,0 +1,206 @@
+"""Commands that create, replace, pause and delete a schedule, or recompute it for new time zone data."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from wheelsched.engine.blobs import free_blobs, keep_blobs, refuse_old_blobs
+from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.flow_slots import FlowSlots
+from wheelsched.engine.schedules.common import (
+    ALLOW,
+    OCCURRENCE_DUE,
+    OUTDATED,
+    is_already_created,
+    load_at_version,
+    load_course,
+    load_definition,
+    load_run,
+    schedule_not_found,
+)
+from wheelsched.engine.schedules.next_occurrence import insert_next, is_next_due, withdraw_next
+from wheelsched.engine.schedules.overlap import adopt_runs
+from wheelsched.engine.schedules.runs import cancel_job
+from wheelsched.engine.schedules.skips import record_skipped
+from wheelsched.model import keys
+from wheelsched.model.audit import Pause
+from wheelsched.model.commands import DropSchedule, PauseSchedule, PutSchedule, Reply, Rezone
+from wheelsched.model.effects import ScheduleChanged
+from wheelsched.model.rows import decode_definition, encode_row
+from wheelsched.model.schedules import Course, Definition, NextRun, Reason, same_definition, same_timing
+
+
+def put_schedule(context: ApplyContext, command: PutSchedule) -> Reply:
+    """Create or replace. `count` of the reply is 1 where it was created."""
+    wanted = decode_definition(command.definition)
+    existing = load_definition(context, wanted.tenant, wanted.name)
+    if existing is not None and command.create:
+        return _create_again(existing, wanted)
+    if refusal := refuse_old_blobs(context.stamp_ms, wanted.spec, before=existing.spec if existing else b"", under="/job_template"):
+        return refusal
+    if existing is None:
+        return _create(context, command, wanted)
+    if command.if_version and command.if_version != existing.version:
+        detail = f"schedule {existing.name} is at version {existing.version}, not {command.if_version}; fetch it again and retry"
+        return Reply("version-mismatch", detail)
+    paused = existing.paused if command.paused == -1 else bool(command.paused)
+    if same_definition(existing, wanted) and paused == existing.paused:
+        return Reply(replayed=True)
+    course = load_course(context, existing)
+    if is_next_due(context, existing, course):
+        return Reply(OCCURRENCE_DUE)
+    is_new_timing = not same_timing(existing, wanted)
+    if not paused and is_already_created(context, existing.schedule_id, command.next, besides=course.next_job):
+        return Reply(OUTDATED)
+    if not (paused or is_new_timing) and 0 <= command.next.at_ms <= course.decided_ms:
+        return Reply(OUTDATED)
+    if command.left_out is not None and command.left_out[0] <= course.decided_ms:
+        return Reply(OUTDATED)
+    waiting_ms = course.next_at_ms if paused else command.next.at_ms
+    withdraw_next(context, course)
+    if command.left_out is not None and existing.paused and (is_new_timing or not paused):
+        record_skipped(context, existing, course, *command.left_out, int(Reason.PAUSED))
+    if is_new_timing:
+        # Instants of a pattern before its own version began are not missed ones.
+        course.decided_ms = 0
+        _pass_until_now(context, course, command.next.at_ms)
+    elif paused != existing.paused:
+        # Nor are those while it stood still.
+        _pass_until_now(context, course, waiting_ms)
+    if is_new_timing or existing.shadow:
+        course.first_from_ms = -1  # a first run covers neither what another pattern had nor what was only watched
+    if existing.overlap == ALLOW and wanted.overlap != ALLOW:
+        adopt_runs(context, course)
+    free_blobs(context.txn, existing.schedule_id, existing.spec)
+    definition = replace(
+        wanted,
+        schedule_id=existing.schedule_id,
+        version=existing.version + 1,
+        created_at_ms=existing.created_at_ms,
+        updated_at_ms=context.time_ms,
+        paused=paused,
+        pause=(existing.pause or Pause(context.time_ms, command.author.name)) if paused else None,
+        key_digest=existing.key_digest,
+        fingerprint=existing.fingerprint,
+    )
+    _store(context, definition, course, command.next)
+    _wake_parked_flows(context, definition)
+    context.note(command.author, definition.tenant, definition.name)
+    return Reply()
+
+
+def _wake_parked_flows(context: ApplyContext, definition: Definition) -> None:
+    """Let flows start if the schedule's limit was raised or is gone."""
+    FlowSlots(context, definition.tenant, definition.name, definition.schedule_id).wake()
+
+
+def _create(context: ApplyContext, command: PutSchedule, wanted: Definition) -> Reply:
+    if command.if_version:
+        return schedule_not_found(wanted.name)
+    pause = Pause(context.time_ms, command.author.name) if command.paused == 1 else None
+    definition = replace(wanted, version=1, created_at_ms=context.time_ms, updated_at_ms=context.time_ms, paused=bool(pause), pause=pause)
+    course = Course(definition.schedule_id, 1, context.stamp_ms)
+    _store(context, definition, course, command.next)
+    context.note(command.author, definition.tenant, definition.name)
+    return Reply(count=1)
+
+
+def _create_again(existing: Definition, wanted: Definition) -> Reply:
+    if not wanted.key_digest or wanted.key_digest != existing.key_digest:
+        return Reply("name-taken", f"schedule {existing.name} already exists; use PUT to replace it or PATCH to change it")
+    if wanted.fingerprint != existing.fingerprint:
+        return Reply(
+            "idempotency-key-reused", f"schedule {existing.name} was created with this Idempotency-Key and a different body; use a new key"
+        )
+    return Reply(replayed=True)
+
+
+def _store(context: ApplyContext, definition: Definition, course: Course, following: NextRun) -> None:
+    """Write the definition, and the waiting occurrence where it is to have one."""
+    course.version = definition.version
+    course.zone = definition.zone
+    course.skip_count = 0  # what is left out from now on may be of another pattern
+    context.txn.put(keys.SCHEDULES, keys.definition_key(context.group, definition.tenant, definition.name), encode_row(definition))
+    keep_blobs(context.txn, definition.schedule_id, definition.spec)
+    # By a new jitter or window it might have been to start before now: it is not late for that.
+    insert_next(context, definition, course, NextRun() if definition.paused else following, earliest_ms=context.stamp_ms)
+    context.effects.append(ScheduleChanged(definition.tenant, definition.name))
+
+
+def drop_schedule(context: ApplyContext, command: DropSchedule) -> Reply:
+    """Delete; runs that were fired go on, and those set by hand fire at their time."""
+    definition = load_definition(context, command.tenant, command.name)
+    if definition is None:
+        return schedule_not_found(command.name)
+    course = load_course(context, definition)
+    if is_next_due(context, definition, course):
+        return Reply(OCCURRENCE_DUE)
+    if course.buffered:
+        # No occurrence to come, but a run that somebody may have asked for and was told of.
+        cancel_job(context, load_run(context, course.buffered), actor=command.author.name, detail="its schedule was deleted")
+    forget_schedule(context, definition)
+    _wake_parked_flows(context, definition)
+    context.note(command.author, command.tenant, command.name)
+    return Reply()
+
+
+def forget_schedule(context: ApplyContext, definition: Definition) -> None:
+    """All its rows go, and the occurrence that waits, whether it has come or not. Its other runs go on."""
+    txn, group, tenant, name = context.txn, context.group, definition.tenant, definition.name
+    withdraw_next(context, load_course(context, definition))
+    txn.delete(keys.SCHEDULES, keys.definition_key(group, tenant, name))
+    txn.put_course(tenant, name, None)
+    free_blobs(txn, definition.schedule_id, definition.spec)
+    prefix = keys.skips_prefix(group, definition.schedule_id)
+    txn.delete_range(keys.SCHEDULES, prefix, keys.prefix_end(prefix))
+    context.effects.append(ScheduleChanged(tenant, name))
+
+
+def pause_schedule(context: ApplyContext, command: PauseSchedule) -> Reply:
+    definition = load_definition(context, command.tenant, command.name)
+    if definition is None:
+        return schedule_not_found(command.name)
+    if definition.paused == command.paused:
+        return Reply(replayed=True)
+    course = load_course(context, definition)
+    if command.paused:
+        if is_next_due(context, definition, course):
+            return Reply(OCCURRENCE_DUE)
+        waiting_ms = course.next_at_ms
+        withdraw_next(context, course)
+        _pass_until_now(context, course, waiting_ms)
+    else:
+        if command.version != definition.version or is_already_created(context, definition.schedule_id, command.next):
+            return Reply(OUTDATED)
+        if command.left_out is not None:
+            record_skipped(context, definition, course, *command.left_out, int(Reason.PAUSED))
+        _pass_until_now(context, course, command.next.at_ms)
+    pause = Pause(context.time_ms, command.author.name, command.note) if command.paused else None
+    definition = replace(definition, paused=command.paused, pause=pause, version=definition.version + 1, updated_at_ms=context.time_ms)
+    _store(context, definition, course, command.next)
+    context.note(command.author, command.tenant, command.name)
+    return Reply()
+
+
+def _pass_until_now(context: ApplyContext, course: Course, waiting_ms: int) -> None:
+    """What has come by now is decided, but for an occurrence that waits for its start. What was run or cancelled ahead of its time stays
+    so."""
+    until_ms = context.stamp_ms if waiting_ms == -1 else min(context.stamp_ms, waiting_ms - 1)
+    course.decided_ms = max(course.decided_ms, until_ms)
+
+
+def rezone(context: ApplyContext, command: Rezone) -> Reply:
+    """The waiting occurrence at its instant by other time-zone data; only a newer version is proposed, so nodes take no turns."""
+    definition, course = load_at_version(context, command.tenant, command.name, command.version)
+    if definition is None or course is None or course.next_at_ms != command.at_ms or definition.paused:
+        return Reply(OUTDATED)
+    following = command.next
+    if following.at_ms == course.next_at_ms:
+        course.zone_version, course.zone_digest = following.zone_version, following.zone_digest
+        context.txn.put_course(command.tenant, command.name, course)
+        return Reply(replayed=True)
+    if is_already_created(context, definition.schedule_id, following):
+        return Reply(OUTDATED)
+    withdraw_next(context, course)
+    insert_next(context, definition, course, following)
+    return Reply()

@@ -1,0 +1,144 @@
+"""Commands by which a user starts a run of a schedule, or runs, moves or cancels a run that is still waiting."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from wheelsched.engine import flows
+from wheelsched.engine.blobs import refuse_old_blobs
+from wheelsched.engine.context import ApplyContext, created_again
+from wheelsched.engine.quotas import count_due
+from wheelsched.engine.schedules.common import (
+    BUFFERED,
+    FREE,
+    MANUAL,
+    NEXT,
+    OUTDATED,
+    SET,
+    load_course,
+    load_definition,
+    schedule_not_found,
+    schedule_of_run,
+)
+from wheelsched.engine.schedules.next_occurrence import insert_successor, is_valid_successor, take_next
+from wheelsched.engine.schedules.overlap import admit_manual_run, count_again, reject_manual_run, run_ended
+from wheelsched.engine.schedules.runs import assign_interval, create_run, note_started, rewrite_rows
+from wheelsched.model.commands import Reply, RunNow, StartRun
+from wheelsched.model.flows import is_flow
+from wheelsched.model.rows import JobState, decode_spec, encode_spec
+from wheelsched.model.schedules import Run, Successor
+
+
+def start_run(context: ApplyContext, command: StartRun) -> Reply:
+    """A run now, or at a time of its own."""
+    if (existing := context.txn.state(command.job_id)) is not None:
+        return created_again(existing, command.fingerprint)
+    definition = load_definition(context, command.tenant, command.name)
+    if definition is None:
+        return schedule_not_found(command.name)
+    course = load_course(context, definition)
+    if command.payload is not None:
+        spec = encode_spec(replace(decode_spec(definition.spec), payload_ref=command.payload_ref))
+        if refusal := refuse_old_blobs(context.stamp_ms, spec, before=definition.spec):
+            return refusal
+        definition = replace(definition, spec=spec)
+    at_ms = command.run_at_ms if command.run_at_ms != -1 else context.stamp_ms + command.delay_ms
+    at_ms = max(at_ms, context.stamp_ms)
+    is_due = at_ms == context.stamp_ms
+    if is_due and (refusal := reject_manual_run(context, definition, course)) is not None:
+        return refusal
+    is_counted = command.minute_max and context.group_state.format >= 2
+    if is_counted and (refusal := count_due(context, command.tenant, at_ms, command.minute_max)):
+        return refusal
+    phase = admit_manual_run(context, definition, course) if is_due else SET
+    run = Run(definition.schedule_id, definition.name, -1, phase, MANUAL, from_ms=command.interval[0], to_ms=command.interval[1])
+    if command.traceparent:
+        definition = replace(definition, spec=encode_spec(replace(decode_spec(definition.spec), traceparent=command.traceparent)))
+    state = create_run(context, definition, run, command.job_id, at_ms, command.payload, fingerprint=command.fingerprint)
+    if phase != SET:
+        note_started(course, state)
+        context.txn.put_course(definition.tenant, definition.name, course)
+    return Reply(state=flows.begin_if_due(context, state))
+
+
+def run_held(context: ApplyContext, command: RunNow, before: JobState) -> Reply:
+    """`:run` of a run that is held: it starts now, and where it was the next one its successor stands."""
+    run = before.run
+    assert run is not None
+    if before.attempt:
+        return Reply(state=_run_at_once(context, command, before, replace(run, phase=count_again(context, before))))
+    definition, course = schedule_of_run(context, before)
+    if run.phase == BUFFERED and course is not None:
+        return Reply("concurrency-limit", f"an earlier run of {run.schedule} is in progress, and this run must wait for it to finish")
+    if run.phase == NEXT and not is_valid_successor(context, definition, course, before, command.successor):
+        return Reply(OUTDATED, state=before)
+    phase = FREE
+    if definition is not None and course is not None:
+        if (refusal := reject_manual_run(context, definition, course)) is not None:
+            return replace(refusal, state=before)
+        if run.phase == NEXT:
+            take_next(context, course)
+            course.decided_ms = max(course.decided_ms, run.scheduled_for_ms)
+        phase = admit_manual_run(context, definition, course)
+        if run.phase == NEXT:
+            run = assign_interval(course, run)
+    after = _run_at_once(context, command, before, replace(run, phase=phase))
+    if definition is not None and course is not None:
+        note_started(course, after)
+        if run.phase == NEXT:
+            assert command.successor is not None
+            insert_successor(context, definition, course, before, command.successor.next)
+        context.txn.put_course(definition.tenant, definition.name, course)
+    return Reply(state=flows.begin_if_due(context, after))
+
+
+def _run_at_once(context: ApplyContext, command: RunNow, before: JobState, run: Run) -> JobState:
+    after = replace(
+        before,
+        fire_at_ms=context.stamp_ms,
+        held=run.phase == BUFFERED or is_flow(before),
+        version=before.version + 1,
+        updated_at_ms=context.time_ms,
+        run=run,
+        change=command.dedup_id,
+    )
+    rewrite_rows(context, before, after)
+    context.record_event("run", before, after, actor=command.actor)
+    context.change("run", before, after)
+    return after
+
+
+def move(context: ApplyContext, before: JobState, successor: Successor | None) -> Run | None:
+    """A run gets a time of its own, at which overlap is decided; None: the command is outdated."""
+    run = before.run
+    assert run is not None
+    definition, course = schedule_of_run(context, before)
+    if course is not None and is_valid_successor(context, definition, course, before, successor):
+        run = assign_interval(course, run)  # now, for its successor may come first
+    if not take_away(context, before, successor):
+        return None
+    # It may have started, and not fired yet: it counts no more.
+    run_ended(context, before)
+    return replace(run, phase=SET)
+
+
+def take_away(context: ApplyContext, before: JobState, successor: Successor | None) -> bool:
+    """Before a held run is cancelled or moved: its place in the schedule's course is given up. False: the command is outdated."""
+    run = before.run
+    if run is None or run.phase not in (NEXT, BUFFERED):
+        return True
+    definition, course = schedule_of_run(context, before)
+    if definition is None or course is None:
+        return True
+    if run.phase == BUFFERED:
+        course.buffered = b""
+    elif not is_valid_successor(context, definition, course, before, successor):
+        return False
+    else:
+        assert successor is not None
+        take_next(context, course)
+        course.decided_ms = max(course.decided_ms, run.scheduled_for_ms)
+        course.skip_count = 0
+        insert_successor(context, definition, course, before, successor.next)
+    context.txn.put_course(definition.tenant, definition.name, course)
+    return True

@@ -1,0 +1,72 @@
+"""Maintain the one job that a schedule holds for its next occurrence (the `one_next_occurrence` invariant)."""
+
+from __future__ import annotations
+
+from wheelsched.core.ids import occurrence_id
+from wheelsched.core.invariants import invariant
+from wheelsched.engine.context import ApplyContext, placed
+from wheelsched.engine.schedules.common import NEXT, ON_TIME, is_already_created, load_run
+from wheelsched.engine.schedules.runs import create_run, uncovered_from_ms, withdraw
+from wheelsched.model.rows import JobState
+from wheelsched.model.schedules import Course, Definition, NextRun, Run, Successor
+
+
+def insert_next(context: ApplyContext, definition: Definition, course: Course, following: NextRun, *, earliest_ms: int = 0) -> None:
+    """Write the one next occurrence; there is none before."""
+    assert course.next_at_ms == -1
+    context.txn.put_course(definition.tenant, definition.name, course)
+    if following.zone_version:
+        course.zone_version, course.zone_digest = following.zone_version, following.zone_digest
+    if following.at_ms == -1:
+        return
+    job_id = occurrence_id(definition.schedule_id, following.at_ms)
+    _, fire_at_ms = placed(job_id, following.at_ms + definition.offset_ms, definition.window_ms)
+    fire_at_ms = max(fire_at_ms, earliest_ms)
+    if course.first_from_ms == -1:
+        course.first_from_ms = following.before_ms
+    from_ms = uncovered_from_ms(course, following.at_ms)  # as far as is known now: it is settled when the occurrence is decided
+    run = Run(definition.schedule_id, definition.name, following.at_ms, NEXT, ON_TIME, from_ms, following.nominal)
+    create_run(context, definition, run, job_id, fire_at_ms, None)
+    course.next_at_ms, course.next_fire_at_ms, course.next_job = following.at_ms, fire_at_ms, job_id
+
+
+def insert_successor(context: ApplyContext, definition: Definition, course: Course, before: JobState, following: NextRun) -> None:
+    """Write the occurrence that follows `before`.
+
+    If windows overlap, its own place in the window may have passed while `before` was waiting. That must not count as lateness, so
+    it is due when `before` was, at the earliest. If `before` itself was decided late, that delay still counts."""
+    earliest_ms = min(before.fire_at_ms, context.stamp_ms) if context.group_state.format >= 2 else 0
+    insert_next(context, definition, course, following, earliest_ms=earliest_ms)
+
+
+def is_valid_successor(
+    context: ApplyContext, definition: Definition | None, course: Course | None, before: JobState, successor: Successor | None
+) -> bool:
+    """Whether the successor that came with a command was computed from what is so now."""
+    return (
+        successor is not None
+        and definition is not None
+        and course is not None
+        and course.next_job == before.job_id
+        and successor.version == definition.version
+        and successor.at_ms == course.next_at_ms
+        and not is_already_created(context, definition.schedule_id, successor.next)
+    )
+
+
+def take_next(context: ApplyContext, course: Course) -> JobState:
+    """The waiting occurrence, no longer the next one."""
+    before = load_run(context, course.next_job)
+    invariant(before.run is not None and before.run.phase == NEXT, "one_next_occurrence", at_ms=course.next_at_ms)
+    course.next_at_ms, course.next_fire_at_ms, course.next_job = -1, -1, b""
+    return before
+
+
+def withdraw_next(context: ApplyContext, course: Course) -> None:
+    if course.next_at_ms != -1:
+        withdraw(context, take_next(context, course))
+
+
+def is_next_due(context: ApplyContext, definition: Definition, course: Course) -> bool:
+    """The waiting occurrence has come and was not decided yet: a change now would lose it."""
+    return not definition.paused and course.next_at_ms != -1 and course.next_fire_at_ms <= context.stamp_ms

@@ -1,0 +1,83 @@
+"""Turn the occurrences of a schedule into runs: on time, as a catch-up after downtime, or as a backfill."""
+
+from __future__ import annotations
+
+from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.schedules.common import (
+    BACKFILL,
+    BUFFER_ONE,
+    CATCH_UP,
+    FORBID,
+    ON_TIME,
+    OUTDATED,
+    REPLACE,
+    has_job,
+    is_already_created,
+    load_at_version,
+    load_definition,
+    schedule_not_found,
+)
+from wheelsched.engine.schedules.next_occurrence import insert_successor, take_next
+from wheelsched.engine.schedules.overlap import is_too_late, offer_run
+from wheelsched.engine.schedules.skips import record_skipped, skip_occurrence
+from wheelsched.model.commands import Backfill, Occur, Reply
+from wheelsched.model.schedules import LATE_ALLOWED_MS, Course, Definition, Reason
+
+
+def occur(context: ApplyContext, command: Occur) -> Reply:
+    """Decide the waiting occurrence, and with it what was missed since; insert its successor."""
+    definition, course = load_at_version(context, command.tenant, command.name, command.version)
+    if definition is None or course is None or definition.paused or course.next_at_ms != command.at_ms:
+        return Reply(OUTDATED)
+    if is_already_created(context, definition.schedule_id, command.next):
+        return Reply(OUTDATED)
+    before = take_next(context, course)
+    course.decided_ms = max(course.decided_ms, command.at_ms, command.decided_ms)
+    cause = CATCH_UP if command.missed else ON_TIME
+    runs, reason = command.runs, command.reason
+    if not command.missed and is_too_late(context, definition, before.fire_at_ms, LATE_ALLOWED_MS):
+        runs, reason = [], int(Reason.MISSED_DEADLINE)
+    if not runs or runs[0][0] != command.at_ms:
+        skip_occurrence(context, definition, course, before, command.at_ms, reason)
+    for first_ms, last_ms, count, why in command.left_out:
+        record_skipped(context, definition, course, first_ms, last_ms, count, why)
+    for place, (at_ms, nominal) in enumerate(runs):
+        state = before if at_ms == command.at_ms else None
+        if state is None and has_job(context, definition.schedule_id, at_ms):
+            continue  # a client was there first: what was missed can be backfilled before it is decided
+        if definition.overlap == REPLACE and place < len(runs) - 1:
+            skip_occurrence(context, definition, course, state, at_ms, int(Reason.REPLACED))
+        else:
+            offer_run(context, definition, course, state, at_ms, nominal, cause)
+    insert_successor(context, definition, course, before, command.next)
+    return Reply()
+
+
+def backfill(context: ApplyContext, command: Backfill) -> Reply:
+    """A run for each instant without a job, subject to overlap; `counts` says what became of them."""
+    definition, course = load_at_version(context, command.tenant, command.name, command.version)
+    if definition is None or course is None:
+        return schedule_not_found(command.name) if load_definition(context, command.tenant, command.name) is None else Reply(OUTDATED)
+    made = left_out = had = 0
+    for at_ms, from_ms, nominal in command.instants:
+        if has_job(context, definition.schedule_id, at_ms):
+            had += 1
+        elif offer_run(context, definition, course, None, at_ms, nominal, BACKFILL, from_ms=from_ms) is None:
+            left_out += 1
+        else:
+            made += 1
+    context.txn.put_course(definition.tenant, definition.name, course)
+    if made:
+        context.note(command.author, command.tenant, command.name)
+    return Reply(counts=(made, left_out, had))
+
+
+def backfill_room(definition: Definition, course: Course, wanted: int) -> int:
+    """How many of `wanted` runs a backfill would make now; `offer_run` leaves out the others."""
+    if definition.shadow:
+        return 0
+    if definition.overlap == FORBID:
+        return 0 if course.runs else min(wanted, 1)
+    if definition.overlap == BUFFER_ONE:
+        return 0 if course.buffered else min(wanted, 1 if course.runs else 2)
+    return wanted

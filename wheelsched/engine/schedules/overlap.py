@@ -1,0 +1,256 @@
+"""Enforce the overlap policy, which decides what happens to a run that comes due while an earlier run is unfinished."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from wheelsched.core.ids import occurrence_id
+from wheelsched.engine import flows
+from wheelsched.engine.context import CANCEL_REQUESTED, SCHEDULED, SKIPPED, ApplyContext, placed
+from wheelsched.engine.schedules.common import (
+    ALLOW,
+    BACKFILL,
+    BUFFER_ONE,
+    BUFFERED,
+    CATCH_UP,
+    COUNTED,
+    FORBID,
+    FREE,
+    MANUAL,
+    REPLACE,
+    SET,
+    load_definition,
+    load_run,
+    schedule_of_run,
+)
+from wheelsched.engine.schedules.runs import assign_interval, cancel_job, create_run, has_begun_as_flow, note_started, start_held
+from wheelsched.engine.schedules.skips import count_skipped, skip_job, skip_occurrence
+from wheelsched.model import keys
+from wheelsched.model.commands import Cancel, Reply
+from wheelsched.model.effects import CancelLeft, CaughtUp, JobsChanged
+from wheelsched.model.flows import is_running_flow
+from wheelsched.model.rows import JobState, is_final
+from wheelsched.model.schedules import Course, Definition, Reason, Run
+
+# Unfinished runs looked for when a schedule leaves `allow`, which keeps no account of them. From format 2 on it is also the most that
+# `Course.runs` holds: the row is rewritten at each run's end, and `replace` cancels all of them in one command.
+_ADOPTED_MAX: Final = 1_000
+# Tasks that one `replace` cancels itself: as much work as those runs, were they plain. As flows they may have 200,000.
+_REPLACED_TASKS_MAX: Final = 1_000
+# Occurrences are decided fifty at a time. A flow that begins with more tasks than this is left to its timer, which takes its turn.
+_WIDTH_AMONG_MANY: Final = 8
+
+
+def offer_set(context: ApplyContext, before: JobState) -> None:
+    """A run that was set to a time of its own is due: overlap is decided now. One that was redriven starts whatever else goes on."""
+    run = before.run
+    assert run is not None
+    definition, course = schedule_of_run(context, before)
+    if definition is None or course is None or before.attempt:
+        flows.begin_if_due(context, start_held(context, before, run, count_again(context, before)))
+        return
+    offer_run(context, definition, course, before, run.scheduled_for_ms, run.nominal, run.cause)
+    context.txn.put_course(definition.tenant, definition.name, course)
+
+
+def offer_run(
+    context: ApplyContext,
+    definition: Definition,
+    course: Course,
+    before: JobState | None,
+    at_ms: int,
+    nominal: str,
+    cause: int,
+    *,
+    from_ms: int = -1,
+    payload: bytes | None = None,
+) -> JobState | None:
+    """Start it, let it wait, or leave it out, as the overlap policy says (tests/vectors/README.md, "Offering"). None: left out."""
+    if definition.shadow and cause != MANUAL:
+        skip_occurrence(context, definition, course, before, at_ms, int(Reason.SHADOW), record=cause != BACKFILL)
+        return None
+    overlap = definition.overlap
+    if overlap == FORBID and course.runs:
+        skip_occurrence(context, definition, course, before, at_ms, int(Reason.OVERLAP), record=cause != BACKFILL)
+        return None
+    phase = FREE if overlap == ALLOW else COUNTED
+    if overlap == REPLACE:
+        _replace_runs(context, definition, course)
+    elif overlap == BUFFER_ONE and (course.runs or course.buffered):
+        _drop_late_buffered(context, definition, course)
+        if course.buffered:
+            skip_occurrence(context, definition, course, before, at_ms, int(Reason.BUFFER_FULL), record=cause != BACKFILL)
+            return None
+        phase = BUFFERED
+    if cause == CATCH_UP:
+        context.effects.append(CaughtUp())
+    run = Run(definition.schedule_id, definition.name, at_ms, phase, cause, from_ms, nominal)
+    if before is not None and before.run is not None:
+        run = replace(before.run, cause=cause)
+    is_among_many = run.phase != SET
+    if is_among_many:
+        run = assign_interval(course, run)
+    if before is None:
+        job_id, fire_at_ms = occurrence_id(definition.schedule_id, at_ms), context.stamp_ms
+        if cause == CATCH_UP and phase == BUFFERED:
+            # How late it is counts from its own time, as with one that had a job when it was missed.
+            fire_at_ms = placed(job_id, at_ms + definition.offset_ms, definition.window_ms)[1]
+        state = create_run(context, definition, run, job_id, fire_at_ms, payload)
+    else:
+        state = start_held(context, before, run, phase)
+    note_started(course, state)
+    assert state.run is not None
+    # One command may catch up or backfill a hundred runs.
+    width_max = 1 if cause in (CATCH_UP, BACKFILL) and context.group_state.format >= 2 else _WIDTH_AMONG_MANY
+    return state if is_among_many and state.run.flow_width > width_max else flows.begin_if_due(context, state)
+
+
+def reject_manual_run(context: ApplyContext, definition: Definition, course: Course) -> Reply | None:
+    if definition.overlap == FORBID and course.runs:
+        return Reply(
+            "concurrency-limit", f"a run of {definition.name} is in progress and overlap is forbid; wait for it to finish, or cancel it"
+        )
+    if definition.overlap == BUFFER_ONE and course.runs:
+        _drop_late_buffered(context, definition, course)
+        if course.buffered:
+            return Reply(
+                "concurrency-limit",
+                f"a run of {definition.name} is in progress and another is already waiting (overlap is buffer_one); retry when it has "
+                "finished",
+            )
+    return None
+
+
+def admit_manual_run(context: ApplyContext, definition: Definition, course: Course) -> int:
+    """The phase of a run that starts now and that nothing forbids."""
+    if definition.overlap == ALLOW:
+        return FREE
+    if definition.overlap == REPLACE:
+        _replace_runs(context, definition, course)
+    return BUFFERED if definition.overlap == BUFFER_ONE and course.runs else COUNTED
+
+
+def run_ended(context: ApplyContext, state: JobState) -> None:
+    """A run is finished, or postponed before it fired: it counts no more, and one that waited for it starts."""
+    run = state.run
+    assert run is not None
+    if run.flow:
+        flows.pass_slot_on(context, state)
+    if run.phase != COUNTED and state.status != SKIPPED:
+        return
+    course = context.txn.course(state.tenant, run.schedule)
+    if course is None or course.schedule_id != run.schedule_id:
+        return
+    context.txn.put_course(state.tenant, run.schedule, course)
+    if state.status == SKIPPED and course.covered_ms == run.scheduled_for_ms >= 0:
+        course.covered_ms = run.from_ms  # it was no run after all: the next one covers it
+    if state.job_id not in course.runs:
+        return
+    course.runs.remove(state.job_id)
+    if course.buffered and not course.runs:
+        definition = load_definition(context, state.tenant, run.schedule)
+        assert definition is not None
+        _start_buffered(context, definition, course)
+
+
+def redriven(context: ApplyContext, state: JobState) -> JobState:
+    """A dead run that is to run again, as it waits. It counts from its firing on, so one that is due later is held until then."""
+    assert state.run is not None
+    if state.fire_at_ms > context.stamp_ms:
+        return replace(state, held=True, run=replace(state.run, phase=SET))
+    return replace(state, run=replace(state.run, phase=count_again(context, state)))
+
+
+def count_again(context: ApplyContext, state: JobState) -> int:
+    """The phase of a run that starts whatever else goes on: it counts where the policy keeps an account."""
+    definition, course = schedule_of_run(context, state)
+    if definition is None or course is None or definition.overlap == ALLOW or _counts_too_many(context, course):
+        return FREE
+    course.runs.append(state.job_id)
+    context.txn.put_course(definition.tenant, definition.name, course)
+    return COUNTED
+
+
+def _counts_too_many(context: ApplyContext, course: Course) -> bool:
+    return len(course.runs) >= _ADOPTED_MAX and context.group_state.format >= 2
+
+
+def adopt_runs(context: ApplyContext, course: Course) -> None:
+    """Runs that were fired under `allow` and go on are counted from now on."""
+    for key in context.txn.newest(keys.SCHEDULES, keys.runs_prefix(context.group, course.schedule_id), _ADOPTED_MAX):
+        _, job_id = keys.parse_run_key(key)
+        state = context.txn.state(job_id)
+        if state is None or state.run is None or state.run.phase != FREE or is_final(state) or _counts_too_many(context, course):
+            continue
+        counted = replace(state, run=replace(state.run, phase=COUNTED))
+        context.txn.put_state(job_id, counted)
+        context.effects.append(JobsChanged("adopt", [state], [counted]))
+        course.runs.append(job_id)
+
+
+def _start_buffered(context: ApplyContext, definition: Definition, course: Course) -> None:
+    _drop_late_buffered(context, definition, course)
+    if not course.buffered:
+        return
+    before = load_run(context, course.buffered)
+    assert before.run is not None
+    course.buffered = b""
+    # It is due at the stamp: the next sweep's Fire passes it.
+    course.runs.append(before.job_id)
+    flows.begin_if_due(context, start_held(context, before, before.run, COUNTED))
+
+
+def _drop_late_buffered(context: ApplyContext, definition: Definition, course: Course) -> None:
+    if not course.buffered:
+        return
+    before = load_run(context, course.buffered)
+    assert before.run is not None
+    if before.run.cause in (MANUAL, BACKFILL):
+        return  # somebody asked for it, whatever its time, and was told that there is one
+    if is_too_late(context, definition, before.fire_at_ms, 0):
+        course.buffered = b""
+        skip_occurrence(context, definition, course, before, before.fire_at_ms, int(Reason.MISSED_DEADLINE))
+
+
+def is_too_late(context: ApplyContext, definition: Definition, due_ms: int, allowed_ms: int) -> bool:
+    deadline_ms = definition.starting_deadline_ms
+    return deadline_ms >= 0 and context.stamp_ms - due_ms > max(deadline_ms, allowed_ms)
+
+
+def _replace_runs(context: ApplyContext, definition: Definition, course: Course) -> None:
+    """Every run that is going ends now; one that was fired at this very instant does not count as started, nor does one that waits
+    for their end since the policy was `buffer_one`."""
+    going, course.runs = course.runs, []
+    if course.buffered:
+        going.append(course.buffered)
+        course.buffered = b""
+    actor, task_count = f"schedule {definition.name}", 0
+    for job_id in going:
+        before = context.txn.state(job_id)
+        if before is None or is_final(before) or context.seen(before) == CANCEL_REQUESTED:
+            continue
+        waits = before.attempt == 0 and before.status == SCHEDULED and not has_begun_as_flow(before)
+        if waits and (before.held or before.fire_at_ms == context.stamp_ms):
+            skip_job(context, before, int(Reason.REPLACED))
+            count_skipped(context, definition, course, int(Reason.REPLACED), 1, before.fire_at_ms, before.fire_at_ms)
+        elif before.run is not None and is_running_flow(before) and (task_count := task_count + before.run.flow_size) > _REPLACED_TASKS_MAX:
+            _cancel_later(context, Cancel(job_id, before.tenant, actor))
+        else:
+            cancel_job(context, before, actor=actor, detail="replaced by a later run")
+
+
+def _cancel_later(context: ApplyContext, command: Cancel) -> None:
+    """Leave a cancellation to a later entry. The row lets the next leader propose it if this one does not get to."""
+    if context.group_state.format >= 2:
+        context.txn.put(keys.SCHEDULES, keys.pending_cancel_key(context.group, command.job_id), msgspec.msgpack.encode(command))
+    context.effects.append(CancelLeft(command))
+
+
+def forget_pending_cancel(context: ApplyContext, job_id: bytes) -> None:
+    """Delete the row of `_cancel_later`, if there is one: the cancellation is being applied, whatever its outcome."""
+    key = keys.pending_cancel_key(context.group, job_id)
+    if context.group_state.format >= 2 and context.txn.get(keys.SCHEDULES, key) is not None:
+        context.txn.delete(keys.SCHEDULES, key)

@@ -1,0 +1,123 @@
+"""Create, start, cancel and withdraw the jobs of a schedule, and track the time interval that each run covers."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from wheelsched.core.invariants import invariant
+from wheelsched.engine import flows
+from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.flow_slots import slots_of
+from wheelsched.engine.purge import drop_attempts
+from wheelsched.engine.schedules.common import BACKFILL, BUFFERED, CATCH_UP, COUNTED
+from wheelsched.model.commands import Create
+from wheelsched.model.effects import JobsChanged
+from wheelsched.model.flows import awaits_slot, is_flow, is_running_flow
+from wheelsched.model.rows import JobState, decode_spec, run_instant_ms, split_job
+from wheelsched.model.schedules import Course, Definition, Run
+
+
+def uncovered_from_ms(course: Course, at_ms: int) -> int:
+    """Where the interval of an occurrence begins that is decided now. It is empty where a later one was run ahead of its time."""
+    return min(course.covered_ms if course.covered_ms >= 0 else course.first_from_ms, at_ms)
+
+
+def assign_interval(course: Course, run: Run) -> Run:
+    """An occurrence is going to run, and takes what no run has covered. A backfilled one brings its interval along, which counts only
+    where it leaves no gap."""
+    from_ms = uncovered_from_ms(course, run.scheduled_for_ms)
+    if run.cause != BACKFILL:
+        run = replace(run, from_ms=from_ms)
+    if run.from_ms <= from_ms < run.scheduled_for_ms:
+        course.covered_ms = run.scheduled_for_ms
+    return run
+
+
+def note_started(course: Course, state: JobState) -> None:
+    run = state.run
+    assert run is not None
+    if run.phase == BUFFERED:
+        course.buffered = state.job_id
+    elif run.phase == COUNTED:
+        course.runs.append(state.job_id)
+    course.last_at_ms, course.last_job = run_instant_ms(state), state.job_id
+
+
+def create_run(
+    context: ApplyContext,
+    definition: Definition,
+    run: Run,
+    job_id: bytes,
+    fire_at_ms: int,
+    payload: bytes | None,
+    *,
+    fingerprint: bytes = b"",
+) -> JobState:
+    """A job for a run, from the template. Held, unless it starts now."""
+    invariant(context.txn.state(job_id) is None, "one_job_per_occurrence", schedule=definition.name, at_ms=run.scheduled_for_ms)
+    spec = decode_spec(definition.spec)
+    payload = definition.payload if payload is None else payload
+    wanted = Create(
+        job_id,
+        definition.tenant,
+        definition.queue,
+        definition.priority,
+        -1,
+        0,
+        definition.window_ms,
+        0,
+        definition.spec,
+        payload,
+        fingerprint,
+    )
+    state = replace(context.new_job(wanted, fire_at_ms), fire_at_ms=fire_at_ms, held=run.phase <= BUFFERED, run=run)
+    if spec.graph:
+        state = flows.held(state, spec)
+    context.put_job(state, definition.spec, payload)
+    context.change("create", None, state)
+    return state
+
+
+def start_held(context: ApplyContext, before: JobState, run: Run, phase: int) -> JobState:
+    """A held run starts, or begins to wait in the buffer. One on time keeps its instant; one that comes later starts now."""
+    run = replace(run, phase=phase)
+    if phase == BUFFERED:
+        after = replace(before, run=run)
+        context.change("buffer", before, after)
+        return after
+    if run.cause == CATCH_UP or (before.run is not None and before.run.phase == BUFFERED):
+        after = rewrite_rows(context, before, replace(before, held=is_flow(before), run=run, fire_at_ms=context.stamp_ms))
+    else:
+        after = replace(before, held=is_flow(before), run=run)
+    context.txn.put_state(after.job_id, after)
+    context.effects.append(JobsChanged("fire", [before], [after]))
+    return after
+
+
+def rewrite_rows(context: ApplyContext, before: JobState, after: JobState) -> JobState:
+    spec, payload = split_job(context.job_row(before))
+    context.drop_job(before)
+    context.put_job(after, spec, payload)
+    return after
+
+
+def cancel_job(context: ApplyContext, before: JobState, *, actor: str, detail: str = "") -> JobState:
+    """Any job that has not finished, and is not being cancelled."""
+    if has_begun_as_flow(before):
+        return flows.cancel(context, before, actor=actor, detail=detail)
+    return context.cancel(before, actor=actor, detail=detail)
+
+
+def has_begun_as_flow(state: JobState) -> bool:
+    """Return whether an unfinished job is a flow that is running, or that ran before and waits to run again."""
+    return is_running_flow(state) or (awaits_slot(state) and state.first_started_at_ms > 0)
+
+
+def withdraw(context: ApplyContext, before: JobState) -> None:
+    """Its rows go, as though never made, so that the same instant can be inserted again."""
+    job_row = context.job_row(before)
+    context.drop_job(before)
+    drop_attempts(context, before)
+    if (slots := slots_of(context, before)) is not None:
+        slots.release(before)
+    context.forget("withdraw", before, job_row)
