@@ -40,6 +40,7 @@ from tests.sim.simulate_node import quiet_logs
 from wheelsched.api.forwarding import Forwarder
 from wheelsched.cluster.replication.apply import Applier
 from wheelsched.cluster.replication.leadership import LeadershipTracker
+from wheelsched.cluster.replication.log_writer import LogWriter
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.engine import fast_path
 from wheelsched.engine.context import ApplyContext
@@ -118,10 +119,9 @@ _wait = InflightProposals.wait
 _drain = RemoteClaims.drain
 
 
-def acknowledges_before_fsync(self: MultiRaft, written: Sequence[tuple[Any, Any]]) -> None:
+def acknowledges_before_fsync(self: LogWriter, written: Sequence[tuple[Any, Any]]) -> None:
     if any(ready.must_sync for _, ready in written):
-        self._written_turn += 1
-        self._sync_wanted.set()
+        self.request_sync()
     for member, ready in written:
         self._persist(member, ready)
 
@@ -301,7 +301,7 @@ def _raft(name: str) -> tuple[Patch, ...]:
 _BY_HANDLERS: Final = (fast_path, "COMPILED_RULES", None)
 
 BUGS: Final = (
-    Bug("acknowledge before fsync", ((MultiRaft, "_await_durable", acknowledges_before_fsync),), (("cluster_sim", 5), ("simulate", 20))),
+    Bug("acknowledge before fsync", ((LogWriter, "_await_durable", acknowledges_before_fsync),), (("cluster_sim", 5), ("simulate", 20))),
     Bug("vote forgotten on restart", _raft("vote forgotten on restart"), (("vectors durability", 0), ("walk", 10))),
     Bug(
         "commit of an earlier term by counting", _raft("old terms committed by count"), (("vectors replication", 0), ("plan figure_8", 20))

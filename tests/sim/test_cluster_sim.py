@@ -20,6 +20,7 @@ from tests.harness.world import ClusterBroken
 from tests.sim.cluster_sim import Profile, SeedFailed, Simulation, run_seed, run_seeds
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.leadership import LeadershipTracker
+from wheelsched.cluster.replication.log_writer import LogWriter
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.replica import ReadRound, Replica
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
@@ -77,19 +78,19 @@ def test_a_failure_prints_its_seed_and_the_command_that_replays_it(monkeypatch: 
 # ---- mutants
 
 
-class AcknowledgesBeforeTheDisk(MultiRaft):
+class AcknowledgesBeforeTheDisk(LogWriter):
     def _await_durable(self, written: Sequence[tuple[Replica, Ready]]) -> None:
         for member, ready in written:
             for message in ready.after:
-                self._outbox.setdefault(message.to, []).append((member.group, message))
+                self._outbox.add(message.to, member.group, message)
         super()._await_durable([(member, replace(ready, after=())) for member, ready in written])
 
 
-class TakesOneFsyncForAnother(MultiRaft):
+class TakesOneFsyncForAnother(LogWriter):
     """What was written while an fsync was under way is taken for covered by it."""
 
-    def _on_synced(self, turn: int) -> None:
-        super()._on_synced(self._written_turn)
+    def _on_synced(self, number: int) -> None:
+        super()._on_synced(self.written)
 
 
 class GivesEffectsToFollowers(MultiRaft):
@@ -133,13 +134,24 @@ class AppliesInTwoWrites(MultiRaft):
         self._applier._store = self.Split(self._store)
 
 
-class KeepsWhatASnapshotReplaced(MultiRaft):
+class KeepsWhatASnapshotReplaced(LogWriter):
     """Decoded counts of before are used on the rows of after."""
 
     def _put(self, member: Replica, ready: Ready, *batch: Any) -> None:
         counts = dict(member.counts)
         super()._put(member, ready, *batch)
         member.counts.update(counts)
+
+
+def with_writer(mutant: type[LogWriter]) -> type[MultiRaft]:
+    class Mutant(MultiRaft):
+        mutant_name = mutant.__name__
+
+        def __init__(self, *arguments: Any, **named: Any) -> None:
+            super().__init__(*arguments, **named)
+            self._writer.__class__ = mutant
+
+    return Mutant
 
 
 def with_leaderships(mutant: type[LeadershipTracker]) -> type[MultiRaft]:
@@ -210,13 +222,13 @@ class NeverReportsASnapshot(SnapshotTransfers):
 
 # (mutant, what it breaks, seeds known to show it: tried first, and then the others)
 MUTANTS: list[tuple[type[MultiRaft], str, Sequence[int]]] = [
-    (AcknowledgesBeforeTheDisk, "acknowledged_is_durable", [0]),
-    (TakesOneFsyncForAnother, "acknowledged_is_durable", [0]),
+    (with_writer(AcknowledgesBeforeTheDisk), "acknowledged_is_durable", [0]),
+    (with_writer(TakesOneFsyncForAnother), "acknowledged_is_durable", [0]),
     (GivesEffectsToFollowers, "effects_of_leaders_only", [0]),
     (SwallowsEffects, "memory_is_what_the_rows_say", [0]),
     (AnswersReadsByItself, "never_lost", [5, 23]),
     (AppliesInTwoWrites, "applied_agrees", [3, 12, 19]),
-    (KeepsWhatASnapshotReplaced, "applied_agrees", [6, 18, 20]),
+    (with_writer(KeepsWhatASnapshotReplaced), "applied_agrees", [6, 18, 20]),
     (with_leaderships(HasNoLease), "one_live_lease", [16, 19, 23]),
     (with_leaderships(LeasesFromTheAnswer), "one_live_lease", [16, 19, 23]),
     (with_leaderships(LeadsBeforeItKnowsAll), "never_lost", [5, 26, 36]),

@@ -131,7 +131,7 @@ async def test_the_applied_index_may_lie_far_behind_the_log() -> None:
     for _ in range(5):
         group.replicas._turn()
         await store.sync()
-        group.replicas._synced_turn = group.replicas._written_turn  # durable, and nobody hears of it
+        group.replicas._writer.synced = group.replicas._writer.written  # durable, and nobody hears of it
     assert group.created == []
     again = await Group.open(store.crash(), clock)
     assert len(check_rows(again.replicas._store, 1)) == 5 * ENTRY_COMMANDS_MAX

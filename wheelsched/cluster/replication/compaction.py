@@ -2,12 +2,58 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from wheelsched.cluster.replication.peers import Peers
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
 from wheelsched.raft import PeerState
+from wheelsched.store import Store
+from wheelsched.store.raftlog import RaftLog
+
+
+class LogCompactor:
+    """Drops old entries from the Raft logs of this node."""
+
+    def __init__(self, store: Store, raft_log: RaftLog, peers: Peers, settings: ReplicaSettings, snapshots: SnapshotTransfers) -> None:
+        self._store = store
+        self._log = raft_log
+        self._peers = peers
+        self._settings = settings
+        self._snapshots = snapshots
+
+    def compact(self, member: Replica) -> None:
+        group = member.group
+        start, held_bytes = self._log.first_index(group) - 1, self._log.bytes_held(group)
+        if not is_much(member.state.applied_index - start, held_bytes, self._settings):
+            return
+        sending = self._snapshots.wanted_from(member)
+        up_to = compacted_to(member, self._settings, start=start, held_bytes=held_bytes, sending=sending, peers=self._peers)
+        if up_to > start:
+            self._drop_entries(member, up_to)
+
+    def _drop_entries(self, member: Replica, up_to: int) -> None:
+        ranges, puts = self._log.compact(member.group, up_to)
+        self._store.write(puts, ranges)
+        member.raft.compacted(up_to)
+
+    def bound_logs(self, members: Collection[Replica]) -> None:
+        """Logs are kept for members that are behind; all together have a bound, or one node that is away fills the disks of the others.
+        Past it the longest ones lose their older half, and who needed that gets a snapshot."""
+        excess = sum([self._log.bytes_held(member.group) for member in members])
+        excess -= min(self._settings.log_bytes_max, self._store.statistics().disk_free_bytes // 10)
+        if excess <= 0:
+            return
+        for member in sorted(members, key=lambda member: -self._log.bytes_held(member.group)):
+            start, held = self._log.first_index(member.group) - 1, self._log.bytes_held(member.group)
+            up_to = half_of(member, start)
+            if up_to > start and member.installation is None:
+                self._drop_entries(member, up_to)
+                self._snapshots.on_shortened(member.group, up_to)
+                excess -= held - self._log.bytes_held(member.group)
+            if excess <= 0:
+                return
 
 
 def is_much(count: int, held_bytes: int, settings: ReplicaSettings) -> bool:
@@ -19,7 +65,7 @@ def compacted_to(member: Replica, settings: ReplicaSettings, *, start: int, held
     """Return the index up to which entries may be dropped, or `start` (where the log begins now) to drop none.
 
     The older half of the applied entries goes once there are many; the other half serves peers that lag a little. Entries that a
-    member still needs are kept for as long as all logs together have room (`MultiRaft._bound_logs`), because the alternative is a
+    member still needs are kept for as long as all logs together have room (`LogCompactor.bound_logs`), because the alternative is a
     snapshot of the whole group:
 
     - A leader keeps what a peer lacks, whether that peer answers or not, unless the log no longer reaches back to it.

@@ -16,22 +16,21 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import cached_property
 
-import structlog
-
-from wheelsched.cluster.replication.apply import Applier, EffectSink, PendingEntry
-from wheelsched.cluster.replication.checksums import ChecksumNote, compare, note_of, read_note
-from wheelsched.cluster.replication.compaction import compacted_to, half_of, is_much
+from wheelsched.cluster.replication.apply import Applier, EffectSink
+from wheelsched.cluster.replication.apply_queue import ApplyQueue
+from wheelsched.cluster.replication.compaction import LogCompactor
 from wheelsched.cluster.replication.conf_change import check_change
 from wheelsched.cluster.replication.fast_path import by_group
 from wheelsched.cluster.replication.leadership import LeadershipTracker
-from wheelsched.cluster.replication.peers import Peers
+from wheelsched.cluster.replication.log_writer import LogWriter
+from wheelsched.cluster.replication.peers import Outbox, Peers
 from wheelsched.cluster.replication.proposal_queue import ProposalQueues, fail_all
 from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, Batch, Proposal, ProposalRun, command_bytes
 from wheelsched.cluster.replication.recovery import load_member
 from wheelsched.cluster.replication.removal import LOOK_MS, ReplicaRemoval, is_farewell
-from wheelsched.cluster.replication.replica import ConfigurationChange, ReadRound, Replica
+from wheelsched.cluster.replication.replica import ConfigurationChange, Replica
 from wheelsched.cluster.replication.settings import GroupStatus, PeerProgress, ReplicaSettings
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
 from wheelsched.core.clock import Clock, Rng
@@ -39,46 +38,27 @@ from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX
 from wheelsched.engine import JobCache
 from wheelsched.model.command_traits import NEEDS_LEASE
-from wheelsched.model.commands import AnyCommand, Complete, Create, decode_entry, entry_format
+from wheelsched.model.commands import AnyCommand, Complete, Create
 from wheelsched.model.effects import Effect
-from wheelsched.model.formats import NEWEST_FORMAT
-from wheelsched.model.keys import META_GROUP, RAFT_LOG, RAFT_META
+from wheelsched.model.keys import META_GROUP
 from wheelsched.model.rows import GroupState
-from wheelsched.raft import (
-    AnyMessage,
-    Append,
-    Change,
-    ChangeKind,
-    Configuration,
-    Entry,
-    EntryKind,
-    InstallSnapshot,
-    PreVoteRequest,
-    Ready,
-    Verdict,
-    decode_change,
-    is_sound,
-)
+from wheelsched.raft import AnyMessage, Append, Change, ChangeKind, Configuration, InstallSnapshot, PreVoteRequest, Verdict, is_sound
 from wheelsched.store import Store
-from wheelsched.store.format import add_directory_format, directory_format
-from wheelsched.store.raftlog import Puts, RaftLog, Ranges
+from wheelsched.store.raftlog import RaftLog
 
 __all__ = ["MultiRaft", "ReplicaSettings"]
 
-log = structlog.get_logger()
 
 # The loop never starves sockets and timers: what is left is first in the next turn.
 MESSAGES_A_TURN_MAX, DRAIN_BUDGET_MS = 1_000, 5
-APPLY_BUDGET_MS = 5
 # From so many commands on the node is busy (a Fire with its Claim are two), and waits so long at most for more: 3 to 8 % less CPU.
 GATHER_FROM, GATHER_MS = 3, 3
+GATHER_PASSES_MAX = 8
 # Turns written and not durable. Behind a disk that slow nothing is taken any more, heartbeats included.
 TURNS_UNSYNCED_MAX = 8
 INBOUND_MESSAGES_MAX = 20_000
 # No proposals for a group that is so far behind in applying.
 APPLY_BACKLOG_MAX = 20_000
-# A pass takes what the one before made possible without an fsync: an election without rivals takes three.
-PASSES_MAX = 8
 STOP_WAIT_MS = 2_000
 
 
@@ -116,34 +96,58 @@ class MultiRaft:
         self.settings = settings or ReplicaSettings()
         self._store = store
         self._log = raft_log
-        self._directory_format = directory_format(store)
         self._clock = clock
         self._peers = peers
         self._on_effects = on_effects
         self._on_replaced = on_replaced
-        self._on_commit_ms = on_commit_ms
         self._commands_max = commands_max
         self._members = {group: load_member(store, raft_log, group, node_id, self.settings, rng, first_configuration) for group in groups}
         self._is_alone = all(member.is_alone() for member in self._members.values())
         self._applier = Applier(store, raft_log, on_effects=self._give_effects, digest_window=self.settings.digest_window)
+        self._dirty: dict[Replica, None] = {}  # replicas whose Raft core may have work, as an ordered set
+        self._wake = asyncio.Event()
+        self._outbox = Outbox(peers)
         self._inboxes = ProposalQueues()
         self._leaderships = LeadershipTracker(clock, self.settings, self._inboxes, self._touch, on_lead, on_follow)
         self._snapshots = SnapshotTransfers(store, raft_log, peers, self.settings, self._touch, self._take_in)
-        self._leaving = ReplicaRemoval(store, raft_log, self.settings, rng, self._send, self._on_left)
+        self._removal = ReplicaRemoval(store, raft_log, self.settings, rng, self._outbox.add, self._on_left)
+        self._compactor = LogCompactor(store, raft_log, peers, self.settings, self._snapshots)
+        self._committed = ApplyQueue(
+            self._applier,
+            raft_log,
+            clock,
+            self.settings,
+            self._inboxes,
+            self._removal,
+            self._compactor,
+            dirty=self._dirty,
+            touch=self._touch,
+            review=self._review,
+            on_configuration=self._on_configuration,
+        )
+        self._writer = LogWriter(
+            store,
+            raft_log,
+            clock,
+            self.settings,
+            tuple(self._members.values()),
+            outbox=self._outbox,
+            snapshots=self._snapshots,
+            leaderships=self._leaderships,
+            committed=self._committed,
+            job_cache=self.job_cache,
+            dirty=self._dirty,
+            wake=self._wake,
+            review=self._review,
+            on_replaced=on_replaced,
+            on_commit_ms=on_commit_ms,
+        )
         self._look_ticks = max(LOOK_MS // self.settings.tick_ms, 1)
         self._inbound: deque[tuple[Replica, AnyMessage]] = deque()
-        self._outbox: dict[int, list[tuple[int, AnyMessage]]] = {}
-        self._dirty: dict[Replica, None] = {}  # whose core may have work
-        self._to_apply: deque[PendingEntry] = deque()
-        self._wake = asyncio.Event()
         self._idle = asyncio.Event()
         self._idle.set()
-        self._sync_wanted = asyncio.Event()
         self._tick_due = False
         self._tick_count = 0
-        self._written_turn = self._synced_turn = 0  # turns that need an fsync
-        self._cut_turn = 0  # the last of them that holds entries cut here
-        self._sync_started_ms: int | None = None
         self._stopping = False
         self._stop_at_ms = 0
         self.fires_along = True
@@ -156,10 +160,10 @@ class MultiRaft:
         turns out to be. Returns the number of entries."""
         for member in self._members.values():
             self._dirty[member] = None
-        self._collect()
-        count = len(self._to_apply)
-        while self._to_apply:
-            self._apply_next()
+        self._writer.collect()
+        count = len(self._committed.entries)
+        while self._committed.entries:
+            self._committed.apply_next()
         for member in self._members.values():
             if member.is_alone():
                 member.raft.campaign()  # there is nobody to wait for
@@ -178,9 +182,7 @@ class MultiRaft:
 
     async def _turn_and_sync(self) -> None:
         self._turn()
-        turn = self._written_turn
-        await self._store.sync()
-        self._on_synced(turn)
+        await self._writer.sync_now()
 
     # ---- what others ask
 
@@ -309,7 +311,7 @@ class MultiRaft:
             if member is None or not self._is_fit(node, group, message) or len(self._inbound) >= INBOUND_MESSAGES_MAX:
                 self.dropped_count += 1
             elif type(message) is InstallSnapshot:
-                self._leaving.hear(member, message)
+                self._removal.hear(member, message)
                 self._touch(member)
             else:
                 self._take_in(member, message)
@@ -421,7 +423,7 @@ class MultiRaft:
         # What the start wrote, a snapshot that was installed again above all, the cores take for durable: peers will hear of it.
         await self._store.sync()
         async with asyncio.TaskGroup() as tasks:
-            helpers = [tasks.create_task(self._sync(), name="replicas sync"), tasks.create_task(self._tick(), name="replicas tick")]
+            helpers = [tasks.create_task(self._writer.run(), name="replicas sync"), tasks.create_task(self._tick(), name="replicas tick")]
             try:
                 await self._run_turns()
             finally:
@@ -444,8 +446,8 @@ class MultiRaft:
     async def _gather(self) -> None:
         """Where all there is to do is to cut entries, and calls keep coming, let them come first: fewer entries are less work."""
         until_ms, count = self._clock.mono_ms() + GATHER_MS, 0
-        for _ in range(PASSES_MAX):
-            if self._to_apply or self._inbound or self._cut_turn > self._synced_turn:
+        for _ in range(GATHER_PASSES_MAX):
+            if self._committed.entries or self._inbound or self._writer.proposed > self._writer.synced:
                 return
             if self._inboxes.count == count or self._clock.mono_ms() >= until_ms:
                 return
@@ -456,7 +458,7 @@ class MultiRaft:
     def _turn(self) -> None:
         """Everything that can be done without waiting for the disk."""
         self.turn_count += 1
-        is_open = self._written_turn - self._synced_turn < TURNS_UNSYNCED_MAX
+        is_open = self._writer.written - self._writer.synced < TURNS_UNSYNCED_MAX
         if is_open:
             self._step_messages()
             if self._tick_due:
@@ -466,18 +468,18 @@ class MultiRaft:
                 if member.reads:
                     self._leaderships.ask_reads(member)
             self._cut_entries()
-            self._collect()
-            self._copy_snapshots()
-        self._apply()
-        self._flush()
+            self._writer.collect()
+            self._writer.copy_snapshots()
+        self._committed.apply_some()
+        self._outbox.flush()
         # Behind a slow disk the end of its fsync wakes the loop, not what waits for that.
-        if self._to_apply or (is_open and (self._dirty or self._snapshots.installing or self._inbound)):
+        if self._committed.entries or (is_open and (self._dirty or self._snapshots.installing or self._inbound)):
             self._wake.set()
         if self._is_idle():
             self._idle.set()
 
     def _is_idle(self) -> bool:
-        return self._inboxes.is_empty and not self._to_apply
+        return self._inboxes.is_empty and not self._committed.entries
 
     async def _tick(self) -> None:
         tick_ms = self.settings.tick_ms
@@ -493,18 +495,6 @@ class MultiRaft:
             self._wake.set()
             next_ms += tick_ms * (1 + late_ms // tick_ms)  # missed ticks are dropped, the rhythm is kept
 
-    async def _sync(self) -> None:
-        """One fsync after the other, each for all that was written before it began."""
-        while True:
-            await self._sync_wanted.wait()
-            self._sync_wanted.clear()
-            turn = self._written_turn
-            started_ms = self._sync_started_ms = self._clock.mono_ms()
-            await self._store.sync()
-            self._sync_started_ms = None
-            self._on_synced(turn)
-            self._on_commit_ms(self._clock.mono_ms() - started_ms)
-
     async def wait_idle(self) -> None:
         """Return when everything proposed so far has been applied, or lost."""
         await self._idle.wait()
@@ -519,7 +509,7 @@ class MultiRaft:
         """Take nothing more, and tell everybody who still waits that the outcome is unknown."""
         self._stopping = self._snapshots.is_closed = True
         unknown = OutcomeUnknown("the node stopped before the write was durable; retry with the same idempotency key")
-        for item in self._to_apply:
+        for item in self._committed.entries:
             fail_all(item.proposals, unknown)
         for member in self._members.values():
             self._inboxes.clear(member, unknown)
@@ -543,7 +533,7 @@ class MultiRaft:
             member, message = inbound.popleft()
             if member.left is None and type(message) is not PreVoteRequest:
                 member.raft.step(message)
-            elif (admitted := self._leaving.admit(member, message)) is not None:
+            elif (admitted := self._removal.admit(member, message)) is not None:
                 member.raft.step(admitted)
             self._dirty[member] = None
             if type(message) is InstallSnapshot:
@@ -566,17 +556,16 @@ class MultiRaft:
             self._leaderships.review(member)
             self._leaderships.count_lost(member)
         if self._tick_count % self._look_ticks == 0:
-            self._leaving.look(self._members.values(), now_ms, self._is_at_work)
-            self._bound_logs()
+            self._removal.look(self._members.values(), now_ms, self._is_at_work)
+            self._compactor.bound_logs(self._members.values())
 
     def _is_at_work(self, member: Replica) -> bool:
         """Whether its rows are read or written by what is under way."""
-        return bool(self._snapshots.sending_from(member.group)) or any(item.member is member for item in self._to_apply)
+        return bool(self._snapshots.sending_from(member.group)) or any(item.member is member for item in self._committed.entries)
 
     def _on_left(self, member: Replica) -> None:
         self.job_cache.clear()
-        self._written_turn += 1
-        self._sync_wanted.set()
+        self._writer.request_sync()
         self._leaderships.review(member)
         self._on_replaced(member.group)
 
@@ -585,7 +574,7 @@ class MultiRaft:
         busy = self._inboxes.busy
         if not busy:
             return
-        stamp_ms, is_level_with_disk = self._clock.wall_ms(), self._cut_turn <= self._synced_turn
+        stamp_ms, is_level_with_disk = self._clock.wall_ms(), self._writer.proposed <= self._writer.synced
         self._inboxes.busy = {}
         for group in busy:
             member = self._members[group]
@@ -603,226 +592,10 @@ class MultiRaft:
     def _may_fire(self, member: Replica) -> bool:
         return self.fires_along and self._leaderships.leads(member)
 
-    # ---- from the cores to disk and peers
+    # ---- callbacks of the components
 
-    def _collect(self) -> None:
-        """Take what the cores have, write it as one batch, and send what need not wait; again for what that made possible."""
-        for _ in range(PASSES_MAX):
-            if not self._dirty:
-                return
-            members, self._dirty = self._dirty, {}
-            taken = [(member, ready) for member in members if (ready := member.raft.take_ready()) is not None]
-            if taken:
-                self._handle(taken)
-
-    def _handle(self, taken: Sequence[tuple[Replica, Ready]]) -> None:
-        puts: Puts = {RAFT_LOG: {}, RAFT_META: {}}
-        ranges: Ranges = []
-        written = []
-        for member, ready in taken:
-            if self._directory_format < NEWEST_FORMAT:
-                self._note_format(member, ready, puts)
-            if ready.snapshot is not None:
-                self._overtake(member)
-                if self._snapshots.begin(member, ready, puts):
-                    self.job_cache.clear()  # its rows go now, and the new ones come a slice at a time
-                    continue
-            if member.installation is not None:
-                member.installation.waiting.append(ready)
-                continue
-            if ready.must_sync:
-                self._put(member, ready, puts, ranges)
-            written.append((member, ready))
-        if puts[RAFT_LOG] or puts[RAFT_META] or ranges:
-            self._store.write(puts, ranges)
-        for member, ready in taken:
-            self._let_go(member, ready)
-        self._await_durable(written)
-        self._flush()
-
-    def _note_format(self, member: Replica, ready: Ready, puts: Puts) -> None:
-        """Raise the directory's format in the batch that brings the first entry or snapshot of a newer one."""
-        formats = [entry_format(entry.payload) for entry in ready.entries if entry.kind == EntryKind.COMMANDS]
-        if ready.snapshot is not None and member.incoming is not None:
-            formats.append(member.incoming.state.format)
-        if (highest := max(formats, default=0)) > self._directory_format:
-            self._directory_format = highest
-            add_directory_format(self._store, puts, highest)
-
-    def _put(self, member: Replica, ready: Ready, puts: Puts, ranges: Ranges) -> None:
-        """The rows of one Ready that has any: a new commit index alone goes along with the next entry."""
-        group = member.group
-        if ready.snapshot is not None:
-            self._snapshots.put(member, ready, puts, ranges)
-            self.job_cache.clear()
-        assert ready.hard_state is not None
-        if ready.entries:
-            self._log.append(puts, group, ready.entries, ready.hard_state)
-        else:
-            self._log.add_hard_state(puts, group, ready.hard_state)
-
-    def _let_go(self, member: Replica, ready: Ready) -> None:
-        """What need not wait for the disk."""
-        if ready.now:
-            # A leader that can speak and not write would stay leader for ever (hashicorp/raft #503, etcd #13527).
-            is_mute = member.raft.leadership is not None and self._is_stalled()
-            for message in ready.now:
-                if type(message) is InstallSnapshot:
-                    self._snapshots.send(member, message)
-                elif not is_mute:
-                    self._outbox.setdefault(message.to, []).append((member.group, message))
-        for result in ready.reads:
-            assert isinstance(result.ctx, ReadRound)
-            self._leaderships.on_read(member, result.ctx, result.index)
-        for entry in ready.committed:
-            self._queue_committed(member, entry)
-
-    def _is_stalled(self) -> bool:
-        started_ms = self._sync_started_ms
-        return started_ms is not None and self._clock.mono_ms() - started_ms >= self.settings.election_ms
-
-    def _await_durable(self, written: Sequence[tuple[Replica, Ready]]) -> None:
-        """What needs no fsync, and has none to wait for, takes effect at once; the rest when its turn is synced."""
-        if any(ready.must_sync for _, ready in written):
-            self._written_turn += 1
-            self._sync_wanted.set()
-        for member, ready in written:
-            if ready.must_sync or member.pending:
-                member.pending.append((self._written_turn, ready))
-                if ready.entries and member.led_term:
-                    self._cut_turn = self._written_turn
-            else:
-                self._persist(member, ready)
-
-    def _on_synced(self, turn: int) -> None:
-        self._synced_turn = turn
-        for member in self._members.values():
-            pending = member.pending
-            # What needs no sync of its own waited only for those before it.
-            while pending and (pending[0][0] <= turn or not pending[0][1].must_sync):
-                self._persist(member, pending.popleft()[1])
-        self._flush()
-        self._wake.set()
-
-    def _persist(self, member: Replica, ready: Ready) -> None:
-        """A Ready is durable: what waited for that leaves now."""
-        member.raft.persisted(ready)
-        for message in ready.after:
-            self._outbox.setdefault(message.to, []).append((member.group, message))
-        if ready.snapshot is not None:
-            self._snapshots.end(member, installed=True)
-            self._on_replaced(member.group)
-        # Most others hold nothing that durability changes: heartbeats and their answers, 640 a second for 32 groups.
-        if ready.must_sync or ready.ballot is not None:
-            self._dirty[member] = None
-            self._review(member)
-
-    def _send(self, node: int, group: int, message: AnyMessage) -> None:
-        """What waits for nothing."""
-        self._outbox.setdefault(node, []).append((group, message))
-
-    def _flush(self) -> None:
-        if self._outbox:
-            outbox, self._outbox = self._outbox, {}
-            for node, messages in outbox.items():
-                self._peers.send(node, messages)
-
-    # ---- snapshots
-
-    def _overtake(self, member: Replica) -> None:
-        """What was committed before and is not applied is in the snapshot, and the rows it would change are going."""
-        unknown = OutcomeUnknown(f"group {member.group} was replaced by a snapshot during the write; retry with the same idempotency key")
-        overtaken = [item for item in self._to_apply if item.member is member]
-        if overtaken:
-            self._to_apply = deque(item for item in self._to_apply if item.member is not member)
-        for item in overtaken:
-            fail_all(item.proposals, unknown)
-        self._inboxes.fail_in_log(member.take_all_waiting(), unknown)
-
-    def _copy_snapshots(self) -> None:
-        """One slice for each group that takes a large snapshot; the last one makes it the state."""
-        for member in list(self._snapshots.installing):
-            readies = self._snapshots.copy(member)
-            if not readies:
-                continue
-            puts: Puts = {RAFT_LOG: {}, RAFT_META: {}}
-            ranges: Ranges = []
-            for ready in readies:
-                if ready.must_sync:
-                    self._put(member, ready, puts, ranges)
-            self._store.write(puts, ranges)
-            self._await_durable([(member, ready) for ready in readies])
-            self._flush()
-
-    # ---- applying
-
-    def _queue_committed(self, member: Replica, entry: Entry) -> None:
-        own, lost = member.take_waiting(entry.index, entry.term)
-        if lost:
-            self._inboxes.fail_in_log(lost, member.not_leader())
-        if own is not None:
-            self._inboxes.in_log_count -= 1
-            item = PendingEntry(member, entry.index, entry.term, own.entry, own.proposals)
-        elif entry.kind == EntryKind.COMMANDS:
-            item = PendingEntry(member, entry.index, entry.term, decode_entry(entry.payload))
-        elif entry.kind == EntryKind.CONFIGURATION:
-            item = PendingEntry(member, entry.index, entry.term, None, configure=partial(self._configure, member, entry))
-        elif (note := read_note(entry.payload)) is not None:
-            item = PendingEntry(member, entry.index, entry.term, None, check=partial(self._compare, member, note))
-        else:
-            item = PendingEntry(member, entry.index, entry.term, None)
-        self._to_apply.append(item)
-
-    def _configure(self, member: Replica, entry: Entry, puts: Puts) -> None:
-        before, is_leader = member.raft.configuration, member.raft.leadership is not None
-        configuration = member.raft.apply_conf(decode_change(entry.payload))
-        if is_leader:
-            self._leaving.tell_removed(member, before, entry.index, entry.term)
-        self._is_alone = all(each.is_alone() for each in self._members.values())
-        self._log.add_configuration(puts, member.group, configuration.encode())
-        log.info("members_changed", group=member.group, voters=configuration.voters, learners=configuration.learners)
-        change = member.change
-        if change is not None and entry.index >= change.index and not configuration.is_joint:
-            member.change = None
-            if not change.future.done():
-                change.future.set_result(configuration)
-
-    def _compare(self, member: Replica, note: ChecksumNote) -> None:
-        compare(member.group, member.state, note, self.settings.digest_window)
-        member.told_digest = max(member.told_digest, note.index)
-
-    def _note_digest(self, member: Replica) -> None:
-        """A leader tells the checksum of the window that ended last, once; where that cannot be now, after the next entry."""
-        raft, index = member.raft, member.state.checked_index
-        if raft.leadership is not None and raft.propose_note(note_of(member.state, self.settings.digest_window)) is Verdict.ACCEPTED:
-            member.told_digest = index
-            self._touch(member)
-
-    def _apply(self) -> None:
-        until_ms = self._clock.mono_ms() + APPLY_BUDGET_MS
-        while self._to_apply:
-            self._apply_next()
-            if self._clock.mono_ms() >= until_ms:
-                return
-
-    def _apply_next(self) -> None:
-        """Apply the next entry that is committed, and tell its core."""
-        item = self._to_apply[0]
-        member = item.member
-        assert isinstance(member, Replica)
-        # A leadership or lease that ended is let go of before rows change: whoever drops its memory of a group counts by the rows.
-        self._review(member)
-        self._applier.apply(item)
-        self._to_apply.popleft()
-        member.raft.applied(item.index)
-        if item.configure is not None or member.raft.configuration.is_joint:
-            self._dirty[member] = None  # the way out of a joint configuration is proposed once it is applied
-        if member.awaiting_apply:
-            member.settle_reads()
-        if member.state.checked_index > member.told_digest:
-            self._note_digest(member)
-        self._review(member)
-        self._compact(member)
+    def _on_configuration(self) -> None:
+        self._is_alone = all(member.is_alone() for member in self._members.values())
 
     def _review(self, member: Replica) -> None:
         """Look whether a leadership or lease began or ended; of a node that is alone they only begin."""
@@ -833,35 +606,3 @@ class MultiRaft:
         # Settings are every node's business: each learns them from its own replica, whoever leads the meta group.
         if self._members[group].leading or group == META_GROUP:
             self._on_effects(group, effects)
-
-    def _compact(self, member: Replica) -> None:
-        group = member.group
-        start, held_bytes = self._log.first_index(group) - 1, self._log.bytes_held(group)
-        if not is_much(member.state.applied_index - start, held_bytes, self.settings):
-            return
-        sending = self._snapshots.wanted_from(member)
-        up_to = compacted_to(member, self.settings, start=start, held_bytes=held_bytes, sending=sending, peers=self._peers)
-        if up_to > start:
-            self._drop_entries(member, up_to)
-
-    def _drop_entries(self, member: Replica, up_to: int) -> None:
-        ranges, puts = self._log.compact(member.group, up_to)
-        self._store.write(puts, ranges)
-        member.raft.compacted(up_to)
-
-    def _bound_logs(self) -> None:
-        """Logs are kept for members that are behind; all together have a bound, or one node that is away fills the disks of the others.
-        Past it the longest ones lose their older half, and who needed that gets a snapshot."""
-        excess = sum([self._log.bytes_held(group) for group in self._members])
-        excess -= min(self.settings.log_bytes_max, self._store.statistics().disk_free_bytes // 10)
-        if excess <= 0:
-            return
-        for member in sorted(self._members.values(), key=lambda member: -self._log.bytes_held(member.group)):
-            start, held = self._log.first_index(member.group) - 1, self._log.bytes_held(member.group)
-            up_to = half_of(member, start)
-            if up_to > start and member.installation is None:
-                self._drop_entries(member, up_to)
-                self._snapshots.on_shortened(member.group, up_to)
-                excess -= held - self._log.bytes_held(member.group)
-            if excess <= 0:
-                return

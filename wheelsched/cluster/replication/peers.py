@@ -38,3 +38,21 @@ class NoPeers:
 
     def is_connected(self, node: int) -> bool:
         return False
+
+
+class Outbox:
+    """Collects outgoing Raft messages of all groups, so that each peer gets them in one `send`."""
+
+    def __init__(self, peers: Peers) -> None:
+        self._peers = peers
+        self._messages: dict[int, list[tuple[int, AnyMessage]]] = {}
+
+    def add(self, node: int, group: int, message: AnyMessage) -> None:
+        """Queue a message for the next `flush`. The caller has checked that it does not have to wait for an fsync."""
+        self._messages.setdefault(node, []).append((group, message))
+
+    def flush(self) -> None:
+        if self._messages:
+            by_node, self._messages = self._messages, {}
+            for node, messages in by_node.items():
+                self._peers.send(node, messages)

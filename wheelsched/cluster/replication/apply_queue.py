@@ -1,0 +1,143 @@
+"""The queue of committed entries that wait to be applied, and the bookkeeping that follows each one."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+import structlog
+
+from wheelsched.cluster.replication.apply import Applier, PendingEntry
+from wheelsched.cluster.replication.checksums import ChecksumNote, compare, note_of, read_note
+from wheelsched.cluster.replication.compaction import LogCompactor
+from wheelsched.cluster.replication.proposal_queue import ProposalQueues, fail_all
+from wheelsched.cluster.replication.removal import ReplicaRemoval
+from wheelsched.cluster.replication.replica import Replica
+from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.core.clock import Clock
+from wheelsched.core.errors import OutcomeUnknown
+from wheelsched.model.commands import decode_entry
+from wheelsched.raft import Entry, EntryKind, Verdict, decode_change
+from wheelsched.store.raftlog import Puts, RaftLog
+
+log = structlog.get_logger()
+
+# Applying pauses after this long, so that sockets and timers are served. It resumes in the next iteration of the loop.
+APPLY_BUDGET_MS = 5
+
+
+class ApplyQueue:
+    """Applies the committed entries of all groups in order, and reports the progress to each group's Raft core.
+
+    `dirty`: the replicas whose Raft core may have work, shared with `MultiRaft`.
+    `touch(replica)`: adds a replica to `dirty` and wakes the loop.
+    `review(replica)`: checks whether a leadership or leader lease began or ended.
+    `on_configuration()`: called when a membership change has been applied.
+    """
+
+    def __init__(
+        self,
+        applier: Applier,
+        raft_log: RaftLog,
+        clock: Clock,
+        settings: ReplicaSettings,
+        inboxes: ProposalQueues,
+        removal: ReplicaRemoval,
+        compactor: LogCompactor,
+        *,
+        dirty: dict[Replica, None],
+        touch: Callable[[Replica], None],
+        review: Callable[[Replica], None],
+        on_configuration: Callable[[], None],
+    ) -> None:
+        self._applier = applier
+        self._log = raft_log
+        self._clock = clock
+        self._settings = settings
+        self._inboxes = inboxes
+        self._removal = removal
+        self._compactor = compactor
+        self._dirty = dirty
+        self._touch = touch
+        self._review = review
+        self._on_configuration = on_configuration
+        self.entries: deque[PendingEntry] = deque()
+
+    def add(self, member: Replica, entry: Entry) -> None:
+        own, lost = member.take_waiting(entry.index, entry.term)
+        if lost:
+            self._inboxes.fail_in_log(lost, member.not_leader())
+        if own is not None:
+            self._inboxes.in_log_count -= 1
+            item = PendingEntry(member, entry.index, entry.term, own.entry, own.proposals)
+        elif entry.kind == EntryKind.COMMANDS:
+            item = PendingEntry(member, entry.index, entry.term, decode_entry(entry.payload))
+        elif entry.kind == EntryKind.CONFIGURATION:
+            item = PendingEntry(member, entry.index, entry.term, None, configure=partial(self._configure, member, entry))
+        elif (note := read_note(entry.payload)) is not None:
+            item = PendingEntry(member, entry.index, entry.term, None, check=partial(self._compare, member, note))
+        else:
+            item = PendingEntry(member, entry.index, entry.term, None)
+        self.entries.append(item)
+
+    def drop_overtaken(self, member: Replica) -> None:
+        """What was committed before and is not applied is in the snapshot, and the rows it would change are going."""
+        unknown = OutcomeUnknown(f"group {member.group} was replaced by a snapshot during the write; retry with the same idempotency key")
+        overtaken = [item for item in self.entries if item.member is member]
+        if overtaken:
+            self.entries = deque(item for item in self.entries if item.member is not member)
+        for item in overtaken:
+            fail_all(item.proposals, unknown)
+        self._inboxes.fail_in_log(member.take_all_waiting(), unknown)
+
+    def apply_some(self) -> None:
+        until_ms = self._clock.mono_ms() + APPLY_BUDGET_MS
+        while self.entries:
+            self.apply_next()
+            if self._clock.mono_ms() >= until_ms:
+                return
+
+    def apply_next(self) -> None:
+        """Apply the next entry that is committed, and tell its core."""
+        item = self.entries[0]
+        member = item.member
+        assert isinstance(member, Replica)
+        # A leadership or lease that ended is let go of before rows change: whoever drops its memory of a group counts by the rows.
+        self._review(member)
+        self._applier.apply(item)
+        self.entries.popleft()
+        member.raft.applied(item.index)
+        if item.configure is not None or member.raft.configuration.is_joint:
+            self._dirty[member] = None  # the way out of a joint configuration is proposed once it is applied
+        if member.awaiting_apply:
+            member.settle_reads()
+        if member.state.checked_index > member.told_digest:
+            self._note_digest(member)
+        self._review(member)
+        self._compactor.compact(member)
+
+    def _configure(self, member: Replica, entry: Entry, puts: Puts) -> None:
+        before, is_leader = member.raft.configuration, member.raft.leadership is not None
+        configuration = member.raft.apply_conf(decode_change(entry.payload))
+        if is_leader:
+            self._removal.tell_removed(member, before, entry.index, entry.term)
+        self._on_configuration()
+        self._log.add_configuration(puts, member.group, configuration.encode())
+        log.info("members_changed", group=member.group, voters=configuration.voters, learners=configuration.learners)
+        change = member.change
+        if change is not None and entry.index >= change.index and not configuration.is_joint:
+            member.change = None
+            if not change.future.done():
+                change.future.set_result(configuration)
+
+    def _compare(self, member: Replica, note: ChecksumNote) -> None:
+        compare(member.group, member.state, note, self._settings.digest_window)
+        member.told_digest = max(member.told_digest, note.index)
+
+    def _note_digest(self, member: Replica) -> None:
+        """A leader tells the checksum of the window that ended last, once; where that cannot be now, after the next entry."""
+        raft, index = member.raft, member.state.checked_index
+        if raft.leadership is not None and raft.propose_note(note_of(member.state, self._settings.digest_window)) is Verdict.ACCEPTED:
+            member.told_digest = index
+            self._touch(member)

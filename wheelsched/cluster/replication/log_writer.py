@@ -1,0 +1,236 @@
+"""Writes what the Raft cores produce to disk, and holds back whatever must wait for the fsync.
+
+The order for each batch of `Ready` objects is what makes an acknowledgement durable:
+
+1. Write the entries, hard state and snapshots of all groups in one atomic batch.
+2. Release what does not depend on that write: `Ready.now` messages, confirmed reads and committed entries.
+3. After an fsync that began after the write, tell the core (`Raft.persisted`) and send the `Ready.after` messages.
+
+Writes continue while an fsync runs. Each one gets a number, and an fsync covers the numbers that were given out before it began.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Sequence
+
+from wheelsched.cluster.replication.apply_queue import ApplyQueue
+from wheelsched.cluster.replication.leadership import LeadershipTracker
+from wheelsched.cluster.replication.peers import Outbox
+from wheelsched.cluster.replication.replica import ReadRound, Replica
+from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
+from wheelsched.core.clock import Clock
+from wheelsched.engine import JobCache
+from wheelsched.model.commands import entry_format
+from wheelsched.model.formats import NEWEST_FORMAT
+from wheelsched.model.keys import RAFT_LOG, RAFT_META
+from wheelsched.raft import EntryKind, InstallSnapshot, Ready
+from wheelsched.store import Store
+from wheelsched.store.format import add_directory_format, directory_format
+from wheelsched.store.raftlog import Puts, RaftLog, Ranges
+
+# One pass handles the work that the previous pass made possible without an fsync. An uncontested election takes three.
+PASSES_MAX = 8
+
+
+class LogWriter:
+    """Persists the `Ready` batches of all groups on this node, with one write and one fsync shared between them.
+
+    `dirty`: the replicas whose Raft core may have work, shared with `MultiRaft`.
+    `wake`: set to make the loop of `MultiRaft` run again.
+    `review(replica)`: checks whether a leadership or leader lease began or ended.
+    `on_replaced(group)`: called when a snapshot has durably replaced the group's rows.
+    `on_commit_ms(ms)`: called with the duration of each fsync.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        raft_log: RaftLog,
+        clock: Clock,
+        settings: ReplicaSettings,
+        members: Collection[Replica],
+        *,
+        outbox: Outbox,
+        snapshots: SnapshotTransfers,
+        leaderships: LeadershipTracker,
+        committed: ApplyQueue,
+        job_cache: JobCache,
+        dirty: dict[Replica, None],
+        wake: asyncio.Event,
+        review: Callable[[Replica], None],
+        on_replaced: Callable[[int], None],
+        on_commit_ms: Callable[[float], None],
+    ) -> None:
+        self._store = store
+        self._log = raft_log
+        self._clock = clock
+        self._settings = settings
+        self._members = members
+        self._outbox = outbox
+        self._snapshots = snapshots
+        self._leaderships = leaderships
+        self._committed = committed
+        self._job_cache = job_cache
+        self._dirty = dirty
+        self._wake = wake
+        self._review = review
+        self._on_replaced = on_replaced
+        self._on_commit_ms = on_commit_ms
+        self._directory_format = directory_format(store)
+        self._sync_wanted = asyncio.Event()
+        self._sync_started_ms: int | None = None
+        self.written = 0  # number of the last write that needs an fsync
+        self.synced = 0  # number of the last write that is known to be durable
+        self.proposed = 0  # number of the last write that holds entries proposed by this node
+
+    def collect(self) -> None:
+        """Take what the cores have, write it as one batch, and send what need not wait; again for what that made possible."""
+        for _ in range(PASSES_MAX):
+            if not self._dirty:
+                return
+            members = list(self._dirty)
+            self._dirty.clear()
+            taken = [(member, ready) for member in members if (ready := member.raft.take_ready()) is not None]
+            if taken:
+                self._handle(taken)
+
+    def _handle(self, taken: Sequence[tuple[Replica, Ready]]) -> None:
+        puts: Puts = {RAFT_LOG: {}, RAFT_META: {}}
+        ranges: Ranges = []
+        written = []
+        for member, ready in taken:
+            if self._directory_format < NEWEST_FORMAT:
+                self._note_format(member, ready, puts)
+            if ready.snapshot is not None:
+                self._committed.drop_overtaken(member)
+                if self._snapshots.begin(member, ready, puts):
+                    self._job_cache.clear()  # its rows go now, and the new ones come a slice at a time
+                    continue
+            if member.installation is not None:
+                member.installation.waiting.append(ready)
+                continue
+            if ready.must_sync:
+                self._put(member, ready, puts, ranges)
+            written.append((member, ready))
+        if puts[RAFT_LOG] or puts[RAFT_META] or ranges:
+            self._store.write(puts, ranges)
+        for member, ready in taken:
+            self._let_go(member, ready)
+        self._await_durable(written)
+        self._outbox.flush()
+
+    def _note_format(self, member: Replica, ready: Ready, puts: Puts) -> None:
+        """Raise the directory's format in the batch that brings the first entry or snapshot of a newer one."""
+        formats = [entry_format(entry.payload) for entry in ready.entries if entry.kind == EntryKind.COMMANDS]
+        if ready.snapshot is not None and member.incoming is not None:
+            formats.append(member.incoming.state.format)
+        if (highest := max(formats, default=0)) > self._directory_format:
+            self._directory_format = highest
+            add_directory_format(self._store, puts, highest)
+
+    def _put(self, member: Replica, ready: Ready, puts: Puts, ranges: Ranges) -> None:
+        """The rows of one Ready that has any: a new commit index alone goes along with the next entry."""
+        group = member.group
+        if ready.snapshot is not None:
+            self._snapshots.put(member, ready, puts, ranges)
+            self._job_cache.clear()
+        assert ready.hard_state is not None
+        if ready.entries:
+            self._log.append(puts, group, ready.entries, ready.hard_state)
+        else:
+            self._log.add_hard_state(puts, group, ready.hard_state)
+
+    def _let_go(self, member: Replica, ready: Ready) -> None:
+        """What need not wait for the disk."""
+        if ready.now:
+            # A leader that can speak and not write would stay leader for ever (hashicorp/raft #503, etcd #13527).
+            is_mute = member.raft.leadership is not None and self._is_stalled()
+            for message in ready.now:
+                if type(message) is InstallSnapshot:
+                    self._snapshots.send(member, message)
+                elif not is_mute:
+                    self._outbox.add(message.to, member.group, message)
+        for result in ready.reads:
+            assert isinstance(result.ctx, ReadRound)
+            self._leaderships.on_read(member, result.ctx, result.index)
+        for entry in ready.committed:
+            self._committed.add(member, entry)
+
+    def _is_stalled(self) -> bool:
+        started_ms = self._sync_started_ms
+        return started_ms is not None and self._clock.mono_ms() - started_ms >= self._settings.election_ms
+
+    def request_sync(self) -> None:
+        """Give a number to everything that has been written so far, and ask for an fsync that covers it."""
+        self.written += 1
+        self._sync_wanted.set()
+
+    def _await_durable(self, written: Sequence[tuple[Replica, Ready]]) -> None:
+        """What needs no fsync, and has none to wait for, takes effect at once; the rest when its turn is synced."""
+        if any(ready.must_sync for _, ready in written):
+            self.request_sync()
+        for member, ready in written:
+            if ready.must_sync or member.pending:
+                member.pending.append((self.written, ready))
+                if ready.entries and member.led_term:
+                    self.proposed = self.written
+            else:
+                self._persist(member, ready)
+
+    async def run(self) -> None:
+        """One fsync after the other, each for all that was written before it began."""
+        while True:
+            await self._sync_wanted.wait()
+            self._sync_wanted.clear()
+            number = self.written
+            started_ms = self._sync_started_ms = self._clock.mono_ms()
+            await self._store.sync()
+            self._sync_started_ms = None
+            self._on_synced(number)
+            self._on_commit_ms(self._clock.mono_ms() - started_ms)
+
+    async def sync_now(self) -> None:
+        """Run one fsync and release what it covers. This is for start-up, before `run` has been started."""
+        number = self.written
+        await self._store.sync()
+        self._on_synced(number)
+
+    def _on_synced(self, number: int) -> None:
+        self.synced = number
+        for member in self._members:
+            pending = member.pending
+            # What needs no sync of its own waited only for those before it.
+            while pending and (pending[0][0] <= number or not pending[0][1].must_sync):
+                self._persist(member, pending.popleft()[1])
+        self._outbox.flush()
+        self._wake.set()
+
+    def _persist(self, member: Replica, ready: Ready) -> None:
+        """A Ready is durable: what waited for that leaves now."""
+        member.raft.persisted(ready)
+        for message in ready.after:
+            self._outbox.add(message.to, member.group, message)
+        if ready.snapshot is not None:
+            self._snapshots.end(member, installed=True)
+            self._on_replaced(member.group)
+        # Most others hold nothing that durability changes: heartbeats and their answers, 640 a second for 32 groups.
+        if ready.must_sync or ready.ballot is not None:
+            self._dirty[member] = None
+            self._review(member)
+
+    def copy_snapshots(self) -> None:
+        """One slice for each group that takes a large snapshot; the last one makes it the state."""
+        for member in list(self._snapshots.installing):
+            readies = self._snapshots.copy(member)
+            if not readies:
+                continue
+            puts: Puts = {RAFT_LOG: {}, RAFT_META: {}}
+            ranges: Ranges = []
+            for ready in readies:
+                if ready.must_sync:
+                    self._put(member, ready, puts, ranges)
+            self._store.write(puts, ranges)
+            self._await_durable([(member, ready) for ready in readies])
+            self._outbox.flush()
