@@ -469,8 +469,10 @@ class MultiRaft:
                     self._leaderships.ask_reads(member)
             self._cut_entries()
             self._writer.collect()
-            self._writer.copy_snapshots()
-        self._committed.apply_some()
+            if self._snapshots.installing:
+                self._writer.copy_snapshots()
+        if self._committed.entries:
+            self._committed.apply_some()
         self._outbox.flush()
         # Behind a slow disk the end of its fsync wakes the loop, not what waits for that.
         if self._committed.entries or (is_open and (self._dirty or self._snapshots.installing or self._inbound)):
