@@ -105,9 +105,9 @@ class Server:
                 make,
                 lambda: followed.value,
                 make_plain=partial(make, InvalidRequest("this port requires TLS; use an https:// URL")),
-                room=self._handshake_capacity,
-                greeting_s=self.arrive_s,
-                farewell_s=LINGER_S,
+                capacity=self._handshake_capacity,
+                handshake_timeout_s=self.arrive_s,
+                shutdown_timeout_s=LINGER_S,
             )
         self._listener = await self._loop.create_server(make, host, port, backlog=_BACKLOG)
         address = self._listener.sockets[0].getsockname()

@@ -55,7 +55,7 @@ class ReloadHandler:
             await self._wanted.wait()
             self._wanted.clear()
             with systemd.reloading():
-                node.files.look_soon()
+                node.files.reload_soon()
                 reload_executors()
                 await self._read_again(node)
 

@@ -1,11 +1,13 @@
-"""The real world behind the protocols: clocks, logs, settings from files, metrics, the lag of the event loop.
+"""A node's connection to the operating system: clocks, configuration files, logging, metrics and TLS.
 
-Promises: a sleeper never wakes before its instant, whatever the wall clock does (`never_early` rests on it); a fault in a
-settings file is reported with line and key, and all of them together; measuring costs the hot path less than a microsecond and no
-lock, so that nobody has a reason to leave a measurement out.
+The package guarantees three things:
 
-Read `clock.py` first. `config.py` turns YAML and environment into `core/settings.py`; `metrics.py` is what everyone counts into; `files.py`
-follows tokens and certificates under a running node, and `tls.py` is the door at both of its ports.
+- A sleep never ends early, whatever happens to the wall clock. The `never_early` invariant depends on this.
+- All errors in a configuration file are reported together, each with its line and key.
+- Recording a metric takes less than a microsecond and no lock, so hot paths can afford it.
+
+Read `clock.py` first. `config.py` builds the `Settings` of `core/settings.py` from YAML and the environment, and `metrics.py` holds the
+counters. `files.py` reloads tokens and certificates while the node runs, and `tls.py` accepts TLS connections from clients and peers.
 """
 
 from wheelsched.runtime.clock import RealClock, VirtualClock

@@ -1,4 +1,4 @@
-"""A wake-up at the very beginning of a millisecond. The loop's own timers count whole ones from now, and come up to one late."""
+"""A timer that fires at the very start of a millisecond. The event loop's own timers can be up to a millisecond late."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ _MS_NS: Final = 1_000_000
 
 @contextmanager
 def alarm(ring: Callable[[], None]) -> Iterator[Callable[[int], None]]:
-    """Gives `set(ms)`: `ring()` once the wall clock has gone on to its next millisecond so many times, instead of when it was to before.
+    """Yield a function `set_alarm(ms)` that schedules `ring()` for the `ms`-th next millisecond boundary of the wall clock.
 
-    By `timerfd`. Where there is none, and on other loops than a node's own, which may not follow real time, it never rings: whoever sets
-    it waits by the loop as well."""
+    Each call replaces the previous alarm. The alarm uses `timerfd`. It never rings if the system lacks that, or on a loop other than
+    uvloop, which may be running on virtual time. Callers must therefore set an ordinary loop timer as well.
+    """
     loop = asyncio.get_running_loop()
     libc = ctypes.PyDLL(None)  # `os` has these calls from Python 3.13 on
     is_possible = type(loop).__module__ == "uvloop" and hasattr(libc, "timerfd_create")
@@ -33,7 +34,7 @@ def alarm(ring: Callable[[], None]) -> Iterator[Callable[[int], None]]:
         libc.timerfd_settime(file, 0, setting, None)
 
     def on_readable() -> None:
-        with suppress(BlockingIOError):  # it was set anew meanwhile
+        with suppress(BlockingIOError):  # the alarm was reset after it became readable
             os.read(file, 8)
             ring()
 

@@ -1,4 +1,4 @@
-"""Clocks: the machine's; one that does not believe a leap until others confirm it; and one that stands still until it is moved."""
+"""Implementations of `Clock`: the system clock, a wrapper that ignores sudden forward leaps, and two clocks for tests."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from pathlib import Path
 
 from wheelsched.core.clock import Clock
 
-# CLOCK_BOOTTIME goes on while the machine sleeps, so a lease does not outlive a suspended laptop; where there is none (macOS,
-# whose CLOCK_MONOTONIC counts suspend anyway) the monotonic clock serves.
+# CLOCK_BOOTTIME keeps counting during suspend, so a lease does not outlive a suspended machine. macOS lacks it, but its CLOCK_MONOTONIC
+# counts suspend anyway.
 _MONO_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 _MS_NS = 1_000_000
-# The event loop's timers follow CLOCK_MONOTONIC, which stands still in suspend. Sleeping in slices bounds how late a sleeper
-# notices that the machine was away, at one wake-up a second.
+# The event loop's timers follow CLOCK_MONOTONIC, which stops during suspend. Sleeping at most a second at a time limits how late a sleeper
+# wakes after the machine resumes.
 _SLICE_NS = 1_000 * _MS_NS
 
 
 class RealClock:
-    """Wall time of the system, monotonic time that counts suspend."""
+    """The system's wall clock, and a monotonic clock that includes time spent suspended."""
 
     def wall_ms(self) -> int:
         return time.time_ns() // _MS_NS
@@ -30,40 +30,41 @@ class RealClock:
         return time.clock_gettime_ns(_MONO_CLOCK) // _MS_NS
 
     async def sleep_until(self, mono_ms: int) -> None:
-        """Return once `mono_ms()` has reached the instant, about a millisecond late at most on an idle loop; never before it.
+        """Sleep until the monotonic clock reaches `mono_ms`. This never returns early, and on an idle loop at most about 1 ms late.
 
-        Only monotonic time is looked at: a stepped wall clock neither shortens nor stretches the sleep. Who sleeps towards a wall
-        instant compares the two clocks when it wakes.
+        A step of the wall clock does not affect the sleep. A caller that waits for a wall-clock time must check it after waking.
         """
         until_ns = mono_ms * _MS_NS
-        # uvloop rounds a delay to whole milliseconds and may wake before it is over: look again, and sleep the rest.
+        # uvloop rounds a delay to whole milliseconds and may wake early, so check again and sleep for the remainder.
         while (left_ns := until_ns - time.clock_gettime_ns(_MONO_CLOCK)) > 0:  # noqa: ASYNC110 - time passes, nobody signals it
             await asyncio.sleep(min(left_ns, _SLICE_NS) / 1e9)
 
 
 class OffsetClock(RealClock):
-    """The machine's clock with its wall time moved by what a file says (whole milliseconds), looked at ten times a second: for tests of
-    what a node does when its clock is stepped, without stepping that of the machine."""
+    """The system clock with its wall time shifted by the milliseconds in a file, which is read up to ten times a second.
+
+    Tests use it to step one node's clock without changing the machine's.
+    """
 
     def __init__(self, file: Path) -> None:
         self._file = file
         self._offset_ms = 0
-        self._look_at_ms = 0
+        self._next_read_ms = 0
 
     def wall_ms(self) -> int:
         mono_ms = self.mono_ms()
-        if mono_ms >= self._look_at_ms:
-            self._look_at_ms = mono_ms + 100
-            with suppress(OSError, ValueError):  # no file, or one that is being written: as before
+        if mono_ms >= self._next_read_ms:
+            self._next_read_ms = mono_ms + 100
+            with suppress(OSError, ValueError):  # keep the old offset if the file is missing or half written
                 self._offset_ms = int(self._file.read_text())
         return super().wall_ms() + self._offset_ms
 
 
 class GuardedClock:
-    """Wall time that leaps ahead of monotonic time is not believed: it goes on by the monotonic clock until `believe` is called.
+    """A clock that ignores a sudden forward leap of the wall time until other nodes confirm it.
 
-    For a node of several: a job fired an hour early cannot be taken back, and the other nodes know better. A step back is followed at
-    once, since nothing fires early by it; so is what NTP slews.
+    After a leap, its wall time continues at the pace of the monotonic clock until `believe` is called. Cluster nodes use it because a job
+    that fires an hour early cannot be taken back. Backward steps, which fire nothing early, and NTP's gradual corrections apply at once.
     """
 
     LEAP_MS = 250
@@ -87,34 +88,39 @@ class GuardedClock:
 
     @property
     def doubted_ms(self) -> int:
-        """How far the machine's wall time is ahead of what is believed; 0 while it is believed."""
+        """The size of the unconfirmed leap: how far the system's wall time is ahead of this clock. It is 0 if there is none."""
         doubted_ms = self._clock.wall_ms() - self.wall_ms()
         return doubted_ms if doubted_ms > self.LEAP_MS else 0
 
     def machine_wall_ms(self) -> int:
-        """What the machine's wall clock shows, believed or not."""
+        """Return the system's wall time, including any unconfirmed leap."""
         return self._clock.wall_ms()
 
     def believe(self) -> None:
-        """The others confirm it: the machine's wall time counts from now on."""
+        """Accept the system's wall time from now on. Call this once other nodes have confirmed the leap."""
         self._ahead_ms = self._clock.wall_ms() - self._clock.mono_ms()
 
     def follow(self, ahead_ms: int) -> None:
-        """Before anything was fired by this clock: take the time from others, who say that theirs is `ahead_ms` (below 0) of it."""
+        """Set this clock back to the peers' time, which differs from it by the negative `ahead_ms`.
+
+        Call this only before any job has been fired by this clock.
+        """
         assert ahead_ms < 0
         self._ahead_ms += ahead_ms
 
 
 def machine_wall_ms(clock: Clock) -> int:
-    """What to tell other nodes of the time: the machine's, before any doubt. Told what each believes, nodes whose machines were all set
-    forward, as NTP does after a start with a wrong clock, would wait for each other to believe it first."""
+    """Return the wall time to report to peers: the system's, including any unconfirmed leap.
+
+    If nodes reported their guarded time and NTP stepped all their clocks forward, each would wait for the others to accept the leap first.
+    """
     return clock.machine_wall_ms() if isinstance(clock, GuardedClock) else clock.wall_ms()
 
 
 class VirtualClock:
-    """Stands still until `advance_to` moves it. Wall and monotonic time move together.
+    """A clock that moves only when told to, for tests and `wheelsched dev --clock virtual`.
 
-    For `wheelsched dev --clock virtual` and tests. One loop, one thread.
+    Wall time and monotonic time move together. Use it from one event loop only.
     """
 
     def __init__(self, start_ms: int) -> None:
@@ -136,14 +142,14 @@ class VirtualClock:
             return
         woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         heapq.heappush(self._sleepers, (wall_ms, next(self._numbers), woken))
-        # A cancelled sleeper's future is done, too: it stays in the heap and is passed over when its turn comes.
+        # A cancelled sleeper stays in the heap, and is skipped when it reaches the top because its future is done.
         await woken
 
     def advance_to(self, ms: int) -> None:
-        """Move to a wall instant and wake whoever slept until then, by instant and then by who slept first.
+        """Move to the wall time `ms` and wake the sleepers that are due, ordered by wake time and then by arrival.
 
-        They run when the caller next waits, and all see `ms`; to let each see its own instant, step by `next_wake_ms`.
-        An instant that has passed moves nothing: the clock never goes back. O(woken · log sleepers).
+        They run when the caller next awaits, and all see the time `ms`. To let each see its own wake time, advance in steps of
+        `next_wake_ms`. The clock never moves back: an earlier `ms` is ignored. The cost is O(log sleepers) per sleeper woken.
         """
         self._now_ms = max(self._now_ms, ms)
         while self._sleepers and self._sleepers[0][0] <= self._now_ms:
@@ -152,11 +158,11 @@ class VirtualClock:
                 woken.set_result(None)
 
     def advance(self, *, ms: int) -> None:
-        """Move by `ms`."""
+        """Move the clock forward by `ms` milliseconds."""
         self.advance_to(self._now_ms + ms)
 
     def next_wake_ms(self) -> int | None:
-        """The wall instant of the first sleeper; None where nobody sleeps."""
+        """Return the wall time at which the next sleeper wakes, or None if nothing is sleeping."""
         while self._sleepers and self._sleepers[0][2].done():
             heapq.heappop(self._sleepers)
         return self._sleepers[0][0] if self._sleepers else None

@@ -1,8 +1,10 @@
-"""Settings from YAML, environment and command line, later ones first; every fault at once, with its line and the way out.
+"""Loads the settings from a YAML file, the environment and the command line. Each of these overrides the one before it.
 
-YAML is read as a tree of texts and each text by the type of its key, with the same reader that environment variables go through.
-So `id: no` is a name and not a boolean, `start: 2026-11-01T00:00:00Z` an instant as written, and a fault knows its line. Tags,
-anchors and merge keys are refused: settings say what they say.
+All errors are reported together, each with its line and a remedy.
+
+The YAML file is parsed into a tree of strings, and each string is converted according to its setting's type, exactly like an environment
+variable. So `id: no` is a name and not a boolean, `start: 2026-11-01T00:00:00Z` stays as written, and every error has a line number. Tags,
+anchors and merge keys are rejected, so that a file means just what it shows.
 """
 
 from __future__ import annotations
@@ -31,8 +33,8 @@ from wheelsched.core.yaml_documents import compose, is_null, line_of
 from wheelsched.runtime.tls import client_port_context
 
 ENVIRONMENT_PREFIX: Final = "WHEELSCHED_"
-# VARIABLE=text of the addresses that Kubernetes puts into every pod for each service of its namespace. Those of one that is called
-# `wheelsched-http` look like settings, and every node that starts after it was made would refuse them.
+# Matches the VARIABLE=value pairs that Kubernetes adds to every pod for each service in its namespace. For a service named
+# `wheelsched-http` they look like misspelt settings, and would stop every later node from starting.
 _SERVICE_LINK: Final = re.compile(
     r"(?!\w*__)\w+(?:_SERVICE_(?:HOST|PORT(?:_\w+)?)=|_PORT=(?:tcp|udp|sctp)://|_PORT_\d+_(?:TCP|UDP|SCTP)(?:_(?:PROTO|PORT|ADDR))?=)"
 )
@@ -40,7 +42,7 @@ _SERVICE_LINK: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One element of a setting that is a list: its text, or its texts by name, and where it stands."""
+    """One element of a list setting. `value` is a string or a mapping of strings, and `where` is its source location for errors."""
 
     where: str
     value: str | Mapping[str, str]
@@ -66,10 +68,10 @@ class SettingKey:
 
     @property
     def bounds(self) -> str:
-        """What a value may be, in words; empty where anything may."""
+        """A description of the allowed values, or an empty string if any value is allowed."""
         match self.type:
             case inspect.LiteralType(values=values):
-                # The default first: msgspec sorts them.
+                # List the default first; msgspec has sorted the values.
                 return " or ".join(sorted(map(str, values), key=lambda value: (value != self.default, value)))
             case inspect.IntType(ge=low, le=high) if low is not None and high is not None:
                 return f"{low:,} to {high:,}"
@@ -80,11 +82,11 @@ class SettingKey:
             case inspect.BoolType():
                 return "true or false"
             case inspect.StrType(pattern=pattern) if pattern:
-                return _pattern_in_words(pattern)
+                return _describe_pattern(pattern)
             case inspect.VarTupleType(item_type=inspect.StructType(fields=fields)):
                 return f"a list of {{{', '.join(f'{item.name}: …' for item in fields)}}}"
             case inspect.VarTupleType():
-                return f"a list in which each item is {_pattern_in_words(self.item_pattern)}"
+                return f"a list in which each item is {_describe_pattern(self.item_pattern)}"
         return ""
 
     @property
@@ -93,13 +95,13 @@ class SettingKey:
 
     @property
     def item_pattern(self) -> str:
-        """Of each element of a key that is a list of texts."""
+        """The pattern that each element must match, for a setting that is a list of strings."""
         assert isinstance(self.type, inspect.VarTupleType)
         return _pattern_of(self.type.item_type)
 
     @property
     def fields(self) -> dict[str, str]:
-        """Pattern of each field by name, of a key that is a list of mappings; else empty."""
+        """The pattern for each field, by name, if the setting is a list of mappings. It is empty for any other setting."""
         if isinstance(self.type, inspect.VarTupleType) and isinstance(self.type.item_type, inspect.StructType):
             return {item.name: _pattern_of(item.type) for item in self.type.item_type.fields}
         return {}
@@ -112,7 +114,7 @@ def _pattern_of(kind: inspect.Type) -> str:
     return kind.pattern
 
 
-def _pattern_in_words(pattern: str) -> str:
+def _describe_pattern(pattern: str) -> str:
     if "http://[" in pattern:
         return "an http:// address, like http://proxy.example.org:3128"
     if "]+/[0-9]" in pattern:
@@ -147,7 +149,7 @@ def _keys() -> dict[str, SettingKey]:
     return keys
 
 
-# Dotted names of the tree's inner nodes, with what they are for.
+# The description of each section, by dotted name.
 SECTIONS: Final[dict[str, str]] = {}
 KEYS: Final = _keys()
 
@@ -155,30 +157,34 @@ KEYS: Final = _keys()
 def load_settings(
     path: Path | None = None, *, environment: Mapping[str, str] | None = None, overrides: Mapping[str, Value] | None = None
 ) -> Settings:
-    """The settings of a file (None: the defaults), of `environment` (os.environ by default) and of `overrides` (dotted keys, from
-    the command line), the later winning. Raises `SettingsError` with every fault."""
-    given = _Given(path, os.environ if environment is None else environment, overrides or {})
+    """Load and validate the settings. Raise `SettingsError` with all the errors found.
+
+    `path` is a YAML file, or None to start from the defaults.
+    `environment` overrides the file, and defaults to `os.environ`.
+    `overrides` has values from the command line, by dotted name, and overrides both.
+    """
+    given = _MergedSources(path, os.environ if environment is None else environment, overrides or {})
     settings = given.settings()
-    given.demand_none(given.faults + given.contradictions(settings))
+    given.raise_if_any(given.faults + given.contradictions(settings))
     return settings
 
 
 def check_settings(path: Path, *, environment: Mapping[str, str] | None = None, more: Check | None = None) -> Settings:
-    """As `load_settings`, and the faults of every node that the file names; where it does not say which one it is for, the first's.
+    """Load the settings, and validate them for every node in `cluster.nodes`. Raise `SettingsError` with all the errors found.
 
-    `more` adds the checks of higher layers.
+    Return the settings of the node that `node.id` names, or of the first node if it is not set. `more` adds checks from higher layers.
     """
-    given = _Given(path, os.environ if environment is None else environment, {})
+    given = _MergedSources(path, os.environ if environment is None else environment, {})
     settings = [given.settings(node.id) for node in given.settings().cluster.nodes]
     if given.names_node or not settings:
         settings.insert(0, given.settings())
     faults = [fault for each in settings for fault in given.contradictions(each, more)]
-    given.demand_none(given.faults + list(dict.fromkeys(faults)))
+    given.raise_if_any(given.faults + list(dict.fromkeys(faults)))
     return settings[0]
 
 
-class _Given:
-    """What all sources say, the later winning. `faults`: what is none, whatever the rest says."""
+class _MergedSources:
+    """The merged values of all sources, and where each came from. `faults` has the errors that are evident from a single value."""
 
     def __init__(self, path: Path | None, environment: Mapping[str, str], overrides: Mapping[str, Value]) -> None:
         self.faults: list[Fault] = []
@@ -188,7 +194,7 @@ class _Given:
         for source in (_from_file(path, self.faults), _from_environment(environment, self.faults), _from_overrides(overrides)):
             for where, name, text in source:
                 value = _read_value(KEYS[name], text)
-                if isinstance(value, _Refusal):
+                if isinstance(value, _Invalid):
                     self.faults.append(Fault(where, value.text))
                     continue
                 self._values[name], self._origins[name] = value, where
@@ -196,7 +202,7 @@ class _Given:
                     self._origins |= {f"{name}[{number}]": row.where for number, row in enumerate(value)}
 
     def settings(self, node_id: str = "") -> Settings:
-        """`node_id` stands in for the one that is given."""
+        """Build the settings. A non-empty `node_id` replaces the configured `node.id`."""
         values = self._values | ({"node.id": node_id} if node_id else {})
         return _with_own_address(_build(values), values)
 
@@ -208,35 +214,35 @@ class _Given:
         found = [*_contradictions(settings), *(more(settings) if more else ())]
         return [Fault(self._origins.get(name, self._default_origin), message) for name, message in found]
 
-    def demand_none(self, faults: list[Fault]) -> None:
+    def raise_if_any(self, faults: list[Fault]) -> None:
         if faults:
-            raise SettingsError(sorted(faults, key=_place))
+            raise SettingsError(sorted(faults, key=_line_order))
 
 
-def _place(fault: Fault) -> tuple[bool, int]:
+def _line_order(fault: Fault) -> tuple[bool, int]:
     line = fault.where.rpartition(":")[2]
     return (not line.isdigit(), int(line) if line.isdigit() else 0)
 
 
 def data_dir(settings: Settings) -> Path:
-    """Where this node keeps its data."""
+    """Return this node's data directory, with `{id}` replaced by the node's id."""
     return Path(settings.node.data_dir.replace("{id}", settings.node.id))
 
 
 def reference_yaml() -> str:
-    """Every setting with its default, what it is for and what it may be: the text of `conf/reference.yaml`."""
+    """Return the text of `conf/reference.yaml`, which lists every setting with its default, description and allowed values."""
     lines = [
         "# Every wheelsched setting with its default. Generated by `wheelsched config reference > conf/reference.yaml`.",
         "# Omit the settings that you do not change. Environment variables override the file: WHEELSCHED_HTTP__PORT=9000",
         "# (or WHEELSCHED_HTTP_PORT) sets http.port, and WHEELSCHED_HTTP__PORT_FILE reads the value from a file.",
     ]
-    told: set[str] = set()
+    sections_written: set[str] = set()
     for key in KEYS.values():
         *sections, last = key.name.split(".")
         for depth in range(1, len(sections) + 1):
             section = ".".join(sections[:depth])
-            if section not in told:
-                told.add(section)
+            if section not in sections_written:
+                sections_written.add(section)
                 indent = "  " * (depth - 1)
                 lines += [""] if depth == 1 else [f"{indent}# {SECTIONS[section]}"]
                 lines.append(f"{indent}{sections[depth - 1]}:")
@@ -254,7 +260,7 @@ def _yaml_text(value: Value) -> str:
     return f'"{value}"' if isinstance(value, str) and not value[:1].isalnum() else str(value)
 
 
-# Sources: each gives (where, dotted name, text) of the keys that exist and notes a fault for those that do not.
+# Sources. Each yields (location, dotted name, value) for the settings that it sets, and records an error for an unknown name.
 
 _Item = tuple[str, str, Value]
 
@@ -305,7 +311,7 @@ def _items_below(node: yaml.Node, prefix: str, file: str, fault: _Fault) -> Iter
         elif name == "node.data_dir" and is_null(pair.value) and pair.value.value and Path(pair.value.value).is_dir():
             yield where, name, pair.value.value  # an earlier release took `null` or `~` as a name, and stored its data there
         elif not is_null(pair.value) or (not pair.value.value and key.default):
-            # `null` is no value. A value that is simply missing is reported, unless the default is empty too.
+            # `null` leaves a setting unset. An empty value is passed on to be reported as an error, unless the default is empty too.
             yield where, name, pair.value.value
 
 
@@ -314,50 +320,50 @@ def _shape(node: yaml.Node) -> str:
 
 
 def _rows(node: yaml.Node, key: SettingKey, file: str, fault: _Fault) -> Rows:
-    """The elements of a list, those with a fault left out."""
+    """Return the valid elements of a list setting, and report the invalid ones to `fault`."""
     if not isinstance(node, yaml.SequenceNode):
         fault(node, f"{key.name} takes {key.bounds}, not a {_shape(node)}")
         return ()
     rows = []
     fields = key.fields
     for number, element in enumerate(node.value):
-        complaints: list[tuple[yaml.Node, str]] = []
+        errors: list[tuple[yaml.Node, str]] = []
         name = f"{key.name}[{number}]"
-        value = _texts(element, name, fields, complaints) if fields else _text(element, name, key.item_pattern, complaints)
-        for place, text in complaints:
+        value = _string_fields(element, name, fields, errors) if fields else _string(element, name, key.item_pattern, errors)
+        for place, text in errors:
             fault(place, text)
-        if not complaints:
+        if not errors:
             rows.append(Row(f"{file}:{element.start_mark.line + 1}", value))
     return tuple(rows)
 
 
-def _text(node: yaml.Node, name: str, pattern: str, complaints: list[tuple[yaml.Node, str]]) -> str:
+def _string(node: yaml.Node, name: str, pattern: str, errors: list[tuple[yaml.Node, str]]) -> str:
     if not isinstance(node, yaml.ScalarNode):
-        complaints.append((node, f"{name} takes one value, not a {_shape(node)}"))
+        errors.append((node, f"{name} takes one value, not a {_shape(node)}"))
         return ""
     text: str = node.value
     if not re.search(pattern, text):
-        complaints.append((node, f"{name} {text!r} is not {_pattern_in_words(pattern)}"))
+        errors.append((node, f"{name} {text!r} is not {_describe_pattern(pattern)}"))
     return text
 
 
-def _texts(element: yaml.Node, name: str, fields: Mapping[str, str], complaints: list[tuple[yaml.Node, str]]) -> dict[str, str]:
+def _string_fields(element: yaml.Node, name: str, fields: Mapping[str, str], errors: list[tuple[yaml.Node, str]]) -> dict[str, str]:
     texts: dict[str, str] = {}
-    for dotted, pair in _pairs(element, f"{name}.", lambda node, text: complaints.append((node, text))):
+    for dotted, pair in _pairs(element, f"{name}.", lambda node, text: errors.append((node, text))):
         field = dotted.removeprefix(f"{name}.")
         pattern = fields.get(field)
         if pattern is None:
-            complaints.append((pair.key, f"{dotted} is not a setting; {_nearest(field, tuple(fields))}"))
+            errors.append((pair.key, f"{dotted} is not a setting; {_nearest(field, tuple(fields))}"))
         else:
-            texts[field] = _text(pair.value, dotted, pattern, complaints)
+            texts[field] = _string(pair.value, dotted, pattern, errors)
     missing = [field for field in fields if field not in texts]
-    if missing and not complaints:
-        complaints.append((element, f"{name} is missing {' and '.join(missing)}; it needs {', '.join(fields)}"))
+    if missing and not errors:
+        errors.append((element, f"{name} is missing {' and '.join(missing)}; it needs {', '.join(fields)}"))
     return texts
 
 
 def _rows_of_text(key: SettingKey, text: str, where: str, faults: list[Fault]) -> Rows:
-    """A list that is given as one text, from the environment: YAML in one line."""
+    """Parse a list setting from an environment variable, which holds it as one line of YAML."""
     extras: list[str] = []
     try:
         (node,) = _compose(text, lambda _, message: extras.append(message)) or (None,)
@@ -399,7 +405,7 @@ def _pairs(node: yaml.Node, prefix: str, fault: _Fault) -> Iterator[tuple[str, _
 
 
 def _compose(text: str, complain: Callable[[int, str], None]) -> list[yaml.Node]:
-    """Return the documents that are not empty, and `complain` with the line about what YAML allows and settings do not."""
+    """Return the non-empty YAML documents. Call `complain` with the line number for each anchor, alias or tag."""
 
     def check(event: yaml.Event) -> None:
         if isinstance(event, yaml.AliasEvent) or getattr(event, "anchor", None):
@@ -417,7 +423,7 @@ def _from_environment(environment: Mapping[str, str], faults: list[Fault]) -> It
     for variable, given in sorted(environment.items()):
         if _SERVICE_LINK.match(f"{variable}={given}"):
             continue
-        # A setting whose own name ends in _FILE is meant as itself.
+        # An exact match comes first, because some settings have names that end in _FILE.
         if name := known.get(variable) or known.get(variable.removesuffix("_FILE")):
             where = f"environment {variable}"
             try:
@@ -432,7 +438,8 @@ def _from_environment(environment: Mapping[str, str], faults: list[Fault]) -> It
             value: Value = _rows_of_text(KEYS[name], text, where, faults) if KEYS[name].is_list else text
             yield where, name, value
         elif variable.startswith(sections):
-            # Other variables of the prefix are not settings (WHEELSCHED_URL, WHEELSCHED_PURE); these are meant to be.
+            # A variable that starts with a section's name is probably a misspelt setting. Others, such as WHEELSCHED_URL and
+            # WHEELSCHED_PURE, have their own uses.
             faults.append(Fault("environment", f"{variable} is not a setting; {_nearest(variable, tuple(known))}"))
 
 
@@ -450,12 +457,12 @@ def _nearest(name: str, names: tuple[str, ...]) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class _Refusal:
+class _Invalid:
     text: str
 
 
-def _read_value(key: SettingKey, given: Value) -> Value | _Refusal:
-    """The value of a key, or why it cannot be one."""
+def _read_value(key: SettingKey, given: Value) -> Value | _Invalid:
+    """Convert a value to its setting's type and check its bounds. Return the value, or the reason why it is invalid."""
     if isinstance(given, tuple):
         return given
     text = str(given).strip()
@@ -465,40 +472,40 @@ def _read_value(key: SettingKey, given: Value) -> Value | _Refusal:
         case inspect.FloatType():
             return _read_number(key, text, float, "a number")
         case inspect.BoolType():
-            # As YAML 1.1 has it, for whoever writes `yes` there by habit.
+            # Accept the spellings of YAML 1.1 too, since people write `yes` out of habit.
             known = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
-            return known.get(text.lower(), _Refusal(f"{key.name} {text!r} must be true or false"))
+            return known.get(text.lower(), _Invalid(f"{key.name} {text!r} must be true or false"))
         case inspect.LiteralType(values=values) if text not in values:
-            return _Refusal(f"{key.name} {text!r} must be {key.bounds}")
+            return _Invalid(f"{key.name} {text!r} must be {key.bounds}")
     if key.name == "clock.start":
         with suppress(ValueError):
             text = to_rfc_3339(text)
     if key.name.endswith(("_dir", "_file")):
         path = _read_path(key, text)
-        if isinstance(path, _Refusal):
+        if isinstance(path, _Invalid):
             return path
         text = path
     if not text and key.default:
-        return _Refusal(f"{key.name} is empty; set a value or remove the line (default {key.default})")
+        return _Invalid(f"{key.name} is empty; set a value or remove the line (default {key.default})")
     try:
         msgspec.convert(text, _annotated(key))
     except msgspec.ValidationError:
-        return _Refusal(f"{key.name} {text!r} is not {key.bounds}")
+        return _Invalid(f"{key.name} {text!r} is not {key.bounds}")
     return text
 
 
-def _read_path(key: SettingKey, text: str) -> str | _Refusal:
+def _read_path(key: SettingKey, text: str) -> str | _Invalid:
     """Expand `~`, and reject what looks like a variable, since it would become the name of a directory."""
     if not text.isprintable() and re.search("[\0\ud800-\udc7f\udd00-\udfff]", text):
-        return _Refusal(f"{key.name} {text!a} contains a character that no path can have")
+        return _Invalid(f"{key.name} {text!a} contains a character that no path can have")
     # Earlier releases took these names literally, so such a directory may exist and hold data. It then stays in use.
     if os.path.exists(re.sub(r"(~[^/]*|\$[^/]*).*", r"\1", text)):  # Path.exists raises for a long name
         return text
     if found := re.search(r"\$\{[^}]*\}|^\$\w+", text):
-        return _Refusal(f"{key.name} contains {found[0]}, but variables are not expanded; write the path out, or set {key.environment}")
+        return _Invalid(f"{key.name} contains {found[0]}, but variables are not expanded; write the path out, or set {key.environment}")
     path = os.path.expanduser(text)  # unlike Path.expanduser, it leaves the rest as it is
     if path.startswith("~"):
-        return _Refusal(f"{key.name} {text!r} starts with a home directory that is unknown; write the path out")
+        return _Invalid(f"{key.name} {text!r} starts with a home directory that is unknown; write the path out")
     return path
 
 
@@ -513,20 +520,20 @@ def _read_duration(key: SettingKey, text: str, kind: Callable[[float], int | flo
     return kind(value)
 
 
-def _read_number(key: SettingKey, text: str, kind: Callable[[Any], int | float], what: str) -> Value | _Refusal:
+def _read_number(key: SettingKey, text: str, kind: Callable[[Any], int | float], what: str) -> Value | _Invalid:
     try:
         value = _read_duration(key, text, kind) if text[:1].isdigit() and text[-1].isalpha() else kind(text)
     except ValueError:
-        return _Refusal(f"{key.name} {text!r} is not {what} ({key.bounds}; default {key.default})")
+        return _Invalid(f"{key.name} {text!r} is not {what} ({key.bounds}; default {key.default})")
     assert isinstance(key.type, inspect.IntType | inspect.FloatType)
     if value != value or value in (float("inf"), float("-inf")):
-        return _Refusal(f"{key.name} {text} is not a number ({key.bounds}; default {key.default})")
+        return _Invalid(f"{key.name} {text} is not a number ({key.bounds}; default {key.default})")
     if key.type.ge is not None and value < key.type.ge:
-        return _Refusal(f"{key.name} {text} is below {key.type.ge:,}; allowed: {key.bounds}")
+        return _Invalid(f"{key.name} {text} is below {key.type.ge:,}; allowed: {key.bounds}")
     if key.type.gt is not None and value <= key.type.gt:
-        return _Refusal(f"{key.name} {text} must be above {key.type.gt:g}")
+        return _Invalid(f"{key.name} {text} must be above {key.type.gt:g}")
     if key.type.le is not None and value > key.type.le:
-        return _Refusal(f"{key.name} {text} is above {key.type.le:,}; allowed: {key.bounds}")
+        return _Invalid(f"{key.name} {text} is above {key.type.le:,}; allowed: {key.bounds}")
     return value
 
 
@@ -547,7 +554,7 @@ def _build(values: Mapping[str, Value]) -> Settings:
 
 
 def _with_own_address(settings: Settings, values: Mapping[str, Value]) -> Settings:
-    """A node of a cluster listens where the others are told it is, unless `http` says otherwise (behind a proxy or a NAT)."""
+    """Default `http.host` and `http.port` to this node's address in `cluster.nodes`. They may differ behind a proxy or NAT."""
     own = own_address(settings)
     if own is None:
         return settings
@@ -557,14 +564,14 @@ def _with_own_address(settings: Settings, values: Mapping[str, Value]) -> Settin
 
 
 def _contradictions(settings: Settings) -> Iterator[tuple[str, str]]:
-    """(key, message) of what each value allows and all together do not."""
+    """Yield (setting name, message) for the errors that checking each value's type and bounds does not find."""
     groups = settings.cluster.group_count
     if groups & (groups - 1):
         below = 1 << (groups.bit_length() - 1)
         yield "cluster.group_count", f"cluster.group_count {groups} is not a power of two; use {below} or {below * 2}"
     yield from _cluster_contradictions(settings)
-    yield from _open_to_clients(settings)
-    yield from _open_to_peers(settings)
+    yield from _client_security_errors(settings)
+    yield from _peer_security_errors(settings)
     for number, text in enumerate(settings.executor.allow_networks):
         try:
             ipaddress.ip_network(text)
@@ -594,8 +601,8 @@ def _contradictions(settings: Settings) -> Iterator[tuple[str, str]]:
             yield "clock.start", f"clock.start {settings.clock.start!r} {error}"
 
 
-def _open_to_clients(settings: Settings) -> Iterator[tuple[str, str]]:
-    """What would let in anybody, or nobody."""
+def _client_security_errors(settings: Settings) -> Iterator[tuple[str, str]]:
+    """Yield errors for TLS and authentication settings that would leave the HTTP API unprotected or unusable."""
     auth, http = settings.auth, settings.http
     if http.tls.client_ca_file and not http.tls.cert_file:
         yield "http.tls.client_ca_file", "http.tls.client_ca_file requires TLS; set http.tls.cert_file"
@@ -630,7 +637,7 @@ def _open_to_clients(settings: Settings) -> Iterator[tuple[str, str]]:
 
 
 def read_admin_tokens(auth: AuthSettings) -> tuple[str, ...]:
-    """Raises ValueError, naming the setting, where the file cannot be used."""
+    """Return the tokens in `auth.admin_token_file`. Raise a `ValueError` that names the setting if the file is unusable."""
     file = auth.admin_token_file
     try:
         return tokens_of(read_bytes(file, bytes_max=SMALL_FILE_BYTES_MAX))
@@ -640,8 +647,8 @@ def read_admin_tokens(auth: AuthSettings) -> tuple[str, ...]:
         raise ValueError(f"auth.admin_token_file {file}: {error}; generate a token with `wheelsched tokens new`") from None
 
 
-def _open_to_peers(settings: Settings) -> Iterator[tuple[str, str]]:
-    """Who talks as a node may do all that a client may, and read every row."""
+def _peer_security_errors(settings: Settings) -> Iterator[tuple[str, str]]:
+    """Yield an error if other machines could reach the peer port unauthenticated. A peer can do anything and read every row."""
     cluster, listener = settings.cluster, peer_listener(settings)
     if not listener or cluster.secret_file or cluster.tls.cert_file or is_loopback(split_address(listener)[0]):
         return
@@ -701,7 +708,7 @@ def _cluster_contradictions(settings: Settings) -> Iterator[tuple[str, str]]:
 
 
 def is_loopback(host: str) -> bool:
-    """True where nobody outside this machine can reach the address."""
+    """Return True if `host` is a loopback address, which other machines cannot reach."""
     if host == "localhost":
         return True
     try:

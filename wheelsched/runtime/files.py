@@ -1,7 +1,7 @@
-"""Files that a running node follows, so that new tokens and certificates need no restart.
+"""Reloads files while a node runs, so that new tokens and certificates need no restart.
 
-A file may be unusable for a while: half of a pair was replaced, a mount is gone. That must not take a node's callers away, so the last
-content that could be used stays in force, and an error in the log says what is wrong.
+A file may be unusable for a while, for example if only one file of a key pair has been replaced, or if a mount is missing. That must not
+lock clients out, so the last valid content stays in use and the problem is logged as an error.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, Final, Generic, TypeVar
 
 import structlog
 
-LOOK_S: Final = 10.0
+POLL_INTERVAL_S: Final = 10.0
 
 T = TypeVar("T")
 
@@ -21,7 +21,10 @@ log = structlog.get_logger(__name__)
 
 
 class WatchedFile(Generic[T]):
-    """`value`: what was last made of the files without a fault. Read it anew for each use."""
+    """A value that is loaded from one or more files, and reloaded when they change.
+
+    `value` is the result of the last successful load. Read it on each use instead of keeping a copy.
+    """
 
     def __init__(self, paths: Sequence[str], make: Callable[[], T]) -> None:
         self.paths = paths
@@ -29,9 +32,12 @@ class WatchedFile(Generic[T]):
         self._seen = self._contents()
         self.value = make()
 
-    def look(self) -> Callable[[], None] | None:
-        """Read the files; what there is to do about it on the loop. May block."""
-        # Before `make`, which reads them again: what changes in between is seen next time.
+    def poll(self) -> Callable[[], None] | None:
+        """Reload the files if they have changed. This blocks, so run it on a thread.
+
+        Return a function for the event loop to call, which installs the new value or logs the error. Return None if nothing changed.
+        """
+        # Read the contents before `make` reads them again, so that the next poll notices a change in between.
         contents = self._contents()
         if contents == self._seen:
             return None
@@ -39,9 +45,9 @@ class WatchedFile(Generic[T]):
         try:
             value = self._make()
         except (OSError, ValueError) as error:
-            told = str(error)
+            reason = str(error)
             return lambda: log.error(
-                "file_unusable", files=self.paths, error=told, remedy="fix the file; its previous content is still in use"
+                "file_unusable", files=self.paths, error=reason, remedy="fix the file; its previous content is still in use"
             )
         return lambda: self._use(value)
 
@@ -54,37 +60,40 @@ class WatchedFile(Generic[T]):
 
 
 class FileWatcher:
-    """All that one node follows."""
+    """Polls all the files that a node watches."""
 
     def __init__(self) -> None:
-        self._followed: list[WatchedFile[Any]] = []
-        self._wanted = asyncio.Event()
+        self._watched: list[WatchedFile[Any]] = []
+        self._reload_requested = asyncio.Event()
 
     def follow(self, paths: Sequence[str], make: Callable[[], T]) -> WatchedFile[T]:
-        """What `make` reads from the files, now and after each change. Raises what `make` does, OSError or ValueError, the first time."""
-        followed = WatchedFile(paths, make)
-        self._followed.append(followed)
-        return followed
+        """Watch `paths`, and load a value from them with `make`, now and after each change.
 
-    def look_soon(self) -> None:
-        """Do not wait for the next look."""
-        self._wanted.set()
+        An `OSError` or `ValueError` from `make` propagates from the first load. On later loads it is only logged.
+        """
+        watched = WatchedFile(paths, make)
+        self._watched.append(watched)
+        return watched
+
+    def reload_soon(self) -> None:
+        """Make `run` check the files now, without waiting for the rest of the polling interval."""
+        self._reload_requested.set()
 
     async def run(self) -> None:
-        """Look every 10 s, until cancelled."""
+        """Check the files every `POLL_INTERVAL_S` seconds until cancelled."""
         while True:
             try:
-                async with asyncio.timeout(LOOK_S):
-                    await self._wanted.wait()
+                async with asyncio.timeout(POLL_INTERVAL_S):
+                    await self._reload_requested.wait()
             except TimeoutError:
                 pass
-            self._wanted.clear()
-            await self.look()
+            self._reload_requested.clear()
+            await self.reload()
 
-    async def look(self) -> None:
-        """Take up what changed."""
-        for followed in tuple(self._followed):
-            if act := await asyncio.to_thread(followed.look):
+    async def reload(self) -> None:
+        """Reload every watched file that has changed."""
+        for watched in tuple(self._watched):
+            if act := await asyncio.to_thread(watched.poll):
                 act()
 
 

@@ -1,4 +1,4 @@
-"""How late the event loop is: the one number that says whether a node can keep its times."""
+"""Measures event loop lag, which shows whether a node can still start jobs on time."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import asyncio
 from collections import deque
 
 INTERVAL_S = 0.05
-# 20 samples of 50 ms: "recent" is the last second, as long as admission should remember a hiccup.
+# 20 samples of 50 ms cover the last second, which is how long admission control should remember a stall.
 _SAMPLES = 20
 
 
 class LoopLag:
-    """Measures by asking to be woken every 50 ms and looking how late that was. Its owner runs `run()` as a task."""
+    """Measures how late the event loop wakes a task that sleeps for 50 ms at a time. Its owner runs `run()` as a task."""
 
     def __init__(self) -> None:
         self._recent: deque[float] = deque([0.0] * _SAMPLES, maxlen=_SAMPLES)
@@ -33,8 +33,10 @@ class LoopLag:
 
     @property
     def lag_ms(self) -> float:
-        """The largest lag of the last second, counting a sample that is overdue right now: whoever asks first after a long block
-        must not be told that all is well."""
+        """The largest lag in the last second.
+
+        It includes a sample that is overdue right now, so that the first reader after a long stall already sees that stall.
+        """
         overdue_s = 0.0
         if self._due_s is not None and self._loop is not None:
             overdue_s = self._loop.time() - self._due_s

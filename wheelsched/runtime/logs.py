@@ -1,4 +1,4 @@
-"""A node's logs: an event name and fields, to stderr, as text for people or JSON lines for collectors."""
+"""Sets up a node's logging. Each record is an event name with fields, written to stderr as text or as a line of JSON."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from wheelsched.logformat import LEVELS, configure_structlog, formatter, lasting
 
 
 def setup_logs(*, level: str = "info", format: str = "text", stream: TextIO | None = None) -> None:
-    """Configure structlog, and the standard library's loggers with it (aiohttp and asyncio write there). At the start, and
-    again where the settings changed.
+    """Configure structlog, and the standard library's logging, which aiohttp and asyncio use.
 
-    `level` and `format` are as in `settings.logging`. Afterwards `structlog.get_logger().info("event_name", field=...)` anywhere.
+    Call this at start-up, and again if `settings.logging` changes; `level` and `format` come from there. Any module can then log with
+    `structlog.get_logger().info("event_name", field=...)`.
     """
     stream = lasting(stream or sys.stderr)
     configure_structlog(LEVELS[level], format, stream)
     handler = logging.StreamHandler(stream)
     handler.setFormatter(formatter(format, stream))
-    # Other people's libraries are heard from WARNING on, unless somebody debugs.
+    # Third-party libraries log only warnings and errors, unless the level is debug.
     logging.basicConfig(level=logging.DEBUG if level == "debug" else max(LEVELS[level], logging.WARNING), handlers=[handler], force=True)

@@ -11,7 +11,12 @@ PREFIX: Final = "wheelsched_"
 
 
 class MetricFamily:
-    """`name` is without the prefix; `kind` is Prometheus' type; `labels` are in the order in which samples give their values."""
+    """The definition of one Prometheus metric.
+
+    `kind` is the Prometheus type, and `text` is the help text.
+    `name` omits the `wheelsched_` prefix.
+    `labels` are the label names, in the order in which samples give their values.
+    """
 
     def __init__(self, kind: str, name: str, text: str, *labels: str) -> None:
         self.kind = kind

@@ -1,9 +1,8 @@
-"""What a node counts, and how Prometheus reads it.
+"""A node's counters and histograms, and their rendering in Prometheus' text format. `metric_families.py` defines the metrics.
 
-The hot path adds to plain integers and lists, which become samples when somebody scrapes. (`observe` of prometheus-client takes a lock and
-several microseconds, per job more than firing it costs; a bisect and two additions take 0.2 µs.) So there is no lock, and everything is
-touched on the event loop's thread alone. A scrape may be ten thousand lines: others have their turn in between. Names, labels and meanings
-are in `families.py`.
+Hot paths add to plain integers and lists, which become samples only during a scrape. That takes 0.2 µs, whereas `observe` in
+prometheus-client takes a lock and several microseconds, more than it costs to fire a job. There is no lock, so use these objects only on
+the event loop's thread. A scrape can have ten thousand lines, so rendering pauses regularly to let other tasks run.
 """
 
 from __future__ import annotations
@@ -28,29 +27,30 @@ from wheelsched.runtime.metric_families import FAMILIES, PREFIX
 CONTENT_TYPE: Final = b"text/plain; version=0.0.4; charset=utf-8"
 QUEUE_LABELS_MAX: Final = 1_000
 OTHER: Final = ("other", "other")
-# A job takes a dozen turns of the loop to start, so a scrape must not be in each: it pauses between slices, and then works a third as long
-# as it paused, within these bounds. So it is hardly felt on a quiet node, and comes to its end on a busy one.
+# Starting a job takes a dozen event loop iterations, so a scrape must not add work to each of them. It pauses between slices, and then
+# works for a third of the time that the pause really took, within these bounds. It thus barely affects a quiet node, and still finishes on
+# a busy one.
 PAUSE_S: Final = 0.001
 SLICE_S_MIN, SLICE_S_MAX = 0.0003, 0.003
 
-# From the target of a millisecond upwards: twice to three times a step, so that p99 is read within a factor of 1.5.
+# The buckets start at the 1 ms target and grow by a factor of 2 to 3, so p99 can be estimated within a factor of 1.5.
 LATENESS_BOUNDS_S: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 30, 60, 300, 900, 3_600)
 WAIT_BOUNDS_S: Final = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1, 2, 5, 10, 20, 30, 60)
 RUN_BOUNDS_S: Final = (0.005, 0.02, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 900, 3_600, 14_400, 43_200)
 DISK_BOUNDS_S: Final = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5)
 
 LANE_LABELS: Final = tuple(lane.name.lower() for lane in Lane)
-_OF_ATTEMPTS: Final = tuple(outcome for outcome in Outcome if outcome not in (Outcome.NONE, Outcome.RUNNING))
-# RELEASED: a probe that failed, or a call that was broken off.
-_OF_CALLBACKS: Final = tuple(outcome for outcome in _OF_ATTEMPTS if outcome is not Outcome.CANCELLED)
+_ATTEMPT_OUTCOMES: Final = tuple(outcome for outcome in Outcome if outcome not in (Outcome.NONE, Outcome.RUNNING))
+# For a callback, RELEASED means a circuit breaker's probe that failed, or a request that was aborted.
+_CALLBACK_OUTCOMES: Final = tuple(outcome for outcome in _ATTEMPT_OUTCOMES if outcome is not Outcome.CANCELLED)
 
-_HEADS: Final = {name: f"# HELP {PREFIX}{name} {it.text}\n# TYPE {PREFIX}{name} {it.kind}\n".encode() for name, it in FAMILIES.items()}
-_PAIRS: Final = {name: ",".join(f'{label}="%s"' for label in family.labels) for name, family in FAMILIES.items()}
+_HEADERS: Final = {name: f"# HELP {PREFIX}{name} {it.text}\n# TYPE {PREFIX}{name} {it.kind}\n".encode() for name, it in FAMILIES.items()}
+_LABEL_TEMPLATES: Final = {name: ",".join(f'{label}="%s"' for label in family.labels) for name, family in FAMILIES.items()}
 _PROCESS: Final = ProcessCollector(registry=None)
 
 
 class Histogram:
-    """Counts by bucket and the sum, without labels."""
+    """A Prometheus histogram without labels: a count for each bucket, and the sum of all observations."""
 
     __slots__ = ("bounds", "counts", "sum")
 
@@ -61,12 +61,12 @@ class Histogram:
         self.sum = 0.0
 
     def observe(self, seconds: float) -> None:
-        # A bucket holds what is at or under its bound: bisect_left, so that a value on the bound falls into it.
+        # Bucket bounds are inclusive, so bisect_left puts a value that equals a bound into that bound's bucket.
         self.counts[bisect_left(self.bounds, seconds)] += 1
         self.sum += seconds
 
     def observe_many(self, seconds: float, count: int) -> None:
-        """`count` observations of the same value: a batch that shares one start or one fsync."""
+        """Record the same value `count` times, as for a batch of jobs that share one start time or one fsync."""
         self.counts[bisect_left(self.bounds, seconds)] += count
         self.sum += seconds * count
 
@@ -75,7 +75,7 @@ class Histogram:
         return sum(self.counts)
 
     def quantile(self, q: float) -> float | None:
-        """The upper bound of the bucket that holds the quantile (infinity in the last); None of nothing. O(buckets)."""
+        """Return the upper bound of the bucket that contains quantile `q`: infinity for the last, and None if the histogram is empty."""
         left = q * self.count
         if not self.count:
             return None
@@ -86,7 +86,7 @@ class Histogram:
         return float("inf")
 
     def buckets(self) -> list[tuple[str, float]]:
-        """Cumulative, as Prometheus wants them."""
+        """Return each bucket's `le` label and cumulative count, as Prometheus expects them."""
         total, out = 0, []
         for bound, count in zip((*self.bounds, None), self.counts, strict=True):
             total += count
@@ -95,7 +95,7 @@ class Histogram:
 
 
 class HistogramByClass:
-    """One histogram per class of a small fixed set, chosen by its index."""
+    """One histogram for each value of a label that has a few fixed values. Callers select a histogram by index."""
 
     __slots__ = ("classes", "labels")
 
@@ -111,7 +111,10 @@ Labels = tuple[str, str]  # tenant, queue
 
 
 class QueueLabels:
-    """Queues as label values: the first 1,000 by themselves, the rest together, for names are the clients' to choose."""
+    """Limits the cardinality of the tenant and queue labels, since clients choose queue names.
+
+    The first 1,000 queues are labelled by name, and all further ones as "other".
+    """
 
     def __init__(self, labels_max: int = QUEUE_LABELS_MAX) -> None:
         self._known: set[Labels] = set()
@@ -128,7 +131,7 @@ class QueueLabels:
 
 
 class CounterByQueue:
-    """A counter per queue and member of a small enum. Canaries are not counted."""
+    """A counter for each queue and each value of a small enum. The system tenant's canary jobs are not counted."""
 
     __slots__ = ("_labels", "_rows", "_width")
 
@@ -149,14 +152,17 @@ class CounterByQueue:
         return list(self._rows.items())
 
 
-# (family, values of its labels, value). Others may run between any two, so a source goes over copies of what may change; None only lets
-# them have their turn.
+# A source yields (family name, label values, value). Other tasks may run between any two items, so a source must iterate over copies of
+# anything that can change. Yielding None adds no sample and only gives them a chance to run.
 Samples = Iterator[tuple[str, tuple[str, ...], float | Histogram] | None]
 
 
 @dataclass(slots=True)
 class Metrics:
-    """Add to it anywhere (`metrics.jobs_created += 1`, `metrics.lateness.observe(lane, 0.004)`), render it at /metrics."""
+    """All of a node's counters and histograms, served at /metrics.
+
+    Components update the fields directly: `metrics.jobs_created += 1`, or `metrics.lateness.observe(lane, 0.004)`.
+    """
 
     version: str = "unknown"
     native: bool = NATIVE
@@ -170,7 +176,7 @@ class Metrics:
     elections: int = 0
     executor_restarts: int = 0
     callback_addresses_refused: int = 0
-    callbacks: list[int] = field(default_factory=lambda: [0] * len(Outcome))  # calls that ended
+    callbacks: list[int] = field(default_factory=lambda: [0] * len(Outcome))  # finished callbacks, by outcome
     occurrences_skipped: list[int] = field(default_factory=lambda: [0] * len(Reason))
 
     queue_labels: QueueLabels = field(default_factory=QueueLabels)
@@ -185,14 +191,14 @@ class Metrics:
     fsync: Histogram = field(default_factory=lambda: Histogram(DISK_BOUNDS_S))
     commit_latency: Histogram = field(default_factory=lambda: Histogram(DISK_BOUNDS_S))
 
-    sources: list[Callable[[], Samples]] = field(default_factory=list)  # of parts that keep their own numbers
+    sources: list[Callable[[], Samples]] = field(default_factory=list)  # for components that keep their own numbers
 
     def __post_init__(self) -> None:
         self.jobs_finished = CounterByQueue(self.queue_labels, len(Status))
 
     async def render(self, *more: Samples) -> bytes:
-        """Prometheus' text format, of all sources and `more`."""
-        texts = {name: bytearray(head) for name, head in _HEADS.items()}
+        """Return these metrics, the samples of `sources` and those in `more`, in Prometheus' text format."""
+        texts = {name: bytearray(head) for name, head in _HEADERS.items()}
         until_s = time.perf_counter() + SLICE_S_MIN
         for sample in chain(*(source() for source in self.sources), self._samples(), *more):
             if sample is not None:
@@ -201,7 +207,7 @@ class Metrics:
                 await asyncio.sleep(PAUSE_S)
                 now_s = time.perf_counter()
                 until_s = now_s + min(max((now_s - until_s) / 3, SLICE_S_MIN), SLICE_S_MAX)
-        # That lists the open files, of which there may be tens of thousands.
+        # The process collector lists all open files, possibly tens of thousands, so it runs on a thread.
         process = await asyncio.to_thread(generate_latest, _PROCESS)
         return b"".join((*texts.values(), process))
 
@@ -223,8 +229,8 @@ class Metrics:
         yield "commit_latency_seconds", (), self.commit_latency
         yield from by_label("lateness_seconds", zip(self.lateness.labels, self.lateness.classes, strict=True))
         yield from by_label("occurrences_skipped_total", zip(REASONS, self.occurrences_skipped, strict=True))
-        yield from by_label("attempts_total", ((outcome.name.lower(), self.attempts[outcome]) for outcome in _OF_ATTEMPTS))
-        yield from by_label("callback_requests_total", ((outcome.name.lower(), self.callbacks[outcome]) for outcome in _OF_CALLBACKS))
+        yield from by_label("attempts_total", ((outcome.name.lower(), self.attempts[outcome]) for outcome in _ATTEMPT_OUTCOMES))
+        yield from by_label("callback_requests_total", ((outcome.name.lower(), self.callbacks[outcome]) for outcome in _CALLBACK_OUTCOMES))
         for labels, counts in self.jobs_finished.rows():
             for status, count in enumerate(counts):
                 if count or status == Status.DEAD:
@@ -232,13 +238,13 @@ class Metrics:
 
 
 def by_label(name: str, values: Iterable[tuple[str, float | Histogram]]) -> Samples:
-    """The samples of a family that has one label."""
+    """Return the samples of a metric that has one label, given (label value, value) pairs."""
     return iter([(name, (label,), value) for label, value in values])
 
 
 def _lines(name: str, labels: tuple[str, ...], value: float | Histogram) -> str:
-    # Names of tenants, queues and nodes hold nothing that would have to be escaped.
-    pairs = _PAIRS[name] % labels
+    # Tenant, queue and node names cannot contain characters that need escaping.
+    pairs = _LABEL_TEMPLATES[name] % labels
     braced = f"{{{pairs}}}" if pairs else ""
     if not isinstance(value, Histogram):
         return f"{PREFIX}{name}{braced} {float(value)}\n"

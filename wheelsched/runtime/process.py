@@ -1,4 +1,4 @@
-"""What a process asks of the system that runs it, and tells it."""
+"""Process-level system calls: raising the open-file limit and notifying systemd."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import sys
 from contextlib import suppress
 from typing import Final
 
-# macOS calls its hard limit infinite and may refuse more than this (OPEN_MAX). Its soft one is 256.
+# macOS reports an infinite hard limit, but may reject more than this (OPEN_MAX). Its default soft limit is 256.
 _OPEN_FILES_OF_MACOS: Final = 10_240
 
 
 def allow_open_files() -> int:
-    """Raise the limit on open files as far as the system lets this process; how many that are."""
+    """Raise this process's limit on open files as far as the system allows, and return the resulting limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     for wanted in (hard, max(soft, _OPEN_FILES_OF_MACOS)):
         with suppress(ValueError, OSError):
@@ -24,7 +24,7 @@ def allow_open_files() -> int:
 
 
 def notify_systemd(*lines: str) -> bool:
-    """One message of sd_notify(3); whether it was taken. Never waits, and does nothing where systemd did not start the process."""
+    """Send one sd_notify(3) message without blocking. Return False if that fails, or if systemd did not start the process."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:
         return False

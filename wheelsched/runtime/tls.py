@@ -1,4 +1,7 @@
-"""Contexts for TLS made of files. What cannot be used is a ValueError that names the setting."""
+"""Builds TLS contexts from certificate files, and accepts TLS connections with a limit on pending handshakes.
+
+A file that cannot be used raises a `ValueError` that names its setting.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +22,12 @@ log = structlog.get_logger(__name__)
 
 
 def client_port_context(settings: HttpTlsSettings) -> ssl.SSLContext:
-    """What the port for clients offers: TLS 1.2 or later, and HTTP/1.1 in it."""
+    """Return the server context for the HTTP API's port, which offers HTTP/1.1 over TLS 1.2 or later."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_alpn_protocols(["http/1.1"])
     context.options |= ssl.OP_NO_RENEGOTIATION
-    # A session that was taken up again would bring its old certificate past a new authority.
+    # Disable session resumption, which would let a client keep using an old certificate after the CA has been replaced.
     context.options |= ssl.OP_NO_TICKET
     context.num_tickets = 0
     if settings.client_ca_file:
@@ -35,7 +38,7 @@ def client_port_context(settings: HttpTlsSettings) -> ssl.SSLContext:
 
 
 def load_authority(context: ssl.SSLContext, setting: str, file: str) -> None:
-    """From now on `context` believes certificates of the authority in `file`."""
+    """Make `context` trust the certificate authority in `file`. `setting` names the file's setting in errors."""
     try:
         context.load_verify_locations(file)
     except (OSError, ssl.SSLError) as error:
@@ -43,7 +46,7 @@ def load_authority(context: ssl.SSLContext, setting: str, file: str) -> None:
 
 
 def load_certificate(context: ssl.SSLContext, section: str, cert_file: str, key_file: str) -> None:
-    """`context` shows this certificate; `section` of the settings has `cert_file` and `key_file`."""
+    """Make `context` present this certificate. `section` names the settings section of both files in errors."""
     try:
         context.load_cert_chain(cert_file, key_file, password=_no_password)
     except (OSError, ssl.SSLError, ValueError) as error:
@@ -51,16 +54,16 @@ def load_certificate(context: ssl.SSLContext, section: str, cert_file: str, key_
 
 
 def certificate_end_s(cert_file: str) -> int:
-    """Until when (Unix seconds) the first certificate of a PEM file is good; 0 where there is none to read.
+    """Return the expiry, in Unix seconds, of the first certificate in a PEM file, or 0 if it cannot be read.
 
-    The standard library tells that of other sides' certificates alone. Structure: RFC 5280, 4.1.
+    The standard library reports this only for a peer's certificate, so this function parses the file itself (RFC 5280, 4.1).
     """
     try:
         _, begin, rest = Path(cert_file).read_text().partition("-----BEGIN CERTIFICATE-----")
         body, end, _ = rest.partition("-----END CERTIFICATE-----")
         ((_, certificate),) = _elements(ssl.PEM_cert_to_DER_cert(begin + body + end))
         (_, content), *_ = _elements(certificate)
-        # Serial number, algorithm, issuer, validity; a version may stand before them.
+        # After the optional version come the serial number, the algorithm, the issuer and the validity.
         validity = [value for tag, value in _elements(content) if tag != _VERSION][3]
         _, (tag, until) = _elements(validity)
         text = until.decode() if tag == _GENERALIZED_TIME else f"20{until.decode()}"
@@ -70,7 +73,7 @@ def certificate_end_s(cert_file: str) -> int:
 
 
 def _elements(der: bytes) -> list[tuple[int, bytes]]:
-    """(tag, content) of each element of a sequence, in DER."""
+    """Return the tag and content of each element in a DER-encoded sequence."""
     found, at = [], 0
     while at < len(der):
         tag, size = der[at], der[at + 1]
@@ -84,21 +87,21 @@ def _elements(der: bytes) -> list[tuple[int, bytes]]:
     return found
 
 
-# A greeting is half a millisecond of work. When a node goes, thousands of clients come to the others at once, and the loop that greets them
-# also answers for its groups: held up for a second, it would lose them.
-GREETINGS_A_TURN: Final = 4
-# The type of the first record (RFC 8446, 5.1).
+# A handshake takes half a millisecond. When a node fails, thousands of clients reconnect to the others at once, on the same event loop that
+# drives Raft. If handshakes blocked that loop for a second, the node would lose leadership of its groups.
+HANDSHAKES_PER_ITERATION: Final = 4
+# The first byte of a TLS connection is the record type "handshake" (RFC 8446, 5.1).
 _HANDSHAKE: Final = b"\x16"
 _VERSION: Final = 0xA0
 _GENERALIZED_TIME: Final = 0x18
 
 
 class TlsAcceptor:
-    """Makes the protocols of a listener that speaks TLS; those of `make` are made once a client has greeted.
+    """A protocol factory for a TLS listener that limits the number and the rate of pending handshakes.
 
-    Who has not greeted yet is anybody, and holds an open file all the same: there may be `room()` of them, and beyond that the one who has
-    been silent for longest has to go. The event loop's own listener counts none, and whoever reaches the port could take all files that
-    the process may open.
+    A connection that has not completed its handshake is unauthenticated, but still uses a file descriptor. The event loop's own TLS
+    listener does not limit such connections, so anyone who can reach the port could use up all descriptors. This class closes the oldest
+    pending connection when a new one would exceed the limit.
     """
 
     def __init__(
@@ -106,61 +109,72 @@ class TlsAcceptor:
         make: Callable[[], asyncio.Protocol],
         context: Callable[[], ssl.SSLContext],
         *,
-        room: Callable[[], int],
-        greeting_s: float,
-        farewell_s: float | None = None,
+        capacity: Callable[[], int],
+        handshake_timeout_s: float,
+        shutdown_timeout_s: float | None = None,
         make_plain: Callable[[], asyncio.Protocol] | None = None,
     ) -> None:
-        """`context()` is asked for each connection, so new certificates need no new listener. `make_plain` is for who speaks no TLS."""
+        """Create the acceptor.
+
+        `make` creates the application protocol for a TLS connection.
+        `context` is called for each connection, so that new certificates need no new listener.
+        `capacity` returns how many handshakes may be pending.
+        `make_plain`, if given, creates the protocol for a client that does not speak TLS.
+        """
         self._make = make
         self._make_plain = make_plain
         self._context = context
-        self._room = room
-        self._greeting_s = greeting_s
-        self._farewell_s = farewell_s
-        self._greeting: dict[asyncio.Task[None], None] = {}  # in the order in which they came
-        # Who holds it does so for a turn of the loop.
-        self._pace = asyncio.Semaphore(GREETINGS_A_TURN)
+        self._capacity = capacity
+        self._handshake_timeout_s = handshake_timeout_s
+        self._shutdown_timeout_s = shutdown_timeout_s
+        self._handshakes: dict[asyncio.Task[None], None] = {}  # oldest first
+        # Each handshake holds this semaphore for one event loop iteration before it starts.
+        self._rate_limit = asyncio.Semaphore(HANDSHAKES_PER_ITERATION)
 
     def __call__(self) -> asyncio.Protocol:
-        return _Arrival(self._let_in)
+        return _SocketHandoff(self._accept)
 
     def close(self) -> None:
-        """End those who have not greeted yet."""
-        for task in self._greeting:
+        """Close the connections that have not completed their handshake."""
+        for task in self._handshakes:
             task.cancel()
 
-    def _let_in(self, connection: socket.socket, caller: str) -> None:
-        if len(self._greeting) >= self._room():
-            if not self._greeting:
+    def _accept(self, connection: socket.socket, caller: str) -> None:
+        if len(self._handshakes) >= self._capacity():
+            if not self._handshakes:
                 connection.close()
                 return
-            oldest = next(iter(self._greeting))
-            del self._greeting[oldest]
+            oldest = next(iter(self._handshakes))
+            del self._handshakes[oldest]
             oldest.cancel()
-        task = asyncio.get_running_loop().create_task(self._greet(connection, caller), name="TLS greeting")
-        self._greeting[task] = None
-        task.add_done_callback(lambda done: self._greeting.pop(done, None))
+        task = asyncio.get_running_loop().create_task(self._handshake(connection, caller), name="TLS handshake")
+        self._handshakes[task] = None
+        task.add_done_callback(lambda done: self._handshakes.pop(done, None))
 
-    async def _greet(self, connection: socket.socket, caller: str) -> None:
-        loop, options = asyncio.get_running_loop(), {"ssl_handshake_timeout": self._greeting_s, "ssl_shutdown_timeout": self._farewell_s}
+    async def _handshake(self, connection: socket.socket, caller: str) -> None:
+        loop = asyncio.get_running_loop()
+        options = {"ssl_handshake_timeout": self._handshake_timeout_s, "ssl_shutdown_timeout": self._shutdown_timeout_s}
         try:
             if await self._speaks_tls(connection):
                 await loop.connect_accepted_socket(self._make, connection, ssl=self._context(), **options)
             elif self._make_plain is not None:
                 await loop.connect_accepted_socket(self._make_plain, connection)
         except OSError as error:
-            # Anybody may knock, so this is for who looks for a client of theirs: its certificate is over, or it does not believe ours.
+            # Anyone can cause this error, so it is logged only at debug level. It helps to diagnose a client whose certificate has expired,
+            # or that does not trust ours.
             log.debug("greeting_failed", caller=caller, error=str(error) or type(error).__name__)
 
     async def _speaks_tls(self, connection: socket.socket) -> bool:
-        """Known once a client has said something and its turn has come. Closes the connection if it raises."""
+        """Wait for the client's first byte and return whether to use TLS. If so, also wait until the rate limit allows a handshake.
+
+        Close the connection if this fails or is cancelled.
+        """
         try:
-            async with asyncio.timeout(self._greeting_s):
-                await _heard(connection)
+            async with asyncio.timeout(self._handshake_timeout_s):
+                await _wait_readable(connection)
                 if self._make_plain is not None and connection.recv(1, socket.MSG_PEEK) != _HANDSHAKE:
                     return False
-                async with self._pace:
+                async with self._rate_limit:
                     await asyncio.sleep(0)
                 return True
         except BaseException:
@@ -168,19 +182,19 @@ class TlsAcceptor:
             raise
 
 
-async def _heard(connection: socket.socket) -> None:
-    """Return when there is something to read."""
+async def _wait_readable(connection: socket.socket) -> None:
+    """Wait until the socket is readable."""
     loop = asyncio.get_running_loop()
-    heard = asyncio.Event()
-    loop.add_reader(connection, heard.set)
+    readable = asyncio.Event()
+    loop.add_reader(connection, readable.set)
     try:
-        await heard.wait()
+        await readable.wait()
     finally:
         loop.remove_reader(connection)
 
 
-class _Arrival(asyncio.Protocol):
-    """Takes a connection from the listener's transport before anything was read from it."""
+class _SocketHandoff(asyncio.Protocol):
+    """A protocol that detaches a new connection's socket from the listener's transport before anything is read from it."""
 
     def __init__(self, take: Callable[[socket.socket, str], None]) -> None:
         self._take = take
@@ -193,7 +207,7 @@ class _Arrival(asyncio.Protocol):
 
 
 def _no_password() -> str:
-    # Without this OpenSSL would ask on the terminal and the node hang.
+    # Without this callback, OpenSSL would prompt on the terminal and the node would hang.
     raise ValueError("the key has a password; store it without one")
 
 

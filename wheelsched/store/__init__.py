@@ -1,9 +1,13 @@
-"""RocksDB and its memory twin: where rows and log live, and the only place that knows how they get to disk.
+"""Storage: the `Store` protocol, its RocksDB and in-memory implementations, the Raft log, and object storage.
 
-Promises: `write` is atomic over all families; nothing is durable before `sync` returned; a write or sync that failed ends the
-process (`fatal`), because what the disk holds is then unknown. Keys and values are bytes; families are named in `model/keys.py`.
-Read `behind.py` for when rows are written, `rocks.py` for the settings and why they are what they are;
-`raftlog.py` and `heads.py` are built on any `Store`.
+A `Store` maps byte keys to byte values in several column families, which `model/keys.py` names. It guarantees three things:
+
+- `write` is atomic across all families.
+- A write is durable once a later `sync` has returned, and callers must not rely on it earlier.
+- A failed write or sync ends the process, because the contents of the disk are then unknown (`fail_stop.py`).
+
+Read the protocol below first, then `write_buffer.py` for when rows reach the database and `rocks.py` for how RocksDB is configured.
+`raftlog.py` and `scan_bounds.py` work on any `Store`. `objects.py` is independent of the rest: it wraps S3, GCS and Azure.
 """
 
 from __future__ import annotations
@@ -21,7 +25,11 @@ Rows = list[tuple[bytes, bytes]]
 
 @dataclass(frozen=True, slots=True)
 class StoreStatistics:
-    """`writable`: new jobs may be taken (enough disk). Sizes in bytes; `sync_ms_recent`: the last syncs, newest last."""
+    """A store's disk usage, memory usage and recent fsync times.
+
+    `writable` is true while there is enough disk space to accept new jobs. `sync_ms_recent` has the durations of the latest fsyncs, oldest
+    first.
+    """
 
     writable: bool
     disk_free_bytes: int
@@ -32,51 +40,68 @@ class StoreStatistics:
 
 
 class Cursor(Protocol):
-    """Sorted seeks over one family as it was when the cursor was made."""
+    """An iterator over a snapshot of one column family, in key order."""
 
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """The first row at or after `key`."""
+        """Move to the first row at or after `key` and return it, or return None if there is none."""
         ...
 
-    def next(self) -> tuple[bytes, bytes] | None: ...
+    def next(self) -> tuple[bytes, bytes] | None:
+        """Move to the next row and return it. Return None at the end, and before the first `seek`."""
+        ...
 
 
 class Store(Protocol):
-    """One suite of contract tests holds for every implementation (tests/contract/test_store.py)."""
+    """An ordered key-value store with column families. `tests/contract/test_store.py` tests every implementation."""
 
-    def get(self, family: str, key: bytes) -> bytes | None: ...
+    def get(self, family: str, key: bytes) -> bytes | None:
+        """Return the value stored under `key`, or None."""
+        ...
 
-    def multiget(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]: ...
+    def multiget(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the values in the order of `keys`, with None for each missing key."""
+        ...
 
     def find(self, family: str, prefixes: Sequence[bytes]) -> Rows:
-        """The rows whose keys begin so, where no two keys do; sorted prefixes are cheapest."""
+        """Return the row that starts with each prefix, leaving out prefixes that match nothing.
+
+        Each prefix must match at most one key. The lookup is fastest if the prefixes are sorted.
+        """
         ...
 
     def scan(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
-        """At most `limit` rows with start <= key < end (end empty: no bound), ascending."""
+        """Return at most `limit` rows with start <= key < end, in ascending order. An empty `end` means no upper bound."""
         ...
 
     def scan_back(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
-        """The same rows from the end, descending."""
+        """Return at most `limit` rows with start <= key < end, in descending order."""
         ...
 
-    def cursor(self, family: str) -> Cursor: ...
+    def cursor(self, family: str) -> Cursor:
+        """Return a cursor over a snapshot of the family."""
+        ...
 
     def write(self, puts: Mapping[str, Mapping[bytes, bytes | None]], ranges: Sequence[tuple[str, bytes, bytes]] = ()) -> None:
-        """Delete ranges [start, end), then put (or with None delete) rows, all or nothing; visible at once, durable after `sync`.
+        """Apply a batch atomically. It is visible at once, and durable after the next `sync`.
 
-        Range deletes are applied first, so that a batch may clear a range and fill it. End empty: to the end of the family."""
+        `ranges` are (family, start, end) ranges to delete; `end` is exclusive, and an empty one means the end of the family. They are
+        applied first, so a batch can clear a range and refill it.
+        `puts` has the rows to write, by family. A value of None deletes the row.
+        """
         ...
 
     def write_behind(
         self, group: int, puts: Mapping[str, Mapping[bytes, bytes | None]], fresh: Iterable[tuple[str, Iterable[bytes]]] = ()
     ) -> None:
-        """`write`, of what an entry of a group has changed: visible at once, but a `sync` need not make it durable. After a crash a group
-        is as one of these calls left it. `fresh`: keys among them, by family, that have never had a row."""
+        """Buffer the rows that one log entry of a group changed. They are visible at once, but `sync` need not make them durable.
+
+        After a crash, the group's rows are exactly as one of these calls left them.
+        `fresh` lists, by family, the keys in `puts` that have never had a row. If one is deleted while buffered, it is never written.
+        """
         ...
 
     def flush(self, group: int | None = None) -> None:
-        """Write what waits behind, of a group or of all."""
+        """Write the buffered rows of one group, or of all groups, to the database."""
         ...
 
     async def sync(self) -> None:
@@ -85,20 +110,20 @@ class Store(Protocol):
 
     @property
     def writable(self) -> bool:
-        """New jobs may be taken: the disk has room for them and for what they lead to."""
+        """True if the disk has enough space for new jobs and for the writes that they will cause."""
         ...
 
     @property
     def must_stop(self) -> bool:
-        """So little disk is left that the node should stop cleanly while it can."""
+        """True if so little disk space is left that the node should stop cleanly while it still can."""
         ...
 
     def sync_pending_ms(self) -> float:
-        """How long the fsync under way has been running; 0 if there is none."""
+        """Return how long the current fsync has been running, or 0 if none is."""
         ...
 
     def check_disk(self) -> None:
-        """Look at the free space again; cheap, to be called about once a second."""
+        """Measure the free disk space again. This is cheap, and should be called about once a second."""
         ...
 
     def statistics(self) -> StoreStatistics: ...

@@ -1,11 +1,11 @@
-"""The data directory: one process owns it, and its identity row says whose data it holds.
+"""The data directory: a lock ensures that one process owns it, and an identity row records whose data it holds.
 
-    wheelsched.pid   flock of the owner, and its pid for people
-    db/              RocksDB; appears complete, with its identity row, by a rename
-    db.creating/     a creation that a crash cut short; removed by the next start
-    ballast          see `disk.py`
+    wheelsched.pid   locked with flock by the owner; it contains the pid for operators
+    db/              the RocksDB database; a rename puts it in place, complete with its identity row
+    db.creating/     a database whose creation was interrupted; the next start removes it
+    ballast          reserved disk space (see `disk.py`)
 
-Because `db/` never exists without its identity row, a database in which the row is missing has lost something.
+Because `db/` is never created without its identity row, a database that lacks the row has lost data.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ _OURS = frozenset((DB_NAME, CREATING_NAME, PID_NAME, BALLAST_NAME, "lost+found")
 
 
 class DirectoryIdentity(msgspec.Struct, array_like=True, frozen=True):
-    """The identity row, a msgpack array. `incarnation`: 16 random bytes of this directory, drawn when it was created."""
+    """The cluster and node that a data directory belongs to, stored as a msgpack array.
+
+    `incarnation` is 16 random bytes, chosen when the directory is created, that distinguish it from any other directory.
+    """
 
     format_version: int = OLDEST_SERVED  # raised by `format.py`
     cluster_name: str = "wheelsched"
@@ -41,6 +44,7 @@ class DirectoryIdentity(msgspec.Struct, array_like=True, frozen=True):
 
 
 def sync_directory(folder: Path) -> None:
+    """Fsync a directory, so that the files created or renamed in it survive a crash."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -49,7 +53,10 @@ def sync_directory(folder: Path) -> None:
 
 
 class DataDirectory:
-    """`path` exists and is locked for this process until `release`. Raises `StoreRefused` if another process holds it."""
+    """A data directory that this process has locked until it calls `release`.
+
+    The constructor creates the directory if necessary, and raises `StoreRefused` if another process holds the lock.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -61,7 +68,7 @@ class DataDirectory:
                 f"data directory {path} cannot be used: {error}; it must be a directory that this user can write to"
             ) from error
         try:
-            # flock and not the pid decides: the kernel lets go of it when the owner dies, however it dies.
+            # The lock decides ownership, not the pid, because the kernel releases it however the owner dies.
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             owner = os.pread(self._lock, 32, 0).decode(errors="replace").strip() or "unknown"
@@ -77,30 +84,33 @@ class DataDirectory:
         return self.path / DB_NAME
 
     def release(self) -> None:
-        """Let go of the lock; the file stays, for a removed one could be locked twice."""
+        """Release the lock. The lock file stays, because after removing it two processes could each lock a different file."""
         if self._lock >= 0:
             os.ftruncate(self._lock, 0)
             os.close(self._lock)
             self._lock = -1
 
     def create_database(self, create: Callable[[Path], None]) -> None:
-        """Where there is no database yet, let `create` make one, durable and closed, and move it to its place."""
+        """Create the database if there is none, and move it into place atomically.
+
+        `create` must leave a durable, closed database at the path that it is given.
+        """
         if self.db_path.exists():
             return
-        strangers = sorted(entry for entry in os.listdir(self.path) if entry not in _OURS and not entry.startswith("."))
-        if strangers:
+        foreign_files = sorted(entry for entry in os.listdir(self.path) if entry not in _OURS and not entry.startswith("."))
+        if foreign_files:
             raise StoreRefused(
-                f"data directory {self.path} contains {', '.join(strangers[:3])} but no wheelsched database;"
+                f"data directory {self.path} contains {', '.join(foreign_files[:3])} but no wheelsched database;"
                 " choose an empty directory, or restore a backup"
             )
         creating = self.path / CREATING_NAME
         shutil.rmtree(creating, ignore_errors=True)
         create(creating)
         creating.rename(self.db_path)
-        sync_directory(self.path)  # the rename itself
+        sync_directory(self.path)  # makes the rename durable
 
     def check_identity(self, row: bytes | None, expected: DirectoryIdentity) -> DirectoryIdentity:
-        """The identity on record, if it is the expected one but for the incarnation; else raises, naming the remedy."""
+        """Return the stored identity. Raise if it is unreadable, of an unknown format, or for another cluster, group count or node."""
         if row is None:
             raise StoreCorrupt(
                 f"the database in {self.path} has lost its identity row; restore a backup, or remove the directory"

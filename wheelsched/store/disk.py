@@ -1,7 +1,7 @@
-"""Free space: below one bound new jobs are refused, below the next the node stops while it still can write.
+"""Watches free disk space. Below one threshold the node rejects new jobs, and below a lower one it stops while it can still write.
 
-The ballast file is space that an operator gives back by deleting `<data_dir>/ballast` when the disk is full: enough to start,
-to finish and to purge jobs. A later start with room makes it anew.
+The ballast file reserves space for emergencies. If the disk fills up, an operator deletes `<data_dir>/ballast`, which frees enough to start
+the node and to finish and purge jobs. The node recreates the file at a later start, once there is space.
 """
 
 from __future__ import annotations
@@ -19,18 +19,21 @@ log = structlog.get_logger()
 
 BALLAST_NAME = "ballast"
 BALLAST_BYTES = 64 * 1024 * 1024
-# A walk over the files of a database of 100 GB is some 4 ms; nobody needs its size every second.
+# Adding up the files of a 100 GB database takes about 4 ms, so its size is measured less often than the free space.
 SIZE_EVERY_CHECKS = 10
 
 
 def measure_disk(path: Path) -> tuple[int, int]:
-    """(free for us, total) bytes of the file system that holds `path`. A statvfs: microseconds."""
+    """Return the available and total bytes of the file system that holds `path`. This takes microseconds."""
     stat = os.statvfs(path)
     return stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize
 
 
 class DiskSpace:
-    """What `check` saw last. `writable` comes back only at 1.1 times the bound that took it, so that it does not flap."""
+    """The free and used disk space as of the last `check`, and whether the node may still write.
+
+    `writable` turns true again only at 1.1 times the threshold at which it turned false, so that it does not flap.
+    """
 
     def __init__(self, path: Path, db_path: Path, settings: StoreSettings, measure: Callable[[Path], tuple[int, int]]) -> None:
         self._path, self._db_path, self._settings, self._measure = path, db_path, settings, measure
@@ -40,6 +43,7 @@ class DiskSpace:
         self.free_bytes = self.used_bytes = 0
 
     def check(self) -> None:
+        """Measure the free space, and update `writable` and `must_stop`."""
         self.free_bytes, total_bytes = self._measure(self._path)
         free_bytes_min = min(self._settings.free_bytes_min, total_bytes // 10)
         free_bytes_stop = min(self._settings.free_bytes_stop, total_bytes // 40)
@@ -53,23 +57,23 @@ class DiskSpace:
             event = "disk_has_room" if self.writable else "disk_low"
             log.warning(event, free_bytes=self.free_bytes, free_bytes_min=free_bytes_min, directory=str(self._path))
         if self._checks % SIZE_EVERY_CHECKS == 0:
-            # It is only a statistic, and the one step here that needs an open file. If there is none, the last value stays.
+            # The size is only a statistic. If no file descriptor is available to measure it, keep the previous value.
             with suppress(OSError):
                 self.used_bytes = _files_bytes(self._db_path)
         self._checks += 1
 
     def ensure_ballast(self) -> None:
-        """Make the ballast file where there is none and room for it; without it the node runs all the same."""
+        """Create the ballast file if it is missing and there is enough space. The node runs without it otherwise."""
         ballast = self._path / BALLAST_NAME
         free_bytes, total_bytes = self._measure(self._path)
         size_bytes = min(BALLAST_BYTES, total_bytes // 100)
-        # An operator who just deleted it has a full disk: do not take the space away again.
-        room_bytes = 2 * min(self._settings.free_bytes_min, total_bytes // 10) + size_bytes
-        if ballast.exists() or size_bytes == 0 or free_bytes < room_bytes:
+        # If the disk is nearly full, an operator has probably just deleted the file to free space, so leave it free.
+        required_bytes = 2 * min(self._settings.free_bytes_min, total_bytes // 10) + size_bytes
+        if ballast.exists() or size_bytes == 0 or free_bytes < required_bytes:
             return
         try:
             with ballast.open("wb") as file:
-                # A sparse file would give nothing back.
+                # Allocate the blocks, because deleting a sparse file would free nothing.
                 if hasattr(os, "posix_fallocate"):
                     os.posix_fallocate(file.fileno(), 0, size_bytes)
                 else:  # macOS

@@ -1,19 +1,19 @@
-"""Why a store does not open, or is no longer used. None of these is a caller's error: they end the start or the process."""
+"""Errors that prevent a store from opening or from being used further. They stop the node, and are never a client's fault."""
 
 from __future__ import annotations
 
 
 class StoreError(Exception):
-    """Base of what a store raises about itself; the message names directory, cause and remedy."""
+    """The base class of store errors. The message names the directory, the cause and the remedy."""
 
 
 class StoreRefused(StoreError):
-    """The data directory is in use, belongs to somebody else or is of another format. Nothing in it was changed."""
+    """The data directory is in use, belongs to another node or has an unknown format. Nothing in it was changed."""
 
 
 class StoreCorrupt(StoreError):
-    """What was written cannot be read back: perhaps synced data is gone. The node must not run on it."""
+    """Stored data cannot be read back, so synced writes may be lost. The node must not run on this directory."""
 
 
 class StoreFailed(StoreError):
-    """A write, sync or read failed before: what the disk holds is unknown, and `fatal` was called."""
+    """The store is closed, or an earlier read, write or sync failed and left the contents of the disk unknown."""

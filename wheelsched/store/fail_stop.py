@@ -1,7 +1,7 @@
-"""The end of a node whose disk cannot be trusted, and where tests put in the faults that lead there.
+"""Stops the process at the first disk error, and defines the hooks through which tests inject such errors.
 
-No second attempt is made: after a failed fsync the kernel marks the pages clean, and the next fsync succeeds without the data
-(PostgreSQL "fsyncgate" 2018; Rebello et al., USENIX ATC 2020). Only a restart reads what is really there.
+A failed operation is never retried. After a failed fsync the kernel marks the pages clean, so the next fsync succeeds without the data
+(PostgreSQL "fsyncgate" 2018; Rebello et al., USENIX ATC 2020). Only a restart reads what is really on the disk.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ EXIT_STORAGE_FAILED = 70  # EX_SOFTWARE of sysexits.h
 
 
 class Faults(Protocol):
-    """Injected by tests: each is called before the real thing and may raise in its place."""
+    """Fault-injection hooks for tests. The store calls them before each write or sync, and they may raise to make it fail."""
 
     def on_write(self) -> None: ...
 
@@ -29,6 +29,8 @@ class Faults(Protocol):
 
 
 class NoFaults:
+    """The hooks that are used outside tests. They do nothing."""
+
     def on_write(self) -> None:
         pass
 
@@ -37,18 +39,18 @@ class NoFaults:
 
 
 def exit_now(message: str) -> NoReturn:
-    """Print `message` to stderr and end the process at once, from whichever thread: no cleanup may write or answer anything."""
+    """Print `message` to stderr and exit at once, from any thread. Cleanup is skipped, since it could write data or send responses."""
     print(message, file=sys.stderr, flush=True)
     os._exit(EXIT_STORAGE_FAILED)
 
 
 class FailStop:
-    """The latch: the first failure is reported and calls `fatal`, once; everything after it is refused."""
+    """Records a store's first failure and calls `fatal` once. Every later `check` raises."""
 
     def __init__(self, fatal: Callable[[str], NoReturn]) -> None:
         self.fatal = fatal
         self._lock = threading.Lock()
-        self.message = ""  # of the first failure; empty: none
+        self.message = ""  # describes the first failure; empty until there is one
 
     def check(self) -> None:
         """Raise `StoreFailed` if there was a failure."""
@@ -56,7 +58,10 @@ class FailStop:
             raise StoreFailed(self.message)
 
     def fail(self, what: str, error: BaseException) -> StoreFailed:
-        """Latch and call `fatal`. Comes back only where a test's `fatal` does; the caller then raises what it returns."""
+        """Record a failure and, if it is the first, call `fatal`. Return the exception for the caller to raise.
+
+        In production `fatal` exits the process; only the replacements used in tests return.
+        """
         with self._lock:
             first = not self.message
             if first:

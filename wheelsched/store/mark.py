@@ -1,11 +1,12 @@
-"""How far the WAL is known to be durable, kept beside it: what tells lost rows from a torn tail.
+"""Records how far the write-ahead log (WAL) has been synced, so that lost data can be told from a torn final write.
 
-RocksDB accepts a broken end of the last WAL file, for it cannot know what was synced. One flipped bit in the *length* of a record
-in its last 32 KiB looks like such an end, and a deleted WAL file like none at all: both opened silently without synced rows. So
-after each fsync the sequence number it covered is written to `db/SYNCED`, and a database that opens below it is refused.
+RocksDB accepts a damaged end of the last WAL file, because it cannot know what was synced. A flipped bit in the length of a record in the
+last 32 KiB looks like such an end, and a deleted WAL file looks like no damage at all. In both cases the database would open silently
+without rows that were synced. So after each fsync, the sequence number that it covered is written to `db/SYNCED`, and a database that opens
+with a lower number is rejected.
 
-The mark itself is never synced. It is written after the fsync it tells of, so it can be old (after a power
-cut by some 30 s, the time the kernel takes to write back a page), never ahead; after a crash of the process it is exact.
+The mark itself is never synced. It is written after the fsync that it describes, so it can lag but never be ahead. After a process crash it
+is exact. After a power cut it can lag by about 30 s, the time that the kernel takes to write back a page.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ _MARK = struct.Struct(">QI")  # sequence number, crc of it
 
 
 class SyncedMark:
-    """The mark of the database in `db_path`. One pwrite of 12 bytes an fsync, 1 to 2 µs."""
+    """The file with the last synced sequence number of a database. Updating it costs one 12-byte write (1 to 2 µs) per fsync."""
 
     def __init__(self, db_path: Path) -> None:
         self._file = os.open(db_path / MARK_NAME, os.O_RDWR | os.O_CREAT, 0o644)
 
     def read(self) -> int:
-        """The last sequence number told durable; 0 where the file is new or unreadable, which is no evidence of anything."""
+        """Return the last sequence number recorded as durable. Return 0, which proves nothing, if the file is new or damaged."""
         row = os.pread(self._file, _MARK.size, 0)
         if len(row) < _MARK.size:
             return 0
@@ -35,7 +36,7 @@ class SyncedMark:
         return sequence if crc == crc32(row[:8]) else 0
 
     def write(self, sequence: int) -> None:
-        """To be called after the fsync that covered `sequence`, never before."""
+        """Record `sequence` as durable. Call this only after the fsync that covered it."""
         os.pwrite(self._file, _MARK.pack(sequence, crc32(sequence.to_bytes(8, "big"))), 0)
 
     def close(self) -> None:

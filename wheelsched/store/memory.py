@@ -1,7 +1,7 @@
-"""The memory twin of `RocksStore`: same semantics, no disk, and a `crash` that loses what was not synced.
+"""An in-memory `Store` that behaves like `RocksStore`, and can simulate a crash that loses unsynced writes.
 
-For tests, the simulator and `store.kind: memory`. Rows of a family live in sorted chunks that are copied before a change when
-a cursor or the synced image still refers to them; so a snapshot costs one short list, whatever the size of the family.
+It is used by tests, the simulator and `store.kind: memory`. A family's rows are kept in sorted, copy-on-write chunks. A snapshot, as needed
+for a cursor or the synced state, therefore copies only the short list of chunks.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _Batch = tuple[dict[str, dict[bytes, bytes | None]], tuple[tuple[str, bytes, byt
 
 
 class MemoryStore(WriteBuffer):
-    """Implements `Store`. Tests may set `disk_free_bytes`, `writable` and `must_stop`; `check_disk` leaves them alone."""
+    """A `Store` in memory. Tests may set `disk_free_bytes`, `writable` and `must_stop`, which `check_disk` does not change."""
 
     def __init__(self, *, fatal: Callable[[str], NoReturn] = exit_now, faults: Faults | None = None) -> None:
         super().__init__()
@@ -31,7 +31,7 @@ class MemoryStore(WriteBuffer):
         self._faults = faults or NoFaults()
         self._families = {family: SortedRows() for family in FAMILIES}
         self._synced = self._image()
-        self._unsynced: list[_Batch] = []  # what was written since, in order
+        self._unsynced: list[_Batch] = []  # the batches written since the last sync, in order
         self._sync_pending: asyncio.Future[None] | None = None
         self._closed = False
         self._sync_count = 0
@@ -63,13 +63,13 @@ class MemoryStore(WriteBuffer):
     # ---- writes
 
     def _write(self, puts: Mapping[str, Mapping[bytes, bytes | None]], ranges: Sequence[tuple[str, bytes, bytes]]) -> None:
-        """Delete ranges, then put or delete rows. O(log n) a row."""
+        """Delete the ranges and then write the rows, in O(log n) per row."""
         self.check_open()
         self._failure.check()
-        # Copied: the caller may fill the same dicts anew while this batch still waits for its sync.
+        # Copy the dicts, because the caller may reuse them while this batch is still unsynced.
         batch = ({family: dict(rows) for family, rows in puts.items()}, tuple(ranges))
         for family in (*batch[0], *(family for family, _, _ in batch[1])):
-            self._rows(family)  # an unknown family is found before anything has changed
+            self._rows(family)  # raises for an unknown family before anything has changed
         try:
             self._faults.on_write()
         except Exception as error:
@@ -78,20 +78,20 @@ class MemoryStore(WriteBuffer):
         self._unsynced.append(batch)
 
     async def sync(self) -> None:
-        """Return when everything written before the call is durable. Calls of one turn of the loop share one sync."""
+        """Return when everything written before the call counts as durable. Calls in one event loop iteration share one sync."""
         self.check_open()
         self._failure.check()
         if self._sync_pending is None:
             loop = asyncio.get_running_loop()
             self._sync_pending = loop.create_future()
             loop.call_soon(self._sync_now)
-        # Shielded: one caller that gives up must not take the sync of the others with it.
+        # The future is shared, so shield it: one cancelled caller must not cancel the others.
         await asyncio.shield(self._sync_pending)
 
     def sync_pending_ms(self) -> float:
         return 0.0
 
-    # ---- disk, statistics, end
+    # ---- disk space, statistics and closing
 
     def check_disk(self) -> None:
         pass
@@ -107,15 +107,17 @@ class MemoryStore(WriteBuffer):
         )
 
     def close(self) -> None:
-        """Forget nothing, refuse everything from now on."""
+        """Flush buffered rows, and make pending syncs and all later operations fail. The rows are kept."""
         if not self._closed and not self._failure.message:
             self.flush()
         self._closed = True
-        self._answer_sync(StoreFailed("the store is closed"))
+        self._complete_sync(StoreFailed("the store is closed"))
 
     def crash(self, keep_bytes_fraction: float = 0.0) -> MemoryStore:
-        """What a restart finds after power was lost now: the synced rows, and of the batches written since the longest prefix
-        within `keep_bytes_fraction` (0 to 1) of their bytes. This store is dead; syncs it had not answered never are."""
+        """Simulate a power cut: close this store, and return the store that a restart would find. Pending syncs fail.
+
+        The new store has the synced rows, plus the oldest unsynced batches up to `keep_bytes_fraction` (0 to 1) of their total size.
+        """
         assert 0.0 <= keep_bytes_fraction <= 1.0
         after = MemoryStore(fatal=self._failure.fatal, faults=self._faults)
         after._families = {family: rows.snapshot() for family, rows in self._synced.items()}
@@ -131,7 +133,7 @@ class MemoryStore(WriteBuffer):
         self.close()
         return after
 
-    # ---- inside
+    # ---- internals
 
     def check_open(self) -> None:
         if self._closed:
@@ -151,21 +153,21 @@ class MemoryStore(WriteBuffer):
             self._failure.check()
             self._faults.on_sync()
         except StoreFailed as error:
-            self._answer_sync(error)
+            self._complete_sync(error)
             return
         except Exception as error:
             try:
                 failed = self._failure.fail("sync of the store failed", error)
             except BaseException:  # a test's `fatal` that raises
                 failed = StoreFailed(self._failure.message)
-            self._answer_sync(failed)
+            self._complete_sync(failed)
             return
         self._synced = self._image()
         self._unsynced.clear()
         self._sync_count += 1
-        self._answer_sync(None)
+        self._complete_sync(None)
 
-    def _answer_sync(self, error: StoreFailed | None) -> None:
+    def _complete_sync(self, error: StoreFailed | None) -> None:
         waiter, self._sync_pending = self._sync_pending, None
         if waiter is None or waiter.done():
             return
@@ -173,17 +175,17 @@ class MemoryStore(WriteBuffer):
             waiter.set_result(None)
         else:
             waiter.set_exception(error)
-            waiter.exception()  # all who waited may be gone: then nobody has to hear of it
+            waiter.exception()  # marks the exception as retrieved, in case every waiter was cancelled
 
 
 class MemoryCursor:
-    """Implements `Cursor` over a snapshot."""
+    """A `Cursor` on a snapshot of `SortedRows`."""
 
     __slots__ = ("_chunk", "_row", "_rows", "_store")
 
     def __init__(self, store: MemoryStore, rows: SortedRows) -> None:
         self._store, self._rows = store, rows
-        self._chunk, self._row = -1, 0  # -1: nowhere
+        self._chunk, self._row = -1, 0  # chunk -1 means that the cursor is not on a row
 
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
         self._store.check_open()
@@ -209,7 +211,7 @@ class MemoryCursor:
 
 
 class _Chunk:
-    """Neighbouring rows, never empty. `owner`: the only `SortedRows` that may change it, if any still may."""
+    """A non-empty run of adjacent rows. Only the `SortedRows` whose token is `owner` may modify it in place."""
 
     __slots__ = ("keys", "owner", "values")
 
@@ -218,7 +220,10 @@ class _Chunk:
 
 
 class SortedRows:
-    """A sorted map of bytes to bytes. get, put, delete: O(log n) and one memmove of a chunk; snapshot: O(n / 512)."""
+    """A sorted map of bytes to bytes with cheap snapshots.
+
+    `get`, `put` and `delete` take O(log n), plus moving part of one chunk. `snapshot` takes O(n / 512).
+    """
 
     __slots__ = ("_lasts", "_owner", "chunks")
 
@@ -228,14 +233,14 @@ class SortedRows:
         self._owner = object()
 
     def snapshot(self) -> SortedRows:
-        """The rows as they are now. Either side copies a chunk before it changes it."""
+        """Return a copy that shares its chunks with this map. Either map copies a chunk before modifying it."""
         other = SortedRows()
         other.chunks, other._lasts = self.chunks.copy(), self._lasts.copy()
-        self._owner = object()  # no chunk is this map's own any more
+        self._owner = object()  # with a new token, this map owns none of the shared chunks
         return other
 
     def position(self, key: bytes) -> tuple[int, int]:
-        """(chunk, row in it) of the first row at or after `key`; chunk len(chunks): none."""
+        """Return the chunk index and row index of the first row at or after `key`. The chunk index is `len(chunks)` if there is none."""
         chunk_index = bisect_left(self._lasts, key)
         if chunk_index == len(self.chunks):
             return chunk_index, 0
@@ -277,7 +282,7 @@ class SortedRows:
             del self.chunks[chunk_index], self._lasts[chunk_index]
 
     def delete_range(self, start: bytes, end: bytes) -> None:
-        """Rows start <= key < end (end empty: to the end). Whole chunks go at once."""
+        """Delete the rows with start <= key < end, dropping whole chunks at once. An empty `end` means no upper bound."""
         if end and start >= end:
             return
         first, row = self.position(start)
@@ -315,7 +320,7 @@ class SortedRows:
         return rows
 
     def check(self) -> None:
-        """Slow and obvious: sorted, no chunk empty or too long, `_lasts` right."""
+        """Assert that the keys are sorted, that no chunk is empty or too long, and that `_lasts` is correct. This is slow."""
         everything = [key for chunk in self.chunks for key in chunk.keys]
         assert everything == sorted(set(everything))
         assert all(0 < len(chunk.keys) <= CHUNK_ROWS and len(chunk.keys) == len(chunk.values) for chunk in self.chunks)
@@ -334,12 +339,12 @@ class SortedRows:
         return chunk
 
     def _split(self, chunk_index: int) -> None:
-        # Keys that only grow fill the chunks: what comes after the last one would else leave every chunk half empty.
+        # Split the last chunk at its end. Otherwise keys inserted in ascending order would leave every chunk half empty.
         at_end = chunk_index == len(self.chunks) - 1
         self._cut(chunk_index, CHUNK_ROWS if at_end else CHUNK_ROWS // 2)
 
     def _cut(self, chunk_index: int, row: int) -> int:
-        """Cut a chunk in two before `row`; the index of the second part."""
+        """Split a chunk in two before `row`, and return the index of the second part."""
         chunk = self.chunks[chunk_index]
         parts = [_Chunk(chunk.keys[:row], chunk.values[:row], self._owner), _Chunk(chunk.keys[row:], chunk.values[row:], self._owner)]
         self.chunks[chunk_index : chunk_index + 1] = parts

@@ -1,4 +1,4 @@
-"""Why object storage cannot be used, in one line that is safe to log."""
+"""Describes object storage errors and misconfiguration in one line that is safe to log."""
 
 from __future__ import annotations
 

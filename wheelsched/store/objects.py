@@ -1,7 +1,7 @@
-"""Object storage: a bucket of S3, GCS or Azure, or a folder, by obstore. Whatever goes wrong with it is `Unavailable`.
+"""Object storage on S3, GCS, Azure or a local folder, through obstore. Every failure is raised as `Unavailable`.
 
-obstore's blocking calls run on threads of our own, for its `async` ones now and then abort the process as it exits. It is imported on
-first use: most nodes never need it.
+We run obstore's blocking calls on our own threads, because its async calls occasionally abort the process at exit. obstore is imported on
+first use, since most nodes never need it.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 MEMORY_URL: Final = "memory:///"
-# What a reader holds of an object at a time. Each piece is a request of its own, so a slow reader keeps nothing open.
+# Objects are read in pieces of this size. Each piece is a separate request, so a slow reader holds no connection open.
 PIECE_BYTES: Final = 1024 * 1024
-# Pieces that are requested before they are needed: by one reader, and by all readers of a store together, which bounds their memory.
+# The read-ahead limits in pieces: per reader, and for all readers of a store together, which bounds their memory.
 _AHEAD_MAX, _AHEAD_TOTAL_MAX = 3, 24
 # S3 allows 10,000 parts in an upload, each of at least 5 MiB.
 _PARTS_MAX, _PART_BYTES_MIN = 10_000, 5 * 1024 * 1024
@@ -47,8 +47,10 @@ log = structlog.get_logger()
 
 
 class PartFile(io.BufferedRandom):
-    """A file that is gone when it is closed, unless it was moved. It is synced as it grows: the kernel would write hundreds of MiB back at
-    once, and an fsync of the node's log waited 400 ms behind that."""
+    """A temporary file that is deleted on close, unless it has been renamed.
+
+    It is synced as it grows. Otherwise the kernel would write back hundreds of MiB at once, delaying an fsync of the Raft log by 400 ms.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path.with_name(f"{path.name}.{os.urandom(4).hex()}.part")
@@ -72,9 +74,10 @@ class PartFile(io.BufferedRandom):
 
 
 class ObjectStore:
-    """The objects under one URL, by names with slashes. `setting`: what errors call it.
+    """The objects under one URL, addressed by slash-separated names.
 
-    A request that fails is retried for minutes, because long work is costly to repeat. Turn `is_patient` off if a client is waiting.
+    `setting` is the name of the setting that holds the URL, for error messages.
+    `is_patient` retries a failing request for minutes, because long work is costly to repeat. Turn it off if a client is waiting.
     """
 
     def __init__(self, url: str, setting: str, *, is_patient: bool = True) -> None:
@@ -86,15 +89,18 @@ class ObjectStore:
         self._backend_retries = self._retries
         self._ahead_count = 0
         self._is_failing = False
-        # A large upload takes seconds and some 20 MiB: there are few at once, and nothing else waits for them.
+        # A large upload takes seconds and about 20 MiB, so those get their own small pool and never delay other requests.
         self._large = DaemonThreadPool(2, "objects-large")
         self._small = DaemonThreadPool(8, "objects")
         if problem := environment_problem(url, os.environ):
             self._note_failure(problem)  # at start-up, not only at the first use
 
     async def new_file(self, name: str, scratch: Path | None) -> IO[bytes]:
-        """An empty file for `put`, to be written and closed on a thread. In a folder it lies beside `name`, where a crash may leave it, and
-        is moved, not copied; for a bucket it is in `scratch` (None: in memory)."""
+        """Return an empty file to fill and pass to `put`. Write and close it on a thread, because both block.
+
+        For a local folder, the file is created beside `name` so that `put` can rename it; a crash may leave it behind. For a bucket, it is
+        created in the directory `scratch`, or in memory if that is None.
+        """
 
         def new_file(_backend: Backend) -> IO[bytes]:
             if self._folder is not None:
@@ -108,7 +114,7 @@ class ObjectStore:
         return await self._call(new_file)
 
     async def put(self, name: str, file: IO[bytes]) -> None:
-        """Store all of a file. The object is there whole or not at all, and durable when this returns."""
+        """Store the whole file as an object, atomically. The object is durable when this returns."""
 
         size = file.seek(0, os.SEEK_END)
 
@@ -146,7 +152,7 @@ class ObjectStore:
         return await self._call(claim)
 
     async def size(self, name: str) -> int | None:
-        """In bytes; None where there is no such object."""
+        """Return an object's size in bytes, or None if it does not exist."""
 
         def size(backend: Backend) -> int | None:
             try:
@@ -160,7 +166,7 @@ class ObjectStore:
         return await self._call(size)
 
     async def pieces(self, name: str, size: int, *, piece_bytes: int = PIECE_BYTES) -> AsyncIterator[bytes]:
-        """The content of an object of this size. From a bucket a few pieces are read ahead, so that their round trips overlap."""
+        """Yield the content of an object of `size` bytes in pieces. From a bucket, read a few ahead so that round trips overlap."""
 
         def piece(start: int, backend: Backend) -> bytes:
             return backend.get_range(name, start=start, end=min(start + piece_bytes, size)).to_bytes()
@@ -188,7 +194,7 @@ class ObjectStore:
                 task.cancel()
 
     async def folders(self) -> list[str]:
-        """The first parts of all names."""
+        """Return the names of the top-level folders, sorted."""
         if self._backend is None and await self._was_never_written():
             return []
         return await self._call(lambda backend: sorted(backend.list_with_delimiter()["common_prefixes"]))
@@ -199,7 +205,7 @@ class ObjectStore:
         return not await asyncio.to_thread(os.path.exists, self._folder)
 
     async def names(self, folder: str = "") -> AsyncIterator[list[str]]:
-        """Of all objects below a folder, up to 1,000 at a time and in no order."""
+        """Yield the names of all objects below a folder, unordered, in lists of up to 1,000."""
         pages = await self._call(lambda backend: backend.list(folder, chunk_size=_LISTED_AT_ONCE))
         while names := await self._call(lambda _: [found["path"] for found in next(pages, ())]):
             # Consoles create a "folder" as an empty object named `prefix/`, which is listed with an empty name.
@@ -218,7 +224,7 @@ class ObjectStore:
             result = await asyncio.get_running_loop().run_in_executor(threads, self._call_on_thread, call)
         except (ObjectStoreError, RuntimeError) as error:  # RuntimeError: no thread could be started
             self._note_failure(str(error))
-            # Buckets and paths are not for tenants to know.
+            # The message omits the cause, because tenants must not learn bucket names or paths.
             raise Unavailable(
                 f"the object store in {self._setting} is unreachable; see the node's log for the reason", retry_after_s=1
             ) from error
@@ -243,7 +249,7 @@ class ObjectStore:
         if self._backend is None or (self._backend_retries != retries and self._folder is None):
             self._backend, self._backend_retries = _backend_of(self._url, self._folder, *retries), retries
         elif self._folder is not None and not self._folder.is_dir():
-            raise NotADirectoryError(f"{self._folder} is gone")  # a lost mount must not pass for an empty folder
+            raise NotADirectoryError(f"{self._folder} is gone")  # a lost mount must not look like an empty folder
         return self._backend
 
 
@@ -261,7 +267,7 @@ def _backend_of(url: str, folder: Path | None, retry_count: int, retry_s: int) -
 
 
 def _write_durably(folder: Path, name: Path, file: IO[bytes]) -> None:
-    """obstore syncs nothing in a folder."""
+    """Write a file into a local folder atomically and fsync it, which obstore would not do."""
     with file if isinstance(file, PartFile) else PartFile(folder / name) as part:
         if part is not file:
             shutil.copyfileobj(file, part, _SYNCED_BYTES)

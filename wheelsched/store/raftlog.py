@@ -1,19 +1,21 @@
-"""The Raft logs of all groups, as rows of one store: `raft_log` holds entries, `raft_meta` what is known about each log.
+"""Stores the Raft logs of all groups in one `Store`. The `raft_log` family holds the entries, and `raft_meta` each log's metadata.
 
     raft_log   group, index    term, kind, crc, payload
-    raft_meta  H group         hard state: term, vote, commit, last index, crc
-    raft_meta  T group         log start: index and term of the last entry that was dropped (or came as a snapshot), crc
-    raft_meta  A group         GroupState (model/rows.py), in the same batch as the rows it describes
-    raft_meta  C group         configuration as of A, crc; written by each change of it, so absent before the first
-    raft_meta  P group         a snapshot that is being installed, crc; absent otherwise
-    raft_meta  L group         how this node left the group, crc; absent while it is a member, or never was one
+    raft_meta  H group         hard state: term, vote, commit index, last index, crc
+    raft_meta  T group         log start: index and term of the last entry that was compacted or covered by a snapshot, crc
+    raft_meta  A group         applied state: `GroupState` (model/rows.py), written in the same batch as the rows that it describes
+    raft_meta  C group         configuration as of A, crc; absent until the first configuration change
+    raft_meta  P group         pending snapshot, crc; present only while one is being installed
+    raft_meta  L group         how this node left the group, crc; absent if it is a member or never was one
 
-`H` names the last index, so a log ends where its last append said, and nowhere else. Nothing here writes: callers get rows and
-ranges for a batch of theirs, and what this object remembers is ahead of the disk until they wrote it. So: no decision about a
-log between `add` or `compact` and the write of their rows, and a write that fails ends the process.
+`H` records the last index, and any entries beyond it are ignored.
 
-Every group starts behind a snapshot at index 10, term 1, so that a blank node can join by snapshot only (Raft rule 18): one that
-joins later starts at index 0, where no log of the group reaches back to.
+After loading, `RaftLog` writes nothing itself. Its methods add rows and ranges to the caller's batch, so its in-memory state is ahead of
+the disk until the caller writes that batch. The caller must make no decision about the log in between, and a failed write must end the
+process.
+
+Every new group starts after a snapshot at index 10, term 1. A replica that joins later starts at index 0, which no log reaches back to, so
+it can only catch up by snapshot (rule 18 in docs/architecture.md).
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ from wheelsched.store.errors import StoreCorrupt
 
 log = structlog.get_logger()
 
-FIRST_INDEX, FIRST_TERM = 10, 1  # of the snapshot that every log starts behind
+FIRST_INDEX, FIRST_TERM = 10, 1  # of the initial snapshot that every log starts after
 Puts = dict[str, dict[bytes, bytes | None]]
 Ranges = list[tuple[str, bytes, bytes]]
 
@@ -48,25 +50,27 @@ _SAMPLE_RUNS, _SAMPLE_RUN_ENTRIES = 8, 6
 
 
 @dataclass(slots=True)
-class _Group:
+class _LogState:
     start_index: int
     start_term: int
     last_index: int
     last_term: int
     hard: HardState
     applied_index: int
-    bytes_held: int = 0  # of entries after the start; an estimate for those applied before this process began
+    bytes_held: int = 0  # size of the stored entries; estimated for those applied before this process started
 
 
 class RaftLog:
-    """The logs of `groups` in `store`. Raises `StoreCorrupt` where a log does not fit together."""
+    """The Raft logs of a node's groups. Its methods raise `StoreCorrupt` if a log is damaged or inconsistent."""
 
     def __init__(self, store: Store, groups: Sequence[int], *, joining: Collection[int] = ()) -> None:
-        """Load every group, making the blank ones. Reads the entries after the applied index: some ms for 20,000 of them.
+        """Load each group's log, and initialise those that do not exist yet.
 
-        `joining`: those of the groups that exist elsewhere; where such a one is blank it waits at index 0 for a snapshot."""
+        This verifies the entries after the applied index, which takes a few milliseconds for 20,000 of them.
+        `joining` names groups that already exist on other nodes. A new log of such a group starts at index 0 and waits for a snapshot.
+        """
         self._store = store
-        self._groups: dict[int, _Group] = {}
+        self._groups: dict[int, _LogState] = {}
         puts: Puts = {}
         ranges: Ranges = []
         for group in groups:
@@ -74,21 +78,21 @@ class RaftLog:
         if puts or ranges:
             store.write(puts, ranges)
 
-    # ---- what is there
+    # ---- reading
 
     def first_index(self, group: int) -> int:
-        """Index of the first entry held, or that the next one will get."""
+        """Return the index of the first stored entry, or of the next entry if the log is empty."""
         return self._groups[group].start_index + 1
 
     def last_index(self, group: int) -> int:
-        """Index of the last entry; `first_index - 1` where none is held."""
+        """Return the index of the last entry, or `first_index - 1` if the log is empty."""
         return self._groups[group].last_index
 
     def hard_state(self, group: int) -> HardState:
         return self._groups[group].hard
 
     def term(self, group: int, index: int) -> int:
-        """Term of an entry from `first_index - 1` (the log's start) to `last_index`. Free at both ends, else one get."""
+        """Return the term at an index from `first_index - 1` to `last_index`. Both ends are cached; other indexes cost one read."""
         state = self._groups[group]
         if index == state.start_index:
             return state.start_term
@@ -98,9 +102,10 @@ class RaftLog:
         return _decode(group, index, self._store.get(RAFT_LOG, log_key(group, index))).term
 
     def read(self, group: int, from_index: int, to_index: int) -> list[Entry]:
-        """Entries from_index to to_index, both included, CRC checked. 8 µs and 2 to 5 µs an entry; the caller bounds how many.
+        """Return the entries from `from_index` to `to_index` inclusive. Raise `StoreCorrupt` if one is missing or fails its checksum.
 
-        Raises StoreCorrupt where one is missing or wrong."""
+        This takes 8 µs plus 2 to 5 µs per entry, so the caller must limit the range.
+        """
         state = self._groups[group]
         assert state.start_index < from_index and to_index <= state.last_index, (group, from_index, to_index)
         start, end = log_key(group, from_index), log_key(group, to_index + 1)
@@ -108,12 +113,14 @@ class RaftLog:
         return [_decode(group, index, rows.get(log_key(group, index))) for index in range(from_index, to_index + 1)]
 
     def group_state(self, group: int) -> GroupState:
-        """The row `A`, as last written."""
+        """Return the group's applied state (row `A`) as last written."""
         return read_group_state(self._store, group)
 
     def term_runs(self, group: int, from_index: int, to_index: int) -> list[tuple[int, int]]:
-        """(first index, term) of every stretch of entries with one term, in order. Terms never fall, so each is found by halving:
-        a get per halving, some 17 for each stretch of a long log."""
+        """Return (first index, term) for each run of entries that share a term, in order.
+
+        Terms never decrease, so a binary search finds the end of each run, with about 17 reads in a long log.
+        """
         runs: list[tuple[int, int]] = []
         while from_index <= to_index:
             term = self.term(group, from_index)
@@ -133,24 +140,24 @@ class RaftLog:
         return self._groups[group].bytes_held
 
     def configuration(self, group: int) -> bytes | None:
-        """The row `C`; None where no change of configuration was applied yet."""
+        """Return the group's encoded configuration (row `C`), or None if no configuration change has been applied."""
         row = self._store.get(RAFT_META, _meta_key(b"C", group))
-        return None if row is None else _unsealed(b"C", group, row)
+        return None if row is None else _strip_crc(b"C", group, row)
 
     def installing(self, group: int) -> bytes | None:
-        """The row `P`: what was being installed when the process ended; None for nothing."""
+        """Return the description of a snapshot whose installation has not finished (row `P`), or None."""
         row = self._store.get(RAFT_META, _meta_key(b"P", group))
-        return None if row is None else _unsealed(b"P", group, row)
+        return None if row is None else _strip_crc(b"P", group, row)
 
     def left(self, group: int) -> bytes | None:
-        """The row `L`: how this node left the group; None where it did not, or came back."""
+        """Return the record of how this node left the group (row `L`), or None if it never left or has rejoined."""
         row = self._store.get(RAFT_META, _meta_key(b"L", group))
-        return None if row is None else _unsealed(b"L", group, row)
+        return None if row is None else _strip_crc(b"L", group, row)
 
-    # ---- what is to be written
+    # ---- adding to a batch
 
     def append(self, puts: Puts, group: int, entries: Sequence[Entry], hard: HardState) -> None:
-        """Put entries into a batch, and the hard state that goes with them; they replace the tail from the first one's index on."""
+        """Add entries and the accompanying hard state to a batch. They replace any existing entries from the first one's index on."""
         state = self._groups[group]
         first, before = entries[0].index, state.last_index
         if not state.applied_index < first <= before + 1:
@@ -165,8 +172,11 @@ class RaftLog:
         self.add_hard_state(puts, group, hard)
 
     def add_hard_state(self, puts: Puts, group: int, hard: HardState) -> None:
-        """Put the row `H` into a batch. A new term or vote has to be synced before it is told; a new commit index need not be, nor is it
-        worth a write of its own: a restart knows at least what is applied."""
+        """Add the hard state (row `H`) to a batch.
+
+        A new term or vote must be synced before any peer learns of it. A new commit index needs neither a sync nor a write of its own,
+        because a restart knows that everything applied was committed.
+        """
         state = self._groups[group]
         before = state.hard
         if hard.term < before.term or hard.commit < before.commit:
@@ -174,10 +184,10 @@ class RaftLog:
         if hard.commit > state.last_index:
             broken("commit_is_held", group=group, commit=hard.commit, last=state.last_index)
         state.hard = hard
-        _put_sealed(puts.setdefault(RAFT_META, {}), b"H", group, _HARD.pack(hard.term, hard.vote, hard.commit, state.last_index))
+        _put_with_crc(puts.setdefault(RAFT_META, {}), b"H", group, _HARD.pack(hard.term, hard.vote, hard.commit, state.last_index))
 
     def add_group_state(self, puts: Puts, group: int, group_state: GroupState) -> None:
-        """Put the row `A` into the batch that holds the rows it describes: a crash then rolls both back together."""
+        """Add the applied state (row `A`) to the batch with the rows that it describes, so that a crash rolls both back together."""
         state, applied = self._groups[group], group_state.applied_index
         if not state.applied_index <= applied <= state.last_index:
             broken("applied_never_falls", group=group, before=state.applied_index, applied=applied, last=state.last_index)
@@ -185,55 +195,60 @@ class RaftLog:
         puts.setdefault(RAFT_META, {})[_meta_key(b"A", group)] = encode_row(group_state)
 
     def add_configuration(self, puts: Puts, group: int, configuration: bytes) -> None:
-        """Put the row `C` into the batch whose `A` tells that the change was applied."""
-        _put_sealed(puts.setdefault(RAFT_META, {}), b"C", group, configuration)
+        """Add the configuration (row `C`) to the batch that records the configuration change as applied."""
+        _put_with_crc(puts.setdefault(RAFT_META, {}), b"C", group, configuration)
 
     # ---- snapshots
 
     def add_installing(self, puts: Puts, group: int, description: bytes) -> None:
-        """Put the row `P` into a batch: from here on the group's rows are no state until `install` is written."""
-        _put_sealed(puts.setdefault(RAFT_META, {}), b"P", group, description)
+        """Add the pending-snapshot marker (row `P`) to a batch. The group's rows are then invalid until `install` is written."""
+        _put_with_crc(puts.setdefault(RAFT_META, {}), b"P", group, description)
 
     def install(self, puts: Puts, ranges: Ranges, group: int, group_state: GroupState, hard: HardState, configuration: bytes) -> None:
-        """Put what makes a snapshot the start of the log into the batch that completes its rows; `group_state` says where it ends.
-        Entries go, all of them: what the leader has beyond the snapshot it sends."""
+        """Restart the log after a snapshot, in the batch that writes the last of the snapshot's rows.
+
+        `group_state` gives the snapshot's index and term. All entries are deleted; the leader sends those that follow the snapshot.
+        """
         state = self._groups[group]
         index, term = group_state.applied_index, group_state.applied_term
         invariant(index > state.applied_index, "applied_never_falls", group=group, before=state.applied_index, applied=index)
         invariant(hard.term >= state.hard.term, "hard_state_never_falls", group=group, hard=hard, before=state.hard)
         ranges.append((RAFT_LOG, group_prefix(group), prefix_end(group_prefix(group))))
         rows = puts.setdefault(RAFT_META, {})
-        _put_sealed(rows, b"T", group, _START.pack(index, term))
-        _put_sealed(rows, b"H", group, _HARD.pack(hard.term, hard.vote, hard.commit, index))
-        _put_sealed(rows, b"C", group, configuration)
+        _put_with_crc(rows, b"T", group, _START.pack(index, term))
+        _put_with_crc(rows, b"H", group, _HARD.pack(hard.term, hard.vote, hard.commit, index))
+        _put_with_crc(rows, b"C", group, configuration)
         rows[_meta_key(b"A", group)] = encode_row(group_state)
         rows[_meta_key(b"P", group)] = None
         rows[_meta_key(b"L", group)] = None
-        self._groups[group] = _Group(index, term, index, term, hard, index)
+        self._groups[group] = _LogState(index, term, index, term, hard, index)
 
-    # ---- the end
+    # ---- leaving a group
 
     def leave(self, puts: Puts, ranges: Ranges, group: int, hard: HardState, configuration: bytes, description: bytes | None) -> None:
-        """Put what makes the log blank into the batch that drops the group's rows. Term and vote stay, for the node may come back and
-        must not vote twice; `configuration`: one without members; `description`: the row `L`, or None if the node stays a member
-        and waits for a snapshot."""
+        """Reset the log to empty, in the batch that deletes the group's rows.
+
+        The term and vote are kept, because the node may rejoin and must not vote twice in one term.
+        `configuration` is an encoded configuration without members.
+        `description` is stored as row `L`. It is None if the node remains a member and waits for a snapshot.
+        """
         before = self._groups[group].hard
         is_kept = hard.term > before.term or (hard.term == before.term and (not before.vote or hard.vote == before.vote))
         invariant(is_kept and not hard.commit, "vote_is_never_forgotten", group=group, hard=hard, before=before)
         ranges.append((RAFT_LOG, group_prefix(group), prefix_end(group_prefix(group))))
         rows = puts.setdefault(RAFT_META, {})
-        _put_sealed(rows, b"T", group, _START.pack(0, 0))
-        _put_sealed(rows, b"H", group, _HARD.pack(hard.term, hard.vote, 0, 0))
-        _put_sealed(rows, b"C", group, configuration)
+        _put_with_crc(rows, b"T", group, _START.pack(0, 0))
+        _put_with_crc(rows, b"H", group, _HARD.pack(hard.term, hard.vote, 0, 0))
+        _put_with_crc(rows, b"C", group, configuration)
         if description is not None:
-            _put_sealed(rows, b"L", group, description)
+            _put_with_crc(rows, b"L", group, description)
         rows[_meta_key(b"A", group)] = encode_row(GroupState())
-        self._groups[group] = _Group(0, 0, 0, 0, hard, 0)
+        self._groups[group] = _LogState(0, 0, 0, 0, hard, 0)
 
     # ---- compaction
 
     def compact(self, group: int, up_to_index: int) -> tuple[Ranges, Puts]:
-        """(ranges, puts) that drop the entries up to an index, itself included, for one `store.write`. Never past applied."""
+        """Return the ranges and puts for one `store.write` that deletes entries through `up_to_index`, which must have been applied."""
         state = self._groups[group]
         invariant(up_to_index <= state.applied_index, "compacts_applied_only", group=group, index=up_to_index)
         if up_to_index <= state.start_index:
@@ -245,29 +260,29 @@ class RaftLog:
         state.bytes_held = state.bytes_held * left // held
         state.start_index, state.start_term = up_to_index, term
         rows: dict[bytes, bytes | None] = {}
-        _put_sealed(rows, b"T", group, _START.pack(up_to_index, term))
+        _put_with_crc(rows, b"T", group, _START.pack(up_to_index, term))
         return ranges, {RAFT_META: rows}
 
     # ---- loading
 
-    def _load(self, group: int, puts: Puts, ranges: Ranges, *, joins: bool) -> _Group:
-        """Read a group's rows and check them against each other; leftovers to delete and first rows go to the batch."""
+    def _load(self, group: int, puts: Puts, ranges: Ranges, *, joins: bool) -> _LogState:
+        """Read a group's metadata and check it for consistency. Add any initial rows and deletions of stray entries to the batch."""
         names = [_meta_key(letter, group) for letter in (b"T", b"H", b"A")]
         start_row, hard_row, applied_row = self._store.multiget(RAFT_META, names)
         if start_row is None and hard_row is None and applied_row is None:
-            return self._make(group, puts, 0 if joins else FIRST_INDEX, 0 if joins else FIRST_TERM)
+            return self._create_log(group, puts, 0 if joins else FIRST_INDEX, 0 if joins else FIRST_TERM)
         if start_row is None or hard_row is None or applied_row is None:
             missing = [name for name, row in zip("THA", (start_row, hard_row, applied_row), strict=True) if row is None]
-            raise StoreCorrupt(_fault(group, f"row {' and '.join(missing)} of raft_meta is missing"))
-        start_index, start_term = _START.unpack(_unsealed(b"T", group, start_row))
-        term, vote, commit, last_index = _HARD.unpack(_unsealed(b"H", group, hard_row))
+            raise StoreCorrupt(_error_text(group, f"row {' and '.join(missing)} of raft_meta is missing"))
+        start_index, start_term = _START.unpack(_strip_crc(b"T", group, start_row))
+        term, vote, commit, last_index = _HARD.unpack(_strip_crc(b"H", group, hard_row))
         applied_index = decode_group(applied_row).applied_index
         if not start_index <= applied_index <= last_index or commit > last_index:
             raise StoreCorrupt(
-                _fault(group, f"start {start_index}, applied {applied_index}, commit {commit} and last {last_index} are inconsistent")
+                _error_text(group, f"start {start_index}, applied {applied_index}, commit {commit} and last {last_index} are inconsistent")
             )
         hard = HardState(term, vote, max(commit, applied_index))  # what was applied was committed
-        state = _Group(start_index, start_term, last_index, start_term, hard, applied_index)
+        state = _LogState(start_index, start_term, last_index, start_term, hard, applied_index)
         self._check_tail(group, state)
         state.bytes_held += self._estimate_bytes(group, start_index + 1, applied_index)
         self._drop_leftovers(group, state, ranges)
@@ -284,16 +299,16 @@ class RaftLog:
         sizes = [len(row) for index in starts for _, row in self._store.scan(RAFT_LOG, log_key(group, index), end, _SAMPLE_RUN_ENTRIES)]
         return count * sum(sizes) // max(len(sizes), 1)
 
-    def _make(self, group: int, puts: Puts, index: int, term: int) -> _Group:
-        """The first rows of a blank group."""
+    def _create_log(self, group: int, puts: Puts, index: int, term: int) -> _LogState:
+        """Initialise the log of a group that has none, and add its first rows to the batch."""
         if self._store.scan(RAFT_LOG, group_prefix(group), prefix_end(group_prefix(group)), 1):
-            raise StoreCorrupt(_fault(group, "it has entries but no rows in raft_meta"))
-        state = _Group(index, term, index, term, HardState(term, 0, index), index)
+            raise StoreCorrupt(_error_text(group, "it has entries but no rows in raft_meta"))
+        state = _LogState(index, term, index, term, HardState(term, 0, index), index)
         add_first_rows(puts, group, GroupState(applied_index=index, applied_term=term, digest_from=0 if index else -1))
         return state
 
-    def _check_tail(self, group: int, state: _Group) -> None:
-        """Entries after the applied index: each there, each right, terms not falling. They are about to be applied."""
+    def _check_tail(self, group: int, state: _LogState) -> None:
+        """Verify that the unapplied entries are all present and intact, and that their terms never decrease."""
         cursor = self._store.cursor(RAFT_LOG)
         term = state.start_term
         found = cursor.seek(log_key(group, state.applied_index + 1))
@@ -302,7 +317,7 @@ class RaftLog:
             entry = _decode(group, index, row)
             if not term <= entry.term <= state.hard.term:
                 raise StoreCorrupt(
-                    _fault(group, f"entry {index} has term {entry.term} after term {term}, and the current term is {state.hard.term}")
+                    _error_text(group, f"entry {index} has term {entry.term} after term {term}, and the current term is {state.hard.term}")
                 )
             term = state.last_term = entry.term
             state.bytes_held += len(entry.payload) + _ENTRY_SIZE
@@ -311,7 +326,7 @@ class RaftLog:
             last_row = self._store.get(RAFT_LOG, log_key(group, state.last_index))
             state.last_term = _decode(group, state.last_index, last_row).term
 
-    def _drop_leftovers(self, group: int, state: _Group, ranges: Ranges) -> None:
+    def _drop_leftovers(self, group: int, state: _LogState, ranges: Ranges) -> None:
         behind, end = log_key(group, state.last_index + 1), prefix_end(group_prefix(group))
         if self._store.scan(RAFT_LOG, behind, end, 1):
             log.warning("log_leftovers_dropped", group=group, last_index=state.last_index)
@@ -319,10 +334,10 @@ class RaftLog:
 
 
 def read_group_state(store: Store, group: int) -> GroupState:
-    """The row `A` of a group: what is current with the rows that the store shows at this instant."""
+    """Return a group's applied state (row `A`), which matches the rows that the store currently shows."""
     row = store.get(RAFT_META, _meta_key(b"A", group))
     if row is None:
-        raise StoreCorrupt(_fault(group, "its row A is missing"))
+        raise StoreCorrupt(_error_text(group, "its row A is missing"))
     return decode_group(row)
 
 
@@ -333,11 +348,11 @@ def stored_groups(store: Store) -> dict[int, GroupState]:
 
 
 def add_first_rows(puts: Puts, group: int, group_state: GroupState, hard: HardState | None = None) -> None:
-    """Put the rows of a log that holds nothing and starts behind `group_state` into the batch that completes the rows it describes."""
+    """Add the metadata of an empty log that starts after `group_state`, in the batch that writes the last of the group's rows."""
     index, term = group_state.applied_index, group_state.applied_term
     rows = puts.setdefault(RAFT_META, {})
-    _put_sealed(rows, b"T", group, _START.pack(index, term))
-    _put_sealed(rows, b"H", group, _HARD.pack(hard.term if hard else term, hard.vote if hard else 0, index, index))
+    _put_with_crc(rows, b"T", group, _START.pack(index, term))
+    _put_with_crc(rows, b"H", group, _HARD.pack(hard.term if hard else term, hard.vote if hard else 0, index, index))
     rows[_meta_key(b"A", group)] = encode_row(group_state)
 
 
@@ -348,29 +363,29 @@ def _meta_key(letter: bytes, group: int) -> bytes:
 
 def _decode(group: int, index: int, row: bytes | None) -> Entry:
     if row is None:
-        raise StoreCorrupt(_fault(group, f"entry {index} is missing"))
+        raise StoreCorrupt(_error_text(group, f"entry {index} is missing"))
     if len(row) < _ENTRY_SIZE:
-        raise StoreCorrupt(_fault(group, f"entry {index} is truncated"))
+        raise StoreCorrupt(_error_text(group, f"entry {index} is truncated"))
     term, kind, crc = _ENTRY.unpack_from(row)
     payload = row[_ENTRY_SIZE:]
     if crc != entry_crc(group, index, term, kind, payload):
-        raise StoreCorrupt(_fault(group, f"entry {index} does not match its checksum"))
+        raise StoreCorrupt(_error_text(group, f"entry {index} does not match its checksum"))
     return Entry(index, term, EntryKind(kind), payload, crc)
 
 
-def _put_sealed(rows: dict[bytes, bytes | None], letter: bytes, group: int, body: bytes) -> None:
+def _put_with_crc(rows: dict[bytes, bytes | None], letter: bytes, group: int, body: bytes) -> None:
     key = _meta_key(letter, group)
     rows[key] = body + _CRC.pack(crc32(body, crc32(key)))
 
 
-def _unsealed(letter: bytes, group: int, row: bytes) -> bytes:
+def _strip_crc(letter: bytes, group: int, row: bytes) -> bytes:
     body = row[:-4]
     if row[-4:] != _CRC.pack(crc32(body, crc32(_meta_key(letter, group)))):
-        raise StoreCorrupt(_fault(group, f"row {letter.decode()} of raft_meta does not match its checksum"))
+        raise StoreCorrupt(_error_text(group, f"row {letter.decode()} of raft_meta does not match its checksum"))
     return body
 
 
-def _fault(group: int, what: str) -> str:
+def _error_text(group: int, what: str) -> str:
     return (
         f"the log of group {group} is corrupt: {what}; restore a backup, or remove the data directory"
         " and replace this node (`wheelsched cluster replace`)"

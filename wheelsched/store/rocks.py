@@ -1,14 +1,18 @@
-"""RocksDB through rocksdict: one database for rows and Raft log, so that one WAL and one fsync cover both.
+"""The `Store` on RocksDB, through rocksdict. Rows and Raft logs share one database, so one WAL and one fsync cover both.
 
-Costs, measured on two cores: `write` 1.2 to 2 µs a row operation, **holding the GIL**; `get` 2.6 to 5 µs; a new iterator 8 µs and
-0.7 µs a row; `sync` an fdatasync, 0.2 to 1.3 ms at the median, 3 to 10 ms at p99.
+Costs, measured on two cores:
 
-What rocksdict 0.3.29 does that one would not expect (tests/unit/store/test_rocksdict.py holds it to that):
-- `ReadOptions.set_iterate_lower_bound` sets the **upper** bound. Lower bounds are kept by seeking and comparing.
-- A range delete whose end lies below its start is refused only after it has reached the WAL, and recovery then stops at it as
-  at a damaged record: what was written behind it would be gone. Ranges are checked before they get near a batch.
-- `close()` leaves the database open, and locked, while an iterator or column family lives. `close` below drops them all.
-- `items()` has no way to tell a read error from the end; `RdictIter.status()` has. Only the latter is used.
+- `write` takes 1.2 to 2 µs per row, **holding the GIL**.
+- `get` takes 2.6 to 5 µs. A scan takes 8 µs plus 0.7 µs per row.
+- `sync` is an fdatasync: 0.2 to 1.3 ms at the median, and 3 to 10 ms at p99.
+
+This module works around four surprises in rocksdict 0.3.29, which `tests/unit/store/test_rocksdict.py` pins:
+
+- `ReadOptions.set_iterate_lower_bound` sets the **upper** bound. We apply lower bounds by seeking and comparing keys.
+- A range deletion whose end is below its start is rejected only after it has reached the WAL. Recovery treats it as a damaged record and
+  drops all later writes. We check each range before adding it to a batch.
+- `close()` leaves the database open and locked while any iterator or column family object is alive. `RocksStore.close` drops them all.
+- `items()` cannot tell a read error from the end of the data. We use only `RdictIter`, whose `status()` can.
 """
 
 from __future__ import annotations
@@ -36,18 +40,19 @@ from wheelsched.store.tombstones import HISTORY_FAMILIES, RANGE_ROWS_MIN, RANGES
 from wheelsched.store.write_buffer import WriteBuffer
 
 MIB = 1024 * 1024
-# RocksDB knows no range without an end. No key of ours is as long as this one and full of 0xff.
+# RocksDB has no open-ended ranges, so this key stands for the end. It sorts after every key that we write.
 BEYOND_ALL_KEYS = b"\xff" * 64
-# Keys that begin alike so far (of jobs: due within 256 ms) may be neighbours. Between others a step could run over a million deleted rows.
+# Keys that share this many bytes (for jobs: due within 256 ms) are probably adjacent, so `_find` steps instead of seeking. Between other
+# keys, a step could run over a million deleted rows.
 _NEAR_BYTES = 10
-# Three seconds of a purge make one file, where the disk is low.
+# While the disk is low, the deletions of a purge are flushed to a file every three seconds (12 disk checks).
 _FLUSH_AFTER_CHECKS = 12
 DEFAULT_IDENTITY = DirectoryIdentity()
 _REMEDY = "Restore a backup, or move {} away and replace this node (`wheelsched cluster replace`)"
 
 
 class RocksStore(WriteBuffer):
-    """Implements `Store`. `identity` is checked against what the directory says it is."""
+    """A `Store` that keeps its rows in a RocksDB database in the node's data directory."""
 
     def __init__(
         self,
@@ -60,14 +65,16 @@ class RocksStore(WriteBuffer):
         disk: Callable[[Path], tuple[int, int]] = measure_disk,
         on_sync_s: Callable[[float], None] | None = None,
     ) -> None:
-        """Open the database in `data_dir`, creating it in an empty directory.
+        """Open the database in `data_dir`, or create it if the directory is empty. Nothing is repaired silently.
 
-        Raises `StoreRefused` (in use, foreign, unknown format), `StoreCorrupt`, `StoreError`. Nothing is repaired silently."""
+        Raise `StoreRefused` if the directory is in use, does not match `identity` or has an unknown format. Raise `StoreCorrupt` if data is
+        damaged or missing, and `StoreError` for any other failure.
+        """
         super().__init__()
         self._failure = FailStop(fatal)
         self._faults = faults or NoFaults()
         self._cache = rocksdict.Cache(settings.block_cache_mib * MIB)
-        # Not allowed to stall: a stalled write would hold the GIL and with it the whole process.
+        # The buffer manager must not stall writes, because a stalled write holds the GIL and blocks the whole process.
         self._buffers = rocksdict.WriteBufferManager(settings.write_buffer_mib * MIB, False)
         self._cursors: weakref.WeakSet[RocksCursor] = weakref.WeakSet()
         self._columns: dict[str, Any] = _Closed()
@@ -97,7 +104,7 @@ class RocksStore(WriteBuffer):
     # ---- reads
 
     def _get(self, family: str, key: bytes) -> bytes | None:
-        """The row, or None. 2.6 to 5 µs."""
+        """Return the value, or None. This takes 2.6 to 5 µs."""
         column = self._columns[family]
         try:
             row: bytes | None = column.get(key)
@@ -106,7 +113,7 @@ class RocksStore(WriteBuffer):
         return row
 
     def _multiget(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Rows in the order of `keys`, None where there is none. 2 to 3.6 µs a key; the GIL is free meanwhile."""
+        """Return the values in the order of `keys`, with None for missing ones. This takes 2 to 3.6 µs per key, without the GIL."""
         column = self._columns[family]
         try:
             rows: list[bytes | None] = column.get([*keys])
@@ -115,7 +122,7 @@ class RocksStore(WriteBuffer):
         return rows
 
     def _find(self, family: str, prefixes: Sequence[bytes]) -> Rows:
-        """About 2 µs each, and a third of it for one that is the neighbour of the one before, as jobs of a backlog are."""
+        """Return the row for each prefix. Each takes about 2 µs, or a third of that if it follows the previous row, as in a backlog."""
         column = self._columns[family]
         rows: Rows = []
         try:
@@ -135,10 +142,11 @@ class RocksStore(WriteBuffer):
         return rows
 
     def _scan(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
-        """At most `limit` rows with start <= key < end (end empty: no bound), ascending. 8 µs and 0.7 µs a row.
+        """Return at most `limit` rows with start <= key < end, in ascending order.
 
-        Deleted rows from `start` to the first live one cost 0.2 µs each: begin at `ScanBounds.lower_bound`. In the history
-        families they are skipped here."""
+        Each deleted row between `start` and the first live row costs 0.2 µs, so callers should start at `ScanBounds.lower_bound`. In the
+        history families, this method skips known runs of deleted rows itself.
+        """
         spans = self._empty_spans.get(family)
         if spans is None:
             return self._scan_rows(family, start, end, limit)
@@ -158,14 +166,16 @@ class RocksStore(WriteBuffer):
                 if len(rows) == limit:
                     return rows
                 step()
-            iterator.status()  # raises on a block that cannot be read, which looks like the end otherwise
+            iterator.status()  # raises for an unreadable block, which would otherwise look like the end
         except Exception as error:
             raise self._read_failed(family, error) from error
         return rows
 
     def _scan_back(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
-        """The rows of `scan` from the end, descending. Where fewer than `limit` are left it reads on below `start`, as far as
-        the next live row of the family: RocksDB's own lower bound cannot be set."""
+        """Return at most `limit` rows with start <= key < end, in descending order.
+
+        If the range has fewer rows, the iterator continues below `start` to the next live row, because rocksdict cannot set a lower bound.
+        """
         column = self._columns[family]
         rows: Rows = []
         if limit <= 0:
@@ -187,7 +197,7 @@ class RocksStore(WriteBuffer):
         return rows
 
     def _cursor(self, family: str) -> RocksCursor:
-        """Sorted seeks (4 µs each) over the family as it is now. Drop it soon: it keeps old files and memtables alive."""
+        """Return a cursor over a snapshot; a seek takes 4 µs. Drop it soon, because it keeps old files and memtables alive."""
         column = self._columns[family]
         cursor = RocksCursor(column.iter(), lambda error: self._read_failed(family, error))
         self._cursors.add(cursor)
@@ -196,14 +206,15 @@ class RocksStore(WriteBuffer):
     # ---- writes
 
     def _write(self, puts: Mapping[str, Mapping[bytes, bytes | None]], ranges: Sequence[tuple[str, bytes, bytes]]) -> None:
-        """Delete ranges [start, end) (end empty: to the end of the family), then put rows or, with None, delete them.
+        """Delete the ranges and then write the rows, in one atomic batch.
 
-        All or nothing, visible at once, durable after `sync`. Holds the GIL for 1.2 to 2 µs a row operation: keep to some 500."""
+        This holds the GIL for 1.2 to 2 µs per row, so keep a batch to about 500 rows.
+        """
         self._failure.check()
         batch = rocksdict.WriteBatch(raw_mode=True)
         for family, start, end in ranges:
             end = end or BEYOND_ALL_KEYS
-            # Not only for tidiness: a range the wrong way round reaches the WAL and makes it unreadable (see above).
+            # This check is essential: an inverted range would make the WAL unreadable (see the module docstring).
             if start < end:
                 self._add_range(batch, family, start, end)
                 self._has_purged |= family == DONE
@@ -248,33 +259,34 @@ class RocksStore(WriteBuffer):
     async def sync(self) -> None:
         """Return when everything written before the call is durable. Calls that arrive during an fsync share the next one.
 
-        Raises `StoreFailed` only where `fatal` came back; a sync that failed is never reported as done."""
+        A failed sync ends the process, or raises `StoreFailed` if a test has replaced `fatal`. It is never reported as a success.
+        """
         self._failure.check()
         await self._syncer.sync()
 
     def sync_pending_ms(self) -> float:
-        """How long the fsync under way has been running, 0 if there is none: a stalled disk shows here."""
+        """Return how long the current fsync has been running, or 0 if none is. A large value means a stalled disk."""
         return self._syncer.pending_ms()
 
-    # ---- disk, statistics, end
+    # ---- disk space, statistics and closing
 
     @property
     def writable(self) -> bool:
-        """New jobs may be taken. As of the last `check_disk`."""
+        """True if there was enough disk space for new jobs at the last `check_disk`."""
         return self._disk.writable
 
     @property
     def must_stop(self) -> bool:
-        """So little disk is left that the node has to stop while it can. As of the last `check_disk`."""
+        """True if so little disk space was left at the last `check_disk` that the node must stop."""
         return self._disk.must_stop
 
     def check_disk(self) -> None:
-        """Look at the free space: a statvfs, every tenth time also the sizes of the files. The node calls it four times a second."""
+        """Measure the free space, and on every tenth call the size of the database. The node calls this four times a second."""
         self._disk.check()
         self._purged_checks += self._has_purged
         if self._purged_checks >= _FLUSH_AFTER_CHECKS and not self._disk.writable:
-            # Purged jobs take room until their deletions are in a file, and without new jobs no memtable fills up. That file weighs as
-            # much as its ranges cover, so RocksDB compacts it by itself.
+            # Purged jobs occupy space until their deletions reach a table file, and without new jobs no memtable fills up. So flush it
+            # here. RocksDB weighs the new file by the data that its ranges cover, and therefore compacts it without being asked.
             self._has_purged, self._purged_checks = False, 0
             try:
                 self._columns[DONE].flush(wait=False)
@@ -282,7 +294,7 @@ class RocksStore(WriteBuffer):
                 raise self._failure.fail("flush of the store failed", error) from error
 
     def statistics(self) -> StoreStatistics:
-        """Counters in memory; reads nothing from disk."""
+        """Return the current statistics, without reading from disk."""
         return StoreStatistics(
             writable=self._disk.writable,
             disk_free_bytes=self._disk.free_bytes,
@@ -293,7 +305,10 @@ class RocksStore(WriteBuffer):
         )
 
     def close(self) -> None:
-        """Serve pending syncs, sync once more, close and release the lock. A second call does nothing; cursors die with it."""
+        """Complete pending syncs, flush and sync once more, close the database and release the lock.
+
+        Open cursors become unusable. A second call does nothing.
+        """
         if self._closed:
             return
         self._closed = True
@@ -307,10 +322,10 @@ class RocksStore(WriteBuffer):
         finally:
             self._release()
 
-    # ---- inside
+    # ---- internals
 
     def _flush_wal(self) -> None:
-        # Read before: a write during the fsync is not covered by it.
+        # Read the sequence number first, because the fsync may not cover a write that happens while it runs.
         sequence = self._db.latest_sequence_number()
         self._faults.on_sync()
         self._db.flush_wal(True)
@@ -338,7 +353,7 @@ class RocksStore(WriteBuffer):
             )
 
     def _read_failed(self, family: str, error: Exception) -> StoreError:
-        """A row that cannot be read may be any row: the node ends rather than go on without it."""
+        """Stop the node after a read error, because it cannot safely continue without a row that might be any row."""
         return self._failure.fail(f"read of {family} failed", error)
 
     def _create(self, path: Path, settings: StoreSettings, identity: DirectoryIdentity) -> None:
@@ -357,7 +372,7 @@ class RocksStore(WriteBuffer):
             raise _open_error(path, str(error)) from error
 
     def _release(self) -> None:
-        """Drop everything that keeps RocksDB open, then the lock."""
+        """Drop every object that keeps RocksDB open, then release the directory lock."""
         for cursor in self._cursors:
             cursor.release()
         self._columns, self._handles = _Closed(), _Closed()
@@ -371,7 +386,7 @@ class RocksStore(WriteBuffer):
 
 
 class RocksCursor:
-    """Implements `Cursor`."""
+    """A `Cursor` on a RocksDB iterator."""
 
     __slots__ = ("__weakref__", "_iterator", "_on_error")
 
@@ -379,19 +394,19 @@ class RocksCursor:
         self._iterator, self._on_error = iterator, on_error
 
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """The first row at or after `key`."""
+        """Move to the first row at or after `key` and return it, or return None if there is none."""
         self._iterator.seek(key)
         return self._row()
 
     def next(self) -> tuple[bytes, bytes] | None:
-        """The row after the last one returned; None at the end, and before the first `seek`."""
+        """Move to the next row and return it. Return None at the end, and before the first `seek`."""
         if not self._iterator.valid():
             return None
         self._iterator.next()
         return self._row()
 
     def release(self) -> None:
-        """Let go of the snapshot; the cursor cannot be used any more."""
+        """Release the snapshot. The cursor cannot be used afterwards."""
         self._iterator = _CLOSED_ITERATOR
 
     def _row(self) -> tuple[bytes, bytes] | None:
@@ -421,7 +436,7 @@ _CLOSED_ITERATOR = _ClosedIterator()
 
 
 def _below(end: bytes) -> Any:
-    """Read options that end a scan before `end`: without them it would run on over deleted rows behind it."""
+    """Return read options that stop an iterator before `end`, so that it does not step over the deleted rows beyond it."""
     if not end:
         return None
     options = rocksdict.ReadOptions()
@@ -430,24 +445,24 @@ def _below(end: bytes) -> Any:
 
 
 def _database_options(settings: StoreSettings, buffers: Any, *, create: bool) -> Any:
-    """What holds for the whole database."""
+    """Return the options that apply to the whole database."""
     options = rocksdict.Options(raw_mode=True)
     options.create_if_missing(create)
-    # Families that a newer release adds come into being in an old database; a missing one is not a loss we could detect here.
+    # Create the families that a newer release has added. A family that was lost could not be detected here anyway.
     options.create_missing_column_families(True)
-    # Recovery stops at the first damaged record, and `mark.py` then tells whether that cut what had been synced: the database is
-    # refused if so. `tolerate_corrupted_tail_records` would refuse by itself, but after a torn end of one WAL file it goes on with
-    # the next: a power cut could leave a hole, rows of an entry missing and its successor's applied index there
-    # (tests/e2e/test_power_cut.py). Both hold only while log files are not recycled: leave recycling off.
+    # Recovery stops at the first damaged record, and `mark.py` then rejects the database if synced data was cut off. The mode
+    # `tolerate_corrupted_tail_records` would reject it without help, but it continues with the next WAL file after a torn one. A power cut
+    # could then leave a hole: an entry's rows missing, but a later applied index present (tests/e2e/test_power_cut.py). All this assumes
+    # that WAL files are not recycled, so leave recycling off.
     options.set_wal_recovery_mode(rocksdict.DBRecoveryMode.point_in_time())
     options.set_paranoid_checks(True)
     options.set_write_buffer_manager(buffers)
-    # Families that are written seldom would keep old WAL files alive for ever, and a start after a crash reads all of them: about a
-    # second for 128 MiB, and precise jobs wait for it.
+    # Rarely written families would otherwise keep old WAL files alive forever. A restart after a crash reads all of them, at about a second
+    # per 128 MiB, while precise jobs wait.
     options.set_max_total_wal_size(settings.write_buffer_mib * MIB)
     options.set_max_background_jobs(2)
-    options.set_bytes_per_sync(MIB)  # written back bit by bit, instead of one burst that our fsync has to wait behind
-    options.set_allow_concurrent_memtable_write(False)  # one thread writes: 6 % cheaper
+    options.set_bytes_per_sync(MIB)  # write back gradually, so that our fsync never waits behind one large burst
+    options.set_allow_concurrent_memtable_write(False)  # only one thread writes, and this is 6 % cheaper
     options.set_avoid_unnecessary_blocking_io(True)
     options.set_keep_log_file_num(4)
     options.set_max_log_file_size(16 * MIB)
@@ -456,14 +471,14 @@ def _database_options(settings: StoreSettings, buffers: Any, *, create: bool) ->
 
 
 def _family_options(family: str, settings: StoreSettings, cache: Any) -> Any:
-    """Options by what is done with a family: clustered rows are scanned, state is looked up by id, queues shrink at the head.
+    """Return the options for one family, tuned to its use: range scans, lookups by id, or deletion from the front.
 
-    All keep the skip list as memtable. A hash memtable makes puts of `state` twice as fast, but snapshots, the audit and every
-    other scan of it would first copy and sort the whole memtable.
+    Every family keeps the default skip list as its memtable. A hash memtable would make puts to `state` twice as fast, but each scan of it,
+    as for snapshots and the consistency check, would first copy and sort the whole memtable.
     """
     table = rocksdict.BlockBasedOptions()
     table.set_block_cache(cache)
-    # Index and filters live in the cache too: memory stays within it however large the database grows.
+    # Indexes and filters are kept in the block cache too, so memory use stays bounded however large the database grows.
     table.set_cache_index_and_filter_blocks(True)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
     # They are cut into blocks of 4 KiB. Otherwise each miss would load a whole file's filter again once they outgrow the cache.
@@ -473,10 +488,10 @@ def _family_options(family: str, settings: StoreSettings, cache: Any) -> Any:
     table.set_format_version(5)
     options = rocksdict.Options(raw_mode=True)
     if family in (JOBS, DONE, ATTEMPTS, INDEX, RAFT_LOG):
-        table.set_block_size(16 * 1024)  # scans: 1.2 against 1.6 µs a row with 4 KiB
+        table.set_block_size(16 * 1024)  # a scan takes 1.2 µs per row, against 1.6 µs with 4 KiB blocks
     if family == STATE:
         table.set_bloom_filter(10, False)
-        # Every create with a key asks for a row that is not there.
+        # Creating a job with a key looks up a row that usually does not exist, which a Bloom filter answers quickly.
         options.set_memtable_prefix_bloom_ratio(0.02)
         options.set_memtable_whole_key_filtering(True)
         table.set_data_block_index_type(rocksdict.DataBlockIndexType.binary_and_hash())
@@ -487,10 +502,11 @@ def _family_options(family: str, settings: StoreSettings, cache: Any) -> Any:
     if family in (JOBS, INDEX, RAFT_LOG):
         # Files full of deleted rows are compacted without waiting for a level to fill: a seek over 1M of them took 200 ms.
         options.add_compact_on_deletion_collector_factory(1_000, 500, 0.5)
-    # A quarter of the budget each: jobs, state, raft_log and one more can be full at once before the manager flushes the largest.
+    # Each memtable gets a quarter of the budget, so jobs, state, raft_log and one more family can fill up before the buffer manager flushes
+    # the largest.
     options.set_write_buffer_size(max(settings.write_buffer_mib // 4, 1) * MIB)
-    options.set_max_bytes_for_level_base(min(2 * settings.write_buffer_mib, 256) * MIB)  # RocksDB's own, unless the node is small
-    # A write that RocksDB slows down or stops holds the GIL meanwhile; let it come to that late.
+    options.set_max_bytes_for_level_base(min(2 * settings.write_buffer_mib, 256) * MIB)  # RocksDB's default, or less on a small node
+    # A write that RocksDB throttles holds the GIL while it waits, so these limits put off throttling.
     options.set_max_write_buffer_number(6)
     options.set_level_zero_slowdown_writes_trigger(40)
     options.set_level_zero_stop_writes_trigger(64)

@@ -1,10 +1,13 @@
-"""Where the live rows of queue-like ranges begin, so that no scan starts in front of what was eaten from their head.
+"""Remembers where the live rows of a queue-like key range begin, so that scans skip the rows deleted from its front.
 
-A seek runs over every deleted row before the first live one: 2 ms after 10,000 of them, 215 ms after a million, 3 µs from the
-right start. So after some 10,000 deletions under a prefix the first live row is looked up once, from the last
-known bound, and what lies before it is deleted as one range. The bound serves this process: in a memtable a range delete does
-not spare a seek the rows it covers (20 ms from the prefix after 200,000, 8 µs from the bound). The range serves the next
-process, which knows no bound: a restart flushes memtables, and in files the range is skipped as one (12 µs against 18 ms).
+A RocksDB seek steps over every deleted row before the first live one. That takes 2 ms after 10,000 deletions and 215 ms after a million,
+compared with 3 µs from the right key. So after about 10,000 deletions under a prefix, `ScanBounds` looks up the first live row, starting
+from the previous bound, and does two things:
+
+- It keeps that key as the new lower bound. This helps the current process, because a range deletion in a memtable does not spare a seek the
+  rows that it covers (after 200,000 deletions, 20 ms from the prefix and 8 µs from the bound).
+- It deletes everything before that key as one range. This helps the next process, which knows no bounds. A restart flushes the memtables,
+  and in table files a deleted range is skipped in one step (12 µs instead of 18 ms).
 """
 
 from __future__ import annotations
@@ -17,88 +20,98 @@ from wheelsched.store import Store
 
 TRIM_DELETIONS = 10_000
 PREFIXES_MAX = 65_536
-# Heads passed over, one after the other, when room is made for another.
+# How many busy prefixes one eviction may skip before it evicts a prefix regardless.
 _SECOND_CHANCES = 16
 
 
 @dataclass(slots=True)
-class _Head:
-    lower: bytes  # no live row of the prefix is below
-    deleted: int = 0  # since the last look
+class _Bound:
+    lower: bytes  # the prefix has no live row below this key
+    deleted: int = 0  # deletions since the last trim
 
 
 class ScanBounds:
-    """Lower bounds by (family, prefix); used for `jobs` by (group, lane) and for `index` by (group, tenant, queue).
+    """Lower bounds for scans, by family and key prefix. Used for `jobs` per (group, lane) and `index` per (group, tenant, queue).
 
-    Rules: (1) a put under a prefix is noted before the next `trim`, (2) `trim` is called while no batch that was built waits to
-    be written, (3) what it returns is written before any other batch. A put that is not noted may lie below the bound, where
-    scans do not see it until a restart; it is not deleted, for a range goes back only as far as the look that found it empty."""
+    Callers must follow three rules:
+
+    1. Report each put under a prefix with `note_put` before the next `trim`.
+    2. Call `trim` only while no batch is waiting to be written.
+    3. Write the ranges that `trim` returns before any other batch.
+
+    An unreported put may lie below the bound, where scans miss it until a restart. It is never deleted, because a range covers only the
+    keys that `trim` has just found empty.
+    """
 
     def __init__(self, store: Store, *, trim_deletions: int = TRIM_DELETIONS, prefixes_max: int = PREFIXES_MAX) -> None:
         self._store = store
         self._trim_deletions, self._prefixes_max = trim_deletions, prefixes_max
-        # A dict that loses its first entry again and again is searched from its old beginning; this one is not.
-        self._heads: OrderedDict[tuple[str, bytes], _Head] = OrderedDict()
-        self._due: dict[tuple[str, bytes], None] = {}  # in the order they came due
+        # A plain dict gets slow if its first entry is removed repeatedly, because iteration steps over the removed slots.
+        self._bounds: OrderedDict[tuple[str, bytes], _Bound] = OrderedDict()
+        self._due: dict[tuple[str, bytes], None] = {}  # prefixes that need a trim, oldest first
 
     def lower_bound(self, family: str, prefix: bytes) -> bytes:
-        """The key to start a scan of `prefix` from: no live row of it lies below. May lie at the prefix's end. O(1)."""
-        head = self._heads.get((family, prefix))
-        return head.lower if head else prefix
+        """Return the key at which a scan of `prefix` should start. It is the end of the prefix if no live row is left. O(1)."""
+        bound = self._bounds.get((family, prefix))
+        return bound.lower if bound else prefix
 
     def note_put(self, family: str, prefix: bytes, key: bytes) -> None:
-        """A row is about to be written. O(1)."""
-        head = self._heads.get((family, prefix))
-        if head and key < head.lower:
-            head.lower = key
+        """Lower the bound, if necessary, to include a row that is about to be written. O(1)."""
+        bound = self._bounds.get((family, prefix))
+        if bound and key < bound.lower:
+            bound.lower = key
 
     def note_deleted(self, family: str, prefix: bytes, count: int = 1) -> None:
-        """Rows under `prefix` were deleted, wherever in it. O(1)."""
-        place = (family, prefix)
-        head = self._heads.get(place)
-        if head is None:
-            self._make_room()
-            head = self._heads[place] = _Head(prefix)
-        head.deleted += count
-        if head.deleted >= self._trim_deletions:
-            self._due[place] = None
+        """Count rows that were deleted anywhere under `prefix`, and schedule a trim once there are enough. O(1)."""
+        bound_key = (family, prefix)
+        bound = self._bounds.get(bound_key)
+        if bound is None:
+            self._evict_if_full()
+            bound = self._bounds[bound_key] = _Bound(prefix)
+        bound.deleted += count
+        if bound.deleted >= self._trim_deletions:
+            self._due[bound_key] = None
 
     def trim(self, prefixes_max: int = 1) -> list[tuple[str, bytes, bytes]]:
-        """Look up the first live row of prefixes that are due; ranges to delete. Some 2 ms a prefix; see the rules above."""
+        """Advance the bounds of prefixes that need a trim, and return the ranges to delete. This takes about 2 ms per prefix.
+
+        The class docstring says when to call this and when to write the ranges.
+        """
         ranges = []
-        for place in list(self._due)[:prefixes_max]:
-            del self._due[place]
-            family, prefix = place
-            self._heads.move_to_end(place)  # the busy ones are forgotten last
-            head = self._heads[place]
-            head.deleted = 0
+        for bound_key in list(self._due)[:prefixes_max]:
+            del self._due[bound_key]
+            family, prefix = bound_key
+            self._bounds.move_to_end(bound_key)  # busy prefixes are evicted last
+            bound = self._bounds[bound_key]
+            bound.deleted = 0
             end = prefix_end(prefix)
-            rows = self._store.scan(family, head.lower, end, 1)
+            rows = self._store.scan(family, bound.lower, end, 1)
             first = rows[0][0] if rows else end
-            # Nothing new lies before the first row where an old one stays: its gap is the deletion collector's.
-            if first > head.lower:
-                # Not from the prefix on: only what was just seen to be empty may go, whatever callers forgot to note.
-                ranges.append((family, head.lower, first))
-                head.lower = first
+            # If an old row is still first, the bound cannot move. RocksDB's compact-on-deletion removes the tombstones after it.
+            if first > bound.lower:
+                # Delete only what was just seen to be empty. Starting at the prefix could delete a put that was not reported.
+                ranges.append((family, bound.lower, first))
+                bound.lower = first
         return ranges
 
     def forget(self, group_prefix: bytes) -> None:
-        """A group's rows were replaced or removed as a whole: nothing is known about its ranges. O(prefixes)."""
-        for place in [place for place in self._heads if place[1].startswith(group_prefix)]:
-            del self._heads[place]
-            self._due.pop(place, None)
+        """Drop the bounds of a group whose rows were replaced or removed as a whole. O(prefixes)."""
+        for bound_key in [bound_key for bound_key in self._bounds if bound_key[1].startswith(group_prefix)]:
+            del self._bounds[bound_key]
+            self._due.pop(bound_key, None)
 
-    def _make_room(self) -> None:
-        """Forget the prefix not trimmed for longest: its scans start at the prefix again, which is slower and as right.
+    def _evict_if_full(self) -> None:
+        """If the table is full, evict the least recently trimmed prefix. Its scans then start at the prefix: slower, but correct.
 
-        One on its way to be trimmed gets another chance: where queues come by the thousand, their heads would else push out those of
-        `jobs`, few and each with the ends of thousands of queues, before these ever come due."""
-        if len(self._heads) < self._prefixes_max:
+        A prefix that is on its way to a trim gets a second chance. Otherwise thousands of queues' `index` prefixes would evict the few
+        `jobs` prefixes, which collect the deletions of all those queues, before they were ever trimmed.
+        """
+        if len(self._bounds) < self._prefixes_max:
             return
         for _ in range(_SECOND_CHANCES):
-            place = next(iter(self._heads))
-            if self._heads[place].deleted * 100 < self._trim_deletions:
+            bound_key = next(iter(self._bounds))
+            if self._bounds[bound_key].deleted * 100 < self._trim_deletions:
                 break
-            self._heads.move_to_end(place)
-        oldest, _ = self._heads.popitem(last=False)
+            self._bounds.move_to_end(bound_key)
+        oldest, _ = self._bounds.popitem(last=False)
         self._due.pop(oldest, None)

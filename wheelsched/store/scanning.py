@@ -1,4 +1,4 @@
-"""Ranges of any length, read so many rows at a time."""
+"""Reads key ranges of any length in slices of a bounded size."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ from wheelsched.store import Rows, Store
 
 
 def scan_slices(store: Store, family: str, start: bytes, end: bytes | None = None, *, size: int) -> Iterator[Rows]:
-    """The rows with start <= key < end; without `end` those whose keys begin with `start`. Each slice is read when it is asked for, and
-    nothing is kept open: the caller may wait between two."""
+    """Yield the rows with start <= key < end in lists of up to `size`. Without `end`, yield the rows whose keys begin with `start`.
+
+    Each slice is read on demand and no iterator stays open, so the caller may await between slices.
+    """
     end = prefix_end(start) if end is None else end
     while start < end or not end:
         if rows := store.scan(family, start, end, size):
@@ -22,5 +24,5 @@ def scan_slices(store: Store, family: str, start: bytes, end: bytes | None = Non
 
 
 def scan_rows(store: Store, family: str, start: bytes, end: bytes | None = None, *, size: int) -> Iterator[tuple[bytes, bytes]]:
-    """The same, one by one."""
+    """Yield the rows of `scan_slices` one at a time."""
     return chain.from_iterable(scan_slices(store, family, start, end, size=size))

@@ -1,4 +1,4 @@
-"""Group commit: one thread, one fsync at a time, shared by everybody who came while the one before it ran."""
+"""Group commit: a thread runs one fsync at a time, and all callers that arrive during an fsync share the next one."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ SYNCS_REMEMBERED = 256
 
 
 class Syncer:
-    """Calls `flush` (blocking; an fsync) for those who await `sync`. A failure is latched and never turned into an answer."""
+    """Runs the blocking `flush` (an fsync) on a thread for the callers of `sync`. After one failure, no sync succeeds again."""
 
     def __init__(self, flush: Callable[[], None], failure: FailStop, on_sync_s: Callable[[float], None] | None = None) -> None:
-        """`on_sync_s` is told how long each flush took, on the syncer's thread."""
+        """Start the thread. `on_sync_s` is called on that thread with the duration of each flush."""
         self._flush, self._failure = flush, failure
         self._on_sync_s = on_sync_s
-        self._waiting: SimpleQueue[asyncio.Future[None] | None] = SimpleQueue()  # None: the end
+        self._waiting: SimpleQueue[asyncio.Future[None] | None] = SimpleQueue()  # None stops the thread
         self._stopping = False
-        self._started_at = 0.0  # of the flush under way; 0: none
+        self._started_at = 0.0  # when the current flush began, or 0
         self.count = 0
         self.recent_ms: deque[float] = deque(maxlen=SYNCS_REMEMBERED)
-        # A daemon, so that a process which dies of an error before `close` does die.
+        # The thread is a daemon so that it cannot keep alive a process that fails before it closes the store.
         self._thread = threading.Thread(target=self._run, name="store sync", daemon=True)
         self._thread.start()
 
@@ -41,12 +41,12 @@ class Syncer:
         await waiter
 
     def pending_ms(self) -> float:
-        """How long the flush under way has been running; 0 if there is none."""
+        """Return how long the current flush has been running, or 0 if none is."""
         started_at = self._started_at
         return (time.monotonic() - started_at) * 1_000 if started_at else 0.0
 
     def stop(self) -> None:
-        """Serve who waits, then end the thread and return."""
+        """Complete the pending syncs, then stop the thread and wait for it."""
         self._stopping = True
         self._waiting.put(None)
         self._thread.join()
@@ -58,11 +58,11 @@ class Syncer:
             for waiter in (first, *others):
                 if waiter is None:
                     return
-                with suppress(RuntimeError):  # that loop is closed: nobody waits any more
+                with suppress(RuntimeError):  # the waiter's event loop is closed
                     waiter.get_loop().call_soon_threadsafe(_settle, waiter, error)
 
     def _flush_once(self) -> BaseException | None:
-        """One fsync; what went wrong, if anything did."""
+        """Run one fsync. Return its error, or None if it succeeded."""
         try:
             self._failure.check()
             self._started_at = time.monotonic()
@@ -72,7 +72,7 @@ class Syncer:
         except BaseException as error:
             try:
                 return self._failure.fail("sync of the store failed", error)
-            except BaseException:  # a test's `fatal` that raises; the real one does not come back
+            except BaseException:  # a test's `fatal` may raise; the real one exits
                 return StoreFailed(self._failure.message)
         else:
             took_s = time.monotonic() - self._started_at

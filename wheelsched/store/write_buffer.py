@@ -1,13 +1,16 @@
-"""Rows written behind: the log is durable already, so the database gets the net effect of many entries, not each one.
+"""A write-behind buffer for rows. The Raft log is already durable, so the database only needs the net effect of many entries.
 
-A state that is replaced meanwhile is written once, and the rows of a job that is made and ended meanwhile never. Four rules carry it:
+A row that is overwritten while buffered is written once, and the rows that a job creates and deletes while buffered are never written. Four
+rules make this safe:
 
-1. **Nobody can tell.** A read by key looks at what waits; a scan has what waits in its range written first.
-2. **A group's rows go together**, between entries and with the applied index. After a crash the log is applied again from there.
-3. **What is written at once comes after** what waits of the groups it touches.
-4. **The log is kept from where the rows stand.** That follows from 3, for entries are dropped by a range of their group.
+1. **Readers cannot tell.** A lookup by key checks the buffer. A scan first flushes the buffered rows in its range.
+2. **A group's rows are flushed together**, at an entry boundary and with the applied index. After a crash, the log is replayed from that
+   index.
+3. **A direct write comes after** the buffered rows of the groups that it touches.
+4. **The log is kept until its rows are flushed.** This follows from rule 3, because entries are dropped by a direct range deletion within
+   their group.
 
-Keys begin with their group (`model/keys.py`), but for those of `raft_meta`: who reads one of these has everything written.
+Keys begin with their group (`model/keys.py`), except in `raft_meta`. Reading from that family therefore flushes every group.
 """
 
 from __future__ import annotations
@@ -19,19 +22,23 @@ from typing import Final
 from wheelsched.model.keys import RAFT_META, STATE_FAMILIES, group_prefix
 from wheelsched.store import Cursor, Rows
 
-# A write holds the GIL for some 2 us a row, and as long for each KiB: of one group 2 ms at a time, of all 30. A third of the
-# latter leaves each of 32 groups so little that most states are written, which costs a job a tenth more.
+# A flush holds the GIL for about 2 µs per row and 2 µs per KiB. These limits bound that to 2 ms for one group and 30 ms for all. With a
+# third of `ROWS_MAX`, each of 32 groups would buffer so little that most intermediate states were written, making a job 10 % more
+# expensive.
 GROUP_ROWS_MAX: Final = 1_200
 ROWS_MAX: Final = 15_000
 ROW_BYTES: Final = 1_024
-# Where little happens a write stays short, and so does the start after a crash.
+# Under light load, this limit keeps each flush short, and also the replay after a crash.
 ENTRIES_MAX: Final = 32
 
 Changes = Mapping[str, Mapping[bytes, bytes | None]]
 
 
-class _Waiting:
-    """Of one group. `fresh`: keys that the database has never had. `size`: rows, large ones counting for several."""
+class _GroupBuffer:
+    """The buffered rows of one group.
+
+    `fresh` lists keys that the database has never held. `size` is the number of rows, plus one for each `ROW_BYTES` of values.
+    """
 
     __slots__ = ("entry_count", "fresh", "rows", "size")
 
@@ -42,10 +49,13 @@ class _Waiting:
 
 
 class WriteBuffer(ABC):
-    """The reads and writes of `Store`, over those of a database. One thread."""
+    """The base class of the stores: it implements the reads and writes of `Store`, with buffering, on top of a database.
+
+    Subclasses provide the database through the abstract methods. The class is not thread-safe.
+    """
 
     def __init__(self) -> None:
-        self._waiting: dict[bytes, _Waiting] = {}  # by group prefix, the longest waiting first
+        self._waiting: dict[bytes, _GroupBuffer] = {}  # by group prefix, oldest first
         self._waiting_size = 0
 
     # ---- reads
@@ -102,7 +112,7 @@ class WriteBuffer(ABC):
 
     def write_behind(self, group: int, puts: Changes, fresh: Iterable[tuple[str, Iterable[bytes]]] = ()) -> None:
         prefix = group_prefix(group)
-        waiting = self._waiting.get(prefix) or self._waiting.setdefault(prefix, _Waiting())
+        waiting = self._waiting.get(prefix) or self._waiting.setdefault(prefix, _GroupBuffer())
         grown = 0
         for family, rows in puts.items():
             if rows:
@@ -130,7 +140,7 @@ class WriteBuffer(ABC):
                 self._flush((prefix,))
 
     def _groups_between(self, start: bytes, end: bytes) -> list[bytes]:
-        """Of those that have rows waiting."""
+        """Return the prefixes of the groups that have buffered rows and overlap the key range."""
         first = start[:2]
         if end and first == end[:2]:
             return [first] if first in self._waiting else []
@@ -149,7 +159,7 @@ class WriteBuffer(ABC):
                         del rows[key]
             self._write(waiting.rows, ())
 
-    # ---- the database: each as in `Store`, of what was written to it
+    # ---- the database: each method acts like its namesake in `Store`, but ignores the buffer
 
     @abstractmethod
     def _get(self, family: str, key: bytes) -> bytes | None: ...

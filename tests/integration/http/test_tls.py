@@ -19,7 +19,7 @@ import pytest
 from tests.harness.certificates import Authority
 from tests.harness.serving import ServedNode, Serving, on_both_loops, serving
 from wheelsched.core.settings import HttpTlsSettings
-from wheelsched.runtime.tls import GREETINGS_A_TURN, TlsAcceptor, certificate_end_s, client_port_context
+from wheelsched.runtime.tls import HANDSHAKES_PER_ITERATION, TlsAcceptor, certificate_end_s, client_port_context
 
 ROUNDS = int(os.environ.get("WHEELSCHED_TEST_ROUNDS", "50"))
 LOOPBACK = "IP:127.0.0.1"
@@ -191,7 +191,7 @@ async def test_who_is_not_let_in_harms_nothing(
 async def test_who_says_nothing_takes_no_more_than_a_place(authority: Authority, tls: dict[str, str]) -> None:
     """Connections that never greet would else take all files that the process may open. The silent give way to who comes."""
     context = client_port_context(HttpTlsSettings(**tls))
-    door = TlsAcceptor(Hello, lambda: context, room=lambda: 3, greeting_s=60)
+    door = TlsAcceptor(Hello, lambda: context, capacity=lambda: 3, handshake_timeout_s=60)
     listener = await asyncio.get_running_loop().create_server(door, "127.0.0.1", 0)
     port = listener.sockets[0].getsockname()[1]
     silent = [await asyncio.open_connection("127.0.0.1", port) for _ in range(5)]
@@ -224,7 +224,7 @@ async def test_a_crowd_is_greeted_some_at_a_time(authority: Authority, tls: dict
             turn += 1
             await asyncio.sleep(0)
 
-    door = TlsAcceptor(make, lambda: context, room=lambda: 1_000, greeting_s=60)
+    door = TlsAcceptor(make, lambda: context, capacity=lambda: 1_000, handshake_timeout_s=60)
     listener = await asyncio.get_running_loop().create_server(door, "127.0.0.1", 0)
     port = listener.sockets[0].getsockname()[1]
     counting = asyncio.ensure_future(count_turns())
@@ -235,7 +235,7 @@ async def test_a_crowd_is_greeted_some_at_a_time(authority: Authority, tls: dict
             writer.close()
     counting.cancel()
     listener.close()
-    assert greeted.total() == 60 and max(greeted.values()) <= GREETINGS_A_TURN
+    assert greeted.total() == 60 and max(greeted.values()) <= HANDSHAKES_PER_ITERATION
 
 
 class Hello(asyncio.Protocol):
@@ -270,11 +270,11 @@ async def test_new_certificates_count_without_a_restart(authority: Authority, tm
         before = await api.wire()
         assert names_of(before) == ["old"]
         put("cert_file", new.cert_file)
-        await api.node.files.look()
+        await api.node.files.reload()
         assert names_of(await api.wire()) == ["old"]
         put("key_file", new.key_file)
         put("client_ca_file", others.ca_file)
-        await api.node.files.look()
+        await api.node.files.reload()
         assert (await call(api, authority.client_context(unknown))) == ["new"]
         with pytest.raises((ssl.SSLError, ConnectionError, asyncio.IncompleteReadError)):
             await call(api, authority.client_context(known))

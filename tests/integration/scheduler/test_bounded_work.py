@@ -217,7 +217,7 @@ def test_the_head_of_a_busy_range_outlives_those_of_many_idle_ones() -> None:
     for number in range(1_000):
         heads.note_deleted(keys.JOBS, b"\0\0\0")
         heads.note_deleted(keys.INDEX, b"%04d" % number)
-    assert list(heads._due) == [(keys.JOBS, b"\0\0\0")] and len(heads._heads) == 100
+    assert list(heads._due) == [(keys.JOBS, b"\0\0\0")] and len(heads._bounds) == 100
 
 
 async def test_losing_a_group_visits_only_the_queues_with_jobs_in_it(monkeypatch: pytest.MonkeyPatch) -> None:

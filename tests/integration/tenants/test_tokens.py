@@ -316,10 +316,10 @@ async def test_a_token_that_leaves_the_file_is_good_no_more(tmp_path: Path) -> N
     async with open_callers(tmp_path) as callers:
         other = "another-admin-token-of-32-characters-or-more"
         (tmp_path / "admin-token").write_text(f"{ADMIN}\r\n\r\n{other}\r\n")
-        await callers.node.node.files.look()
+        await callers.node.node.files.reload()
         assert await status(callers, "GET", "/v1/jobs", token=other) == await status(callers, "GET", "/v1/jobs") == 200
         (tmp_path / "admin-token").write_text(other)
-        await callers.node.node.files.look()
+        await callers.node.node.files.reload()
         assert await status(callers, "GET", "/v1/jobs") == 401
         assert await status(callers, "GET", "/v1/jobs", token=other) == 200
 

@@ -1453,7 +1453,7 @@ async def test_certificates_and_authority_are_replaced_while_nodes_run(certifica
             fresh = authority.issue(f"fresh-{node.name}", f"DNS:{node.name}")
             for path, source in zip(paths.values(), (fresh.cert_file, fresh.key_file, authority.ca_file), strict=True):
                 shutil.copy(source, path)
-            await files.look()
+            await files.reload()
             # Both forget each other, and meet anew.
             one.transport.set_peers({})
             two.transport.set_peers({})

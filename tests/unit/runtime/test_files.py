@@ -9,7 +9,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from wheelsched.core.tokens import tokens_of
-from wheelsched.runtime.files import LOOK_S, FileWatcher
+from wheelsched.runtime.files import POLL_INTERVAL_S, FileWatcher
 
 OLD, NEW = "wst_" + "a" * 43, "wst_" + "b" * 43
 
@@ -44,8 +44,8 @@ async def test_a_change_is_taken_up_and_a_fault_keeps_what_was_there(tmp_path: P
 
     async def told() -> str:
         with capture_logs() as lines:
-            await all_files.look()
-            await all_files.look()
+            await all_files.reload()
+            await all_files.reload()
         (line,) = lines
         assert OLD not in str(line) and NEW not in str(line)
         return f"{line['log_level']} {line['event']}"
@@ -71,6 +71,6 @@ async def test_nobody_has_to_ask_for_a_look(tmp_path: Path) -> None:
     content = all_files.follow([str(path)], path.read_text)
     running = asyncio.ensure_future(all_files.run())
     path.write_text("2")
-    await asyncio.sleep(LOOK_S + 1)
+    await asyncio.sleep(POLL_INTERVAL_S + 1)
     assert content.value == "2"
     running.cancel()

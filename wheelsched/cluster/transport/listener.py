@@ -69,8 +69,8 @@ class Listener:
         return TlsAcceptor(
             self._new_connection,
             lambda: cast(Tls, self._tls()).listener,
-            room=lambda: options.greetings_max,
-            greeting_s=options.greeting_ms / 1_000,
+            capacity=lambda: options.greetings_max,
+            handshake_timeout_s=options.greeting_ms / 1_000,
         )
 
     @property
