@@ -9,13 +9,13 @@ import pytest
 
 from tests.harness.process import size
 from tests.harness.serving import serving
-from tests.integration.flows import test_flows
+from tests.integration.flows import test_api
 from tests.integration.flows.test_api import check, end, statuses
 from tests.support.scheduling import Scheduling, scheduling
 from wheelsched.model import keys
 from wheelsched.model.commands import WipeTenant
 
-api = test_flows.api
+api = test_api.api
 TEMPLATE = {"queue": "etl", "tasks": {"a": {"queue": "work"}, "b": {"queue": "work"}, "c": {"queue": "work", "after": ["a", "b"]}}}
 
 

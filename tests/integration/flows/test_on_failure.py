@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from tests.integration.flows import test_flows
+from tests.integration.flows import test_api
 from tests.integration.flows.test_api import create, end, statuses
 from tests.support.scheduling import Scheduling
 from wheelsched.cli.flows import _again, task_rows
 
-api = test_flows.api
+api = test_api.api
 TASKS = {
     "charge": {},
     "refund": {"after": ["charge"], "when": "failed"},

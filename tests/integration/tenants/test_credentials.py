@@ -160,7 +160,7 @@ async def test_what_the_command_line_says_wins_over_the_application(
         ({"token_file": __file__}, "line 1 is not a token"),
         ({"tenant": "a b"}, "tenant has ' ' at position 1"),
         ({"ca_file": "gone"}, "ca_file gone cannot be used: No such file"),
-        ({"ca_file": __file__}, "test_access.py cannot be used"),
+        ({"ca_file": __file__}, "test_credentials.py cannot be used"),
         ({"cert_file": __file__}, "it must contain the certificate and its key"),
         ({"token": OLD, "base_url": "http://me:pw@node"}, "includes credentials, and a token was also given"),
     ],

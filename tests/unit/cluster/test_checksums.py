@@ -91,10 +91,10 @@ def test_it_does_not_depend_on_the_store(tmp_path: Path) -> None:
 
 @pytest.mark.blocking_allowed
 def test_it_does_not_depend_on_compiled_code_nor_on_hash_order() -> None:
-    script = "from test_raft_digests import *; print(state_after(MemoryStore()))"
+    script = "from tests.unit.cluster.test_checksums import *; print(state_after(MemoryStore()))"
     found = set()
     for pure, seed in (("0", "1"), ("1", "2")):
-        environment = {**os.environ, "WHEELSCHED_PURE": pure, "PYTHONHASHSEED": seed, "PYTHONPATH": f".{os.pathsep}tests/unit"}
+        environment = {**os.environ, "WHEELSCHED_PURE": pure, "PYTHONHASHSEED": seed, "PYTHONPATH": "."}
         run = subprocess.run([sys.executable, "-c", script], env=environment, capture_output=True, text=True, check=True)
         found.add(run.stdout.strip())
     assert found == {str(state_after(MemoryStore()))}

@@ -126,7 +126,7 @@ class Broken(Exception):
     ("raised", "outcome", "error", "retry_after_s"),
     [
         (ValueError("bad \udce9 user"), "retryable_failure", ("ValueError", "bad \\udce9 user"), None),
-        (Broken(), "retryable_failure", ("test_worker.Broken", "<no message: its __str__ raises>"), None),
+        (Broken(), "retryable_failure", (f"{__name__}.Broken", "<no message: its __str__ raises>"), None),
         (Retry(), "retryable_failure", ("wheelsched.worker.outcomes.Retry", "(None, None)"), None),
         (Retry(7, "busy"), "retryable_failure", "busy", 7),
         (Retry(error={"code": 5}), "retryable_failure", {"code": 5}, None),
@@ -936,7 +936,8 @@ def test_each_slot_has_a_thread_for_asyncio(server: FakeServer) -> None:
 
 @contextmanager
 def worker_process(server: FakeServer, tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
-    code = f"from wheelsched.worker import load_app; load_app('worker_tasks:app').run(url={server.url!r}, name='w-2', concurrency=4)"
+    spec = "tests.support.worker_tasks:app"
+    code = f"from wheelsched.worker import load_app; load_app({spec!r}).run(url={server.url!r}, name='w-2', concurrency=4)"
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(Path(__file__).parents[3]), *sys.path])}
     process = subprocess.Popen([sys.executable, "-c", code], env=environment, cwd=tmp_path, stdout=subprocess.PIPE)
     try:
