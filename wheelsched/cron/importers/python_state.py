@@ -1,0 +1,169 @@
+"""What the Python reader knows at each point of a module: scopes, the contents of dicts, and which code may not run."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from wheelsched.core.errors import InvalidRequest
+from wheelsched.cron.importers.python_values import DictValue, Unknown
+
+_STEPS_MAX: Final = 1_000_000
+Definition = ast.FunctionDef | ast.AsyncFunctionDef
+
+
+def source_of(node: ast.AST) -> str:
+    """Return the start of an expression, for a message."""
+    try:
+        text = ast.unparse(node)
+    except (RecursionError, ValueError):
+        return "a very large expression"
+    return text if len(text) <= 60 else f"{text[:60]}..."
+
+
+@dataclass(eq=False)
+class Scope:
+    names: DictValue
+    parent: Scope | None = None
+    outer_names: set[str] = field(default_factory=set)  # declared `global` or `nonlocal`
+    is_class: bool = False
+    branch_depth: int = 0
+    result: Any = None
+
+
+@dataclass(eq=False, repr=False)
+class Function:
+    """A function that the module defines. `defaults` and `decorators` are values."""
+
+    node: Definition
+    scope: Scope
+    defaults: dict[str, Any]
+    decorators: list[Any]
+    was_read: bool = False
+
+    def __repr__(self) -> str:
+        return f"the function {self.node.name}"
+
+
+@dataclass
+class _Branch:
+    """Code that may or may not run. `writes` are the keys that it changed in tables older than `serial`."""
+
+    where: str
+    serial: int
+    writes: list[tuple[DictValue, str, int, Any]] = field(default_factory=list)
+
+
+class ReaderState:
+    """The values of a module as it is read. `imports` has the modules that it imports, and `star_imports` those imported with `*`."""
+
+    def __init__(self) -> None:
+        self._serial = self._steps = self._depth = self._calls = 0
+        self._branches: list[_Branch] = []
+        self.functions: list[Function] = []
+        self.imports: set[str] = set()
+        self.star_imports: list[Unknown] = []
+        self.module = self.table(is_namespace=True)
+        self._scope = Scope(self.module)
+        self._line = 1
+
+    @property
+    def condition(self) -> str | None:
+        """Why the current statement may not run, as in "under the condition on line 3", or None if it certainly runs."""
+        return self._branches[0].where if self._branches else None
+
+    def _scope_of(self, name: str, scope: Scope) -> Scope:
+        while name not in scope.names and scope.parent is not None:
+            scope = scope.parent
+        return scope
+
+    def _bind(self, name: str, value: Any, line: int) -> None:
+        scope = self._scope_of(name, self._scope) if name in self._scope.outer_names else self._scope
+        self.put(scope.names, name, value, line)
+
+    def _unknown(self, node: ast.expr, *parts: Any) -> Unknown:
+        return Unknown(node.lineno, f"{source_of(node)} is only known at run time", aliases=parts)
+
+    # Tables
+
+    def table(self, *, is_namespace: bool = False) -> DictValue:
+        self._serial += 1
+        return DictValue(self._serial, is_namespace=is_namespace)
+
+    def put(self, table: DictValue, key: Any, value: Any, line: int) -> None:
+        if not isinstance(key, str):
+            table.add_gap(key if isinstance(key, Unknown) else Unknown(line, "a key is not a string, as JSON requires"))
+            return
+        self._record(table, key, line)
+        table[key], table.lines[key] = value, line
+        table.stale.pop(key, None)
+
+    def merge(self, table: DictValue, other: Any, node: ast.expr) -> None:
+        """Do what `table.update(other)` does."""
+        if not isinstance(other, DictValue):
+            table.add_gap(other if isinstance(other, Unknown) and not other.name else self._unknown(node, other))
+        elif other is not table:
+            self._spend(len(other))
+            for gap in other.gaps:
+                table.add_gap(gap)
+            for key, value in other.items():
+                self.put(table, key, value, other.lines[key])
+            table.stale.update(other.stale)
+
+    def _remove(self, table: DictValue, key: str, line: int) -> None:
+        if key in table:
+            self._record(table, key, line)
+            del table[key]
+
+    def _record(self, table: DictValue, key: str, line: int) -> None:
+        if self._branches and table.serial <= self._branches[-1].serial:
+            self._branches[-1].writes.append((table, key, line, table.get(key)))
+
+    def _invalidate(self, value: Any, line: int, why: str) -> None:
+        """Forget the contents of a value that a statement may have changed in any way."""
+        change, pending, seen = Unknown(line, why), [value], set()
+        for one in pending:
+            if id(one) in seen:
+                continue
+            seen.add(id(one))
+            self._spend(1)
+            if isinstance(one, Unknown):
+                pending += one.aliases
+            elif isinstance(one, DictValue):
+                one.add_gap(change)
+                if not one.is_namespace:
+                    pending += one.values()
+                    one.update(dict.fromkeys(one, change))
+            elif isinstance(one, list | tuple):
+                pending += one
+                if isinstance(one, list):
+                    one[:] = [change]
+
+    @contextmanager
+    def _branch(self, where: str) -> Iterator[None]:
+        branch = _Branch(where, self._serial)
+        self._branches.append(branch)
+        yield
+        self._branches.pop()
+        for table, key, line, before in branch.writes:
+            after = table.get(key)
+            # Alternative imports of one name, as in `try: ... except ImportError: ...`, keep the name.
+            if not (isinstance(after, Unknown) and after.name and (before is None or (isinstance(before, Unknown) and before.name))):
+                self.put(table, key, Unknown(line, f"{key!r} is changed {where}", aliases=(before, after)), line)
+
+    def _spend(self, steps: int) -> None:
+        self._steps += steps
+        if self._steps > _STEPS_MAX:
+            raise InvalidRequest(f"line {self._line}: following the code takes more than {_STEPS_MAX:,} steps; import an export instead")
+
+
+def own_nodes(statements: Iterable[ast.stmt]) -> Iterator[ast.AST]:
+    """Yield the nodes of some statements, except those inside the functions and classes that they define."""
+    pending: list[ast.AST] = list(statements)
+    for node in pending:
+        yield node
+        if not isinstance(node, Definition | ast.ClassDef | ast.Lambda):
+            pending += ast.iter_child_nodes(node)
