@@ -24,7 +24,7 @@ from wheelsched.cli.output import Output
 COMMANDS: Final = {
     "dev": ("serve", "dev", "Run a single node for development."),
     "serve": ("serve", "serve", "Run a node from a configuration file."),
-    "demo": ("demo.runner", "demo", "Run jobs, kill the node midway, and check that none is lost."),
+    "demo": ("demo.command", "demo", "Run jobs, kill the node midway, and check that none is lost."),
     "top": ("top", "top", "Show queues and their problems, live."),
     "jobs": ("jobs", "jobs", "Create, inspect and change jobs."),
     "blobs": ("blobs", "blobs", "Upload and download large payloads."),

@@ -6,10 +6,11 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from wheelsched.cron.calendar import next_reading, text_of
+from wheelsched.cron.calendar import text_of
 from wheelsched.cron.expression import CronExpression, RunKind
 from wheelsched.cron.fields import FIELDS
 from wheelsched.cron.instants import next_after
+from wheelsched.cron.matching import next_reading
 from wheelsched.cron.zones import Transition, Zone
 
 AHEAD_MS: Final = 366 * 86_400_000

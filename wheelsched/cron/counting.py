@@ -14,9 +14,9 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 
-from wheelsched.cron.calendar import count_readings
 from wheelsched.cron.expression import CronExpression, RunKind
 from wheelsched.cron.instants import reading_beyond
+from wheelsched.cron.matching import count_readings
 from wheelsched.cron.zones import CYCLE_S, Zone
 
 

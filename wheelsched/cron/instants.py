@@ -19,8 +19,9 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from typing import Final
 
-from wheelsched.cron.calendar import YEARS_MAX, next_reading, previous_reading, text_of
+from wheelsched.cron.calendar import YEARS_MAX, text_of
 from wheelsched.cron.expression import CronExpression, RunKind
+from wheelsched.cron.matching import next_reading, previous_reading
 from wheelsched.cron.zones import CYCLE_S, Zone
 
 # How many runs one call lists at most; 100 is what an answer of the API shows.

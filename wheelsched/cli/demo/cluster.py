@@ -17,10 +17,8 @@ from typing import Final
 import yaml
 
 from wheelsched.cli.demo.plan import LEASE_S, QUEUE
-from wheelsched.cli.demo.report import Outage
-from wheelsched.cli.demo.runner import (
+from wheelsched.cli.demo.processes import (
     START_S,
-    Demo,
     DemoNode,
     first_line,
     log_file,
@@ -29,6 +27,8 @@ from wheelsched.cli.demo.runner import (
     wait_ready,
     worker_process,
 )
+from wheelsched.cli.demo.report import Outage
+from wheelsched.cli.demo.runner import Demo
 from wheelsched.cli.errors import CommandFailed
 from wheelsched.client import Client
 from wheelsched.core.errors import WheelschedError

@@ -4,36 +4,28 @@ A node (`wheelsched dev`) and two workers run as processes of their own. A few h
 idempotency keys; some are due at once, most over the next 40 seconds, some are calls to a URL, some fail on purpose, one is a flow.
 In the middle the node is killed and started again on the same data, while jobs go on being created. At the end what the node says of
 each job is held against what the workers, and the server that was called, have noted. With `--cluster` it is three nodes, and the one that
-leads most is killed: demo_cluster.py.
+leads most is killed: cluster.py.
 """
 
 from __future__ import annotations
 
 import json
-import os
-import shutil
 import signal
-import subprocess
-import sys
-import tempfile
 import threading
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, Any, Final
-
-import click
+from typing import Final
 
 from wheelsched.cli.demo.plan import FLOW_TASK, KIND_BY_NAME, LEASE_S, QUEUE, STEADY, PlannedJob, flow_job, planned_jobs, steady_job
+from wheelsched.cli.demo.processes import DemoNode, node_process, wait_for_workers, worker_process
 from wheelsched.cli.demo.receiver import receiving
-from wheelsched.cli.demo.report import Account, Finished, Outage, draw_lateness, print_report, read_runs
-from wheelsched.cli.errors import FAILURE, OK, UNREACHABLE, CommandFailed
-from wheelsched.cli.options import json_option
-from wheelsched.cli.output import Output, console
+from wheelsched.cli.demo.report import Account, Finished, Outage, read_runs
+from wheelsched.cli.errors import CommandFailed
+from wheelsched.cli.output import Output
 from wheelsched.cli.remote import TIMEOUT_S, Remote
-from wheelsched.client import Client
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 
 _WORKERS: Final = 2
@@ -44,72 +36,9 @@ _STEADY_EVERY_S: Final = 0.2
 _BATCH_JOBS: Final = 100
 # On a busy machine, leaders can keep changing for many seconds before any node is killed.
 _CREATE_RETRIES: Final = 10
-_FAST: Final = 0.3
 _REPEATED: Final = 40
-START_S: Final = 40.0
 # From the start of the run; with start, restart and report the demo ends within 90 s, come what may.
 DEADLINE_S: Final = 70.0
-
-
-@click.command()
-@click.option(
-    "--output-dir",
-    type=click.Path(path_type=Path, file_okay=False),
-    default=Path("demo-output"),
-    show_default=True,
-    help="The directory for the chart, logs and data.",
-)
-@click.option("--cluster", "is_cluster", is_flag=True, help="Run three nodes, and kill the one that leads the most groups.")
-@click.option("--fast", is_flag=True, help="Run in about 15 seconds.")
-@click.option("--keep", is_flag=True, help="Keep the data and logs even if the demo succeeds.")
-@click.option("--watch", is_flag=True, help="Keep the node running until Ctrl-C, so you can explore its console.")
-@json_option
-def demo(output: Output, output_dir: Path, is_cluster: bool, fast: bool, keep: bool, watch: bool) -> int:
-    """Run jobs, kill -9 the node midway, and check that none is lost.
-
-    This takes about a minute.
-
-    \b
-    Example:
-      wheelsched demo
-      wheelsched demo --cluster --watch
-      wheelsched demo --output-dir /tmp/demo --json
-    """
-    from wheelsched.cli.demo.cluster import ClusterDemo
-
-    output_dir.mkdir(parents=True, exist_ok=True)
-    data = Path(tempfile.mkdtemp(prefix="run-", dir=output_dir)).absolute()
-    show = (ClusterDemo if is_cluster else Demo)(data, output, pace=_FAST if fast else 1.0)
-    try:
-        with show.run() as account:
-            _report(account, output, output_dir / "lateness.png")
-            if watch:
-                _wait_for_interrupt(output, f"console: {show.console_url}; Ctrl-C ends the demo")
-            else:
-                output.say(f"the console was at {show.console_url}; use `make demo DEMO=watch` or --watch to keep it running")
-    except BaseException:
-        click.echo(f"logs and data are kept in {data}", err=True)
-        raise
-    if account.good and not keep:
-        shutil.rmtree(data, ignore_errors=True)
-    return OK if account.good else FAILURE
-
-
-def _report(account: Account, output: Output, picture: Path) -> None:
-    if output.as_json:
-        output.document(account.document())
-    else:
-        print_report(account, console())
-    drawn = draw_lateness(account, picture)
-    output.say(f"chart: {picture}" if drawn else "no chart: matplotlib is missing; pip install 'wheelsched[plot]'")
-
-
-def _wait_for_interrupt(output: Output, words: str) -> None:
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # else the nodes would outlive the demo
-    with suppress(KeyboardInterrupt):
-        output.say(words)
-        sys.stdout.flush()
-        threading.Event().wait()
 
 
 @dataclass
@@ -148,7 +77,7 @@ class Demo:
 
     def _start(self, stack: ExitStack) -> None:
         """Everything that runs, ready for jobs."""
-        self._node = stack.enter_context(_node(self.data, port=0))
+        self._node = stack.enter_context(node_process(self.data, port=0))
         self.url = self._node.url
         self.output.say(f"node at {self.url} (process {self._node.process.pid}), data in {self.data}")
         self._remote().client.queues.put(QUEUE, lease_s=LEASE_S)
@@ -163,7 +92,7 @@ class Demo:
     def _outage(self, stack: ExitStack) -> Outage:
         """Kill the node, and start it again."""
         killed_s, restarted_s = self._kill(self._node)
-        node = stack.enter_context(_node(self.data, port=self._node.port))
+        node = stack.enter_context(node_process(self.data, port=self._node.port))
         outage = Outage(killed_s, restarted_s, time.time())
         self.output.say(f"ready again after {outage.ready_s - restarted_s:.1f} s (process {node.process.pid})")
         return outage
@@ -255,104 +184,3 @@ class Demo:
             finished.append(Finished(kind, job_id, found, attempts, runs.get(job_id, [])))
         # What is left was made without being asked for: a create that was carried out twice, for one.
         return Account(finished, outage, self.start_s, replayed, mistakes, unknown_jobs=len(known), flow=flow)
-
-
-@dataclass(frozen=True, slots=True)
-class DemoNode:
-    process: subprocess.Popen[str]
-    url: str
-
-    @property
-    def port(self) -> int:
-        return int(self.url.rpartition(":")[2])
-
-
-@contextmanager
-def _node(folder: Path, *, port: int) -> Iterator[DemoNode]:
-    """A node that is ready; ended at the exit, if it has not been killed before."""
-    command = [
-        sys.executable,
-        "-m",
-        "wheelsched.cli",
-        "dev",
-        "--data-dir",
-        str(folder / "node"),
-        "--port",
-        str(port),
-        "--json",
-        "--log-level",
-        "warning",
-    ]
-    path = folder / "node.log"
-    with log_file(path) as log, running_process(command, subprocess.PIPE, log, {}) as process:
-        node = DemoNode(process, first_line(process, path)["url"])
-        wait_ready(node, path)
-        yield node
-
-
-@contextmanager
-def worker_process(url: str, folder: Path, number: int) -> Iterator[None]:
-    command = [sys.executable, "-m", "wheelsched.cli", "worker", "wheelsched.cli.demo.tasks:app", "--url", url]
-    with log_file(folder / f"worker-{number}.log") as log, running_process(command, log, log, {"WHEELSCHED_DEMO_RUNS": str(folder)}):
-        yield
-
-
-@contextmanager
-def running_process(command: list[str], out: int | IO[str], log: IO[str], environment: dict[str, str]) -> Iterator[subprocess.Popen[str]]:
-    process = subprocess.Popen(command, stdout=out, stderr=log, text=True, env={**os.environ, **environment})
-    try:
-        yield process
-    finally:
-        if process.poll() is None:
-            process.terminate()
-            try:
-                process.wait(timeout=10)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
-        if process.stdout is not None:
-            process.stdout.close()
-
-
-@contextmanager
-def log_file(path: Path) -> Iterator[IO[str]]:
-    with path.open("a", encoding="utf-8") as log:
-        yield log
-
-
-def first_line(process: subprocess.Popen[str], log: Path) -> dict[str, Any]:
-    """What `dev --json` and `serve --json` say when they listen."""
-    assert process.stdout is not None
-    # The reader ends with the process: a node that cannot start closes its stdout.
-    line = process.stdout.readline()
-    if not line:
-        raise CommandFailed(f"the node did not start: {tail(log)}")
-    started: dict[str, Any] = json.loads(line)
-    return started
-
-
-def wait_ready(node: DemoNode, log: Path) -> None:
-    give_up_s = time.monotonic() + START_S
-    while time.monotonic() < give_up_s:
-        if node.process.poll() is not None:
-            break
-        with Client(node.url, timeout_s=2) as client:
-            if client.ready():
-                return
-        time.sleep(0.02)
-    raise CommandFailed(f"the node was not ready within {START_S:g} s: {tail(log)}", exit_code=UNREACHABLE)
-
-
-def wait_for_workers(urls: Sequence[str], count: int, folder: Path) -> None:
-    """Return when each worker has a long poll open: until then lateness would measure how fast Python starts."""
-    give_up_s = time.monotonic() + START_S
-    clients = [Client(url) for url in urls]
-    while sum(client.status()["waiters"] for client in clients) < count:
-        if time.monotonic() > give_up_s:
-            raise CommandFailed(f"the workers did not start: {tail(folder / 'worker-0.log')}")
-        time.sleep(0.05)
-
-
-def tail(path: Path) -> str:
-    lines = path.read_text(encoding="utf-8", errors="replace").strip().splitlines()
-    return "\n  ".join(lines[-5:]) or "the log is empty"

@@ -1,0 +1,82 @@
+"""The `wheelsched demo` command: choose a scenario, run it and print its report."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import sys
+import tempfile
+import threading
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import click
+
+from wheelsched.cli.demo.cluster import ClusterDemo
+from wheelsched.cli.demo.report import Account, draw_lateness, print_report
+from wheelsched.cli.demo.runner import Demo
+from wheelsched.cli.errors import FAILURE, OK
+from wheelsched.cli.options import json_option
+from wheelsched.cli.output import Output, console
+
+_FAST: Final = 0.3
+
+
+@click.command()
+@click.option(
+    "--output-dir",
+    type=click.Path(path_type=Path, file_okay=False),
+    default=Path("demo-output"),
+    show_default=True,
+    help="The directory for the chart, logs and data.",
+)
+@click.option("--cluster", "is_cluster", is_flag=True, help="Run three nodes, and kill the one that leads the most groups.")
+@click.option("--fast", is_flag=True, help="Run in about 15 seconds.")
+@click.option("--keep", is_flag=True, help="Keep the data and logs even if the demo succeeds.")
+@click.option("--watch", is_flag=True, help="Keep the node running until Ctrl-C, so you can explore its console.")
+@json_option
+def demo(output: Output, output_dir: Path, is_cluster: bool, fast: bool, keep: bool, watch: bool) -> int:
+    """Run jobs, kill -9 the node midway, and check that none is lost.
+
+    This takes about a minute.
+
+    \b
+    Example:
+      wheelsched demo
+      wheelsched demo --cluster --watch
+      wheelsched demo --output-dir /tmp/demo --json
+    """
+    output_dir.mkdir(parents=True, exist_ok=True)
+    data = Path(tempfile.mkdtemp(prefix="run-", dir=output_dir)).absolute()
+    show = (ClusterDemo if is_cluster else Demo)(data, output, pace=_FAST if fast else 1.0)
+    try:
+        with show.run() as account:
+            _report(account, output, output_dir / "lateness.png")
+            if watch:
+                _wait_for_interrupt(output, f"console: {show.console_url}; Ctrl-C ends the demo")
+            else:
+                output.say(f"the console was at {show.console_url}; use `make demo DEMO=watch` or --watch to keep it running")
+    except BaseException:
+        click.echo(f"logs and data are kept in {data}", err=True)
+        raise
+    if account.good and not keep:
+        shutil.rmtree(data, ignore_errors=True)
+    return OK if account.good else FAILURE
+
+
+def _report(account: Account, output: Output, picture: Path) -> None:
+    if output.as_json:
+        output.document(account.document())
+    else:
+        print_report(account, console())
+    drawn = draw_lateness(account, picture)
+    output.say(f"chart: {picture}" if drawn else "no chart: matplotlib is missing; pip install 'wheelsched[plot]'")
+
+
+def _wait_for_interrupt(output: Output, words: str) -> None:
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # else the nodes would outlive the demo
+    with suppress(KeyboardInterrupt):
+        output.say(words)
+        sys.stdout.flush()
+        threading.Event().wait()
