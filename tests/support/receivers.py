@@ -14,8 +14,8 @@ import msgspec
 from aiohttp import web
 
 from wheelsched.core.schemas.callbacks import StoredTarget
+from wheelsched.core.schemas.executor import ClaimedCallback
 from wheelsched.core.schemas.jobs import SecretHeader
-from wheelsched.executor.protocol import ClaimedCallback
 
 SECRET = "whsec_c2VjcmV0IG9mIHRoZSBob3N0"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Type: text/plain\r\n\r\nok"

@@ -9,11 +9,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from itertools import count
-from typing import Final, Literal, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 import structlog
-from msgspec import UNSET, Raw, UnsetType
 from multidict import MultiMapping
 
 from wheelsched.api.app import Body
@@ -25,9 +24,17 @@ from wheelsched.api.routes import ROUTES, find
 from wheelsched.core import ids
 from wheelsched.core.errors import InvalidRequest, NotFound, WheelschedError
 from wheelsched.core.schemas import problem
-from wheelsched.core.schemas.attempts import ClaimedJobInfo, CompletionResults, HeartbeatResults
+from wheelsched.core.schemas.attempts import CompletionResults, HeartbeatResults
 from wheelsched.core.schemas.base import ms_of
-from wheelsched.core.schemas.callbacks import StoredTarget, decode_target, origin_of
+from wheelsched.core.schemas.callbacks import decode_target, origin_of
+from wheelsched.core.schemas.executor import (
+    BatchReport,
+    CallbackClaim,
+    CallbackCompletion,
+    CallbackCompletions,
+    CallbackHeartbeats,
+    CallbackInfo,
+)
 from wheelsched.core.schemas.problem import problem_of
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.rows import ClaimedJob
@@ -57,56 +64,11 @@ _ENDPOINTS: Final = {
 }
 
 
-class _Claim(msgspec.Struct, forbid_unknown_fields=True):
-    max: int = 1
-    wait_s: float = 0.0
-    worker: str = ""
-
-
-class _End(msgspec.Struct, forbid_unknown_fields=True):
-    """A completion. `http_status` stands in result or error as well, where it is kept."""
-
-    token: str
-    outcome: Literal["succeeded", "retryable_failure", "fatal_failure", "timed_out"]
-    endpoint: Literal["success", "alive", "failure"] | None = None
-    http_status: int | None = None
-    error: Raw = Raw()
-    result: Raw = Raw()
-    retry_after_s: float | UnsetType = UNSET
-
-
-class _Ends(msgspec.Struct, forbid_unknown_fields=True):
-    completions: list[_End]
-
-
-class _Beat(msgspec.Struct, forbid_unknown_fields=True):
-    token: str
-
-
-class _Beats(msgspec.Struct, forbid_unknown_fields=True):
-    heartbeats: list[_Beat]
-
-
-class _BatchEnd(msgspec.Struct, forbid_unknown_fields=True):
-    number: int
-    error: str
-    http_status: int = 0
-    retry_after_s: float = 0.0
-
-
 class _Message(msgspec.Struct):
     """Of an error."""
 
     type: str = ""
     message: str = ""
-
-
-class CallbackInfo(ClaimedJobInfo, kw_only=True):
-    """A callback as the executor gets it: a claimed job, and what is known of its target."""
-
-    tenant: str
-    target: StoredTarget
-    signing_secrets: list[str]
 
 
 class ExecutorApi:
@@ -159,7 +121,7 @@ class ExecutorApi:
         return Response(error.status, encode(problem_of(error, request_id)), PROBLEM, problem.headers(error))
 
     async def _claim(self, _name: str, raw: bytes) -> Response:
-        claim = _decoded(raw, _Claim)
+        claim = _decoded(raw, CallbackClaim)
         jobs = await self._service.claim(jobs_max=claim.max, wait_ms=ms_of(claim.wait_s, 0), worker=claim.worker)
         try:
             signing = await self._signing_keys({job.state.tenant for job in jobs})
@@ -190,12 +152,12 @@ class ExecutorApi:
         return found
 
     async def _heartbeat(self, _name: str, raw: bytes) -> Response:
-        beats = _decoded(raw, _Beats).heartbeats
+        beats = _decoded(raw, CallbackHeartbeats).heartbeats
         replies = await self._service.heartbeat_many([_token(beat.token) for beat in beats])
         return ok(HeartbeatResults(results=[attempts.beat_result(reply, "") for reply in replies]))
 
     async def _complete(self, _name: str, raw: bytes) -> Response:
-        ends = _decoded(raw, _Ends).completions
+        ends = _decoded(raw, CallbackCompletions).completions
         replies = await self._service.complete_many([_end(end) for end in ends])
         return ok(CompletionResults(results=[attempts.end_result(reply, "") for reply in replies]))
 
@@ -206,7 +168,7 @@ class ExecutorApi:
         return Response(200, encode(await self._node.sinks.outbox.take(self._service, _BATCHES_WAIT_S)))
 
     async def _report_batch(self, _name: str, raw: bytes) -> Response:
-        end = _decoded(raw, _BatchEnd)
+        end = _decoded(raw, BatchReport)
         self._node.sinks.outbox.report(end.number, end.error, http_status=end.http_status, retry_after_s=end.retry_after_s)
         return Response(200, b"{}")
 
@@ -236,7 +198,7 @@ def _token(text: str) -> tuple[bytes, int, int]:
     return token
 
 
-def _end(end: _End) -> CallbackResult:
+def _end(end: CallbackCompletion) -> CallbackResult:
     error = bytes(end.error)
     said = _decoded(error, _Message) if error else _Message()
     return CallbackResult(

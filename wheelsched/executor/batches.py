@@ -10,10 +10,11 @@ from typing import Final
 import msgspec
 
 from wheelsched.client import AsyncClient
-from wheelsched.client.encoding import decode, encode_json
+from wheelsched.client.encoding import decode
 from wheelsched.client.transport import Repeat
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas.callbacks import OutgoingCall
+from wheelsched.core.schemas.executor import BatchReport
 from wheelsched.executor.caller import CallbackSender
 from wheelsched.executor.outcomes import INTERNAL_ERROR, HttpResponse, NoResponse, requested_wait_s
 from wheelsched.runtime.containment import Contained
@@ -43,7 +44,7 @@ async def send_batches(client: AsyncClient, caller: CallbackSender) -> None:
 
 def _report(number: int, came: HttpResponse | NoResponse) -> bytes:
     if isinstance(came, NoResponse):
-        return encode_json({"number": number, "error": f"{came.trouble}: {came.text[:200]}"})
+        return msgspec.json.encode(BatchReport(number, f"{came.trouble}: {came.text[:200]}"))
     error = "" if came.status < 300 else f"http-status: the server returned {came.status}"
     wait_s = requested_wait_s(came, now_s=time.time()) or 0
-    return encode_json({"number": number, "error": error, "http_status": came.status, "retry_after_s": wait_s})
+    return msgspec.json.encode(BatchReport(number, error, came.status, wait_s))

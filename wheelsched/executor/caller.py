@@ -23,6 +23,7 @@ from yarl import URL
 from wheelsched import tracing
 from wheelsched.core.instants import format_instant, to_ms
 from wheelsched.core.schemas.callbacks import METHODS_WITHOUT_BODY, OutgoingCall, origin_of
+from wheelsched.core.schemas.executor import ClaimedCallback
 from wheelsched.core.schemas.jobs import SecretHeader
 from wheelsched.executor.addresses import Network, is_address, may_be_called, plain_host
 from wheelsched.executor.blobs import BlobBody, BlobSource, BlobUnavailable
@@ -30,7 +31,6 @@ from wheelsched.executor.connections import HEADER_BYTES_MAX, BoundedConnector
 from wheelsched.executor.dns import DnsResolver
 from wheelsched.executor.host_secrets import HostSecrets, HostSecretStore, SecretMissing, system_tls
 from wheelsched.executor.outcomes import BODY_BYTES_MAX, HttpResponse, NoResponse, Trouble
-from wheelsched.executor.protocol import ClaimedCallback
 from wheelsched.webhooks import Signer
 
 log = structlog.get_logger("wheelsched.executor")

@@ -14,13 +14,13 @@ from msgspec.structs import asdict
 
 from wheelsched.client import Completion
 from wheelsched.core.limits import BACKOFF_S_MAX, ERROR_BYTES_MAX
+from wheelsched.core.schemas.executor import Endpoint
 
 # How much of a body is waited for: whoever answers with more has answered.
 BODY_BYTES_MAX: Final = 64 * 1024
 # How much of it a job keeps.
 KEPT_BYTES_MAX: Final = 4 * 1024
 
-Endpoint: TypeAlias = Literal["success", "failure", "alive"]
 Trouble: TypeAlias = Literal[
     "timeout", "connection", "tls", "dns", "invalid-answer", "address-refused", "secret-missing", "blob-unavailable", "internal"
 ]

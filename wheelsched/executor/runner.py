@@ -17,10 +17,11 @@ from wheelsched.client import AsyncClient, Backoff, Completion, Heartbeat
 from wheelsched.core.errors import InvalidRequest, NotFound, StaleLease, WheelschedError
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import LEASE_MS_DEFAULT, LEASE_S_MIN
+from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorSettings
 from wheelsched.executor.batches import send_batches
 from wheelsched.executor.caller import CallbackSender
 from wheelsched.executor.outcomes import INTERNAL_ERROR, CallReport, end_of
-from wheelsched.executor.protocol import ClaimedCallback, ExecutorSettings, UnreadableCallback, claim_callbacks
+from wheelsched.executor.protocol import UnreadableCallback, claim_callbacks
 from wheelsched.runtime.containment import Contained
 from wheelsched.worker.reporter import Answer, Reporter
 

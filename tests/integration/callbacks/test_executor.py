@@ -24,11 +24,12 @@ from tests.support.receivers import OK, FakeNode, Receiver, a_callback, answer
 from wheelsched.api import ExecutorPool
 from wheelsched.client import AsyncClient
 from wheelsched.core.instants import format_instant
+from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorSettings
 from wheelsched.executor.addresses import networks
 from wheelsched.executor.caller import CallbackSender
 from wheelsched.executor.dns import DnsResolver
 from wheelsched.executor.host_secrets import HostSecretStore
-from wheelsched.executor.protocol import ClaimedCallback, ExecutorSettings, NodeTransport
+from wheelsched.executor.protocol import NodeTransport
 from wheelsched.executor.runner import Executor
 from wheelsched.node.build import open_alone
 from wheelsched.services.callbacks.supervisor import SILENT_CHECKS_MAX, ExecutorProcess

@@ -23,13 +23,13 @@ import pytest
 from tests.harness.certificates import need_openssl
 from tests.harness.process import size
 from tests.support.receivers import OK, SECRET, Receiver, a_callback, answer, secret
+from wheelsched.core.schemas.executor import ClaimedCallback
 from wheelsched.executor import caller as caller_module
 from wheelsched.executor.addresses import networks
 from wheelsched.executor.caller import CallbackSender
 from wheelsched.executor.dns import Addresses, DnsResolver
 from wheelsched.executor.host_secrets import HostSecretStore
 from wheelsched.executor.outcomes import BODY_BYTES_MAX, CallReport, HttpResponse, NoResponse, end_of
-from wheelsched.executor.protocol import ClaimedCallback
 from wheelsched.webhooks import verify
 
 LOCAL = ("127.0.0.0/8", "::1/128")

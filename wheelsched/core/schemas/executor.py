@@ -1,0 +1,94 @@
+"""The private protocol between a node and its executor processes. None of it is in the OpenAPI document.
+
+The node writes `ExecutorSettings` to the process's standard input. The executor then acts as a worker over a Unix socket:
+`POST /v1/claims` returns the due callbacks of all tenants, and heartbeats, completions and releases use the usual paths.
+Event sinks have two paths of their own: `/v1/batches:take` returns `OutgoingCall`s by number, and `/v1/batches:report` takes the result.
+"""
+
+from __future__ import annotations
+
+from typing import Literal, TypeAlias
+
+import msgspec
+from msgspec import UNSET, Raw, UnsetType
+
+from wheelsched.core.schemas.attempts import ClaimedJobInfo
+from wheelsched.core.schemas.callbacks import OutgoingCall, StoredTarget
+
+# How a target's circuit breaker counts a request. "alive" means that the target responded, but rejected the request.
+Endpoint: TypeAlias = Literal["success", "failure", "alive"]
+
+
+class ExecutorSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """The first line on standard input. `drain_s`: how long calls under way have when the executor is asked to stop."""
+
+    socket: str
+    node: str
+    max_concurrency: int
+    allow_networks: tuple[str, ...] = ()
+    proxy: str = ""
+    secrets_dir: str = ""
+    drain_s: float = 3.0
+    version: str = ""
+    log_level: str = "info"
+    log_format: str = "text"
+
+
+class ClaimedCallback(OutgoingCall, frozen=True, kw_only=True):
+    """A claimed job that is a callback. Instants stay as they were written: they go into headers."""
+
+    job_id: str
+    queue: str
+    attempt: int
+    lease_token: str
+    lease_expires_at: str
+    fencing_token: int
+    fire_at: str
+    schedule: str | None = None
+    scheduled_for: str | None = None
+    traceparent: str | None = None
+
+
+class CallbackInfo(ClaimedJobInfo, kw_only=True):
+    """A callback as the executor gets it: a claimed job, and what is known of its target."""
+
+    tenant: str
+    target: StoredTarget
+    signing_secrets: list[str]
+
+
+class CallbackClaim(msgspec.Struct, forbid_unknown_fields=True):
+    max: int = 1
+    wait_s: float = 0.0
+    worker: str = ""
+
+
+class CallbackCompletion(msgspec.Struct, forbid_unknown_fields=True):
+    """A completion. `http_status` stands in result or error as well, where it is kept."""
+
+    token: str
+    outcome: Literal["succeeded", "retryable_failure", "fatal_failure", "timed_out"]
+    endpoint: Endpoint | None = None
+    http_status: int | None = None
+    error: Raw = Raw()
+    result: Raw = Raw()
+    retry_after_s: float | UnsetType = UNSET
+
+
+class CallbackCompletions(msgspec.Struct, forbid_unknown_fields=True):
+    completions: list[CallbackCompletion]
+
+
+class CallbackHeartbeat(msgspec.Struct, forbid_unknown_fields=True):
+    token: str
+
+
+class CallbackHeartbeats(msgspec.Struct, forbid_unknown_fields=True):
+    heartbeats: list[CallbackHeartbeat]
+
+
+class BatchReport(msgspec.Struct, forbid_unknown_fields=True):
+    number: int
+    error: str
+    http_status: int = 0
+    retry_after_s: float = 0.0
