@@ -1,20 +1,20 @@
-"""The executor: the child process of a node that makes HTTP callbacks. Nobody imports it; the node runs `python -m wheelsched.executor`.
+"""The executor: a node's child process that sends HTTP callbacks. The node starts it with `python -m wheelsched.executor`.
 
-It is a worker like any other: it claims jobs, keeps their leases and reports how they ended, over a Unix socket of its node. The node
-decides which call is begun when (places, breakers, caps); here is decided how a call is made and what its answer means.
+The executor is an ordinary worker. It claims jobs, renews their leases and reports their outcomes, over a Unix socket to its node. The node
+decides when each request starts, by applying concurrency limits and circuit breakers. The executor decides how to send a request and what
+its response means.
 
-What it promises:
+Guarantees:
+- Every request ends in one of the outcomes in `outcomes.py` within the job's `timeout_s`, whatever the receiver does.
+- It never connects to a forbidden address. The check runs when the socket is created (`addresses.py`, `CallbackSender._socket`).
+- A secret is sent only to the host in whose directory it is stored, and only over TLS (`host_secrets.py`).
+- A slow receiver or DNS server cannot delay other tenants, which share only the event loop (`dns.py`).
+- A bad job or batch fails alone and never ends the process (`runtime/containment.py`).
+- The process exits within a second of its node.
 
-- Every call ends as one row of the table in `outcomes.py`, within the job's `timeout_s`, whatever the receiver does.
-- No connection to an address that may not be called, judged where it is dialled (`addresses.py`, `CallbackSender._socket`).
-- A secret goes to the host in whose folder it lies, and over TLS only (`hosts.py`).
-- No receiver and no name server holds up the calls of others: nothing is shared between tenants but the loop (`names.py`).
-- One bad job or batch fails alone and never ends the process (`runtime/containment.py`).
-- Its node gone, it is gone within a second.
+It is a separate process because 3,000 requests a second stretch an event loop iteration to 59 ms, which would delay all of the node's
+timers. It uses aiohttp, which is already a dependency and costs 0.1 ms per request.
 
-Decided: a process of its own, because 3,000 calls a second make turns of an event loop of 59 ms, and every timer of the node would wait
-for them. aiohttp, because it is here already: 0.1 ms a call.
-
-Read `runner.py` first (claim, call, report), then `caller.py` (one call) and `outcomes.py`. Signatures are in `wheelsched/webhooks.py`,
-which receivers import too.
+Read `runner.py` first (claim, send, report), then `caller.py` (one request) and `outcomes.py`. The messages exchanged with the node are in
+`core/schemas/executor.py`. Signatures are in `wheelsched/webhooks.py`, which receivers also import.
 """

@@ -9,10 +9,11 @@ import threading
 
 
 def main() -> None:
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # it has read no file yet, and would die of being told to read them again
+    # A reload signal would kill the process before its handler is installed, and there is nothing to reload yet.
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
     line = sys.stdin.buffer.readline()
-    # Before anything else is loaded, which takes a second: the next node on this machine has the same socket, and would give jobs to an
-    # executor that is not its own. On a thread, for a loop may be busy.
+    # Watch the node before the imports, which take a second. Otherwise the next node on this machine, which uses the same socket, could
+    # give jobs to an orphaned executor. The watcher is a thread, because the event loop may be busy.
     threading.Thread(target=_end_with_node, name="node", daemon=True).start()
     from wheelsched.executor.process import run
 

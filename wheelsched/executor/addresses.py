@@ -1,7 +1,8 @@
-"""Which addresses may be called. Pure: a function of the address that is dialled, and of nothing that was written in a URL or a DNS answer.
+"""Decide which IP addresses callbacks may connect to. Only the address being dialled counts, not the text of a URL or DNS response.
 
-The ranges are those of the IANA registries of special-purpose addresses (RFC 6890 and its updates), and one cloud's metadata service that
-has a public address. `ipaddress.is_global` is not asked: it calls multicast, NAT64 and 6to4 global, and differs between Python versions.
+The forbidden ranges come from the IANA registries of special-purpose addresses (RFC 6890 and its updates), plus one cloud's metadata
+service that has a public address. `ipaddress.is_global` is not used, because it treats multicast, NAT64 and 6to4 as global and differs
+between Python versions.
 """
 
 from __future__ import annotations
@@ -37,19 +38,19 @@ _REFUSED_V4: Final = tuple(
 )
 _ALLOWED_V6: Final = IPv6Network("2000::/3")
 _REFUSED_V6: Final = tuple(map(IPv6Network, ("2001::/23", "2001:db8::/32", "3fff::/20")))
-# Prefixes with an IPv4 address in them, and how many bits stand after it: mapped, compatible, NAT64, 6to4.
+# IPv6 prefixes that embed an IPv4 address, each with the number of bits after it: mapped, compatible, NAT64 and 6to4.
 _EMBEDDING: Final = tuple(
     (IPv6Network(prefix), bits_after) for prefix, bits_after in (("::ffff:0:0/96", 0), ("::/96", 0), ("64:ff9b::/96", 0), ("2002::/16", 80))
 )
 
 
 def networks(texts: Iterable[str]) -> tuple[Network, ...]:
-    """`executor.allow_networks`. Raises ValueError for what is no address with a prefix length."""
+    """Parse the `executor.allow_networks` setting. Raise `ValueError` if an entry is not a valid network."""
     return tuple(ip_network(text) for text in texts)
 
 
 def may_be_called(address: str, allowed: Sequence[Network] = ()) -> bool:
-    """Whether a numeric address, as it stands in a socket's address, is public or in one of the networks that the operator allowed."""
+    """Return whether an IP address is public or is in one of the networks that the operator allowed."""
     found = ip_address(address)
     if any(found in network for network in allowed):
         return True
@@ -62,7 +63,7 @@ def may_be_called(address: str, allowed: Sequence[Network] = ()) -> bool:
 
 
 def plain_host(host: str) -> str:
-    """`host` with an IPv4 address written as everybody reads it: 0x7f.1, 0177.0.0.1 and 2130706433 are 127.0.0.1, as in browsers."""
+    """Normalise unusual IPv4 spellings as browsers do: 0x7f.1, 0177.0.0.1 and 2130706433 become 127.0.0.1. Other hosts are unchanged."""
     try:
         return socket.inet_ntoa(socket.inet_aton(host))
     except OSError:

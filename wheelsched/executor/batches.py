@@ -1,4 +1,4 @@
-"""The batches of sinks. They have no leases: the node sends again whatever it does not hear a success of."""
+"""Send batches of events to sinks. Batches have no leases: the node resends any batch that is not reported as successful."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _AGAIN_S: Final = 0.5
 
 
 async def send_batches(client: AsyncClient, caller: CallbackSender) -> None:
-    """Take, call and report, until cancelled."""
+    """Fetch batches from the node, send them and report the results, until cancelled."""
 
     async def send(number: int, raw: msgspec.Raw) -> None:
         report = _report(number, INTERNAL_ERROR)
@@ -34,7 +34,7 @@ async def send_batches(client: AsyncClient, caller: CallbackSender) -> None:
 
     async with asyncio.TaskGroup() as calls:
         while True:
-            with Contained("sink poll"), suppress(WheelschedError):  # claims fail as well, and say why
+            with Contained("sink poll"), suppress(WheelschedError):  # claims fail too in this case, and they log the reason
                 response = await client.request("POST", "/v1/batches:take", b"{}", repeat=Repeat.NEVER)
                 for number, raw in decode(response, dict[int, msgspec.Raw]).items():
                     calls.create_task(send(number, raw), name=f"batch {number}")

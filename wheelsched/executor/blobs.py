@@ -1,4 +1,4 @@
-"""A blob as the body of a callback. It is read from the node twice, to be signed and to be sent, so that it is never held whole."""
+"""Stream a blob as the body of a callback. It is read from the node twice, to sign it and to send it, so it is never fully in memory."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from weakref import WeakValueDictionary
 import aiohttp
 from aiohttp.abc import AbstractStreamWriter
 
-# Each holds a MiB or two in the node. By tenant: receivers that read slowly keep nobody else's calls waiting.
+# Each read holds 1 to 2 MiB in the node. The limit is per tenant, so that one tenant's slow receivers cannot delay the others.
 _READS_MAX: Final = 16
 
 
 class BlobUnavailable(Exception):
-    """No fault of the receiver."""
+    """The node could not supply the blob. This does not count as a failure of the receiver."""
 
 
 class BlobSource:
-    """The blobs of all tenants, by the node's socket. Made on the loop."""
+    """A reader of any tenant's blobs over the node's socket. It must be created on the event loop."""
 
     def __init__(self, socket: str) -> None:
         self._session = aiohttp.ClientSession(connector=aiohttp.UnixConnector(socket, limit=0), timeout=aiohttp.ClientTimeout())
@@ -29,7 +29,7 @@ class BlobSource:
         await self._session.close()
 
     async def read(self, tenant: str, ref: str, take: Callable[[bytes], Awaitable[None]]) -> int:
-        """Hand over the pieces of a blob; its size. Raises `BlobUnavailable`, and what `take` raises."""
+        """Pass each piece of a blob to `take`, and return the blob's size. Raise `BlobUnavailable`, or whatever `take` raises."""
         place = self._places.setdefault(tenant, asyncio.Semaphore(_READS_MAX))
         async with place, self._session.get(f"http://node/v1/blobs/{ref}", headers={"Wheelsched-Tenant": tenant}) as response:
             if response.status != 200:
@@ -43,7 +43,7 @@ class BlobSource:
 
 
 class BlobBody(aiohttp.Payload):
-    """What aiohttp sends; `read(take)` as of `BlobSource`."""
+    """An aiohttp request body that streams a blob. `read` is `BlobSource.read` with the tenant and reference bound."""
 
     def __init__(self, read: Callable[[Callable[[bytes], Awaitable[None]]], Awaitable[int]], size: int) -> None:
         super().__init__(read)

@@ -1,4 +1,4 @@
-"""One call: what is sent, over which connection, and what came back."""
+"""Send one HTTP request for a callback or sink: build its headers and signature, connect, and read the response."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from wheelsched.webhooks import Signer
 
 log = structlog.get_logger("wheelsched.executor")
 
-# For name, connection and TLS together.
+# The time limit for the DNS lookup, the TCP connection and the TLS handshake together.
 CONNECT_S: Final = 10.0
 _RETRIED_BY_AIOHTTP: Final = frozenset({"GET", "PUT", "DELETE"})
 _AUTHORITY: Final = re.compile(r"^\w+://[^/?]*")
@@ -43,7 +43,10 @@ _AUTHORITY: Final = re.compile(r"^\w+://[^/?]*")
 
 @dataclass(slots=True)
 class _Progress:
-    """How far a call has come: an address that was refused, whether another one was dialled, the status of the answer."""
+    """How far one request has got, which is used to classify a failure.
+
+    `refused` is an address that was not allowed, and `is_dialled` says whether an allowed one was tried. `status` is the response's status.
+    """
 
     tenant: str
     is_connection_new: bool = False
@@ -53,17 +56,20 @@ class _Progress:
     status: int | None = None
 
 
-# Of the call that runs in this context: aiohttp asks for names and sockets without saying for whom.
+# The progress of the current task's request. aiohttp asks for DNS lookups and sockets without saying which request needs them.
 _PROGRESS: ContextVar[_Progress] = ContextVar("progress")
 
 
 class AddressRefused(OSError):
-    """No connection is made to this address."""
+    """The address is neither public nor in `executor.allow_networks`, so no connection is made."""
 
 
 class CallbackSender:
-    """Makes calls until it is closed; on the loop it was entered on. `allowed`: see `addresses.may_be_called`;
-    `connections_max`: with those that are kept for the next call."""
+    """The HTTP client for callbacks and sinks. It is an async context manager, and must be used on the event loop that entered it.
+
+    `allowed` lists the non-public networks that may be called.
+    `connections_max` limits open connections, including idle keep-alive ones.
+    """
 
     def __init__(
         self,
@@ -88,7 +94,7 @@ class CallbackSender:
 
     async def __aenter__(self) -> Self:
         self._kept = self._session()
-        # For a call whose connection turned out to be closed: the next one kept may be as old.
+        # Used to retry after a keep-alive connection turns out to be closed, because the next pooled one may be just as stale.
         self._fresh = self._session(force_close=True)
         return self
 
@@ -114,14 +120,14 @@ class CallbackSender:
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
             skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
-            # aiohttp would round it up to a whole second, so that hundreds run out in one turn of the loop.
+            # aiohttp would round the timeout up to a whole second, so hundreds would expire in the same loop iteration.
             timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_S, ceil_threshold=math.inf),
             max_line_size=HEADER_BYTES_MAX,
             max_field_size=HEADER_BYTES_MAX,
         )
 
     def _socket(self, address: tuple[Any, ...]) -> socket.socket:
-        """The socket for an address that is about to be dialled: the one place that no spelling, DNS answer or redirect gets around."""
+        """Create the socket for an address, if the address is allowed. No URL spelling, DNS response or redirect can bypass this check."""
         progress = _PROGRESS.get()
         progress.is_connection_new = True
         family, kind, protocol, _, at = address
@@ -132,7 +138,7 @@ class CallbackSender:
         return socket.socket(family=family, type=kind, proto=protocol)
 
     async def call(self, job: OutgoingCall) -> HttpResponse | NoResponse:
-        """Make the call, within the job's `timeout_s` from now. Raises CancelledError alone: whatever happens is an end of the attempt."""
+        """Send the request within the job's `timeout_s`. Every failure is returned as `NoResponse`; only `CancelledError` is raised."""
         progress = _Progress(job.tenant)
         _PROGRESS.set(progress)
         try:
@@ -152,7 +158,7 @@ class CallbackSender:
     async def _call(self, job: OutgoingCall, progress: _Progress) -> HttpResponse | NoResponse:
         place = _place_of(job.target.url)
         if place.address and not self._may_be_called(place.address):
-            return _refused(place.address)  # with a proxy, nobody else looks
+            return _refused(place.address)  # with a proxy, this is the only address check
         host = self._hosts.get(job.tenant, place.host) if place.url.scheme == "https" else None
         if host is not None and host.fault:
             raise SecretMissing(host.fault)
@@ -176,8 +182,8 @@ class CallbackSender:
         except aiohttp.ClientConnectorError:
             raise
         except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError) as error:
-            # A receiver may close an idle connection at the very moment it is used again. Nothing was heard of this call, and the same
-            # attempt may be made once more; on a new connection it means something, and so does the first half of an answer.
+            # A receiver may close an idle connection just as it is reused. If nothing was received, send the request once more within the
+            # same attempt. A failure on a new connection, or after part of a response, is a real failure.
             if progress.is_connection_new or not _is_silent(error):
                 raise
         return await _exchange(self._fresh, request, progress)
@@ -198,7 +204,7 @@ class CallbackSender:
         return BlobBody(read, size)
 
     def _headers(self, job: OutgoingCall, host: HostSecrets | None, now_s: float) -> CIMultiDict[str]:
-        """`host`: whose secrets may be sent; None where the connection is open to everybody."""
+        """Build the request's headers. `host` has the secrets that may be sent, and is None if the connection is not encrypted."""
         headers = CIMultiDict({"User-Agent": self._agent})
         if job.target.method not in METHODS_WITHOUT_BODY:
             headers["Content-Type"] = _default_content_type(job)
@@ -237,6 +243,8 @@ def _job_headers(job: ClaimedCallback) -> dict[str, str]:
 
 
 class _Resolver(AbstractResolver):
+    """An adapter that makes aiohttp resolve names through `DnsResolver`, on behalf of the current request's tenant."""
+
     def __init__(self, names: DnsResolver) -> None:
         self._names = names
 
@@ -248,18 +256,21 @@ class _Resolver(AbstractResolver):
         ]
 
     async def close(self) -> None:
-        """The names are closed by whoever made them."""
+        """Do nothing, because `CallbackSender` closes the underlying resolver."""
 
 
 class _NotRetried(Exception):
-    """Carries a connection error past aiohttp's retry."""
+    """A wrapper that hides a connection error from aiohttp's automatic retry."""
 
     def __init__(self, error: aiohttp.ClientError) -> None:
         self.error = error
 
 
 async def _prevent_retry(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-    """aiohttp repeats an idempotent request after a disconnect, on new connections too: a receiver would be called twice in one attempt."""
+    """Stop aiohttp from repeating an idempotent request after a disconnect.
+
+    It does so even on a new connection, which would call a receiver twice in one attempt.
+    """
     try:
         return await handler(request)
     except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
@@ -281,7 +292,7 @@ async def _exchange(session: aiohttp.ClientSession, request: dict[str, Any], pro
         while len(body) < BODY_BYTES_MAX and (part := await response.content.read(BODY_BYTES_MAX - len(body))):
             body += part
         if not response.content.at_eof():
-            response.close()  # what else comes is not waited for
+            response.close()  # do not wait for the rest of the body
         headers = response.headers
         return HttpResponse(
             status,
@@ -293,7 +304,7 @@ async def _exchange(session: aiohttp.ClientSession, request: dict[str, Any], pro
 
 
 def _plain(value: str | None) -> str | None:
-    """A header's value that can be kept: short, and without the halves of surrogate pairs that stand for what is no UTF-8."""
+    """Make a header value safe to store: truncate it, and replace the lone surrogates that stand for invalid UTF-8."""
     return None if value is None else value[:200].encode(errors="replace").decode()
 
 
@@ -314,7 +325,7 @@ def _no_answer(error: Exception, job: OutgoingCall, status: int | None) -> NoRes
             if isinstance(error, aiohttp.ClientConnectorDNSError):
                 trouble = "dns"
             elif isinstance(error, aiohttp.ClientSSLError):
-                # Its errno is OpenSSL's, which the system would read as "Operation not permitted".
+                # This errno is OpenSSL's, and `os.strerror` would misreport it as "Operation not permitted".
                 return NoResponse(
                     "tls", f"the TLS handshake with {error.host}:{error.port} failed: {getattr(cause, 'reason', None) or cause}"
                 )
@@ -330,20 +341,23 @@ def _no_answer(error: Exception, job: OutgoingCall, status: int | None) -> NoRes
             return NoResponse("connection", f"the connection was closed without {'a' if _is_silent(error) else 'a complete'} response")
         case aiohttp.ClientError() | OSError():
             return NoResponse("connection", f"the connection was lost: {error}", status)
-    # Ours. It ends this attempt and no other.
+    # Anything else is a bug in the executor. It fails only this attempt.
     log.error("callback_failed", idempotency_key=job.idempotency_key, exc_info=error)
     return NoResponse("internal", f"the request could not be sent: {error}", status)
 
 
 def _is_silent(error: aiohttp.ClientError) -> bool:
-    """Whether the connection ended without a byte of an answer; of one that was reset, nobody knows."""
-    # What was read of the headers stands in the place of the message.
+    """Return whether the connection closed before any byte of a response arrived. After a reset this is unknown, and counts as True."""
+    # If some headers were read, aiohttp puts them in `message` instead of a string.
     return isinstance(getattr(error, "message", ""), str)
 
 
 @dataclass(frozen=True, slots=True)
 class _Place:
-    """Where a URL leads. `host` is in lower case and without brackets; `address`: the same, where it is a numeric one."""
+    """The parsed destination of a request.
+
+    `host` is in lower case, without brackets. `address` equals `host` if that is an IP address, and is otherwise empty.
+    """
 
     url: URL
     host: str
@@ -352,7 +366,7 @@ class _Place:
 
 @lru_cache(maxsize=4_096)
 def _place_of(text: str) -> _Place:
-    """Path and query stay as they were given: a signature over them would break on a `%2F` that became a slash."""
+    """Parse a target URL. The path and query are not re-encoded, because turning `%2F` into a slash would break a signature over them."""
     origin, after = origin_of(text), _AUTHORITY.sub("", text)
     host = plain_host(origin.host)
     url = URL(origin.name.replace(origin.host, host, 1) + after, encoded=True)

@@ -16,14 +16,14 @@ import aiohttp
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.http_exceptions import HttpProcessingError
 
-# Of one header of an answer. aiohttp's own bound of 8 KiB is less than some content security policies have.
+# The size limit for one response header. aiohttp's default of 8 KiB is smaller than some content security policies.
 HEADER_BYTES_MAX: Final = 32 * 1024
-# Of all that comes for one call and is not its body.
+# The size limit for everything in a response except its body.
 _HEADS_BYTES_MAX: Final = 2 * HEADER_BYTES_MAX
-# Heads that nobody has read yet: an answer's, and a few of 1xx before it.
+# The limit on unread response heads: the final one, and a few 1xx responses before it.
 _HEADS_MAX: Final = 8
 _PARSED_AT_ONCE: Final = 8 * 1024
-# New connections, after which all are counted: fewer than the files that are open beside them.
+# Open connections are counted after this many new ones. The number must stay below the spare file descriptors.
 _LOOK_AFTER: Final = 50
 
 _CONNECTOR_NAMES: Final = ("_factory", "_create_connection", "_get", "_acquired", "_conns")
@@ -31,18 +31,20 @@ _HANDLER_NAMES: Final = ("set_response_params", "should_close", "abort", "_buffe
 
 
 class _Bounded(ResponseHandler):
-    """A connection on which a receiver cannot fill the executor's memory. aiohttp keeps 128 headers of any size that one may have, and any
-    number of answers that nobody asked for, also while the connection is idle."""
+    """A connection on which a receiver cannot exhaust the executor's memory.
+
+    By itself, aiohttp buffers 128 headers of the maximum size and any number of unsolicited responses, even on an idle connection.
+    """
 
     _heads_bytes = 0
 
     def set_response_params(self, **params: Any) -> None:
-        """Before each call."""
+        """Reset the count of header bytes. aiohttp calls this before each request."""
         self._heads_bytes = 0
         super().set_response_params(**params)
 
     def data_received(self, data: bytes) -> None:
-        for start in range(0, len(data) or 1, _PARSED_AT_ONCE):  # empty: the parser is to go on
+        for start in range(0, len(data) or 1, _PARSED_AT_ONCE):  # empty data tells the parser to resume
             piece, body_bytes = data[start : start + _PARSED_AT_ONCE], self._body_bytes()
             super().data_received(piece)
             if self.transport is None or self.transport.is_closing():
@@ -62,7 +64,7 @@ class _Bounded(ResponseHandler):
 
 
 class BoundedConnector(aiohttp.TCPConnector):
-    """Keeps about `open_max` connections open at most. Raises `RuntimeError` if this aiohttp lacks a name that it needs."""
+    """A connector that keeps about `open_max` connections open at most. It raises `RuntimeError` if aiohttp lacks a name that it needs."""
 
     def __init__(self, open_max: int, **options: Any) -> None:
         super().__init__(**options)
@@ -80,7 +82,10 @@ class BoundedConnector(aiohttp.TCPConnector):
         self._made = 0
 
     async def _create_connection(self, *arguments: Any) -> ResponseHandler:
-        """Before there are too many, those that are kept go: calls to thousands of hosts would else leave no file to open for the next."""
+        """Open a connection, first closing all idle ones if too many are open.
+
+        Otherwise requests to thousands of hosts would use up the file descriptors.
+        """
         self._made += 1
         if self._made % _LOOK_AFTER == 0 and len(self._acquired) + sum(map(len, self._conns.values())) > self._open_max:
             for protocol, _ in chain.from_iterable(self._conns.values()):
@@ -89,8 +94,10 @@ class BoundedConnector(aiohttp.TCPConnector):
         return await super()._create_connection(*arguments)
 
     async def _get(self, *arguments: Any) -> aiohttp.connector.Connection | None:
-        """A connection that was kept and is still good. One on which something came that nobody had asked for is not: aiohttp would take
-        it for the answer to the next call, and a job would have succeeded that was refused."""
+        """Return a usable pooled connection, skipping any that received unsolicited data.
+
+        aiohttp would treat that data as the response to the next request, so a rejected job could be reported as succeeded.
+        """
         while (connection := await super()._get(*arguments)) is not None:
             if connection.protocol is not None and not connection.protocol.should_close:
                 break

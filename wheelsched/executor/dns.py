@@ -1,11 +1,12 @@
-"""Looking up names, so that those of one tenant that never resolve do not hold up anybody else's.
+"""Resolve host names so that one tenant's hanging lookups cannot delay other tenants.
 
-The system's own lookup blocks a thread, for half a minute where no server answers. asyncio shares 32 threads among all, uvloop 4. Here are
-100, and a tenant gets another one only while it holds fewer than are free: alone 50, two 33 each, and whoever comes next finds as many
-free. Names that never answered get a third, so that some of a tenant's half is left to those that did.
+A system lookup blocks a thread, for half a minute if no server responds. asyncio shares 32 threads among all lookups, and uvloop 4. This
+pool has 100, and a tenant gets another thread only while it holds fewer than are free. One tenant can thus hold 50 and two can hold 33
+each, and as many stay free for the next. Names that have never resolved may use only a third of the pool, which leaves part of a tenant's
+half for names that have.
 
-Decided: no DNS library. It would bring the same bound to keep, a C library, and other answers than every other program on the
-machine gets (nsswitch, search lists). A thread that waits costs some 30 KiB.
+A DNS library would need the same limits, add a C dependency, and could resolve names differently from other programs on the machine
+(nsswitch, search lists). A waiting thread costs only about 30 KiB.
 """
 
 from __future__ import annotations
@@ -22,34 +23,36 @@ Addresses = tuple[tuple[int, str], ...]  # family and numeric address, in the or
 Lookup = Callable[[str], Addresses]
 
 THREADS: Final = 100
-# How long an answer is used, as aiohttp has it; the system does not tell how long it may be.
+# How long a result is cached. The system does not report a TTL, so this is aiohttp's default.
 FRESH_S: Final = 10.0
 _KNOWN_MAX: Final = 10_000
 
 
 def look_up(host: str) -> Addresses:
-    """The addresses of a name, on the calling thread. Raises OSError."""
+    """Resolve a name on the calling thread. Raise `OSError` if it has no addresses."""
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
-    except UnicodeError as error:  # a label that is empty or longer than 63
+    except UnicodeError as error:  # a DNS label is empty or longer than 63 characters
         raise socket.gaierror(socket.EAI_NONAME, str(error)) from error
-    # A zone id belongs to the address, whose check is to see it.
+    # Keep an IPv6 zone id in the address, so that the address check sees it.
     return tuple((family, f"{at[0]}%{at[3]}" if len(at) == 4 and at[3] else str(at[0])) for family, _, _, _, at in found)
 
 
 class DnsResolver:
+    """A caching resolver that shares a thread pool fairly between tenants."""
+
     def __init__(self, lookup: Lookup = look_up, *, threads: int = THREADS) -> None:
         self._lookup = lookup
         self._threads = threads
         self._pool = ThreadPoolExecutor(threads, thread_name_prefix="names")
         self._running: dict[str, int] = {}
-        # By tenant, in turns; each name once.
+        # The names waiting for a thread, by tenant. Tenants are served round-robin, and a name is queued only once.
         self._lines: OrderedDict[str, deque[str]] = OrderedDict()
         self._asked: dict[tuple[str, str], asyncio.Future[Addresses]] = {}
         self._known: OrderedDict[tuple[str, str], tuple[float, Addresses]] = OrderedDict()
 
     async def addresses(self, tenant: str, host: str) -> Addresses:
-        """Raises OSError where there are none. Nothing is shared between tenants: a name that waits in one's line is no other's delay."""
+        """Return a host's addresses, or raise `OSError`. Tenants do not share lookups, so one never waits in another's queue."""
         key = (tenant, host)
         fresh_until_s, found = self._known.get(key, (0.0, ()))
         if fresh_until_s > asyncio.get_running_loop().time():
@@ -57,18 +60,18 @@ class DnsResolver:
         if key not in self._asked:
             self._asked[key] = asyncio.get_running_loop().create_future()
             line = self._lines.setdefault(tenant, deque())
-            # One that has answered before is likely to do so again: it does not wait behind those that may never.
+            # A name that has resolved before will probably resolve again, so it goes ahead of names that may hang.
             line.appendleft(host) if found else line.append(host)
             self._begin()
         return await asyncio.shield(self._asked[key])
 
     def close(self) -> None:
-        """Lookups under way are left to end by themselves."""
+        """Drop the queued lookups. Running ones are left to finish on their threads."""
         self._lines.clear()
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def _begin(self) -> None:
-        """Start what may be started, a lookup for each tenant in turn."""
+        """Start one queued lookup for each tenant that is below its share of threads."""
         for tenant in [*self._lines]:
             running = self._running.get(tenant, 0)
             line = self._lines[tenant]
@@ -94,7 +97,7 @@ class DnsResolver:
             return
         if (error := future.exception()) is not None:
             asked.set_exception(error)
-            asked.exception()  # seen: who asked may have given up
+            asked.exception()  # mark the exception as retrieved, because the caller may have given up
         else:
             asked.set_result(future.result())
             self._known[key] = (asyncio.get_running_loop().time() + FRESH_S, future.result())

@@ -1,7 +1,7 @@
-"""What the operator laid down for a host: `SECRETS_DIR/TENANT/HOST/` with a file for each secret header, `client.pem` and `ca.pem`.
+"""Load a host's secrets from `SECRETS_DIR/TENANT/HOST/`: one file per secret header, `client.pem` and `ca.pem`.
 
-Whose folder it is decides who gets what lies in it, so whoever may create jobs cannot send a secret elsewhere. The files are read when the
-host is called, and again once they are `FRESH_S` old: a rotated secret arrives without a restart.
+The directory determines which host receives a secret, so someone who can create jobs cannot send it elsewhere. Files are read on first use
+and again after `FRESH_S`, so a rotated secret takes effect without a restart.
 """
 
 from __future__ import annotations
@@ -26,17 +26,20 @@ VALUE_BYTES_MAX: Final = 4 * 1024
 _KNOWN_MAX: Final = 10_000
 _CLIENT, _AUTHORITY = "client.pem", "ca.pem"
 _NAME: Final = re.compile(NAME_PATTERN)
-# A host is part of a path here: nothing that leads elsewhere, or is longer than a name may be. IPv6 has no brackets.
+# The host becomes part of a path, so it must not escape the directory or exceed the length of a DNS name. IPv6 has no brackets.
 _HOST: Final = re.compile(r"[a-z0-9:][a-z0-9:._-]{0,252}")
 
 
 class SecretMissing(Exception):
-    """What the call needs is not there, or no such thing."""
+    """A secret or certificate that the request needs is missing or invalid."""
 
 
 @dataclass(frozen=True, slots=True)
 class HostSecrets:
-    """`tls`: None for the system's authorities and no certificate of our own; `fault`: what is wrong with the files it is made of."""
+    """The secret header values and TLS settings of one host.
+
+    `tls` is None if the system's CAs are used without a client certificate. `fault` says why the files are unusable, if they are.
+    """
 
     values: Mapping[str, str] = field(default_factory=dict)
     tls: ssl.SSLContext | None = None
@@ -44,7 +47,7 @@ class HostSecrets:
     certificates: tuple[bytes | None, bytes | None] = (None, None)
 
     def value(self, name: str) -> str:
-        """Raises SecretMissing."""
+        """Return the value of a secret, or raise `SecretMissing`."""
         if name not in self.values:
             raise SecretMissing(f"there is no secret {name} for this host, or it is not one line of 1 to {VALUE_BYTES_MAX} bytes")
         return self.values[name]
@@ -54,17 +57,19 @@ _NOTHING: Final = HostSecrets()
 
 
 class HostSecretStore:
+    """A cache of the secrets directory, by tenant and host."""
+
     def __init__(self, folder: str, *, now_s: Callable[[], float] = time.monotonic) -> None:
         self._folder = Path(folder) if folder else None
         self._now_s = now_s
         self._known: dict[tuple[str, str], tuple[float, HostSecrets]] = {}
 
     def forget(self) -> None:
-        """Read everything anew when it is needed next."""
+        """Expire all entries, so that their files are read again on next use."""
         self._known = {key: (0.0, host) for key, (_, host) in self._known.items()}
 
     def get(self, tenant: str, host: str) -> HostSecrets:
-        """What is known of a host in lower case. Reads a few small files at most every `FRESH_S`."""
+        """Return the secrets for a host, which must be in lower case. This reads a few small files, at most once every `FRESH_S`."""
         if self._folder is None or not _HOST.fullmatch(host):
             return _NOTHING
         key, now_s = (tenant, host), self._now_s()
@@ -78,7 +83,10 @@ class HostSecretStore:
 
 
 def _read(folder: Path, before: HostSecrets) -> HostSecrets:
-    """The folder as it is now, with the TLS context of `before` if its files are the same: connections are kept for each context."""
+    """Read a host's directory.
+
+    If the certificates are unchanged, reuse the TLS context of `before`, because connections are pooled by context.
+    """
     try:
         names = [path.name for path in folder.iterdir()]
     except FileNotFoundError:  # most hosts have none
@@ -99,8 +107,10 @@ def _read(folder: Path, before: HostSecrets) -> HostSecrets:
 
 
 def _unusable(folder: Path, error: OSError | ValueError) -> HostSecrets:
-    """Never called without them, for want of open files say: a host with an authority of its own is not to be believed by that of anybody
-    else. The log names the file, the job does not."""
+    """Return secrets that fail every request, for a host whose files cannot be read (for example, when file descriptors run out).
+
+    Falling back to the system's CAs would be unsafe for a host that has its own. The path appears in the log, but not in the job's error.
+    """
     log.error("host_files_unusable", folder=str(folder), error=str(error))
     why = error.strerror if isinstance(error, OSError) else error
     return HostSecrets(fault=f"{_CLIENT} or {_AUTHORITY} of this host cannot be used: {why}")
@@ -125,12 +135,12 @@ def _context(folder: Path, client: bytes | None, authority: bytes | None) -> ssl
         return None
     context = _new_context(None if authority is None else str(folder / _AUTHORITY))
     if client is not None:
-        context.load_cert_chain(folder / _CLIENT, password="")  # without one it would ask at the terminal
+        context.load_cert_chain(folder / _CLIENT, password="")  # without a password, OpenSSL would prompt on the terminal
     return context
 
 
 def _value(path: Path) -> str | None:
-    """None for what is no value of a header."""
+    """Return a secret file's contents, or None if it is unreadable or not a valid header value."""
     try:
         text = (_content(path, VALUE_BYTES_MAX + 3) or b"").decode()
     except (OSError, UnicodeDecodeError):
@@ -140,7 +150,7 @@ def _value(path: Path) -> str | None:
 
 
 def _content(path: Path, size: int = -1) -> bytes | None:
-    """None where there is no such file."""
+    """Return a file's bytes, or None if the file does not exist."""
     try:
         with path.open("rb") as file:
             return file.read(size)

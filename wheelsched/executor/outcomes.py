@@ -1,4 +1,4 @@
-"""What an answer means: the one table of what comes back and what it makes of the attempt and of its target's breaker. Pure."""
+"""Map an HTTP response, or the lack of one, to the attempt's outcome and to its effect on the target's circuit breaker. No I/O."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from wheelsched.client import Completion
 from wheelsched.core.limits import BACKOFF_S_MAX, ERROR_BYTES_MAX
 from wheelsched.core.schemas.executor import Endpoint
 
-# How much of a body is waited for: whoever answers with more has answered.
+# How much of a response body is read. A longer response counts as complete at this point.
 BODY_BYTES_MAX: Final = 64 * 1024
-# How much of it a job keeps.
+# How much of the body is stored with the job.
 KEPT_BYTES_MAX: Final = 4 * 1024
 
 Trouble: TypeAlias = Literal[
@@ -32,7 +32,7 @@ _NOT_THE_RECEIVER: Final = ("address-refused", "secret-missing", "blob-unavailab
 
 
 class HttpResponse(msgspec.Struct, frozen=True):
-    """What a receiver said. `body`: all of it, or the first `BODY_BYTES_MAX`; `retry_after`: the values of each such header."""
+    """A receiver's response. `body` is truncated to `BODY_BYTES_MAX`, and `retry_after` has the value of every Retry-After header."""
 
     status: int
     body: bytes = b""
@@ -42,7 +42,7 @@ class HttpResponse(msgspec.Struct, frozen=True):
 
 
 class NoResponse(msgspec.Struct, frozen=True):
-    """Why there is none. `status`: where one came, and then not the rest."""
+    """The reason why a request got no complete response. `status` is set if the status line arrived but the rest did not."""
 
     trouble: Trouble
     message: str
@@ -58,22 +58,30 @@ INTERNAL_ERROR: Final = NoResponse("internal", "the executor failed unexpectedly
 
 
 class CallReport(Completion, frozen=True):
-    """The end of a callback. `endpoint`: how its target's breaker counts it; None: not at all."""
+    """The completion of a callback attempt. `endpoint` says how the target's circuit breaker counts it, and None means not at all."""
 
     http_status: int | None = None
     endpoint: Endpoint | None = None
     has_timed_out: bool = False
 
     def body(self) -> dict[str, Any]:
-        """Plain values: a worker's are encoded one by one, which was a tenth of what a call costs."""
+        """Return the completion as plain values.
+
+        The base class encodes each value separately, which costs a tenth of a callback's CPU time.
+        """
         said = {name: value for name, value in asdict(self).items() if value is not None}
         if said.pop("has_timed_out"):
-            said["outcome"] = "timed_out"  # no worker says so of itself
+            said["outcome"] = "timed_out"  # only the executor may report this outcome
         return said
 
 
 def end_of(token: str, came: HttpResponse | NoResponse, *, retry_on: Collection[int], now_s: float, jitter: float) -> CallReport:
-    """The end of the attempt `token`. `now_s`: Unix seconds, for a Retry-After with a date; `jitter`: 0 to 1."""
+    """Return the completion for the attempt with lease `token`.
+
+    `retry_on` lists additional 4xx statuses to retry.
+    `now_s` is the Unix time, needed if Retry-After holds a date.
+    `jitter` is a random number from 0 to 1.
+    """
     if isinstance(came, NoResponse):
         return _unanswered(token, came)
     status = came.status
@@ -89,7 +97,7 @@ def end_of(token: str, came: HttpResponse | NoResponse, *, retry_on: Collection[
     error = _error("http-status", f"the server returned {status}", came)
     if status in _BUSY or status >= 500:
         asked_s = requested_wait_s(came, now_s=now_s)
-        # Never earlier than asked, and those who were asked together do not come back together.
+        # Never retry earlier than requested. Jitter keeps jobs that were throttled together from returning together.
         retry_after_s = None if asked_s is None else min(asked_s * (1 + jitter / 10), BACKOFF_S_MAX)
         return CallReport(token, "retryable_failure", error=error, retry_after_s=retry_after_s, http_status=status, endpoint="failure")
     outcome: Final = "retryable_failure" if status in retry_on else "fatal_failure"
@@ -99,7 +107,7 @@ def end_of(token: str, came: HttpResponse | NoResponse, *, retry_on: Collection[
 def _unanswered(token: str, came: NoResponse) -> CallReport:
     error = _error(came.trouble, came.text, came)
     endpoint: Endpoint | None = None if came.trouble in _NOT_THE_RECEIVER else "failure"
-    # A secret may be written later; an address does not become another one.
+    # A missing secret may be added later, but a forbidden address will stay forbidden.
     outcome: Final = "fatal_failure" if came.trouble == "address-refused" else "retryable_failure"
     has_timed_out = came.trouble == "timeout"
     return CallReport(token, outcome, error=error, http_status=came.status, endpoint=endpoint, has_timed_out=has_timed_out)
@@ -111,13 +119,15 @@ def requested_wait_s(came: HttpResponse, *, now_s: float) -> int | None:
 
 
 def retry_after(values: Sequence[str], *, now_s: float) -> int | None:
-    """Seconds that exactly one Retry-After header asks for (RFC 9110, 10.2.3); None where it says nothing that can be meant: no whole
-    number from 1 up, a date that has passed."""
+    """Return the delay in seconds from a single Retry-After header (RFC 9110, section 10.2.3).
+
+    Return None unless there is exactly one header, and it holds a positive integer or a date in the future.
+    """
     if len(values) != 1:
         return None
     text = values[0].strip()
     if text.isascii() and text.isdigit():
-        # Python reads no integer of thousands of digits.
+        # Truncate, because `int` rejects strings with thousands of digits.
         return min(int(text[:20]), BACKOFF_S_MAX) or None
     if not text[:1].isalpha():
         return None
@@ -130,13 +140,13 @@ def retry_after(values: Sequence[str], *, now_s: float) -> int | None:
 
 
 def _text(body: bytes) -> str:
-    """The first `KEPT_BYTES_MAX` of it as UTF-8, U+FFFD for what is none; a character that is cut in two is left out."""
+    """Decode the first `KEPT_BYTES_MAX` bytes as UTF-8. Invalid bytes become U+FFFD, and a character split by the limit is dropped."""
     is_cut = len(body) > KEPT_BYTES_MAX
     return codecs.getincrementaldecoder("utf-8")("replace").decode(body[:KEPT_BYTES_MAX], final=not is_cut)
 
 
 def _error(kind: str, message: str, came: HttpResponse | NoResponse) -> dict[str, Any]:
-    """{"type", "message", "http_status"?, "body"?}, with as much of the body as fits into an error."""
+    """Build a job's error with `type`, `message`, `http_status` if known, and as much of the response `body` as fits."""
     error: dict[str, Any] = {"type": kind, "message": message[:1_000]}
     if came.status is not None:
         error["http_status"] = came.status
@@ -144,7 +154,7 @@ def _error(kind: str, message: str, came: HttpResponse | NoResponse) -> dict[str
         room = ERROR_BYTES_MAX - len(msgspec.json.encode(error | {"body": ""}))
         text = _text(came.body)
         while (over := len(msgspec.json.encode(text)) - 2 - room) > 0:
-            # A character takes six bytes at most, so this many are too many for certain.
+            # A character takes at most six bytes in JSON, so about this many certainly have to go.
             text = text[: -(over // 6 + 1)]
         error["body"] = text
     return error

@@ -1,4 +1,4 @@
-"""What the process is made of, and the signals it heeds."""
+"""Set up the executor process: its logging, limits, components and signal handlers."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ from wheelsched.runtime.process import allow_open_files
 
 log = structlog.get_logger("wheelsched.executor")
 
-# Besides those of calls under way: the node's, logs, and connections that are kept for the next call.
+# File descriptors reserved for the node's socket, logs and idle keep-alive connections.
 _OTHER_FILES: Final = 200
 
 
 def run(line: bytes) -> None:
-    """Make callbacks until SIGTERM; `line`: an `ExecutorSettings`."""
+    """Send callbacks until SIGTERM. `line` is an `ExecutorSettings` in JSON."""
     settings = msgspec.json.decode(line, type=ExecutorSettings)
     setup_logs(level=settings.log_level, format=settings.log_format)
     tracing.start_export("wheelsched")
-    files_max = allow_open_files()  # each call under way is one
+    files_max = allow_open_files()  # each request in flight needs a file descriptor
     if files_max < settings.max_concurrency + _OTHER_FILES:
         log.warning("open_files_limited", open_files=files_max, max_concurrency=settings.max_concurrency)
         settings = msgspec.structs.replace(settings, max_concurrency=max(1, files_max - _OTHER_FILES))
-    # What is loaded now stays; the collector need not look at it again.
+    # Everything loaded so far is permanent, so the garbage collector need not scan it again.
     gc.collect()
     gc.freeze()
     gc.set_threshold(70_000, 20, 100)
@@ -49,7 +49,7 @@ def run(line: bytes) -> None:
         runner.run(_run(settings))
         tracing.flush()
         sys.stderr.flush()
-        os._exit(0)  # lookups of names may hang on their threads for a while yet
+        os._exit(0)  # do not wait for threads that are blocked in DNS lookups
 
 
 async def _run(settings: ExecutorSettings) -> None:
@@ -67,7 +67,7 @@ async def _run(settings: ExecutorSettings) -> None:
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, executor.stop)
     loop.add_signal_handler(signal.SIGHUP, hosts.forget)
-    # Ctrl-C reaches every process of the terminal. The node decides what it means, and says so by SIGTERM.
+    # Ctrl-C reaches every process of the terminal. Ignore it, because the node sends SIGTERM when the executor should stop.
     loop.add_signal_handler(signal.SIGINT, lambda: None)
     await executor.run()
 

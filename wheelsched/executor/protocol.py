@@ -15,7 +15,7 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas.executor import CallbackClaim, ClaimedCallback
 from wheelsched.runtime.containment import Contained
 
-# A claim that waits is not broken off when the executor stops, so that no job is on its way to nobody.
+# How long a claim long-polls. On shutdown the executor lets it finish, because cancelling it could strand jobs that were just claimed.
 WAIT_S: Final = 1.0
 
 
@@ -35,7 +35,7 @@ class _ClaimedRaw(msgspec.Struct):
 
 
 async def claim_callbacks(client: AsyncClient, *, worker: str, jobs_max: int) -> tuple[ClaimedCallback | UnreadableCallback, ...]:
-    """Callbacks that are due, with their leases; () where none became due within `WAIT_S`."""
+    """Claim up to `jobs_max` due callbacks. Return an empty tuple if none becomes due within `WAIT_S`."""
     body = msgspec.json.encode(CallbackClaim(max=jobs_max, wait_s=WAIT_S, worker=worker))
     answer = await client.request("POST", "/v1/claims", body, repeat=Repeat.NEVER)
     try:
@@ -51,10 +51,10 @@ def _decode_one(raw: msgspec.Raw) -> ClaimedCallback | UnreadableCallback:
 
 
 class NodeTransport(PooledTransport):
-    """Calls to the node that started this process."""
+    """An SDK transport that sends requests to the parent node over its Unix socket."""
 
     def __init__(self, path: str) -> None:
-        # It is on this machine, or gone.
+        # Retry only briefly: the node is on this machine, so it either responds or has exited.
         super().__init__(["http://node"], timeout_s=10.0, retries=2, backoff=Backoff(initial_s=0.05, cap_s=0.5), connections_max=16)
         self._path = path
 

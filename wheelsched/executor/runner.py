@@ -1,4 +1,4 @@
-"""From the claim to the report: calls under way, their leases, and the end."""
+"""The executor's main loop: claim callbacks, send them, renew their leases, report their outcomes, and drain on shutdown."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ from wheelsched.worker.reporter import Answer, Reporter
 
 log = structlog.get_logger("wheelsched.executor")
 
-# How often leases are looked at: the shortest there is has to be renewed at a third of it.
+# How often leases are checked. It is frequent enough to renew the shortest possible lease after a third of its length.
 _LOOK_S: Final = LEASE_S_MIN / 4
-# An answer without jobs that comes sooner than this was no wait.
+# An empty claim that returns sooner than this did not long-poll, so the next claim backs off.
 _EMPTY_ANSWER_S_MIN: Final = 0.1
-# Of the two claims under way. The first sets the pace: each waits for an fsync and for turns of two loops, so a worker's 100 bound the
-# rate; with many more, calls wait in this loop and hold their places, which tenants share evenly and not by weight. The second is there so
-# that a job does not wait for the round trip of one that fell due just before it.
+# The sizes of the two concurrent claims. The first determines throughput: each claim waits for an fsync and for two event loops, so a
+# worker's usual 100 would cap the rate. With many more, requests would queue in this loop while holding concurrency slots, which tenants
+# share evenly and not by weight. The second claim keeps a job from waiting for the round trip of one that became due just before it.
 _CLAIMED_MAX: Final = (250, 10)
 _REPORTED_S: Final = 5.0
 
 
 @dataclass(slots=True, eq=False)
 class _Call:
-    """`task` is None once the call is made and its end on its way to the node."""
+    """A callback in flight. `task` is None once the request has finished and its outcome is being reported."""
 
     job: ClaimedCallback
     lease_s: float
@@ -49,7 +49,7 @@ class _Call:
 
 
 class Executor:
-    """`run` claims and calls until `stop`. The node decides which calls are begun; here only how many at most."""
+    """A worker that claims and sends callbacks from `run` until `stop`. The node chooses the jobs, and this class limits how many."""
 
     def __init__(self, settings: ExecutorSettings, client: AsyncClient, caller: CallbackSender) -> None:
         self._settings = settings
@@ -59,15 +59,15 @@ class Executor:
         self._reporter = Reporter(self._send_reports, self)
         self._backoff = Backoff(initial_s=0.05, cap_s=1.0)
         self._rng = Random()
-        # By lease token, until the node has taken the report.
+        # The callbacks in flight, by lease token. An entry stays until the node has accepted its outcome.
         self._calls: dict[str, _Call] = {}
-        self._asked_count = 0  # by the claims under way
+        self._asked_count = 0  # jobs requested by the claims in flight
         self._changed = asyncio.Event()
         self._stopping = asyncio.Event()
         self._drained_at_s = 0.0
 
     def stop(self) -> None:
-        """Claim no more. Calls under way have `drain_s`; what has not ended by then is broken off and given back, uncounted."""
+        """Stop claiming. Requests in flight get `drain_s` to finish. The rest are cancelled and released without using up an attempt."""
         self._drained_at_s = time.monotonic() + self._settings.drain_s
         self._stopping.set()
         self._changed.set()
@@ -125,7 +125,7 @@ class Executor:
 
     @staticmethod
     def _lease_s(job: ClaimedCallback) -> float:
-        """The length of a new lease, or less. The node's clock may be a virtual one, whose instants say nothing here."""
+        """Estimate the length of a new lease, erring on the short side. The result is clamped, because the node's clock may be virtual."""
         left_s = parse_instant(job.lease_expires_at) / 1000 - time.time()
         return min(max(left_s, LEASE_S_MIN), LEASE_MS_DEFAULT / 1000)
 
@@ -153,7 +153,7 @@ class Executor:
         answers = await self._client.heartbeat_many([Heartbeat(call.job.lease_token) for call in calls])
         for call, answer in zip(calls, answers, strict=True):
             if isinstance(answer, StaleLease | NotFound):
-                # The attempt is over for the node, and its place given to another: nobody waits for this answer.
+                # The node has ended this attempt and reused its slot, so nobody needs the response.
                 if call.task is not None:
                     call.task.cancel()
                     self._forget(call.job.lease_token)
@@ -169,7 +169,7 @@ class Executor:
         return [InvalidRequest("the executor could not send the report")] * len(completions)
 
     def is_held(self, token: str) -> bool:
-        """A report without an answer is given up when the reporter has had enough; the lease then ends by itself."""
+        """Return False, so that the reporter eventually gives up on an unacknowledged report. The lease then expires by itself."""
         return False
 
     def on_reported(self, completion: Completion, answer: Answer | None) -> None:
@@ -181,7 +181,7 @@ class Executor:
         self._calls.pop(token, None)
         self._changed.set()
 
-    # The end
+    # Shutdown
 
     async def _drain(self) -> None:
         await self._wait_calls(max(0.0, self._drained_at_s - time.monotonic()))
@@ -207,7 +207,7 @@ class Executor:
                     log.warning("release_failed", job_id=job.job_id, error=str(error))
 
     async def _wait_calls(self, bound_s: float) -> None:
-        """Return when every call has ended and is reported, or after `bound_s`."""
+        """Wait until every callback has finished and been reported, or for at most `bound_s`."""
         try:
             async with asyncio.timeout(bound_s):
                 while self._calls:

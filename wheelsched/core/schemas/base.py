@@ -60,7 +60,8 @@ TimeoutS = Annotated[float, Meta(ge=limits.TIMEOUT_S_MIN, le=limits.TIMEOUT_S_MA
 
 
 class Model(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    pass
+    """The base class of request bodies. Unknown fields are rejected, and every optional field must default to `UNSET`."""
+
 
 
 class Nothing(Model, kw_only=True):
@@ -68,35 +69,35 @@ class Nothing(Model, kw_only=True):
 
 
 class Answer(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, gc=False):
-    """Members that are UNSET are left out."""
+    """The base class of response bodies. Fields that are `UNSET` are omitted from the JSON."""
 
 
 class Result(Answer, kw_only=True):
-    """What became of one item of a batch; `status` is the one it would have been answered with alone."""
+    """The result of one item in a batch. `status` is the HTTP status that the item would have received as a request of its own."""
 
     status: int
     problem: Problem | UnsetType = UNSET
 
 
 def given(value: T | UnsetType | None, default: D) -> T | D:
-    """A member of a request, or `default` where it was left out or null."""
+    """Return the value of a request field, or `default` if the field was omitted or null."""
     return default if value is None or isinstance(value, UnsetType) else value
 
 
 def ms_of(seconds: float | UnsetType | None, default: D) -> int | D:
-    """The same of a duration, in ms."""
+    """Convert a request field from seconds to milliseconds. Return `default` if the field was omitted or null."""
     return default if seconds is None or isinstance(seconds, UnsetType) else to_ms(seconds)
 
 
 def check_item_count(items: Sequence[Raw], field: str) -> None:
-    """Raise where a batch holds too many: a limit of size, so a 413, as bytes are."""
+    """Raise `PayloadTooLarge` if a batch has too many items. Like a limit on bytes, this is a size limit, so the status is 413."""
     if len(items) > limits.BATCH_ITEMS_MAX:
         detail = f"{field} has {len(items)} items, but the limit is {limits.BATCH_ITEMS_MAX}; send several batches"
         raise PayloadTooLarge(detail, errors=({"pointer": "/" + field, "detail": detail},))
 
 
 def check_name(name: str, pointer: str, what: str) -> None:
-    """Raise unless `name` may name a queue, a worker, a schedule or a tenant; the message says which character is wrong."""
+    """Raise `InvalidRequest` unless `name` is valid for a queue, worker, schedule or tenant. The message names the invalid character."""
     if name in _known_names:
         return
     if _NAME.match(name) is None:

@@ -1,7 +1,7 @@
-"""HTTP targets: what their URLs, headers and timeouts may be, and what a URL is known by.
+"""HTTP callback targets: their validation, their stored form, and the models of the target and signing endpoints.
 
-The URL is read by one strict pattern, and what that does not read is refused: signing secrets and secret headers are given by host, so
-nobody further down may see another host in the same text.
+URLs are parsed with one strict pattern, and anything that it does not match is rejected. Signing secrets and secret headers are chosen by
+host, so no later parser may find a different host in the same URL.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from wheelsched.core.schemas.jobs import HttpTarget, SecretHeader
 from wheelsched.core.schemas.problem import Fault, invalid
 from wheelsched.core.schemas.strict_json import encode, escape_pointer, shown
 
-# RFC 3986 without what is refused here: user, password, fragment, an empty port. A zone id (RFC 6874) is let through, so that the attempt
-# tells why such an address may not be called.
+# RFC 3986, except that a user, password, fragment or empty port is rejected. An IPv6 zone id (RFC 6874) is accepted here, so that the
+# failed attempt can explain why such an address is not allowed.
 _URL: Final = re.compile(
     r"(?P<scheme>[Hh][Tt][Tt][Pp][Ss]?)://(?P<host>[A-Za-z0-9_][A-Za-z0-9._-]*|\[[0-9A-Fa-f:.]+(?:%25[A-Za-z0-9._~-]+)?\])"
     r"(?::(?P<port>[0-9]{1,5}))?(?P<path>/[^?#\\]*)?(?:\?[^#\\]*)?\Z"
@@ -37,7 +37,7 @@ METHODS_WITHOUT_BODY: Final = frozenset({"GET", "DELETE"})
 _TOKEN: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+\Z")  # RFC 9110, 5.6.2
 _VALUE: Final = re.compile(r"[ -~]*\Z")
 _SECRET: Final = re.compile(limits.NAME_PATTERN + r"\Z")
-# Made by the client that calls, or told by the scheduler.
+# A target may not set these headers, because the HTTP client or the scheduler sets them.
 _REFUSED: Final = frozenset(
     {
         "host",
@@ -57,14 +57,17 @@ _REFUSED_PREFIXES: Final = ("webhook-", "wheelsched-")
 
 
 class Origin(NamedTuple):
-    """What a URL is known by: `name` is `scheme://host:port`, always with its port; `host` in lower case, IPv6 without brackets."""
+    """The normalised origin of a URL, which identifies a callback target.
+
+    `name` is `scheme://host:port`, always with the port. `host` is in lower case, and an IPv6 address has no brackets.
+    """
 
     name: str
     host: str
 
 
 class StoredTarget(msgspec.Struct, frozen=True, gc=False):
-    """A target as a job's row holds it and the executor gets it, in JSON. Its timeout is the job's."""
+    """An HTTP target as it is stored, in JSON, in a job's row and passed to the executor. The timeout is stored with the job."""
 
     url: str
     method: MethodName = "POST"
@@ -74,7 +77,7 @@ class StoredTarget(msgspec.Struct, frozen=True, gc=False):
 
 
 class OutgoingCall(msgspec.Struct, frozen=True, kw_only=True):
-    """What the executor needs to make a signed call: a sink's batch, or part of a callback."""
+    """Everything that the executor needs to send one signed request, for either a sink's batch or a callback."""
 
     tenant: str
     target: StoredTarget
@@ -112,7 +115,7 @@ def check_payload_allowed(row: bytes, payload: bytes | None) -> None:
 
 @lru_cache(maxsize=4_096)
 def origin_of(url: str) -> Origin:
-    """Of a URL that may be called; ValueError, which says why, for another."""
+    """Return the origin of a target URL. Raise `ValueError` with the reason if the URL is not allowed."""
     if _VISIBLE.match(url) is None:
         raise ValueError("contains a character that is not visible ASCII; percent-encode it, and write a host name in its xn-- form")
     found = _URL.match(url)
@@ -133,14 +136,14 @@ def origin_of(url: str) -> Origin:
 
 
 def host_of(text: str) -> str:
-    """A host alone, as `Origin` has it; ValueError, which says why, for what is none."""
+    """Normalise a bare host name or address as `Origin.host` does. Raise `ValueError` with the reason if it is invalid."""
     if _HOST.match(text) is None:
         raise ValueError("is not a host name; omit the scheme, port and path, like api.example.com")
     return origin_of(f"http://[{text.strip('[]')}]/" if ":" in text else f"http://{text}/").host
 
 
 def _fault_of(url: str) -> str:
-    """Why the pattern does not read it."""
+    """Explain why a URL does not match `_URL`."""
     scheme, separator, rest = url.partition("://")
     if not separator or scheme.lower() not in _PORTS:
         return "is not an absolute URL; it must start with http:// or https://"
@@ -155,7 +158,10 @@ def _fault_of(url: str) -> str:
 
 
 def store_target(target: HttpTarget, timeout_s: float | UnsetType, faults: list[Fault]) -> tuple[bytes, float]:
-    """(the target as it is stored, how long a call may take); what is wrong is added to `faults`. `timeout_s`: the job's."""
+    """Validate a target, and return its stored form and its timeout in seconds.
+
+    `timeout_s` is the job's own timeout. Validation errors are appended to `faults`.
+    """
     stored = StoredTarget(target.url, given(target.method, "POST"), given(target.headers, {}), given(target.retry_on, []), target.body)
     if stored.body is not UNSET and stored.method in METHODS_WITHOUT_BODY:
         faults.append({"pointer": "/target/body", "detail": f"a {stored.method} callback sends no body; use POST, PUT or PATCH"})
@@ -171,7 +177,7 @@ def _timeout_s(own: float | UnsetType, job: float | UnsetType, faults: list[Faul
 
 
 def check_target(target: StoredTarget, faults: list[Fault], within: str) -> None:
-    """Add what is wrong with URL and headers to `faults`. `within`: what stands before their names in the body, as `target.`."""
+    """Append the errors in a target's URL and headers to `faults`. `within` is the prefix of their field names, such as `target.`."""
     pointer = "/" + within.replace(".", "/")
     try:
         origin_of(target.url)

@@ -1,4 +1,4 @@
-"""Bodies of the calls by which an operator finds out what is wrong, and mends it."""
+"""Request and response models for diagnosing problems and for repairing them with bulk operations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The words that requests and answers choose from. Apart from the models, so that the SDK starts without them."""
+"""The allowed values of string fields in requests and responses. They have their own module so that the SDK need not load the models."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from typing import Final, Literal
 
 PriorityName = Literal["critical", "default", "bulk"]
 StatusName = Literal["SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "CANCEL_REQUESTED", "SUCCEEDED", "DEAD", "CANCELLED", "SKIPPED"]
-# Nothing happens to such a job any more, short of a redrive.
+# A job in one of these statuses never changes again, unless it is redriven.
 FINAL: Final[frozenset[StatusName]] = frozenset({"SUCCEEDED", "DEAD", "CANCELLED", "SKIPPED"})
 
-TaskStatusName = Literal[StatusName, "BLOCKED", "UPSTREAM_FAILED"]  # of a task of a flow
+TaskStatusName = Literal[StatusName, "BLOCKED", "UPSTREAM_FAILED"]  # the status of a flow's task
 WhenName = Literal["succeeded", "ended", "failed"]
 
-# How a worker ends an attempt, and how an attempt is shown.
+# The outcomes that a worker can report, followed by all outcomes that an attempt can show.
 OutcomeName = Literal["succeeded", "retryable_failure", "fatal_failure", "cancelled"]
 OutcomeShown = Literal["running", "succeeded", "retryable_failure", "fatal_failure", "cancelled", "lease_expired", "timed_out", "released"]
 
-# How an HTTP target is called; the last two send no body.
+# The methods of an HTTP target. DELETE and GET send no body.
 MethodName = Literal["POST", "PUT", "PATCH", "DELETE", "GET"]
 
 TargetStateName = Literal["closed", "probing", "open", "failing"]
@@ -30,7 +30,7 @@ TriggerName = Literal["on_time", "catch_up", "manual", "backfill"]
 # What a token may do; `admin` includes the others.
 ScopeName = Literal["produce", "work", "read", "operate", "admin"]
 
-# What needs a look: of a queue, then of the cluster.
+# Conditions that need an operator's attention: first those of a queue, then those of the cluster.
 TroubleCode = Literal[
     "paused", "at-cap", "no-worker", "late", "dying", "node-down", "no-leader", "disk-low", "clock-off", "dispatch-late", "held"
 ]

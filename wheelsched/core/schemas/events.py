@@ -1,4 +1,4 @@
-"""Bodies of the calls on the event feed and its sinks."""
+"""Request and response models for the event feed and its sinks."""
 
 from __future__ import annotations
 

@@ -20,7 +20,10 @@ Endpoint: TypeAlias = Literal["success", "failure", "alive"]
 
 
 class ExecutorSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """The first line on standard input. `drain_s`: how long calls under way have when the executor is asked to stop."""
+    """The settings of an executor process, sent as the first line of its standard input.
+
+    `drain_s` is how long requests in flight may continue after the executor is asked to stop.
+    """
 
     socket: str
     node: str
@@ -35,7 +38,7 @@ class ExecutorSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClaimedCallback(OutgoingCall, frozen=True, kw_only=True):
-    """A claimed job that is a callback. Instants stay as they were written: they go into headers."""
+    """The fields of `CallbackInfo` that the executor reads. Timestamps stay strings, because they are copied into headers."""
 
     job_id: str
     queue: str
@@ -50,7 +53,7 @@ class ClaimedCallback(OutgoingCall, frozen=True, kw_only=True):
 
 
 class CallbackInfo(ClaimedJobInfo, kw_only=True):
-    """A callback as the executor gets it: a claimed job, and what is known of its target."""
+    """A claimed callback as the node sends it: an ordinary claimed job, plus its tenant, target and signing secrets."""
 
     tenant: str
     target: StoredTarget
@@ -58,13 +61,15 @@ class CallbackInfo(ClaimedJobInfo, kw_only=True):
 
 
 class CallbackClaim(msgspec.Struct, forbid_unknown_fields=True):
+    """The executor's request for up to `max` due callbacks. The node waits up to `wait_s` for the first one."""
+
     max: int = 1
     wait_s: float = 0.0
     worker: str = ""
 
 
 class CallbackCompletion(msgspec.Struct, forbid_unknown_fields=True):
-    """A completion. `http_status` stands in result or error as well, where it is kept."""
+    """The outcome of one callback attempt. `http_status` is repeated inside `result` or `error`, which is what the node stores."""
 
     token: str
     outcome: Literal["succeeded", "retryable_failure", "fatal_failure", "timed_out"]
@@ -76,18 +81,26 @@ class CallbackCompletion(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class CallbackCompletions(msgspec.Struct, forbid_unknown_fields=True):
+    """A request that completes several callback attempts."""
+
     completions: list[CallbackCompletion]
 
 
 class CallbackHeartbeat(msgspec.Struct, forbid_unknown_fields=True):
+    """The renewal of one callback's lease."""
+
     token: str
 
 
 class CallbackHeartbeats(msgspec.Struct, forbid_unknown_fields=True):
+    """A request that renews several leases."""
+
     heartbeats: list[CallbackHeartbeat]
 
 
 class BatchReport(msgspec.Struct, forbid_unknown_fields=True):
+    """The result of sending batch `number` to a sink. `error` is empty after a 2xx response, and a missing value is 0."""
+
     number: int
     error: str
     http_status: int = 0

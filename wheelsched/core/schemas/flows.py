@@ -1,4 +1,4 @@
-"""What requests say of flows."""
+"""Request models for flows and their tasks."""
 
 from __future__ import annotations
 

@@ -161,7 +161,7 @@ class BatchJob(JobCreate, kw_only=True):
 
 
 class JobBatch(Model, kw_only=True):
-    # Items are decoded one by one: a bad one is its own problem. The document says what they are.
+    # Items are decoded one by one, so that an invalid item fails alone. Their type is declared only for the OpenAPI document.
     jobs: Annotated[
         list[Raw],
         Meta(min_length=1, extra_json_schema={"maxItems": limits.BATCH_ITEMS_MAX, "items": {"$ref": "#/components/schemas/BatchJob"}}),

@@ -1,4 +1,4 @@
-"""Errors as problem details (RFC 9457). Nothing else renders one; `from_problem` reads one back."""
+"""Render errors as problem details (RFC 9457). Every error response is built here, and `from_problem` parses one back."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Problem(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, gc=False
 
 
 def problem_of(error: WheelschedError, request_id: str) -> Problem:
-    """What an error is answered as; `errors` only where single faults are known, `quota` where one is exceeded."""
+    """Return the response body for an error. `errors` is set only if specific fields are at fault, and `quota` if one was exceeded."""
     faults = [FaultInfo(pointer=_printable(fault["pointer"]), detail=_printable(fault["detail"])) for fault in error.errors]
     return Problem(
         type=_TYPE + error.code,
@@ -53,12 +53,12 @@ def problem_of(error: WheelschedError, request_id: str) -> Problem:
 
 
 def _printable(text: str) -> str:
-    """A message may quote what a client sent; half a surrogate pair in it must not turn a 400 into a 500."""
+    """Escape lone surrogates. A message may quote the client's input, and failing to encode it would turn a 400 into a 500."""
     return text if text.isascii() else text.encode("utf-8", "backslashreplace").decode()
 
 
 def headers(error: WheelschedError) -> tuple[bytes, ...]:
-    """Header lines that go with an error: Retry-After where waiting helps, WWW-Authenticate with a 401, Allow with a 405."""
+    """Return the header lines for an error: Retry-After if waiting helps, WWW-Authenticate for a 401, and Allow for a 405."""
     lines = []
     if error.retry_after_s is not None or error.status == 503:
         wait_s = RETRY_AFTER_S_DEFAULT if error.retry_after_s is None else max(1, math.ceil(error.retry_after_s))
@@ -71,13 +71,13 @@ def headers(error: WheelschedError) -> tuple[bytes, ...]:
 
 
 def invalid(pointer: str, detail: str) -> InvalidRequest:
-    """One fault, at one place of the body (a JSON pointer) or of the query (`?name`)."""
+    """Return an `InvalidRequest` for one field. `pointer` is a JSON pointer into the body, or `?name` for a query parameter."""
     return InvalidRequest(detail, errors=({"pointer": pointer, "detail": detail},))
 
 
 @contextmanager
 def inside(pointer: str, words: str = "") -> Iterator[None]:
-    """Faults raised in the block stand under this place of the body; `words` go before their message."""
+    """Prefix `pointer` to the field pointers of any error raised in the block, and `words` to its message."""
     try:
         yield
     except WheelschedError as error:
@@ -87,7 +87,7 @@ def inside(pointer: str, words: str = "") -> Iterator[None]:
 
 
 def refuse(faults: Sequence[Fault]) -> InvalidRequest:
-    """All faults of a request as one error."""
+    """Combine all validation errors of a request into one `InvalidRequest`."""
     assert faults
     more = len(faults) - 1
     tail = f" (and {more} more)" if more else ""
@@ -95,7 +95,7 @@ def refuse(faults: Sequence[Fault]) -> InvalidRequest:
 
 
 class Refused(Protocol):
-    """What may say no: `refusal` is the code of an error."""
+    """A reply that can be a rejection, in which case `refusal` holds the error code."""
 
     @property
     def refusal(self) -> str: ...
@@ -105,7 +105,7 @@ class Refused(Protocol):
 
 
 def refusal(reply: Refused) -> WheelschedError:
-    """The error that a reply stands for."""
+    """Return the exception that corresponds to a rejected reply."""
     if pointer := getattr(reply, "pointer", ""):
         return invalid(pointer, reply.detail)
     return BY_CODE.get(reply.refusal, WheelschedError)(reply.detail or reply.refusal)

@@ -1,8 +1,14 @@
-"""What JSON is here: strict, bounded in depth, without duplicate members in the envelope, and kept byte for byte inside.
+"""Decode request bodies strictly, and explain what is wrong with invalid ones.
 
-msgspec decodes and checks types at 1 us a job, but lets four things pass or fail that the contract rules otherwise. Bytes that are no
-UTF-8 inside a skipped value pass; duplicate members pass; lone surrogates in a skipped value fail; depth fails at the interpreter's
-limit only. Each has a test here that costs next to nothing unless it finds something to look at.
+Nesting is limited and duplicate fields are rejected. The client's own values, such as payloads, are kept byte for byte.
+
+msgspec decodes and type-checks a job in about 1 us, but differs from the API contract in four ways:
+- It accepts invalid UTF-8 inside a value that it skips.
+- It accepts duplicate fields.
+- It rejects lone surrogates inside a value that it skips.
+- It limits nesting only at the interpreter's recursion limit.
+
+Each case has a check here that costs almost nothing unless the body looks suspicious.
 """
 
 from __future__ import annotations
@@ -26,7 +32,7 @@ from wheelsched.core.surrogates import decode_with_halves
 
 T = TypeVar("T", bound=Struct)
 
-# Members whose values are the client's own: kept as bytes, duplicates and all.
+# The values of these fields belong to the client. They are kept as bytes and may contain duplicate keys.
 OPAQUE: Final = frozenset({"payload", "result", "error", "progress"})
 
 _TOO_DEEP: Final = f"the body is nested deeper than {DEPTH_MAX}; flatten it, or send the inner part as a string"
@@ -37,11 +43,11 @@ _VALUES_MAX: Final = REQUEST_BYTES_MAX // 2
 encode: Final = msgspec.json.Encoder().encode
 
 
-# --- decoding -------------------------------------------------------------------------------------------------------------------
+# Decoding
 
 
 def check_utf8(body: bytes) -> None:
-    """Raise where the body is no UTF-8; JSON is (RFC 8259, 8.1)."""
+    """Raise `InvalidRequest` if the body is not UTF-8, which JSON requires (RFC 8259, section 8.1)."""
     if body.isascii():
         return
     try:
@@ -51,14 +57,14 @@ def check_utf8(body: bytes) -> None:
 
 
 def decode(kind: type[T], body: bytes) -> T:
-    """A checked model of that kind, or `InvalidRequest` that names field, value, bound and way out."""
+    """Decode and validate a body as `kind`. Raise `InvalidRequest` with the field, its value, the limit and a remedy."""
     check_utf8(body)
     check_depth(body)
     return decode_part(kind, body)
 
 
 def check_depth(body: bytes, *, around: int = 0) -> None:
-    """Raise where a body, or a part of one with `around` levels outside of it, is nested too deeply."""
+    """Raise `InvalidRequest` if the body is nested too deeply. For part of a body, `around` is the number of enclosing levels."""
     # Too many values take long to measure, and `decode_part` rejects them anyway.
     if not _has_too_many_values(body) and is_deeper(body, DEPTH_MAX - around):
         raise InvalidRequest(_TOO_DEEP)
@@ -74,8 +80,7 @@ def _decoder(kind: type[T]) -> msgspec.json.Decoder[T]:
 
 
 def decode_part(kind: type[T], body: bytes, opaque: frozenset[str] = OPAQUE) -> T:
-    """The same for a body whose UTF-8 was checked and whose depth is checked apart, part by part. Members named in `opaque` are
-    not looked into for duplicates."""
+    """Decode like `decode`, but leave the UTF-8 and depth checks to the caller. Fields named in `opaque` may contain duplicate keys."""
     if _has_too_many_values(body):
         raise PayloadTooLarge(f"this part of the request has {len(body)} bytes, but the limit is {REQUEST_BYTES_MAX}; send less")
     decoder: msgspec.json.Decoder[T] = _decoder(kind)
@@ -87,18 +92,18 @@ def decode_part(kind: type[T], body: bytes, opaque: frozenset[str] = OPAQUE) -> 
         raise InvalidRequest(_TOO_DEEP) from None
     except msgspec.DecodeError as error:
         model = _decode_with_halves(kind, decoder, body, error)
-    # Each member has its colon. More of them than the model accounts for: look closely.
-    # An escaped one could hide that, in text; around items there is none.
+    # Every field has one colon, so colons that the decoded model does not explain suggest a duplicate, and the slow check runs. An escaped
+    # colon in a string could hide the difference. The envelope around a batch's items has no strings to hide it in.
     if body.count(b":") != _colons(model) or (opaque is OPAQUE and _COLON_ESCAPED.search(body) is not None):
         check_duplicates(body, opaque)
     return model
 
 
 def decode_batch(kind: type[T], body: bytes, opaque: frozenset[str]) -> T:
-    """Decode a large body whose one member in `opaque` is a list of `Raw` items. Raise `PayloadTooLarge` at the first item too many.
+    """Decode a large body whose one field in `opaque` is a list of `Raw` items. Raise `PayloadTooLarge` at the first item too many.
 
-    Time and memory do not depend on how many values the body holds: it is only split into members and items, and the members around the
-    items are then decoded as a small body of their own.
+    Time and memory do not depend on how many values the body holds: it is only split into fields and items, and the fields around the items
+    are then decoded as a small body of their own.
     """
     field = next(name for name in kind.__struct_fields__ if name in opaque)
     decoder = _decoder(_outline_of(kind, field))
@@ -113,7 +118,7 @@ def decode_batch(kind: type[T], body: bytes, opaque: frozenset[str]) -> T:
     members = {name: value for name in outline.__struct_fields__ if (value := getattr(outline, name)) is not UNSET}
     items = [item for item in astuple(members[field]) if len(item)] if field in members else []
     values = [*items, *(value for name, value in members.items() if name != field)]
-    # Each member has its colon, so one more belongs to a member that was given twice.
+    # Every field has one colon, so an extra colon means that a field was given twice.
     if body.count(b":") != len(members) + _colons(values):
         for name in members:
             quoted = f'"{name}"'.encode()
@@ -127,7 +132,7 @@ def decode_batch(kind: type[T], body: bytes, opaque: frozenset[str]) -> T:
 
 @cache
 def _outline_of(kind: type[Struct], field: str) -> type[Struct]:
-    """Return a model with the members of `kind` left as `Raw`, and `field` as an array that ends at `BATCH_ITEMS_MAX` items."""
+    """Return a model with the fields of `kind` left as `Raw`, and `field` as an array of at most `BATCH_ITEMS_MAX` items."""
     # msgspec checks the length of a list only at its end, but stops at once at an item that an array-like struct has no field for.
     slots = [(f"item_{place}", Raw, Raw()) for place in range(BATCH_ITEMS_MAX)]
     items = msgspec.defstruct("Items", slots, array_like=True, forbid_unknown_fields=True)
@@ -146,7 +151,7 @@ def _refusal(error: msgspec.ValidationError, body: bytes, kind: type[Struct], fi
 def _decode_with_halves(
     kind: type[Struct], decoder: msgspec.json.Decoder[T], body: bytes, error: msgspec.DecodeError, field: str = ""
 ) -> T:
-    """The client's own values may hold half a surrogate pair; names and labels have to be text."""
+    """Retry a failed decode, allowing lone surrogates in the client's own values. Names and labels must still be valid Unicode."""
     if b"\\u" not in body:
         raise _malformed(error, body) from None
     try:
@@ -165,8 +170,10 @@ _COLON_ESCAPED: Final = re.compile(rb"\\u003[aA]")
 
 
 def _colons(value: Any) -> int:
-    """How many colons the JSON of a decoded model holds, if nothing was dropped and no colon of a string was escaped. It rests on
-    UNSET being what every member has that was not sent: no model of a request has another default."""
+    """Count the colons that the JSON of a decoded model has if no field was dropped and no colon was escaped.
+
+    This relies on every omitted field being `UNSET`, so no request model may have another default.
+    """
     kind = type(value)
     if isinstance(value, str):
         return value.count(":")
@@ -183,7 +190,7 @@ def _colons(value: Any) -> int:
         if item is UNSET:
             continue
         count += 1
-        # The common kinds here rather than by a call: this runs for every job of a batch.
+        # The common types are handled inline to avoid a call, because this runs for every job of a batch.
         item_kind = item.__class__
         if item_kind is str:
             count += item.count(":")
@@ -195,11 +202,14 @@ def _colons(value: Any) -> int:
 
 
 class _Pairs(list[tuple[str, Any]]):
-    """An object as its members came."""
+    """A JSON object as a list of its fields in order, including duplicates."""
 
 
 def check_duplicates(body: bytes, opaque: frozenset[str]) -> None:
-    """Raise where a member stands twice in the envelope; the client's own values are not looked into. Slow, for suspects only."""
+    """Raise `InvalidRequest` if a field appears twice, except inside the `opaque` fields.
+
+    This is slow, so use it only on suspect bodies.
+    """
     document = json.loads(body, object_pairs_hook=_Pairs, parse_int=str, parse_float=str)
     faults: list[Fault] = []
     _find_duplicates(document, "", faults, opaque)
@@ -222,7 +232,7 @@ def _find_duplicates(value: Any, pointer: str, faults: list[Fault], opaque: froz
             _find_duplicates(item, f"{pointer}/{index}", faults, opaque)
 
 
-# --- saying what is wrong -------------------------------------------------------------------------------------------------------
+# Error messages
 
 _AT_BYTE: Final = re.compile(r"\(byte (\d+)\)")
 _NOT_JSON: Final = (b"NaN", b"Infinity", b"-Infinity", b"-NaN")
@@ -249,7 +259,7 @@ _WAYS_OUT: Final = {
     "window_s": "choose a smaller window",
     "attempt": "it is counted by the server",
 }
-# What a job has and its template has not.
+# Fields that a job has but a job template does not, each with the advice to give.
 _OF_ONE_RUN: Final = {
     "run_at": "the schedule gives its runs their times, so remove it",
     "delay_s": "the schedule gives its runs their times, so remove it; use jitter_s to delay all runs",
@@ -267,7 +277,7 @@ def _malformed(error: msgspec.DecodeError, body: bytes) -> InvalidRequest:
     if match is None:
         return InvalidRequest(f"the body is not valid JSON: {text[0].lower()}{text[1:]}")
     at = int(match[1])
-    # The place of a minus is before the byte that msgspec names.
+    # A minus sign comes one byte before the position that msgspec reports.
     for start in (max(0, at - 1), at):
         word = next((word for word in _NOT_JSON if body.startswith(word, start)), None)
         if word is not None and (start == at or word[:1] == b"-"):
@@ -300,7 +310,7 @@ def explain(message: str, body: bytes, model: type[Struct]) -> Fault:
     bound = _BOUND.search(rest)
     if bound is None:
         kinds = " or ".join(_WORDS.get(word, word) for word in kind.split(" | "))
-        # msgspec says what it got, but for the tag of a union.
+        # msgspec names the type that it found, except for the tag of a union.
         got = rest.split("`")[1] if rest.startswith(", got") else _KINDS.get(type(value), "")
         return _fault(steps, f"{place} {_shown(value)} is {_WORDS.get(got, 'something else')}; expected {kinds}")
     return _fault(steps, f"{place} {_bound(kind, bound, value)}{_way_out(steps)}")
@@ -324,7 +334,7 @@ def _parsed(body: bytes) -> Any:
     if _has_too_many_values(body):
         return _MISSING
     try:
-        # By way of Python for each object: the thread that reads a large body lets others go on only there.
+        # The hook runs Python code for each object, which lets a thread that parses a large body release the GIL.
         return json.loads(body, object_pairs_hook=_object)
     except (ValueError, RecursionError):
         return _MISSING
@@ -335,7 +345,7 @@ def _follow(document: Any, path: str, message: str) -> tuple[list[str], Any]:
     value = document
     for name, index in _STEP.findall(path):
         if index == "...":
-            # msgspec does not say which of a mapping's values: the first that is no string.
+            # msgspec does not say which value of a mapping is wrong, so take the first that is not a string.
             found = [(key, item) for key, item in value.items() if not isinstance(item, str)] if isinstance(value, dict) else []
             name, value = found[0] if found else ("…", _MISSING)
             steps.append(name)
@@ -366,7 +376,7 @@ def _shown(value: Any) -> str:
 
 
 def shown(value: object) -> str:
-    """A value as a message quotes it: as JSON, and not all of a long one."""
+    """Format a value for an error message: as JSON, truncated if it is long."""
     return _shown(value)
 
 
@@ -431,11 +441,11 @@ _CHOICES: Final[dict[str, str]] = {
 
 
 def _choices(steps: Sequence[str], value: object) -> str:
-    # Of an item of a list, those of the list.
+    # For an item of a list, use the choices of the list's field.
     choices = next((_CHOICES.get(step) for step in reversed(steps) if not step.isdecimal()), None)
     return f"; expected one of {choices}" if choices else ""
 
 
 def escape_pointer(step: str) -> str:
-    """RFC 6901, 3."""
+    """Escape one segment of a JSON pointer (RFC 6901, section 3)."""
     return step.replace("~", "~0").replace("/", "~1")

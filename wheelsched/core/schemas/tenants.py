@@ -1,4 +1,4 @@
-"""Bodies of the calls on tokens and tenants."""
+"""Request and response models for tokens and tenants."""
 
 from __future__ import annotations
 
@@ -147,7 +147,7 @@ class TenantPut(Model, kw_only=True):
     creates_per_s: Annotated[int, _limit("Maximum jobs created per second", le=1_000_000)] | UnsetType | None = UNSET
     max_pending: Annotated[int, _limit("Number of unfinished jobs at which creates are rejected")] | UnsetType | None = UNSET
     max_stored_bytes: Annotated[int, _limit("Bytes of stored job data at which creates are rejected")] | UnsetType | None = UNSET
-    # Each group keeps its part of it, and below that chance makes the parts too uneven.
+    # Each Raft group enforces its own share of this limit. Below the minimum, random variation makes the shares too uneven.
     max_due_per_minute: Annotated[int, _limit("Maximum jobs due in one UTC minute", ge=20_000)] | UnsetType | None = UNSET
     reject_credentials: (
         Annotated[

@@ -1,16 +1,16 @@
-"""Backups: what every group held at one instant of its own, as files that can be checked and made a cluster of again.
+"""Take, verify and restore backups of a running cluster.
 
-A backup is a directory: a file of each group, the chunks of a snapshot (`cluster/replication/snapshots.py`) with a length
-and a checksum before
-each, and `manifest.json`, written last: a directory without one is no backup. Every byte of it is covered by a checksum.
+A backup is a directory with one file per Raft group, plus `manifest.json`. A group's file holds the chunks of a snapshot
+(`cluster/replication/snapshots.py`). The manifest is written last, so a directory without one is not a backup. Checksums cover every byte.
 
-Promises: a group's file is its state as of one index, everything acknowledged before the backup began included (`never_lost`); groups
-are read one after the other, so what spans two of them may be found in one and not in the other. A restored group's watermark is that
-of the backup, so that nothing fires twice that had fired by then; its fencing counter is far above it (`token_grows`), above all that
-the cluster which was lost may have minted since.
+Guarantees:
+- A group's file is its state at one log index, and includes everything acknowledged before the backup began (`never_lost`). Groups are
+copied one after another, so a change that spans two groups may appear in only one of them.
+- A restored group keeps the backup's watermark, so nothing that had fired by then fires again.
+- A restored group's fencing counter is far above any token that the lost cluster can have issued since the backup (`token_grows`).
 
-Read `files.py` for the format, `taking.py` for a backup of a running cluster, `restoring.py` for the way back. `backups.py`
-is what a node is asked for one by, and `directories.py` makes the data directories of new nodes.
+Read `format.py` first, then `capture.py` (taking a backup) and `restore.py`. `service.py` handles backup requests on a node, `verify.py`
+checks a backup offline, and `data_dirs.py` creates the data directories of restored nodes.
 """
 
 from wheelsched.services.backup.capture import ChunkBatch, OpenSnapshots, take_backup

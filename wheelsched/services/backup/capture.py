@@ -1,7 +1,7 @@
-"""A backup of what runs: the leader of each group shows its state as of one instant, slice by slice, and one node writes it down.
+"""Take an online backup. Each group's leader serves a snapshot in batches of chunks, and one node writes them to files.
 
-The leader keeps a view of the group open between two slices, and no longer than a minute, for it keeps old rows on its disk. Where the
-leadership moves on, or the view is gone, the group is read again from its beginning, under its next leader.
+The leader keeps the snapshot open for at most a minute between two reads, because an open snapshot pins old rows on its disk. If the
+leadership changes or the snapshot is closed, the group is read again from the start.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from wheelsched.store import Store
 from wheelsched.store.objects import ObjectStore
 from wheelsched.store.raftlog import read_group_state
 
-# One call of another node: half of what a message holds. No chunk is larger, so every slice takes at least one.
+# The size of one RPC response, half of the message size limit. No chunk is larger, so every batch has at least one.
 SLICE_BYTES: Final = 4 * 1024 * 1024
 VIEW_S: Final = 60.0
 VIEWS_MAX: Final = 8
@@ -37,7 +37,10 @@ log = structlog.get_logger()
 
 
 class ChunkBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The next chunks of a group. `is_last`: there are no more; `is_gone`: the view they come from is closed, begin anew."""
+    """The next chunks of a group's snapshot.
+
+    `is_last` means that no more chunks follow. `is_gone` means that the snapshot was closed, and the reader must start again.
+    """
 
     chunks: list[bytes]
     is_last: bool = False
@@ -49,15 +52,17 @@ Read = Callable[[int, bytes, int], Awaitable[ChunkBatch]]
 
 @dataclass(slots=True)
 class _View:
+    """An open snapshot of one group, with the reader's position and the timer that closes it when idle."""
+
     chunks: AsyncIterator[bytes]
     timer: asyncio.TimerHandle
     next_sequence: int = 0
     is_busy: bool = False
-    ahead: bytes = b""  # read, and too much for the slice before
+    ahead: bytes = b""  # a chunk that was read but did not fit in the previous batch
 
 
 class OpenSnapshots:
-    """The groups of this node that are being read, each as it stood when its first slice was asked for."""
+    """The snapshots that backups are reading from this node. Each shows its group as of the first read."""
 
     def __init__(self, store: Store, *, view_s: float = VIEW_S) -> None:
         self._store = store
@@ -68,8 +73,11 @@ class OpenSnapshots:
         return len(self._views)
 
     async def read(self, group: int, reader: bytes, sequence: int) -> ChunkBatch:
-        """Slice number `sequence` of a group, from 0 on and each once; 0 begins anew. The caller has seen to it that this node leads the
-        group. `reader`: a number of the backup's own."""
+        """Return the next batch of chunks of a group. The caller must have checked that this node leads the group.
+
+        `reader` identifies the backup.
+        `sequence` numbers the reads from 0, and each number may be used once. Passing 0 opens a new snapshot.
+        """
         place = (reader, group)
         view = self._open(place) if sequence == 0 else self._views.get(place)
         if view is None or view.is_busy or view.next_sequence != sequence:
@@ -82,7 +90,7 @@ class OpenSnapshots:
                 view.ahead = b""
                 chunks.append(chunk)
                 size += len(chunk)
-                await asyncio.sleep(0)  # a chunk is a millisecond of reading
+                await asyncio.sleep(0)  # reading a chunk takes about a millisecond
             view.ahead = chunk
         finally:
             view.is_busy = False
@@ -100,7 +108,7 @@ class OpenSnapshots:
         if len(self._views) >= VIEWS_MAX:
             raise Unavailable(f"this node is already reading {VIEWS_MAX} groups for backups; retry in a minute", retry_after_s=60)
         group = place[1]
-        # The row `A` and the cursors in one turn: nothing is written in between. Nobody is sent this message.
+        # Read the group's state and open the cursors without an await between them, so that they agree. The message is never sent.
         state = read_group_state(self._store, group)
         message = InstallSnapshot(group, 0, 0, 0, state.applied_index, state.applied_term, Configuration())
         timer = asyncio.get_running_loop().call_later(self._view_s, self._forget, place)
@@ -114,7 +122,7 @@ class OpenSnapshots:
 
 @dataclass(slots=True)
 class BackupProgress:
-    """How far a backup is. Counts of the group that is being read are taken back where it has to be read again."""
+    """The progress of a backup. If a group has to be read again, its rows and bytes are subtracted first."""
 
     groups: int
     groups_done: int = 0
@@ -133,10 +141,14 @@ async def take_backup(
     check: Callable[[], None] = lambda: None,
     objects: ObjectStore | None = None,
 ) -> Manifest:
-    """Write a backup into an empty directory; its manifest. `about`: the manifest but for groups and end. `check()` is called now and
-    then and may raise. With `objects` each file is moved there as soon as it is written, the manifest last.
+    """Write a backup into an empty directory, and return its manifest.
 
-    Raises `OSError`, `Unavailable` where a group cannot be read, and what `check` raises. What was written then is no backup."""
+    `about` is the manifest without its groups and end time.
+    `check` is called regularly, and may raise to abort the backup.
+    `objects`, if given, receives each file as soon as it is written, and the manifest last.
+
+    Raise `OSError`, `Unavailable` if a group cannot be read, or whatever `check` raises. The files written so far are then not a backup.
+    """
     entries = []
     highest_format = OLDEST_SERVED
     pace = _Pace(bytes_per_s)
@@ -187,7 +199,7 @@ async def _take_group(
 async def _copy(
     writer: GroupWriter, group: int, reader: bytes, read: Read, pace: _Pace, progress: BackupProgress, check: Callable[[], None]
 ) -> bool:
-    """Whether all of the group was copied; False: begin anew."""
+    """Copy a group to `writer`. Return False if its snapshot was closed midway, in which case the copy must start again."""
     rows, size = progress.rows, progress.bytes
     sequence = 0
     while True:
@@ -204,7 +216,7 @@ async def _copy(
 
 
 class _Pace:
-    """So many bytes a second on the whole. Real time: a clock that stands still must not hold up a backup."""
+    """A limit on the average bytes per second. It uses real time, so that a stopped virtual clock cannot stall a backup."""
 
     def __init__(self, bytes_per_s: int) -> None:
         self._bytes_per_s = bytes_per_s

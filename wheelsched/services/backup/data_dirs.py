@@ -1,10 +1,10 @@
-"""Data directories made from a backup: of a node that is alone, or of the nodes of a new cluster of any number of them.
+"""Create data directories from a backup, for a single node or for a new cluster of any size. All functions here block.
 
-A restored node is blank still: it makes its cluster at the first start as any new node does, once all of them are there. What the
-cluster is made from names the backup, so nodes that were restored from different ones, or not at all, refuse each other.
+A restored node is not yet a member of a cluster. Like any new node, it forms one at its first start, once all nodes are up. The initial
+cluster description includes the backup's id, so nodes restored from different backups, or not restored at all, reject each other.
 
-A directory is made aside and gets its database by one rename, when that is durable and closed: a restore that was cut short leaves
-nothing that a node would start on. All of it blocks.
+The database is built in a staging directory and renamed into place once it is durable and closed. An interrupted restore therefore leaves
+nothing that a node would start from.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from wheelsched.store.format import add_directory_format
 from wheelsched.store.raftlog import Puts
 from wheelsched.store.rocks import RocksStore
 
-# No hidden name: a node that finds it beside no database refuses to start, instead of beginning anew.
+# The staging directory is deliberately not hidden. A node that finds it without a database refuses to start, instead of starting empty.
 ASIDE_NAME: Final = "restoring"
 _MAY_BE_THERE: Final = frozenset((PID_NAME, ASIDE_NAME, "lost+found"))
 
 
 @dataclass(frozen=True, slots=True)
 class RestoredNode:
-    """A data directory that was made. `groups`: how many it holds, the meta group not counted."""
+    """A data directory created by a restore. `groups` is the number of groups that it holds, excluding the meta group."""
 
     node: str
     data_dir: Path
@@ -47,12 +47,12 @@ class RestoredNode:
 
 
 def origin_of(manifest: Manifest, *, hold: bool) -> str:
-    """What `InitialCluster.origin` says of a cluster that is restored. Held or not is part of it: the nodes have to agree on that, too."""
+    """Return the `InitialCluster.origin` of a restored cluster. It includes `hold`, because all nodes must agree on that too."""
     return f"backup {manifest.id}" + (", held" if hold else "")
 
 
 def check_backup(folder: Path, settings: Settings, *, on_group: Callable[[GroupEntry], None] = lambda _: None) -> Manifest:
-    """The manifest of a backup that is whole and fits. Raises `BackupUnusable`."""
+    """Verify a backup and return its manifest. Raise `BackupUnusable` if it is damaged or does not fit the settings."""
     manifest, faults = verify(folder, on_group=on_group)
     if faults:
         raise BackupUnusable("; ".join(faults))
@@ -69,9 +69,10 @@ def restore(
     hold: bool = False,
     on_rows: Callable[[int], None] = lambda _: None,
 ) -> list[RestoredNode]:
-    """Make the data directories of these nodes of the settings. All are looked at before the first one is written.
+    """Create the data directories of `nodes` from a backup. All directories are checked before any is written.
 
-    Raises `BackupUnusable`, `StoreError` where a directory is not empty, in use or cannot be written."""
+    Raise `BackupUnusable` if the backup is damaged, and `StoreError` if a directory is not empty, is in use or cannot be written.
+    """
     directories = {}
     try:
         for node in nodes:
@@ -101,7 +102,7 @@ def _restore_node(
 ) -> RestoredNode:
     settings = msgspec.structs.replace(settings, node=msgspec.structs.replace(settings.node, id=node))
     aside = path / ASIDE_NAME
-    shutil.rmtree(aside, ignore_errors=True)  # of a restore that was cut short
+    shutil.rmtree(aside, ignore_errors=True)  # left by an interrupted restore
     cluster = settings.cluster
     identity = DirectoryIdentity(cluster_name=cluster.name, group_count=cluster.group_count, node_id=node)
     store = RocksStore(aside, settings.store, identity=identity, fatal=_fail)
@@ -125,7 +126,7 @@ def fill_node(
     hold: bool = False,
     on_rows: Callable[[int], None] = lambda _: None,
 ) -> list[GroupEntry]:
-    """Write what `settings.node.id` holds of the backup into a new store; not durable yet. The groups it holds."""
+    """Write the groups that belong on `settings.node.id` into a new store, without syncing it. Return their manifest entries."""
     marker = bytes.fromhex(manifest.id) if hold else b""
     held = list(manifest.groups)
     if settings.cluster.nodes:

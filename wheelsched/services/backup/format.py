@@ -1,10 +1,10 @@
-"""The files of a backup, byte by byte. All of it blocks: not for the loop.
+"""The file format of a backup. All functions here block, so do not call them on the event loop.
 
-    manifest.json           what there is, and a checksum of every file and of itself; written last
-    group-000.rows          8 bytes that tell what it is; then for each chunk: length and CRC-32 of it (big-endian), and the chunk
-    group-meta.rows         the same of the meta group
+- `manifest.json` lists the files with their checksums, and has a checksum of its own. It is written last.
+- `group-000.rows` has 8 magic bytes, then for each chunk its length and CRC-32 (both big-endian), followed by the chunk.
+- `group-meta.rows` holds the meta group in the same format.
 
-The chunks are those of a snapshot: a header with the group's state, rows sorted by family and key, and an end that counts them.
+The chunks are those of a Raft snapshot: a header with the group's state, rows sorted by family and key, and a trailer with the row count.
 """
 
 from __future__ import annotations
@@ -29,18 +29,21 @@ from wheelsched.store.directory import sync_directory
 MANIFEST: Final = "manifest.json"
 _MANIFEST_PART: Final = "manifest.json.part"
 _MAGIC: Final = b"wsback\x00\x01"
-_FRAME: Final = struct.Struct(">II")  # length, crc of the chunk
-# The same as `SLICE_BYTES` in taking.py, above which a chunk is stored in parts.
+_FRAME: Final = struct.Struct(">II")  # the chunk's length and CRC-32
+# Equal to `SLICE_BYTES` in capture.py. A larger chunk is stored in parts.
 _CHUNK_BYTES_MAX: Final = 4 * 1024 * 1024
 _DIGEST_BYTES: Final = 32
 
 
 class BackupUnusable(Exception):
-    """This is no backup, or not one that can be restored here; the message names file, fault and way out."""
+    """The backup is missing, damaged or cannot be restored here. The message names the file, the problem and a remedy."""
 
 
 class GroupEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """A group as its file has it. `index`, `term`: of the last entry it holds; `checksum`: BLAKE2b of the whole file, hexadecimal."""
+    """The manifest's description of one group's file.
+
+    `index` and `term` identify the last log entry that the file includes. `checksum` is the file's BLAKE2b hash in hexadecimal.
+    """
 
     group: int
     file: str
@@ -54,10 +57,14 @@ class GroupEntry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """`id`: 32 hexadecimal digits, drawn for this backup. `cluster_id`: of the cluster it was taken of, empty of a node that was alone.
-    `checksum`: BLAKE2b of this very document with an empty one in its place."""
+    """The contents of `manifest.json`.
 
-    format: int = OLDEST_SERVED  # the highest of its groups; format 0 backups say 1
+    `id` is 32 random hexadecimal digits that identify the backup.
+    `cluster_id` identifies the source cluster, and is empty for a single node.
+    `checksum` is the BLAKE2b hash of this document with an empty `checksum`.
+    """
+
+    format: int = OLDEST_SERVED  # the highest data format of any group; format 0 backups say 1
     id: str
     release: str
     cluster: str
@@ -87,11 +94,11 @@ def group_name(group: int) -> str:
     return "meta" if group == META_GROUP else str(group)
 
 
-# ---- the manifest
+# The manifest
 
 
 def write_manifest(folder: Path, manifest: Manifest) -> Manifest:
-    """Make the directory a backup, durably; the manifest with its checksum."""
+    """Write the manifest durably, which completes the backup. Return the manifest with its checksum."""
     manifest = _sealed(manifest)
     part = folder / _MANIFEST_PART
     with part.open("xb") as file:
@@ -105,7 +112,7 @@ def write_manifest(folder: Path, manifest: Manifest) -> Manifest:
 
 
 def read_manifest(folder: Path) -> Manifest:
-    """Raises `BackupUnusable` where there is none, or not as it was written."""
+    """Read a backup's manifest. Raise `BackupUnusable` if it is missing, damaged or in a newer format."""
     path = folder / MANIFEST
     try:
         data = path.read_bytes()
@@ -125,7 +132,7 @@ def read_manifest(folder: Path) -> Manifest:
         manifest = msgspec.json.decode(data, type=Manifest)
     except msgspec.MsgspecError as error:
         raise BackupUnusable(f"{path} cannot be read: {error}; use another copy of the backup") from error
-    # Byte by byte, so that no change of it goes unnoticed, be it a blank.
+    # The checksum covers the raw bytes, so even a change in whitespace is detected.
     if manifest.checksum != _checksum_of(data, manifest.checksum):
         raise BackupUnusable(f"{path} is corrupt: its checksum does not match; use another copy of the backup")
     named = [entry.group for entry in manifest.groups]
@@ -156,16 +163,16 @@ def _digest(data: bytes = b"") -> hashlib.blake2b:
     return hashlib.blake2b(data, digest_size=_DIGEST_BYTES)
 
 
-# ---- a group
+# Group files
 
 
 class GroupWriter:
-    """A group's file as its chunks come; each is checked before it is written. `close` it where `finish` was not reached."""
+    """A writer of one group's file, which validates each chunk before writing it. Call `close` if `finish` is not reached."""
 
     def __init__(self, folder: Path, group: int) -> None:
         self._group = group
         self._path = folder / file_name(group)
-        # Anew, where an attempt before this one came to nothing.
+        # Truncate any file left by a failed attempt.
         self._file = self._path.open("wb")
         self._digest = _digest()
         self._reader = ChunkReader(group)
@@ -181,12 +188,13 @@ class GroupWriter:
         return self._reader.state.format
 
     def add(self, chunks: Sequence[bytes]) -> None:
-        """Raises `SnapshotRefused` for what is not the next chunk, `OSError`."""
+        """Append chunks to the file. Raise `SnapshotRefused` if a chunk is invalid or out of order, and `OSError` if writing fails."""
         for chunk in chunks:
             self._reader.take(chunk)
             self._write(_FRAME.pack(len(chunk), crc32(chunk)))
             self._write(chunk)
-            time.sleep(0)  # checking holds the GIL, a millisecond a chunk: the loop is let in after each, not every 5 ms
+            # Validating a chunk holds the GIL for a millisecond. Let the event loop run after each chunk, instead of every 5 ms.
+            time.sleep(0)
 
     def _write(self, data: bytes) -> None:
         self._file.write(data)
@@ -194,7 +202,7 @@ class GroupWriter:
         self.byte_count += len(data)
 
     def finish(self) -> GroupEntry:
-        """Make it durable; what the manifest is to say of it. Raises `SnapshotRefused` where its end is missing."""
+        """Sync and close the file, and return its manifest entry. Raise `SnapshotRefused` if the last chunk is missing."""
         if not self._reader.is_complete:
             raise SnapshotRefused("its end is missing")
         self._file.flush()
@@ -218,7 +226,7 @@ class GroupWriter:
 
 
 class GroupFile:
-    """A group's file, read and checked to its last byte. `state` is there once `chunks` gave the first rows, or ended."""
+    """A reader of one group's file, which verifies every byte. `state` is available once `chunks` has yielded or finished."""
 
     def __init__(self, folder: Path, entry: GroupEntry) -> None:
         self._path = folder / entry.file
@@ -230,7 +238,7 @@ class GroupFile:
         return self._reader.state
 
     def chunks(self) -> Iterator[RowsChunk]:
-        """Its rows, in order. Raises `BackupUnusable` at the first fault, at the end for what only the whole can show."""
+        """Yield the file's chunks of rows in order. Raise `BackupUnusable` at the first error; the file's totals are checked at the end."""
         if self._entry.file != file_name(self._entry.group):
             raise BackupUnusable(f"{self._path} is not the expected file for group {group_name(self._entry.group)}")
         try:

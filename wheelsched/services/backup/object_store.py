@@ -1,4 +1,4 @@
-"""A backup in object storage: the same files, by way of a folder."""
+"""Move backup files to and from object storage, through a local directory."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def move_file(objects: ObjectStore, path: Path) -> None:
 
 
 async def fetch(objects: ObjectStore, folder: Path) -> None:
-    """Copy a backup into a folder. For commands: it blocks."""
+    """Download a backup into a directory. File writes block the event loop, so this is only for CLI commands."""
     async for names in objects.names():
         for name in names:
             if "/" not in name and name != CLAIM:

@@ -1,4 +1,4 @@
-"""The way back: a group's file becomes the rows of a new group, the same on every node that is to hold it."""
+"""Restore a group's file into a store as a new Raft group. Every node that holds the group gets identical rows."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from wheelsched.store import Store
 from wheelsched.store.raftlog import FIRST_INDEX, FIRST_TERM, Puts, add_first_rows
 
 _HOLD_FORMAT: Final = b"\x01"
-# Groups are stamped by the clocks of different leaders.
+# The clock skew to allow for, because each group's times come from its own leader's clock.
 _CLOCKS_APART_MS: Final = 1_000
 
 
 def check_target_groups(manifest: Manifest, group_count: int) -> None:
-    """Raise `BackupUnusable` where a cluster of so many groups cannot be made of the backup."""
+    """Raise `BackupUnusable` unless the backup fits a cluster of `group_count` groups and this release's partition count."""
     if manifest.group_count != group_count:
         raise BackupUnusable(
             f"the backup has {manifest.group_count} groups, but cluster.group_count is {group_count}; the count cannot change, so set "
@@ -38,7 +38,10 @@ def check_target_groups(manifest: Manifest, group_count: int) -> None:
 
 
 def restored_state(state: GroupState) -> GroupState:
-    """A group's state as its new log starts behind it: at the index of every new group, so that a blank node joins by snapshot only."""
+    """Return the state from which a restored group starts its new log.
+
+    It has the same first index as any new group, so an empty node can join only by snapshot.
+    """
     return replace(
         state,
         applied_index=FIRST_INDEX,
@@ -54,8 +57,11 @@ def restored_state(state: GroupState) -> GroupState:
 def fill_group(
     store: Store, folder: Path, entry: GroupEntry, *, hold: bytes = b"", on_rows: Callable[[int], None] = lambda _: None
 ) -> None:
-    """Write a group's rows into a store that holds none of it, and last the rows of its log. `hold`: not empty, the cluster starts held
-    (the backup's id); counts for the meta group. Blocks; nothing is durable before the store is synced. Raises `BackupUnusable`."""
+    """Write a group's rows into a store that has none of them, and then the rows that start its Raft log.
+
+    `hold` is the backup's id if the cluster is to start on hold, and otherwise empty. It matters only for the meta group.
+    This blocks, and nothing is durable until the store is synced. Raise `BackupUnusable` if the file is damaged.
+    """
     group = entry.group
     file = GroupFile(folder, entry)
     for chunk in file.chunks():
@@ -101,7 +107,7 @@ def _owners(chunk: RowsChunk) -> list[str]:
 
 
 def _is_of_old_cluster(family: str, key: bytes) -> bool:
-    """Who its members were, whether it was held, and what its feed's cursors carried: the new cluster writes its own."""
+    """Return whether a row describes the old cluster's members, hold or feed id. The new cluster writes its own such rows."""
     return family == keys.META and (
         key in (cluster.CLUSTER_KEY, keys.HOLD_KEY, events.FEED_ID_KEY) or key.startswith((cluster.MEMBERS_PREFIX, cluster.GROUPS_PREFIX))
     )

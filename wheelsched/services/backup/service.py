@@ -1,4 +1,4 @@
-"""Backups of what runs: the node that is asked writes down what the leaders of all groups show it, one backup at a time."""
+"""Handle backup requests. The node that receives one reads every group from its leader and writes the files, one backup at a time."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from wheelsched.store.objects import ObjectStore
 
 RECENT_MAX: Final = 20
 MIB: Final = 1024 * 1024
-DONE_KEY: Final = b"B"  # raft_meta: when this node last finished one
+DONE_KEY: Final = b"B"  # the key in raft_meta for the time of this node's last successful backup
 
 READ_BACKUP: Final[Rpc[ChunkBatch]] = Rpc("read_backup", tuple[int, bytes, int], ChunkBatch)
 
@@ -42,7 +42,7 @@ log = structlog.get_logger()
 
 @dataclass(slots=True)
 class BackupRecord:
-    """A backup that this node writes or wrote since it started. `error`: why it failed, empty otherwise."""
+    """A backup that this node is writing, or has written since it started. `error` says why it failed, and is otherwise empty."""
 
     id: str
     path: str
@@ -55,7 +55,7 @@ class BackupRecord:
 
 
 def read_at_leaders(store: Store, leaders: LeaderRouter) -> Read:
-    """The way to a slice of any group. From now on this node shows those that it leads to the others."""
+    """Register the RPC that serves this node's groups to backups, and return a function that reads any group from its leader."""
     views = OpenSnapshots(store)
 
     async def read_here(group: int, reader: bytes, sequence: int) -> ChunkBatch:
@@ -67,7 +67,11 @@ def read_at_leaders(store: Store, leaders: LeaderRouter) -> Read:
 
 
 class BackupService:
-    """The backups of this node. `read`: a slice of a group, of whoever leads it; `cluster_id()`: empty of a node that is alone."""
+    """The service that takes backups on this node and remembers the recent ones.
+
+    `read` fetches a batch of a group's chunks from its leader.
+    `cluster_id` returns the cluster's id, which is empty on a single node.
+    """
 
     def __init__(
         self, settings: Settings, store: Store, clock: Clock, rng: Rng, read: Read, *, cluster_id: Callable[[], bytes] = lambda: b""
@@ -82,23 +86,27 @@ class BackupService:
         self._draining = False
 
     def recent(self) -> list[BackupRecord]:
-        """The last ones, newest first; one may be running."""
+        """Return the most recent backups, newest first. The first may still be running."""
         return list(reversed(self._recent))
 
     @property
     def done_at_ms(self) -> int:
-        """When this node last finished one, also before a restart: that is not to end the alert on backups that stopped. 0: never."""
+        """Return when this node last finished a backup, or 0 if it never has.
+
+        The time is stored, so that a restart does not clear the alert for missing backups.
+        """
         return int.from_bytes(self._store.get(keys.RAFT_META, DONE_KEY) or b"", "big")
 
     def drain(self) -> None:
-        """Give up what is running: the node is about to stop."""
+        """Abort any running backup, because the node is about to stop."""
         self._draining = True
 
     async def take(self, path: str) -> BackupRecord:
-        """Write a backup into the directory `path` of this machine, which is made, or is empty. Nothing is left where that fails.
-        Or under a URL that has no objects yet; what a failure leaves there has no manifest.
+        """Write a backup to `path`, which is a new or empty directory on this machine, or a URL without objects.
 
-        Raises `InvalidRequest` for a path that cannot be used, `Unavailable`."""
+        A failed backup leaves nothing in a directory. In object storage it may leave files, but no manifest.
+        Raise `InvalidRequest` if the path cannot be used, and `Unavailable` if the backup cannot be taken now.
+        """
         objects = await _empty_store(path) if is_url(path) else None
         self._check_running()
         if self._recent and self._recent[-1].state == "running":
@@ -116,7 +124,7 @@ class BackupService:
             log.warning("backup_failed", path=path, error=record.error)
             raise
         record.state, record.ended_at_ms = "done", self._clock.wall_ms()
-        if not self._draining:  # else the store may be closed
+        if not self._draining:  # while draining, the store may already be closed
             self._store.write({keys.RAFT_META: {DONE_KEY: record.ended_at_ms.to_bytes(8, "big")}})
         log.info("backup_done", path=path, id=record.id, rows=record.progress.rows, bytes=record.progress.bytes)
         return record
@@ -124,7 +132,7 @@ class BackupService:
     async def _take_to(self, record: BackupRecord, objects: ObjectStore) -> None:
         if not await objects.claim(CLAIM, record.id.encode()):
             raise _bad_path(record.path, "is being used by another backup; choose another prefix")
-        # In a container nothing may be writable but the data directory.
+        # In a container, the data directory may be the only writable place.
         parent = data_dir(self._settings).absolute() if self._settings.store.kind == "rocksdb" else None
         with tempfile.TemporaryDirectory(prefix=".backup-", dir=parent) as folder:
             await self._take(record, folder, objects)
@@ -207,7 +215,7 @@ def _bad_path(path: str, what: str) -> InvalidRequest:
 
 
 def _clear(folder: Path, made: bool) -> None:
-    """What was written is no backup, and would be in the way of the next one."""
+    """Delete the files of a failed backup, which would block the next backup to the same directory."""
     for file in folder.glob("*"):
         file.unlink(missing_ok=True)
     if made:

@@ -1,4 +1,4 @@
-"""Is a backup whole, and can each of its rows be read? Offline, and without changing anything."""
+"""Check offline that a backup is intact and that all of its rows can be decoded. Nothing is modified."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _READ: Final[Mapping[str, Callable[[bytes], Any]]] = {
     keys.INDEX: decode_index,
     keys.COUNTS: decode_counts,
 }
-# By the letter behind the group; runs have no value.
+# Decoders by the letter that follows the group in a key. Rows of runs have no value to decode.
 _READ_BY_LETTER: Final[Mapping[str, Mapping[bytes, Callable[[bytes], Any]]]] = {
     keys.SCHEDULES: {
         b"d": decode_definition,
@@ -62,7 +62,7 @@ _READ_BY_LETTER: Final[Mapping[str, Mapping[bytes, Callable[[bytes], Any]]]] = {
 
 
 def verify(folder: Path, *, on_group: Callable[[GroupEntry], None] = lambda _: None) -> tuple[Manifest, list[str]]:
-    """The manifest, and every fault there is, one for each file that has some. Raises `BackupUnusable` without a manifest to go by."""
+    """Return the manifest and a list of errors, one for each damaged file. Raise `BackupUnusable` if the manifest itself is unusable."""
     manifest = read_manifest(folder)
     faults = []
     for entry in manifest.groups:
@@ -83,7 +83,7 @@ def _verify_group(folder: Path, entry: GroupEntry) -> None:
                     format0.check_row(chunk.family, key, value)
             else:
                 _read_rows(chunk)
-        except Exception as error:  # whatever a decoder makes of it
+        except Exception as error:  # a decoder can raise anything on bad bytes
             raise BackupUnusable(
                 f"{folder / entry.file} contains a {chunk.family} row that this release cannot read: {error}; use the release that wrote it"
             ) from error
