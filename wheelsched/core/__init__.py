@@ -1,5 +1,7 @@
-"""Errors, limits, ids, invariants, settings and the Clock and Rng protocols: what every other package may import.
+"""The foundations that every other package may import: errors, limits, ids, settings, time formats and the HTTP schemas.
 
-Nothing here waits, reads a clock or draws chance. Read `ids.py` first: the partition of a job is part of its id, and
-everything about where a job lives follows from that.
+Nothing here depends on the server or reads a clock. Code that needs time or randomness takes the `Clock` and `Rng` protocols. This file has
+no imports, so that the SDK loads only the modules that it uses.
+
+Read `ids.py` first: a job's id contains its partition, which determines the Raft group that stores it.
 """

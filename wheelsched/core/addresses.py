@@ -1,4 +1,4 @@
-"""Addresses of nodes, as the SDK and the commands are given them, and of object stores."""
+"""Parse and validate the URLs of nodes, as given to the SDK and the CLI, and of object stores."""
 
 from __future__ import annotations
 
@@ -10,31 +10,31 @@ from urllib.parse import quote, unquote, urlsplit
 
 # Where `wheelsched dev` listens.
 DEFAULT_URL: Final = "http://127.0.0.1:8080"
-# The variable that names a node to whoever is not told one.
+# The environment variable with the node's URL, used if none is passed explicitly.
 URL_VARIABLE: Final = "WHEELSCHED_URL"
 
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """`url` has no slash at its end, and no password: it is shown in errors and logs. `authorization` is the header's value."""
+    """A node's base URL and the value of its `Authorization` header.
+
+    `url` has no trailing slash and no password, because it appears in errors and logs.
+    """
 
     url: str
     authorization: str | None = None
 
 
 def split_addresses(text: str) -> list[str]:
-    """The addresses of a text that may name several, with commas between."""
+    """Split a comma-separated list of addresses."""
     return [part.strip() for part in text.split(",") if part.strip()]
 
 
 def parse_address(url: str) -> Address:
-    """What to call and what to say there: user and password, where they stand in `http://user:password@host`.
-
-    Raises ValueError for what is no address.
-    """
+    """Parse a node's URL, converting any `user:password@` to Basic authentication. Raise `ValueError` if the URL is invalid."""
     try:
         parts = urlsplit(url)
-        _ = parts.port  # which is read only now
+        _ = parts.port  # reading the port validates it
     except ValueError as error:
         raise ValueError(f"{url} is not a URL ({error})") from None
     proof, _, host = parts.netloc.rpartition("@")
@@ -48,14 +48,14 @@ def parse_address(url: str) -> Address:
 
 
 def parse_addresses(urls: Sequence[str]) -> tuple[Address, ...]:
-    """See `parse_address`; raises ValueError also for none at all."""
+    """Parse each URL with `parse_address`. Raise `ValueError` if the list is empty."""
     if not urls:
         raise ValueError(f"no base_url given; for example {DEFAULT_URL}")
     return tuple(parse_address(url) for url in urls)
 
 
 def check_store_url(url: str) -> None:
-    """Raises ValueError for what names no folder or bucket. The message never has the URL, which may hold a secret."""
+    """Raise `ValueError` unless the URL names a directory or bucket. The message omits the URL, which may contain a secret."""
     if not url.startswith(("file:///", "s3://", "gs://", "az://")) or not (url.startswith("file:") or urlsplit(url).netloc):
         raise ValueError("must have the form file:///folder, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix")
     if "?" in url or "#" in url or ("@" in url and not url.startswith("file:")):

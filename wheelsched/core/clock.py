@@ -1,4 +1,4 @@
-"""Time and chance as protocols: whoever needs them gets them through its constructor, from `node/`."""
+"""Protocols for time and randomness. `node/` passes implementations to constructors, so tests can substitute deterministic ones."""
 
 from __future__ import annotations
 
@@ -6,23 +6,23 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """Wall time decides what is due and enters commands; monotonic time measures leases and waits."""
+    """A source of time. Wall time decides what is due and is recorded in commands. Monotonic time measures leases and waits."""
 
     def wall_ms(self) -> int:
-        """UTC Unix milliseconds; may step in either direction."""
+        """Return the Unix time in milliseconds. It may jump in either direction."""
         ...
 
     def mono_ms(self) -> int:
-        """Milliseconds since an arbitrary start; never goes back, counts suspend where the system can."""
+        """Return milliseconds since an arbitrary start. The value never decreases, and includes system suspend if the OS supports that."""
         ...
 
     async def sleep_until(self, mono_ms: int) -> None:
-        """Return when `mono_ms()` has reached the given instant; at once if it has."""
+        """Wait until `mono_ms()` reaches the given value. Return immediately if it already has."""
         ...
 
 
 class Rng(Protocol):
-    """Chance. `random.Random` fits."""
+    """A source of random numbers. `random.Random` implements it."""
 
     def getrandbits(self, k: int, /) -> int: ...
 

@@ -1,4 +1,4 @@
-"""How deeply JSON is nested: neither side takes or sends what the other would have to refuse."""
+"""Measure how deeply JSON is nested. The server and the SDK share this check, so neither sends what the other would reject."""
 
 from __future__ import annotations
 
@@ -12,15 +12,18 @@ _LEAF_PASSES: Final = 4
 
 
 def is_deeper(body: bytes, limit: int) -> bool:
-    """Whether well-formed JSON is nested deeper than `limit`. Two counts, as a rule; else linear, 25 ns a bracket at worst."""
+    """Return whether well-formed JSON is nested deeper than `limit`.
+
+    Counting the opening brackets usually settles it. Otherwise the cost is linear, at most 25 ns per bracket.
+    """
     if body.count(b"[") + body.count(b"{") <= limit:
         return False
     text = body
     if b"\\" in text:
         text = text.replace(b"\\\\", b"").replace(b'\\"', b"")
-    # Every second piece between quotes lies inside a string.
+    # After splitting at quotes, every second piece is the inside of a string.
     brackets = b"".join(text.split(b'"')[::2]).translate(_SQUARE, _NOT_BRACKETS)
-    # Taking away all leaves takes one from the depth: wide and flat, the common case, is settled by that.
+    # Removing all innermost pairs reduces the depth by one. A few passes settle the common case of a wide, flat document.
     for removed in range(_LEAF_PASSES):
         if brackets.count(b"[") + removed <= limit:
             return False

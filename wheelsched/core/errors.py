@@ -1,8 +1,7 @@
 """The errors that a caller can receive. Each has a stable `code`, an HTTP `status` and a `title`.
 
-`core/schemas/problem.py` renders them as problem+json, and `from_problem` reads that back. A message should give the value,
-the problem and the
-remedy.
+`core/schemas/problem.py` renders them as problem+json, and `from_problem` reads that back. A message should give the value, the problem and
+the remedy.
 """
 
 from __future__ import annotations

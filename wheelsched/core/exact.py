@@ -1,7 +1,7 @@
-"""Read and write JSON with every number as it was written.
+"""Read and write JSON without changing any number.
 
-A payload may hold `1.10`, `1e400` or 5,000 digits. As a float or an `int` of Python these would come out changed, as `Infinity`, which is
-no JSON, or not at all, and one such payload would hide a whole listing. They become `Decimal`s, which keep all digits.
+A payload may hold `1.10`, `1e400` or 5,000 digits. As a Python `float` or `int`, these would be reformatted, become `Infinity` (which is
+not JSON) or fail to parse, and one such payload would break a whole listing. They become `Decimal`s instead, which keep all digits.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ import uuid
 from decimal import Decimal, InvalidOperation
 from typing import Any, Final, NoReturn
 
-# Python refuses to read longer ones as `int` (`sys.get_int_max_str_digits`).
+# Python may refuse to parse longer integers (`sys.get_int_max_str_digits`).
 _INT_DIGITS_MAX: Final = 640
-# In quotes around a number while the text is made: no payload can have it.
+# While encoding, a `Decimal` is written as a string with this prefix, and unquoted afterwards. It is random, so no payload contains it.
 _MARK: Final = uuid.uuid4().hex
 _MARKED: Final = re.compile(f'"{_MARK}(.*?)"')
 
 
 def read(text: str | bytes) -> Any:
-    """The value of a JSON text. Raises ValueError for what is none, `NaN` included."""
+    """Parse JSON. Raise `ValueError` if it is invalid, which includes `NaN`."""
     try:
         return json.loads(text, **HOOKS)
     except RecursionError:
@@ -32,7 +32,7 @@ def write(value: Any, *, indent: int | None = None, ascii_only: bool = False, al
 
 
 def encode(value: Any) -> bytes:
-    """As the body of a request. Half a surrogate pair is JSON and not UTF-8: escaped, it is both."""
+    """Encode a value as a request body. Lone surrogates are escaped, which makes them valid in both JSON and UTF-8."""
     return write(value).encode("utf-8", "backslashreplace")
 
 

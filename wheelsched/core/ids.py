@@ -1,8 +1,10 @@
 """Job ids, partitions, groups and lease tokens.
 
-A job id is 16 bytes. Its low 10 bits are the partition, hashed, random or taken in turn, so that load spreads whatever clients do.
-A group is a run of neighbouring partitions and the unit of ownership. Text form: a prefix and lower-case hexadecimal, URL-safe and of
-fixed length (base32 would be six letters shorter and, written in Python, fifteen times as slow: every answer writes several).
+A job id is 16 bytes, and its low 10 bits are its partition. The partition is hashed, random or chosen in rotation, so load is spread
+whatever clients do. A Raft group owns a range of adjacent partitions.
+
+As text, an id is a prefix followed by lower-case hexadecimal, so it is URL-safe and has a fixed length. Base32 would be six characters
+shorter, but fifteen times slower in Python, and every response formats several ids.
 """
 
 from __future__ import annotations
@@ -21,18 +23,21 @@ _TOKEN = struct.Struct(">16sIQ")
 _JOB, _ATTEMPT, _SCHEDULE = "job_", "att_", "sch_"
 _KEYED = hashlib.blake2b(digest_size=ID_BYTES, person=b"ws-idem-key")
 _PARTITION_MASK = PARTITION_COUNT - 1
-_STRIDE = 633  # the golden section of all partitions: even a few steps fall evenly into the groups
+_STRIDE = 633  # 1,024 divided by the golden ratio, so that even a few steps are spread evenly over the groups
 _ORDER_MS_MAX = (1 << 44) - 1  # the year 2527
 
 
 def new_job_id(now_ms: int, rng: Rng) -> bytes:
-    """A time-ordered random id: 48 bits of Unix milliseconds, 80 random bits (the layout of RFC 9562 UUIDv7, without its marks)."""
+    """Return a time-ordered id with 48 bits of Unix milliseconds and 80 random bits, like a UUIDv7 (RFC 9562) without version bits."""
     return ((now_ms & 0xFFFF_FFFF_FFFF) << 80 | rng.getrandbits(80)).to_bytes(ID_BYTES, "big")
 
 
 class PartitionPicker:
-    """Such ids for jobs that are made together: they share a partition, and so one entry of one log when they are made, and mostly
-    when they are claimed and end. An entry costs as much as ten jobs in it. Kafka's producers do the same (KIP-480)."""
+    """A generator of job ids that puts jobs created together in the same partition, like Kafka's sticky partitioner (KIP-480).
+
+    Such jobs share one log entry when they are created, and usually when they are claimed and completed. This matters because the overhead
+    of an entry equals the cost of ten jobs.
+    """
 
     MOST = ENTRY_COMMANDS_MAX
 
@@ -41,7 +46,7 @@ class PartitionPicker:
         self._left = self._partition = self._round = 0
 
     def take(self, count: int, now_ms: int, round_number: int) -> list[bytes]:
-        """Together are those of one `round_number`, `MOST` at most."""
+        """Return `count` new ids. Ids with the same `round_number` share a partition, up to `MOST` of them."""
         if count > (most := self.MOST):
             return [job_id for left in range(count, 0, -most) for job_id in self.take(min(left, most), now_ms, round_number)]
         if count > self._left or (count and round_number != self._round):
@@ -53,15 +58,15 @@ class PartitionPicker:
 
 
 def keyed_job_id(tenant: str, key: str) -> bytes:
-    """The id that an idempotency key stands for: the duplicate meets the first in its own partition and row."""
-    # NUL cannot occur in a tenant's name, so (tenant, key) -> bytes is injective.
-    hashing = _KEYED.copy()  # half the time of a new one
+    """Derive a job id from an idempotency key, so that a duplicate request reaches the same partition and row as the original."""
+    # A tenant's name cannot contain NUL, so different (tenant, key) pairs never give the same bytes.
+    hashing = _KEYED.copy()  # twice as fast as creating a new hash object
     hashing.update(f"{tenant}\0{key}".encode())
     return hashing.digest()
 
 
 def keyed_call_id(tenant: str, path: str, key: str) -> bytes:
-    """What an idempotency key stands for that was sent with a call for many jobs: it counts within that call."""
+    """Derive an id from the idempotency key of a request that affects many jobs. The key is scoped to the tenant and path."""
     text = b"\0".join((tenant.encode(), path.encode(), key.encode()))
     return hashlib.blake2b(text, digest_size=ID_BYTES, person=b"ws-call-key").digest()
 
@@ -80,42 +85,45 @@ def job_id_for_key(digest: bytes, idempotency_key: str, random_id: bytes) -> byt
 
 
 def schedule_partition(tenant: str, name: str) -> int:
-    """Where a schedule lives: its name alone leads to its group."""
+    """Return a schedule's partition. It depends only on the tenant and name, so any node can route a request by name."""
     digest = hashlib.blake2b(tenant.encode() + b"\0" + name.encode(), digest_size=2, person=b"ws-schedule").digest()
     return int.from_bytes(digest, "big") & _PARTITION_MASK
 
 
 def new_schedule_id(tenant: str, name: str, rng: Rng) -> bytes:
-    """Random, in the partition of the name: a schedule made anew under an old name has other occurrences."""
+    """Return a random id in the name's partition. A schedule recreated under the same name thus gets different occurrence ids."""
     return _in_partition(rng.getrandbits(128), schedule_partition(tenant, name))
 
 
 def occurrence_id(schedule_id: bytes, at_ms: int) -> bytes:
-    """The job of a schedule's occurrence: computing it twice names the same job, in the schedule's own partition."""
+    """Return the job id of a schedule's occurrence. It is deterministic, and in the schedule's partition."""
     digest = hashlib.blake2b(schedule_id + at_ms.to_bytes(8, "big"), digest_size=ID_BYTES, person=b"ws-occurrence").digest()
     return _in_partition(int.from_bytes(digest, "big"), partition_of(schedule_id))
 
 
 def new_run_id(tenant: str, name: str, now_ms: int, rng: Rng) -> bytes:
-    """A run by hand: time-ordered and random as any job, in its schedule's partition."""
+    """Return a time-ordered random id for a manual run, in its schedule's partition."""
     return _in_partition(int.from_bytes(new_job_id(now_ms, rng), "big"), schedule_partition(tenant, name))
 
 
 def keyed_run_id(tenant: str, name: str, key: str) -> bytes:
-    """A run by hand with an idempotency key, which counts within its schedule."""
+    """Derive the id of a manual run from its idempotency key, which is scoped to the schedule."""
     text = b"\0".join((tenant.encode(), name.encode(), key.encode()))
     digest = hashlib.blake2b(text, digest_size=ID_BYTES, person=b"ws-run-key").digest()
     return _in_partition(int.from_bytes(digest, "big"), schedule_partition(tenant, name))
 
 
 def moved_to_group(job_id: bytes, group: int, group_count: int) -> bytes:
-    """The same id but for its partition, which is the first of the group."""
+    """Return `job_id` with its partition replaced by the first partition of `group`."""
     return _in_partition(int.from_bytes(job_id, "big"), group * PARTITION_COUNT // group_count)
 
 
 def flow_task_id(flow_id: bytes, serial: int, number: int) -> bytes:
-    """The `number`th job of a flow, in its partition. An idempotency key gives a flow's id again after the purge, while jobs of the earlier
-    flow may still be there: the flow's serial tells the two apart."""
+    """Return the id of a flow's job number `number`, in the flow's partition.
+
+    After a flow is purged, its idempotency key can produce the same flow id while old task jobs still exist. `serial` keeps the ids
+    distinct.
+    """
     digest = hashlib.blake2b(flow_id + struct.pack(">QQ", serial, number), digest_size=ID_BYTES, person=b"ws-flow-task").digest()
     return _in_partition(int.from_bytes(digest, "big"), partition_of(flow_id))
 
@@ -125,36 +133,36 @@ def _in_partition(number: int, partition: int) -> bytes:
 
 
 def spread_hash(job_id: bytes) -> int:
-    """A stable 64-bit hash of an id, independent of its partition: where in its window a flexible job falls."""
+    """Return a stable 64-bit hash of an id, independent of its partition. It positions a flexible job within its window."""
     return int.from_bytes(hashlib.blake2b(job_id, digest_size=8, person=b"ws-spread").digest(), "big")
 
 
 def partition_of(job_id: bytes) -> int:
-    """0 to 1,023."""
+    """Return the partition of an id, from 0 to 1,023."""
     return (job_id[14] << 8 | job_id[15]) & (PARTITION_COUNT - 1)
 
 
 def serial_of(order: int, job_id: bytes) -> int:
-    """A job's serial: its place in the order of creation (54 bits), and its partition in the low 10.
+    """Return a job's serial number: its creation order in the high 54 bits, and its partition in the low 10.
 
-    No two jobs of a cluster share one: within a group no order comes twice, and a partition is of one group. So (fire_at, serial) leads to
-    the job's row (model/keys.py), and jobs of one instant stand in the order in which they were made.
+    Serials are unique in a cluster, because a group never repeats an order and a partition belongs to one group. So (fire_at, serial)
+    identifies a job's row (`model/keys.py`), and jobs due at the same instant sort by creation.
     """
     return order << 10 | partition_of(job_id)
 
 
 def order_of(serial: int) -> int:
-    """The place in the order of creation."""
+    """Return the creation order contained in a serial number."""
     return serial >> 10
 
 
 def order_at(now_ms: int) -> int:
-    """The first place in the order of creation at an instant: 1,024 a millisecond. Whoever makes more runs ahead of the clock."""
+    """Return the first creation order of a millisecond. Each millisecond has 1,024, and a faster producer runs ahead of the clock."""
     return min(now_ms, _ORDER_MS_MAX) << 10
 
 
 class CreationOrder:
-    """Places in the order of creation, as one node gives them to the jobs it is asked for: each after those given before."""
+    """A node's counter of creation order for new jobs. It follows the wall clock and always increases."""
 
     __slots__ = ("_clock", "_next")
 
@@ -163,45 +171,45 @@ class CreationOrder:
         self._next = 0
 
     def take(self, count: int = 1) -> int:
-        """The first of `count` that follow one another."""
+        """Reserve `count` consecutive values and return the first."""
         first = max(self._next, order_at(self._clock.wall_ms()))
         self._next = first + count
         return first
 
 
 def group_of(job_id: bytes, group_count: int) -> int:
-    """0 to `group_count` - 1; `group_count` is a power of two of at most 1,024."""
-    # `partition_of`, written out: every command passes here.
+    """Return the index of the group that owns an id. `group_count` must be a power of two, at most 1,024."""
+    # `partition_of` is inlined, because every command passes through here.
     return ((job_id[14] << 8 | job_id[15]) & (PARTITION_COUNT - 1)) * group_count // PARTITION_COUNT
 
 
 def group_of_serial(serial: int, group_count: int) -> int:
-    """The group, from a job's serial alone: the partition lies in it."""
+    """Return the index of the group that owns a job, using the partition in its serial number."""
     return (serial & (PARTITION_COUNT - 1)) * group_count // PARTITION_COUNT
 
 
 def format_job_id(job_id: bytes) -> str:
-    """`job_` and 32 letters."""
+    """Format a job id as `job_` and 32 hexadecimal digits."""
     return _JOB + job_id.hex()
 
 
 def parse_job_id(text: str) -> bytes | None:
-    """The id, or None where the text is none; only the one canonical spelling counts."""
+    """Parse a job id. Return None unless the text is exactly what `format_job_id` produces."""
     return _parse(text, _JOB, ID_BYTES)
 
 
 def format_schedule_id(schedule_id: bytes) -> str:
-    """`sch_` and 32 letters."""
+    """Format a schedule id as `sch_` and 32 hexadecimal digits."""
     return _SCHEDULE + schedule_id.hex()
 
 
 def format_token(job_id: bytes, attempt: int, fencing: int) -> str:
-    """A lease token: any node can route it, and only the attempt it names accepts it."""
+    """Format a lease token. It contains the job id, so any node can route it, and it is valid for only one attempt."""
     return _ATTEMPT + _TOKEN.pack(job_id, attempt, fencing).hex()
 
 
 def parse_token(text: str) -> tuple[bytes, int, int] | None:
-    """(job id, attempt, fencing token), or None where the text is no token."""
+    """Parse a lease token into (job id, attempt, fencing token). Return None if the text is not a token."""
     packed = _parse(text, _ATTEMPT, _TOKEN.size)
     if packed is None:
         return None
@@ -216,5 +224,5 @@ def _parse(text: str, prefix: str, size: int) -> bytes | None:
         raw = bytes.fromhex(text[len(prefix) :])
     except ValueError:
         return None
-    # `fromhex` takes capitals and blanks too.
+    # `fromhex` also accepts upper case and spaces, which are not canonical.
     return raw if raw.hex() == text[len(prefix) :] else None

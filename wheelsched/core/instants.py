@@ -1,4 +1,4 @@
-"""Instants and durations between the wire (RFC 3339, seconds) and the inside (integer milliseconds)."""
+"""Convert instants and durations between their API form (RFC 3339, seconds) and their internal form (integer milliseconds)."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ _TIMESTAMP = re.compile(
 _NO_OFFSET = "has no UTC offset; add Z or an offset like +01:00"
 _EPOCH = datetime(1970, 1, 1)
 _DAY_S = 86_400
-# The end of year 9999, past which an instant cannot be written.
+# The end of the year 9999, the last instant that RFC 3339 can express.
 INSTANT_MS_MAX = 253_402_300_799_999
 _MILLISECONDS = tuple("Z" if rest == 0 else f".{rest:03}Z" for rest in range(1_000))
 
 
 def parse_instant(text: str) -> int:
-    """UTC Unix milliseconds of an RFC 3339 instant (RFC 3339, 5.6), its offset or `Z` required.
+    """Parse an RFC 3339 timestamp (section 5.6), which must have an offset or `Z`, into Unix milliseconds.
 
-    Fractions finer than a millisecond are rounded up: a job never starts before the instant that was asked for. A leap second is
-    the second after it. Raises ValueError with what is wrong, in words that follow the text.
+    Fractions of a millisecond are rounded up, so that a job never starts before the requested instant. A leap second counts as the
+    following second. Raise `ValueError` with a message that reads well after the text.
     """
     match = _INSTANT.fullmatch(text)
     if match is None:
@@ -49,7 +49,7 @@ def parse_instant(text: str) -> int:
         total_s += offset_s if sign == "-" else -offset_s
     ms = total_s * 1000
     if fraction is not None:
-        # Padded to 18 digits, so that integers compare: no float touches an instant.
+        # Pad the fraction to 18 digits and round up in integers, to avoid floating-point error.
         ms -= -int(fraction.ljust(18, "0")) // 10**15
     if not 0 <= ms <= INSTANT_MS_MAX:
         raise ValueError("is outside the years 1970 to 9999")
@@ -114,7 +114,7 @@ def _why_not_rfc_3339(text: str) -> str:
 
 
 def format_instant(ms: int) -> str:
-    """RFC 3339 in UTC, milliseconds only where they are not zero: 0.2 us for a second seen lately."""
+    """Format an instant as RFC 3339 in UTC, omitting zero milliseconds. Recent seconds are cached, and take 0.2 us."""
     return _second_text(ms // 1000) + _MILLISECONDS[ms % 1000]
 
 
@@ -128,15 +128,15 @@ def _second_text(second: int) -> str:
 
 
 def to_ms(seconds: float) -> int:
-    """Integer milliseconds of a duration, which is not negative; what is finer is rounded up.
+    """Convert a non-negative duration to milliseconds, rounding up.
 
-    Less than a millionth of a millisecond, or than two steps between doubles of this size, is what arithmetic leaves behind
-    (0.1 + 0.2). `native/batches.pyx` computes the same.
+    An excess below a millionth of a millisecond, or below two steps between doubles of this size, is floating-point error (as in 0.1 + 0.2)
+    and is ignored. `native/batches.pyx` must compute the same result.
     """
     exact = seconds * 1000
     return math.ceil(exact - max(1e-6, exact * 2.0**-51))
 
 
 def to_seconds(ms: int) -> int | float:
-    """A whole number where it is one."""
+    """Convert milliseconds to seconds, returning an `int` if the result is whole."""
     return ms // 1000 if ms % 1000 == 0 else ms / 1000

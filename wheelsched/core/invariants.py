@@ -1,4 +1,4 @@
-"""Guards of durable state. They hold under `python -O` and stop the node: a wrong row is worse than a missing node."""
+"""Assertions that protect durable state. They survive `python -O` and stop the node, because a corrupt row is worse than a lost node."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from typing import NoReturn
 
 
 class InvariantBroken(AssertionError):
-    """A promise of the system does not hold; the process must end without answering anything else."""
+    """A guarantee of the system was violated. The process must exit without sending any more responses."""
 
 
 def invariant(ok: object, name: str, **facts: object) -> None:
-    """Raise `InvariantBroken` unless `ok`; `name` is one of the names in the package docstrings."""
+    """Raise `InvariantBroken` unless `ok`. `name` is an invariant from a package docstring, such as `never_lost`."""
     if not ok:
         broken(name, **facts)
 
 
 def broken(name: str, **facts: object) -> NoReturn:
-    """Raise `InvariantBroken`. For what every entry passes: there the caller tests, and facts are gathered only on failure."""
+    """Raise `InvariantBroken`. Hot paths test the condition themselves and call this, so that `facts` are built only on failure."""
     raise InvariantBroken(f"{name}: " + ", ".join(f"{key}={value!r}" for key, value in facts.items()))

@@ -1,4 +1,4 @@
-"""Bounds of the contract and of memory, each with where it comes from. How they relate is asserted at import."""
+"""The limits of the API and of memory use, with their reasons. The relations between them are asserted at import."""
 
 from __future__ import annotations
 
@@ -18,31 +18,31 @@ LEASE_S_MIN, LEASE_S_MAX = 1, 43_200
 WAIT_S_MAX = 60
 # Requests that wait for a job's result on one node. Each may be a call to a peer, which accepts 10,000 at once.
 RESULT_WAITS_MAX = 5_000
-RATE_PER_S_MIN = 0.0000115  # one a day, also when it is written with three digits
+RATE_PER_S_MIN = 0.0000115  # one per day, rounded down so that 0.0000115 and 0.0000116 are both accepted
 RATE_BURST_MAX = 1_000_000
 CLAIM_JOBS_MAX = 100
 ATTEMPTS_MAX = 100
 BACKOFF_S_MAX = 31_622_400
 PAGE_DEFAULT, PAGE_MAX = 100, 1_000
 EVERY_S_MIN = 1
-# The year 9899 ends here. A search for the next run looks decades ahead, and what it finds has to be written with four digits.
+# The end of the year 9899. A search for the next run looks decades ahead, and its result must still have a four-digit year.
 RUN_MS_MAX = 250_246_627_199_999
 FORECAST_S_MAX = 7 * 86_400
-TOKENS_MAX = 1_000  # a tenant
+TOKENS_MAX = 1_000  # per tenant
 TOKEN_QUEUES_MAX = 100
-OVERLAP_S_DEFAULT, OVERLAP_S_MAX = 86_400, 2_592_000  # of a token that was rotated: a day, 30 days
+OVERLAP_S_DEFAULT, OVERLAP_S_MAX = 86_400, 2_592_000  # how long a rotated token stays valid: 1 day by default, 30 at most
 NOTE_LENGTH_MAX = 200
 RECENT_RUNS_MAX = 20
-NEXT_RUNS, PREVIEW_MAX = 5, 100  # instants that an answer with a schedule shows; that a preview may ask for
+NEXT_RUNS, PREVIEW_MAX = 5, 100  # upcoming runs shown with a schedule, and the most that a preview may request
 SKIP_DATES_MAX = 1_000
 URL_LENGTH_MAX = 2_048
-SINKS_MAX = 1_000  # of a tenant
-FILTER_NAMES_MAX = 100  # queues that a sink or a reader of the feed names
+SINKS_MAX = 1_000  # per tenant
+FILTER_NAMES_MAX = 100  # queues in the filter of a sink or feed reader
 TARGET_HEADERS_MAX, TARGET_HEADERS_BYTES_MAX = 32, 8 * 1024
 CACHED_TARGET_BYTES_MAX = 16 * 1024  # a larger target has a long text body, and caches do not keep it
 RETRY_ON_MAX = 20
-CALL_TIMEOUT_S_DEFAULT = 30  # of a job whose target is HTTP
-OVERLAP_S_DEFAULT, OVERLAP_S_MAX = 86_400, 2_592_000  # how long an old secret is good beside the new one
+CALL_TIMEOUT_S_DEFAULT = 30  # the default timeout of a job with an HTTP target
+OVERLAP_S_DEFAULT, OVERLAP_S_MAX = 86_400, 2_592_000  # how long a rotated signing secret stays valid
 
 PAYLOAD_BYTES_DEFAULT, PAYLOAD_BYTES_MAX = 64 * 1024, 256 * 1024
 REQUEST_BYTES_MAX = 1024 * 1024
@@ -50,18 +50,18 @@ BLOB_BYTES_MAX = 64 * 1024 * 1024
 BATCH_BYTES_MAX, BATCH_ITEMS_MAX = 32 * 1024 * 1024, 1_000
 HEADER_BYTES_MAX = 16 * 1024
 DEPTH_MAX = 128
-# All tasks of a flow may start by one command, which then holds the loop for 5 to 10 ms.
+# One command may start all tasks of a flow, which blocks the event loop for 5 to 10 ms at this size.
 FLOW_TASKS_MAX, FLOW_BYTES_MAX = 200, 256 * 1024
 ERROR_BYTES_MAX = 4 * 1024
 PROGRESS_BYTES_MAX = 4 * 1024
 
-# One entry is one WriteBatch and `write` holds the GIL (1.2 to 2 µs a row operation): 500 keep it near 1 ms.
+# An entry is written as one WriteBatch, which holds the GIL for 1.2 to 2 µs per row operation. 500 operations take about 1 ms.
 ENTRY_COMMANDS_MAX, ENTRY_BYTES_MAX = 128, 512 * 1024
-# Every command waiting for the log is an open HTTP request; past these the API answers 503 before accepting.
+# Every command waiting for the log is an open HTTP request. Beyond these limits the API responds with 503 before accepting more.
 INBOX_COMMANDS_MAX, INBOX_BYTES_MAX = 10_000, 64 * 1024 * 1024
 COMMAND_BYTES_MAX = 512 * 1024
 
-KEEP_KEYED_MS = 24 * 3_600_000  # a job with an idempotency key is kept this long at least
+KEEP_KEYED_MS = 24 * 3_600_000  # the minimum retention of a job with an idempotency key
 # A key with this prefix only covers a client's retries. Its job is kept this long, which leaves a minute to purge it within 15.
 RETRY_KEY_PREFIX, KEEP_RETRY_KEYED_MS = "wheelsched-retry:", 14 * 60_000
 RETENTION_MS_DEFAULT = 30 * 86_400_000

@@ -1,8 +1,8 @@
-"""The settings of a node: one frozen tree, read once at start.
+"""The settings of a node, as one frozen tree that is read at startup.
 
-What all nodes of a cluster must share stands under `cluster`, `limits`, `scheduler`; what each may choose under `node`, `http`,
-`store`, `logging`. `runtime/config.py` reads it from YAML and the environment; `conf/reference.yaml` is generated from it. A field's
-comment is its documentation: `doc` and bounds travel in the annotation.
+All nodes of a cluster must agree on sections such as `cluster`, `limits` and `scheduler` (see `shared_settings`). Sections such as `node`,
+`http`, `store` and `logging` may differ. `runtime/config.py` reads the tree from YAML and the environment. Each field's annotation holds
+its bounds and its description, from which `conf/reference.yaml` is generated.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from wheelsched.core.ids import GROUP_COUNT_DEFAULT
 
 Name = Annotated[str, Meta(pattern=f"^{limits.NAME_PATTERN}$")]
 Positive = Annotated[float, Meta(gt=0)]
-# A name or an address, IPv6 in brackets, and a port.
+# host:port, with an IPv6 address in brackets.
 _ADDRESS = r"^([A-Za-z0-9][A-Za-z0-9._-]*|\[[0-9A-Fa-f:.%]+\]):[0-9]{1,5}$"
 Address = Annotated[str, Meta(pattern=_ADDRESS)]
 HostName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$")]
@@ -65,7 +65,7 @@ class NodeAddress(_Section, frozen=True):
 
 
 class TlsSettings(_Section, frozen=True):
-    """All three or none."""
+    """Mutual TLS between nodes. Set all three files or none."""
 
     cert_file: Annotated[str, _doc("This node's certificate and chain (PEM), which must list its id. Empty disables TLS.")] = ""
     key_file: Annotated[str, _doc("The certificate's private key (PEM), without a password.")] = ""
@@ -73,6 +73,8 @@ class TlsSettings(_Section, frozen=True):
 
 
 class ClusterSettings(_Section, frozen=True):
+    """The cluster's name, its nodes, and how its data is divided and replicated."""
+
     name: Annotated[Name, _doc("The cluster's name. Nodes with a different name are rejected.")] = "wheelsched"
     group_count: Annotated[
         int,
@@ -97,6 +99,8 @@ class ClusterSettings(_Section, frozen=True):
 
 
 class NodeSettings(_Section, frozen=True):
+    """This node's name, data directory and peer listener."""
+
     id: Annotated[Name, _doc("This node's name.")] = "n1"
     data_dir: Annotated[str, _doc("The node's data directory. {id} is replaced by the node's name.")] = "./wheelsched-data"
     peer_listen: Annotated[
@@ -109,7 +113,7 @@ class NodeSettings(_Section, frozen=True):
 
 
 class HttpTlsSettings(_Section, frozen=True):
-    """Certificate and key, or neither."""
+    """TLS for the HTTP API. Set both the certificate and the key, or neither."""
 
     cert_file: Annotated[str, _doc("Certificate and chain (PEM) for the host names that clients use. Empty disables TLS.")] = ""
     key_file: Annotated[str, _doc("The certificate's private key (PEM), without a password.")] = ""
@@ -119,6 +123,8 @@ class HttpTlsSettings(_Section, frozen=True):
 
 
 class HttpSettings(_Section, frozen=True):
+    """The settings of the HTTP API's listener."""
+
     host: Annotated[str, _doc("Address to listen on. A non-loopback address requires auth.mode token, and tls or behind_proxy.")] = (
         "127.0.0.1"
     )
@@ -142,12 +148,16 @@ class HttpSettings(_Section, frozen=True):
 
 
 class LimitSettings(_Section, frozen=True):
+    """Configurable limits on requests."""
+
     payload_bytes: Annotated[int, Meta(ge=1, le=limits.PAYLOAD_BYTES_MAX, description="Maximum size of a payload or result, in bytes.")] = (
         limits.PAYLOAD_BYTES_DEFAULT
     )
 
 
 class SchedulerSettings(_Section, frozen=True):
+    """How much the scheduler keeps in memory, and how it runs."""
+
     horizon_s: Annotated[Positive, _doc("How many seconds ahead timers are kept in memory.")] = 300.0
     ready_queue_max: Annotated[
         int, Meta(ge=1_000, description="Maximum due jobs kept in memory per queue and priority. The rest are read from disk when needed.")
@@ -165,7 +175,7 @@ class SchedulerSettings(_Section, frozen=True):
 
 
 class CallbackSettings(_Section, frozen=True):
-    """The processes of a node that make its HTTP callbacks."""
+    """The settings of the executor processes, which send a node's HTTP callbacks."""
 
     max_concurrency: Annotated[
         int, Meta(ge=10, le=100_000, description="Maximum concurrent HTTP callbacks on this node. Each uses an open file.")
@@ -189,10 +199,14 @@ class CallbackSettings(_Section, frozen=True):
 
 
 class FeedSettings(_Section, frozen=True):
+    """The retention of the event feed."""
+
     keep_s: Annotated[int, Meta(ge=3_600, le=604_800, description="Seconds that events are kept for feed consumers and sinks.")] = 86_400
 
 
 class StoreSettings(_Section, frozen=True):
+    """The choice of storage engine and its tuning."""
+
     kind: Annotated[
         Literal["rocksdb", "memory"], _doc("rocksdb stores data in node.data_dir. memory loses it at exit, and is meant for tests.")
     ] = "rocksdb"
@@ -216,6 +230,8 @@ class StoreSettings(_Section, frozen=True):
 
 
 class BlobSettings(_Section, frozen=True):
+    """Where blobs (large payloads) are stored."""
+
     url: Annotated[
         str,
         _doc(
@@ -226,12 +242,16 @@ class BlobSettings(_Section, frozen=True):
 
 
 class ArchiveSettings(_Section, frozen=True):
+    """Where finished jobs are archived."""
+
     url: Annotated[
         str, _doc("Where to archive finished jobs before deleting them, in the same forms as blobs.url. Empty disables the archive.")
     ] = ""
 
 
 class ClockSettings(_Section, frozen=True):
+    """The choice between the real clock and a virtual one for tests."""
+
     kind: Annotated[Literal["real", "virtual"], _doc("A virtual clock moves only through /v1/clock:advance, and is meant for tests.")] = (
         "real"
     )
@@ -242,11 +262,15 @@ class ClockSettings(_Section, frozen=True):
 
 
 class LoggingSettings(_Section, frozen=True):
+    """The level and format of logs."""
+
     level: Annotated[Literal["debug", "info", "warning", "error"], _doc("The lowest severity to log.")] = "info"
     format: Annotated[Literal["text", "json"], _doc("text for people, json for log collectors.")] = "text"
 
 
 class AuthSettings(_Section, frozen=True):
+    """How API requests are authenticated."""
+
     mode: Annotated[Literal["none", "token"], _doc("With none, every request has full access and the node listens only on loopback.")] = (
         "none"
     )
@@ -254,6 +278,8 @@ class AuthSettings(_Section, frozen=True):
 
 
 class Settings(_Section, frozen=True):
+    """All settings of a node, with one field per section of the settings file."""
+
     cluster: ClusterSettings = ClusterSettings()
     node: NodeSettings = NodeSettings()
     http: HttpSettings = HttpSettings()
@@ -269,23 +295,23 @@ class Settings(_Section, frozen=True):
     auth: AuthSettings = AuthSettings()
 
 
-# What is compared when two nodes meet (cluster/transport/handshake.py). Files are each node's own.
+# Nodes compare the `_SHARED` settings in their handshake (`cluster/transport/handshake.py`), except those in `_OWN`, such as file paths.
 _SHARED = ("cluster.", "blobs.", "archive.", "feed.", "limits.", "scheduler.")
 _OWN = ("cluster.format_max", "cluster.secret_file", "cluster.tls.")
 
 
 def shared_settings(settings: Settings) -> dict[str, str]:
-    """What all nodes of a cluster must share, as text by dotted key, in the order of the tree."""
+    """Return the settings that all nodes must agree on, as JSON strings by dotted key, in declaration order."""
     return {name: text for name, text in _texts(settings) if name.startswith(_SHARED) and not name.startswith(_OWN)}
 
 
 def changed_settings(before: Settings, after: Settings) -> list[str]:
-    """Dotted keys of what is not the same, in the order of the tree."""
+    """Return the dotted keys of the settings that differ, in declaration order."""
     return [name for (name, text), (_, other) in zip(_texts(before), _texts(after), strict=True) if text != other]
 
 
 def _texts(value: object, name: str = "") -> Iterator[tuple[str, str]]:
-    """(dotted key, JSON) of all settings."""
+    """Yield (dotted key, JSON value) for every setting."""
     if isinstance(value, msgspec.Struct):
         for field in msgspec.structs.fields(value):
             yield from _texts(getattr(value, field.name), f"{name}.{field.name}" if name else field.name)
@@ -294,30 +320,30 @@ def _texts(value: object, name: str = "") -> Iterator[tuple[str, str]]:
 
 
 def own_address(settings: Settings) -> NodeAddress | None:
-    """How `cluster.nodes` names this node; None where it does not."""
+    """Return this node's entry in `cluster.nodes`, or None if it is not listed."""
     return next((node for node in settings.cluster.nodes if node.id == settings.node.id), None)
 
 
 def peer_listener(settings: Settings) -> str:
-    """The address at which this node listens for the others; empty where it is alone."""
+    """Return the address on which this node listens for peers, or an empty string for a single node."""
     own = own_address(settings)
     return "" if own is None else settings.node.peer_listen or own.peer
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """(host, port) of an `Address`; the brackets of IPv6 fall."""
+    """Split an `Address` into host and port, removing the brackets of an IPv6 address."""
     host, _, port = address.rpartition(":")
     return host.strip("[]"), int(port)
 
 
 def raft_id_of(node_id: str) -> int:
-    """The number that stands for a node in messages, votes and configurations: 64 bits, never 0, the same for ever."""
-    # 0 is "nobody" in votes. One name in 2^64 would hash to it.
+    """Return a node's Raft id, a nonzero 64-bit hash of its name. It is stored and sent to peers, so the hash must never change."""
+    # In votes, 0 means nobody. One name in 2^64 would hash to it.
     return int.from_bytes(hashlib.blake2b(node_id.encode(), digest_size=8, person=b"ws-raft-id").digest(), "big") or 1
 
 
 def raft_ids(node_ids: Iterable[str], *, id_of: Callable[[str], int] = raft_id_of) -> dict[str, int]:
-    """Raft id by node id. Raises ValueError where two names stand for one number: the second name has to change."""
+    """Return the Raft id of each node id. Raise `ValueError` if two names collide, in which case the second must be renamed."""
     ids: dict[str, int] = {}
     names: dict[int, str] = {}
     for name in node_ids:

@@ -1,8 +1,8 @@
-"""JSON with half a surrogate pair in it, as `JSON.stringify("😀".slice(0, 1))` writes it: `"\\ud83d"`.
+"""Decode JSON that contains lone surrogates ("halves" of a pair), such as the `"\\ud83d"` of `JSON.stringify("😀".slice(0, 1))`.
 
-RFC 8259 allows it (8.2), msgspec does not, not even inside a value that it only skips: one such payload would spoil the whole batch or
-page around it. So that such a value is kept byte for byte, the backslash of each half is hidden while the rest is decoded, and put back
-in what is kept as `Raw`. Costs nothing until msgspec has refused a body.
+RFC 8259 (section 8.2) allows them, but msgspec rejects them even inside a value that it only skips, so one such payload would fail its
+whole batch or page. To keep the value byte for byte, the backslash of each lone surrogate is hidden during decoding and then restored in
+the `Raw` values. None of this runs until msgspec has rejected a body.
 """
 
 from __future__ import annotations
@@ -16,32 +16,35 @@ from msgspec.structs import force_setattr
 
 T = TypeVar("T")
 
-# In no UTF-8, and msgspec looks into the UTF-8 only of the strings it makes, not of those it skips. So a half outside of any Raw is
-# refused still.
+# This byte never occurs in UTF-8. msgspec validates only the strings that it decodes, not those that it skips, so a lone surrogate outside
+# a `Raw` is still rejected.
 _HIDDEN: Final = b"\xff"
 _PAIR_OF_BACKSLASHES: Final = b"\xfe\xfe"
 _HIGH: Final = rb"\\u[dD][89abAB][0-9a-fA-F]{2}"
 _LOW: Final = rb"\\u[dD][c-fC-F][0-9a-fA-F]{2}"
-# A first half without a second, or a second without a first. The expression begins with two plain letters, so that the search passes
-# over line breaks and quotes, the most frequent escapes, without a try at each: 32 MiB of them take 0.2 s, not 1.2.
+# Matches a high surrogate without a low one, or the reverse. The pattern starts with two literal characters, so the search quickly skips
+# the most common escapes (newlines and quotes): 32 MiB of them take 0.2 s instead of 1.2 s.
 _HALF: Final = re.compile(rb"\\u(?:(?=[dD][89abAB][0-9a-fA-F]{2}(?!%b))|(?=[dD][c-fC-F][0-9a-fA-F]{2})(?<!%b\\u))" % (_LOW, _HIGH))
 
 
 def hide_halves(body: bytes) -> bytes:
-    """UTF-8 `body` of the same length with no half of a pair left in it that msgspec would see. O(size), without Python code for each."""
+    """Return `body`, at the same length, with its lone surrogates hidden from msgspec. This is linear, with no Python code per match."""
     if b"\\\\" not in body:
         return _HALF.sub(_HIDDEN + b"u", body)
-    # What follows a backslash that was escaped itself is text.
+    # Mask escaped backslashes first, because what follows one is plain text and not an escape.
     return _HALF.sub(_HIDDEN + b"u", body.replace(b"\\\\", _PAIR_OF_BACKSLASHES)).replace(_PAIR_OF_BACKSLASHES, b"\\\\")
 
 
 def decode_with_halves(decode: Callable[[bytes], T], body: bytes) -> T:
-    """What `decode`, of msgspec, makes of UTF-8 `body`; halves of pairs are allowed inside of `Raw`. Raises what it raises."""
+    """Call a msgspec `decode` function on UTF-8 `body`, allowing lone surrogates inside `Raw` values. Its errors propagate."""
     return _shown(decode(hide_halves(body)))  # type: ignore[no-any-return]
 
 
 def _shown(value: Any) -> Any:
-    """`value` with the backslashes back in every Raw; structs are changed in place, frozen or not: nobody has seen them yet."""
+    """Restore the hidden backslashes in every `Raw` within `value`.
+
+    Even frozen structs are changed in place, as they are not yet shared.
+    """
     if isinstance(value, Raw):
         text = bytes(value)
         return Raw(text.replace(_HIDDEN, b"\\")) if _HIDDEN in text else value

@@ -1,4 +1,4 @@
-"""Tokens that callers show, and files of them: one a line, so that a new one can stand beside the old one while callers move."""
+"""Generate API tokens and read token files. A file has one token per line, so that old and new tokens can overlap during rotation."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _TOKEN: Final = re.compile(r"[!-~]{32,256}\Z")
 
 
 def new_token() -> str:
-    """256 random bits."""
+    """Return a new token with 256 random bits."""
     return "wst_" + secrets.token_urlsafe(_SECRET_BYTES)
 
 

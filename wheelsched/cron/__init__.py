@@ -1,25 +1,26 @@
-"""Cron expressions, intervals and time zones: when a schedule runs.
+"""Compute when a schedule runs, from a cron expression and time zone or from an interval.
 
-Pure functions from text, zone and instant to the runs after it, before it and between two; no clock, no chance, nothing awaited.
-It sits above the line only because two nodes may carry different zone data: the leader computes an instant and sends it in the
-command. `Timing` is all of it for one schedule, as a value.
+The functions are pure: they use no clock, randomness or `await`. They are kept out of the state machine only because nodes may have
+different time zone data, so the leader computes each instant and puts it in the command. `Timing` combines everything about one schedule in
+a single value.
 
-The rules are published in `tests/vectors/README.md`. The two that surprise: the first character of a field decides (`*` or not),
-and a schedule is either *interval* (follows real time through a clock change) or *fixed-time* (once for every reading of the
-calendar, also for those the clock shows twice or never).
+The rules are published in `tests/vectors/README.md`. Two may surprise. Whether a field counts as unrestricted depends only on whether its
+first character is `*`. And an expression is either *interval*, following elapsed time through a DST change, or *fixed-time*, running once
+for each matching local time, even one that occurs twice or is skipped.
 
-Promises. `never_back`: `next_after(t) > t`. `none_skipped`, `none_invented`: exactly the instants of the rules, whatever the
-instant asked from, in either direction, and as many as counted. `same_everywhere`: an answer depends on the arguments and the
-version of the zone data alone, never on the machine's zone files. Bounded: a schedule that runs once in forty years costs less than
-a millisecond, and so does counting the runs of a decade.
+Guarantees:
+- `never_back`: `next_after(t) > t`.
+- `none_skipped`, `none_invented`: searching forwards, searching backwards and counting give exactly the instants that the rules define,
+from any starting point.
+- `same_everywhere`: a result depends only on the arguments and the version of the zone data, never on the machine's zone files.
+- Finding a run that occurs once in forty years takes under a millisecond, and so does counting a decade of runs.
 
-Decided: our own instead of croniter, see `docs/decisions/0008-cron-of-our-own.md`. A zone is two sorted tuples, when the offset
-changes and to what, over one turn of the Gregorian calendar (400 years, a whole number of weeks); later instants are folded
-back by whole turns, so there is no last year.
+`docs/decisions/0008-cron-of-our-own.md` explains why croniter is not used. A zone is stored as sorted tuples of transitions and offsets
+that cover one 400-year Gregorian cycle, which is a whole number of weeks. Later instants are shifted back by whole cycles, so there is no
+last year.
 
-Read `instants.py` first (the two kinds, ten lines each), then `counting.py`, `calendar.py` (which readings match), `expression.py`
-and `fields.py` (the grammar), `translation.py` (other dialects),
-`zones.py` and `tzif.py` (the zone data); `timing.py` and `every.py` are what their names say.
+Read `instants.py` first, then `counting.py` and `matching.py`. `expression.py` and `fields.py` have the grammar, `translation.py` other
+dialects, `zones.py` and `tzif.py` the zone data, and `every.py` intervals. `importers/` converts other schedulers' schedules.
 """
 
 from wheelsched.cron.advice import warnings

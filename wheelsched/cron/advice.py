@@ -1,4 +1,4 @@
-"""What a person may want to know about a schedule before it surprises them: sentences for the `warnings` of an answer."""
+"""Build the `warnings` of a schedule: sentences about behaviour that may surprise its author."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def _on_change(expression: CronExpression, zone: Zone, change: Transition) -> It
 
 
 def _goes_on_evenly(expression: CronExpression, shift_minutes: int) -> bool:
-    """An interval through all hours keeps its rhythm over a change of whole hours: nothing anybody would notice."""
+    """Return whether a DST shift leaves the spacing of runs unchanged, as a whole-hour shift does for an interval that runs every hour."""
     return expression.kind is RunKind.INTERVAL and expression.hours == _HOURS_ALL and shift_minutes % 60 == 0
 
 

@@ -1,7 +1,7 @@
-"""Which readings of a wall clock match an expression, in plain integers.
+"""Gregorian calendar arithmetic on plain integers.
 
-A *reading* is what a clock on the wall shows, counted in minutes since it would have shown 1970-01-01 00:00. It is not an
-instant: a clock may show one twice or never. Days are counted from 1970-01-01, weekdays from Sunday = 0.
+A *reading* is a local wall-clock time, in minutes since the clock would have shown 1970-01-01 00:00. It is not an instant, because DST can
+repeat or skip a reading. Days count from 1970-01-01, and weekdays from Sunday = 0.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ DAY_MINUTES: Final = 1_440
 # The Gregorian calendar repeats after 400 years, weekdays included: 146,097 days are 20,871 weeks.
 CYCLE_YEARS: Final = 400
 CYCLE_DAYS: Final = 146_097
-# No date test that can be met waits longer: a leap day on a given weekday comes after 40 years at most (2088 to 2128).
+# The longest gap between two matching dates: a leap day on a given weekday recurs within 40 years (2088 to 2128).
 YEARS_MAX: Final = 41
 LENGTHS: Final = (28, 29, 30, 31)
 
@@ -37,23 +37,23 @@ def month_length(year: int, month: int) -> int:
 
 
 def days_before_month(year: int, month: int) -> int:
-    """Days of the year before the first of the month."""
+    """Return the number of days in the year before the first of `month`."""
     return DAYS_BEFORE_MONTH[is_leap(year)][month - 1]
 
 
 def days_before_year(year: int) -> int:
-    """Days from 1970-01-01 to the first of January."""
+    """Return the number of days from 1970-01-01 to January 1 of `year`."""
     past = year - 1
     return past * 365 + past // 4 - past // 100 + past // 400 + 1 - EPOCH_ORDINAL
 
 
 def mask_index(length: int, first_weekday: int) -> int:
-    """Place in `CronExpression.days` of the months with that many days whose first is that weekday."""
+    """Return the index in `CronExpression.days` for months that have `length` days and start on `first_weekday`."""
     return (length - 28) * 7 + first_weekday
 
 
 def text_of(reading: int) -> str:
-    """`2026-03-08 02:30`."""
+    """Format a reading like `2026-03-08 02:30`."""
     day, minute_of_day = divmod(reading, DAY_MINUTES)
     hour, minute = divmod(minute_of_day, 60)
     return f"{date.fromordinal(day + EPOCH_ORDINAL).isoformat()} {hour:02}:{minute:02}"

@@ -1,13 +1,12 @@
-"""How many runs there are between two instants, without looking at each.
+"""Count the runs between two instants without enumerating them.
 
-What the calendar names between the readings at either end is a product: matching dates times matching minutes of a day. The
-clock changes in between are what is wrong with it, and each is mended by itself:
+Ignoring DST, the count is a product: matching dates times matching minutes per day. Each transition in the range then needs a correction:
 
-* fixed-time: the readings that one jump left out, and the one shown at its end, are one run.
-* interval: the readings that a jump left out are no runs; those of a repeated hour are runs once more.
+- Fixed-time: the readings skipped by one gap, and the reading at its end, are a single run.
+- Interval: skipped readings do not run, and readings in a repeated hour run twice.
 
-So the cost grows with the years and clock changes between the two, never with the runs; and not beyond 400 years, for then
-everything repeats.
+The cost grows with the years and transitions in the range, not with the runs. It stops growing at 400 years, after which everything
+repeats.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from wheelsched.cron.zones import CYCLE_S, Zone
 
 
 def count_between(expression: CronExpression, zone: Zone, from_ms: int, to_ms: int) -> int:
-    """How many runs there are with `from_ms <= run < to_ms`, of those since 1970. A year takes some ten microseconds."""
+    """Count the runs since 1970 with `from_ms <= run < to_ms`. A range of one year takes some tens of microseconds."""
     from_s, to_s = max(-(-from_ms // 1000), 0), -(-to_ms // 1000)
     if to_s <= from_s:
         return 0

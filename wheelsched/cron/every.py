@@ -1,10 +1,10 @@
-"""Elapsed time: the instants `anchor_ms + k * every_ms`, k = 0, 1, 2, ..., whatever any clock on a wall does. All of it O(1)."""
+"""Runs at a fixed interval: the instants `anchor_ms + k * every_ms` for k = 0, 1, 2, ..., regardless of DST. Each function is O(1)."""
 
 from __future__ import annotations
 
 
 def next_every(every_ms: int, anchor_ms: int, after_ms: int) -> int:
-    """The first of them strictly later than `after_ms`."""
+    """Return the first run strictly after `after_ms`."""
     assert every_ms > 0
     if after_ms < anchor_ms:
         return anchor_ms
@@ -12,7 +12,7 @@ def next_every(every_ms: int, anchor_ms: int, after_ms: int) -> int:
 
 
 def last_every(every_ms: int, anchor_ms: int, before_ms: int) -> int | None:
-    """The last of them strictly earlier than `before_ms`; None up to the anchor."""
+    """Return the last run strictly before `before_ms`, or None if `before_ms` is not after the anchor."""
     assert every_ms > 0
     if before_ms <= anchor_ms:
         return None
@@ -20,7 +20,7 @@ def last_every(every_ms: int, anchor_ms: int, before_ms: int) -> int | None:
 
 
 def count_every(every_ms: int, anchor_ms: int, from_ms: int, to_ms: int) -> int:
-    """How many of them there are with `from_ms <= run < to_ms`."""
+    """Count the runs with `from_ms <= run < to_ms`."""
     assert every_ms > 0
     from_ms = max(from_ms, anchor_ms)
     if to_ms <= from_ms:

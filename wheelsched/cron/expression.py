@@ -1,4 +1,4 @@
-"""Cron expressions: strict text to a frozen `CronExpression` (`tests/vectors/README.md`, "Expressions that are accepted")."""
+"""Parse a cron expression strictly into a `CronExpression`. The grammar is in `tests/vectors/README.md`."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ MACROS: Final = {
     "@hourly": "0 * * * *",
 }
 _TOKEN: Final = re.compile(r"[^ \t]+")
-# Every one of them comes with each of the seven first weekdays, within 400 years.
+# The possible lengths of each month. Within 400 years, each length occurs with all seven starting weekdays.
 _LENGTHS_OF: Final = {month: (28, 29) if month == 2 else (30,) if month in (4, 6, 9, 11) else (31,) for month in range(1, 13)}
 
 
 class RunKind(Enum):
-    """Decided by the text: *interval* if the minute or the hour field begins with `*`."""
+    """How an expression behaves at a DST change. It is `INTERVAL` if the minute or hour field begins with `*`."""
 
     INTERVAL = "interval"
     FIXED_TIME = "fixed-time"
@@ -37,10 +37,11 @@ class RunKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class CronExpression:
-    """What an expression allows. Made by `parse`.
+    """A parsed cron expression, created by `parse`.
 
-    `minutes` and `hours` have bit n set for value n. `days[mask_index(length, first weekday)]` has bit n set if day n of such a
-    month matches, both day fields taken together. `resolved` is the five fields with macros expanded and H replaced, for people.
+    `minutes` and `hours` have bit n set if the value n matches.
+    `days[mask_index(length, first_weekday)]` has bit n set if day n of such a month matches both day fields combined.
+    `resolved` is the five fields for display, with macros expanded and H replaced.
     """
 
     text: str
@@ -50,16 +51,16 @@ class CronExpression:
     hours: int = field(repr=False)
     months: tuple[int, ...] = field(repr=False)
     days: tuple[int, ...] = field(repr=False)
-    first_time: int = field(repr=False)  # minute of the day of a matching date's first reading
-    last_time: int = field(repr=False)  # and of its last
-    day_readings: int = field(repr=False)  # how many it has
+    first_time: int = field(repr=False)  # the first matching minute of a day
+    last_time: int = field(repr=False)  # the last matching minute of a day
+    day_readings: int = field(repr=False)  # the number of matching minutes in a day
     hashed_minute: bool = field(repr=False)
 
 
 def parse(text: str, *, name: str | None = None) -> CronExpression:
-    """The meaning of an expression; `name`, the schedule's, is needed only for H.
+    """Parse an expression in linear time. `name` is the schedule's name, which is needed only for H.
 
-    Raises InvalidSchedule, which names field, value, range and column, and says what to write instead. O(length).
+    Raise `InvalidSchedule` with the field, value, allowed range and column, and what to write instead.
     """
     if len(text) > EXPRESSION_LENGTH_MAX:
         fault(f"the expression has {len(text)} characters, the maximum is {EXPRESSION_LENGTH_MAX}", EXPRESSION_LENGTH_MAX + 1)
@@ -119,7 +120,7 @@ def _build(text: str, sets: list[FieldSet]) -> CronExpression:
     )
 
 
-@lru_cache(maxsize=4_096)  # all there can be; the tuples are shared
+@lru_cache(maxsize=4_096)  # covers every possible mask, so that expressions share their tuples
 def _months(mask: int) -> tuple[int, ...]:
     return tuple(month for month in range(1, 13) if mask >> month & 1)
 
@@ -149,7 +150,7 @@ def _expand_macro(tokens: list[tuple[str, int]]) -> str:
 
 
 def _check_count(tokens: list[tuple[str, int]]) -> None:
-    """Exactly five fields; and what else is found in crontabs is recognised, so that the message says what to do with it."""
+    """Raise unless there are exactly five fields. Other crontab syntax is recognised, so that the error can say what to do with it."""
     first, column = tokens[0]
     if first[0] in "'\"`":
         fault("the expression begins with a quote; remove the quotes", column)

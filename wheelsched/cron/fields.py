@@ -1,6 +1,6 @@
-"""One field of a cron expression: text to values, and every way of getting it wrong (rules 5 to 11 and "Hashed fields").
+"""Parse one field of a cron expression, with a specific error for each kind of mistake.
 
-Columns count from 1 in the text as it was sent.
+This implements rules 5 to 11 and "Hashed fields" of `tests/vectors/README.md`. Columns count from 1 in the original text.
 """
 
 from __future__ import annotations
@@ -30,10 +30,13 @@ _WEEKDAYS: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """`low` to `high` are the values; `*` and `N/S` end at `star_high`, `H` alone at `hash_high`."""
+    """The definition of one of the five cron fields.
+
+    Its values range from `low` to `high`. `*` and `N/S` stop at `star_high`, and a bare `H` stops at `hash_high`.
+    """
 
     name: str
-    person: bytes  # makes the hash of each field its own; part of what is promised never to change
+    person: bytes  # makes H hash differently in each field; changing it would move existing schedules
     low: int
     high: int
     star_high: int
@@ -50,6 +53,8 @@ FIELDS: Final = (MINUTE, HOUR, DAY, MONTH, WEEKDAY)
 
 
 class Rule(Enum):
+    """The kinds of `DayRule`. Each value is the rule's cron syntax."""
+
     BEFORE_LAST = "L-n"
     NEAREST_WEEKDAY = "nW"
     LAST_WEEKDAY = "LW"
@@ -59,14 +64,14 @@ class Rule(Enum):
 
 @dataclass(frozen=True, slots=True)
 class DayRule:
-    """A day that depends on the month. `number` is n or w, `nth` is k."""
+    """A day that depends on the month, such as its last Friday. `number` is the n or w of the rule's syntax, and `nth` is the k."""
 
     rule: Rule
     number: int = 0
     nth: int = 0
 
     def day(self, length: int, first_weekday: int) -> int:
-        """The day of a month of that length whose first is that weekday; 0 if it has none."""
+        """Return the rule's day in a month that has `length` days and starts on `first_weekday`, or 0 if there is none."""
 
         def weekday(day: int) -> int:
             return (first_weekday + day - 1) % 7
@@ -92,7 +97,11 @@ class DayRule:
 
 @dataclass(frozen=True, slots=True)
 class FieldSet:
-    """What a field allows. Bit n of `mask` is value n (7 as a weekday is 0); `rules` add to it; `resolved` is the text without H."""
+    """The values that one parsed field matches.
+
+    Bit n of `mask` is set for the value n, with weekday 7 stored as 0. `rules` match additional days. `resolved` is the text with H
+    replaced.
+    """
 
     written: str
     resolved: str
@@ -106,12 +115,12 @@ class FieldSet:
 
 
 def day_masks(days: FieldSet, weekdays: FieldSet) -> tuple[int, ...]:
-    """Which days match, bit n for day n, of each of the 28 kinds of month (`calendar.mask_index`); empty masks included."""
+    """Return a bit mask of the matching days for each of the 28 kinds of month (`calendar.mask_index`), including empty masks."""
     both = days.begins_with_star or weekdays.begins_with_star
     return _day_masks(days.mask, days.rules, weekdays.mask, weekdays.rules, both)
 
 
-# A million schedules have a few hundred different pairs of day fields: they share the tuples, and parsing stays cheap.
+# A million schedules have only a few hundred distinct pairs of day fields, so caching shares the tuples and keeps parsing cheap.
 @lru_cache(maxsize=4_096)
 def _day_masks(days: int, day_rules: tuple[DayRule, ...], weekdays: int, weekday_rules: tuple[DayRule, ...], both: bool) -> tuple[int, ...]:
     masks = [0] * (len(LENGTHS) * 7)
@@ -123,13 +132,13 @@ def _day_masks(days: int, day_rules: tuple[DayRule, ...], weekdays: int, weekday
             by_weekday = sum(1 << day for day in range(1, length + 1) if weekdays >> (first + day - 1) % 7 & 1)
             for rule in weekday_rules:
                 by_weekday |= 1 << rule.day(length, first)
-            # Bit 0 is where rules without a day in this month have put theirs.
+            # Clear bit 0, which is set by rules that have no day in this month.
             masks[mask_index(length, first)] = (by_day & by_weekday if both else by_day | by_weekday) & ~1
     return tuple(masks)
 
 
 def parse_field(field: Field, text: str, column: int, name: str | None) -> FieldSet:
-    """The values of one field. `name` is what H is hashed from. InvalidSchedule naming field, value, range and column."""
+    """Parse one field. H is hashed from `name`. Raise `InvalidSchedule` with the field, value, allowed range and column."""
     if text.startswith("H") and (hashed := _HASHED.fullmatch(text)):
         resolved, mask = _hashed(field, hashed, column, name)
         return FieldSet(text, resolved, column, mask)
@@ -171,7 +180,7 @@ def _item_values(field: Field, item: str, column: int) -> range:
             _backwards(field, base, first, last, column, step)
     elif slash:
         last = field.star_high
-        if first > last:  # 7/S
+        if first > last:  # only weekday 7 with a step gets here
             fault(f"{field.name} {shown(item)} runs from {first} to {last}; write 0/{step_text} to count from Sunday", column)
     else:
         last = first
@@ -212,7 +221,7 @@ def _backwards(field: Field, base: str, first: int, last: int, column: int, step
 
 
 def _not_a_value(field: Field, text: str, item: str) -> str:
-    """What is wrong with `text` where a value was expected, and what to write."""
+    """Explain why `text` is not a valid value, and what to write instead."""
     what = f"{shown(text)} is not a valid value" if text == item else f"{shown(text)} in {shown(item)} is not a valid value"
     names = list(field.names)
     allowed = f"{field.low}-{field.high} or {names[0]}..{names[-1]}" if names else f"{field.low}-{field.high}"
@@ -220,7 +229,7 @@ def _not_a_value(field: Field, text: str, item: str) -> str:
 
 
 def _advice(field: Field, text: str, item: str) -> str:
-    """What to write instead, by what the text seems to have meant. Both in upper case."""
+    """Guess what was meant, and suggest what to write instead. `text` and `item` must be in upper case."""
     if "?" in item:
         return "'?' is Quartz syntax: write *"
     if "~" in item:
@@ -259,7 +268,7 @@ def _rule_advice(field: Field, item: str) -> str:
 
 
 def _day_rule(field: Field, item: str, column: int) -> DayRule | None:
-    """The rule an item stands for; None if it is an ordinary one."""
+    """Parse an item that uses L, W or #. Return None for any other item."""
     if field is DAY and (found := _DAY_RULES.fullmatch(item)):
         if found["last_weekday"]:
             return DayRule(Rule.LAST_WEEKDAY)
@@ -283,7 +292,7 @@ def _within(field: Field, item: str, value: int, low: int, high: int, column: in
 
 
 def _hashed(field: Field, found: re.Match[str], column: int, name: str | None) -> tuple[str, int]:
-    """(the field without H, its mask). The digest is uniform over 2^128, so its remainder is as good as uniform."""
+    """Resolve an H field to its plain text and its mask. The digest has 128 bits, so taking a remainder adds no noticeable bias."""
     item = found.group()
     if name is None:
         fault(f"{field.name} {shown(item)} is hashed from the schedule's name, which is missing; provide a name", column)
@@ -300,7 +309,7 @@ def _hashed(field: Field, found: re.Match[str], column: int, name: str | None) -
         return str(value), _mask(field, range(value, value + 1))
     step = _step(field, found["step"], column + found.start("step"))
     if found["low"] is None:
-        # Every value counts, but the first lies where each month has it and the field is never left empty by a large step.
+        # The steps cover the whole range. The first value stays within `hash_high`, so every month has it and a large step still matches.
         high = field.star_high
     first = low + int.from_bytes(digest, "big") % min(step, offset_max + 1)
     resolved = f"{first}-{high}/{step}" if first + step <= high else str(first)
@@ -308,7 +317,7 @@ def _hashed(field: Field, found: re.Match[str], column: int, name: str | None) -
 
 
 def shown(text: str) -> str:
-    """The caller's text in quotes, ASCII, cut."""
+    """Quote the caller's text for an error message, escaped to ASCII and truncated."""
     return ascii(text) if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]!a}..."
 
 

@@ -1,16 +1,16 @@
-"""The instants at which a schedule runs: UTC Unix milliseconds in, UTC Unix milliseconds out.
+"""Find the instants at which a cron expression runs in a time zone. Arguments and results are Unix milliseconds.
 
-Two kinds (`tests/vectors/README.md`, "Which instants"), and for each one search:
+A *reading* is a local wall-clock time (`calendar.py`). Each kind of expression (`tests/vectors/README.md`, "Which instants") has its own
+search:
 
-* fixed-time: every reading of the calendar leads to one instant, the first at which the clock shows it or has jumped over it.
-  That instant never falls as the reading grows. So: the lowest reading that leads beyond `after`, the next one that matches,
-  and back to UTC. One search of the calendar, however many clock changes lie between. Backwards the same: the readings below
-  that one are those that lead no further, and the last of them that matches is the last run.
-* interval: between two clock changes the clock is UTC plus a constant, so a search of the calendar settles a whole segment;
-  and what was found empty stays empty, so a segment that shows nothing new costs a comparison.
+- Fixed-time: each reading maps to the first instant at which the clock shows it or has jumped past it. This mapping is monotonic. So take
+the lowest reading that maps beyond the starting instant, find the next matching reading, and convert that to UTC. It takes one calendar
+search, however many transitions lie between. Going backwards, the last match below that lowest reading is the previous run.
+- Interval: between two transitions, local time is UTC plus a constant, so one calendar search covers a whole segment. Readings already
+known not to match are remembered, so a segment with no new readings costs one comparison.
 
-Runs are counted, not enumerated (`counting.py`). All of them, forwards, backwards and counted, are one set of instants: those
-since 1970. It may be empty, or end: `*/15 2 * 3 SUN#2` in New York names nothing but times that its clock has skipped since 2007.
+These searches and `counting.py` all agree on one set of instants since 1970. The set may be empty or finite: in New York, `*/15 2 * 3
+SUN#2` has matched only skipped times since 2007.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from wheelsched.cron.expression import CronExpression, RunKind
 from wheelsched.cron.matching import next_reading, previous_reading
 from wheelsched.cron.zones import CYCLE_S, Zone
 
-# How many runs one call lists at most; 100 is what an answer of the API shows.
+# The most runs that one call lists, which is also the most that an API response shows.
 LIST_MAX: Final = 100
-# A search backwards from a folded instant must not reach the years before the cycle, whose clock changes are others.
+# The margin that keeps a backward search from a folded instant out of the years before the cycle, whose transitions differ.
 _LOOK_BACK_S: Final = (YEARS_MAX + 1) * 366 * 86_400
 
 
 def next_after(expression: CronExpression, zone: Zone, after_ms: int) -> int | None:
-    """The first run strictly later than `after_ms`, which is 1970 or later. Well under a millisecond.
+    """Return the first run strictly after `after_ms`, which must not be before 1970. This takes well under a millisecond.
 
-    None if there is none and never will be: then every date that comes has been looked at, in a few milliseconds.
+    Return None if there will never be another run. Proving that means checking every future date, which takes a few milliseconds.
     """
     after_s = after_ms // 1000
     folded_s = zone.fold(after_s)
@@ -49,7 +49,7 @@ def next_after(expression: CronExpression, zone: Zone, after_ms: int) -> int | N
 
 
 def last_before(expression: CronExpression, zone: Zone, before_ms: int) -> int | None:
-    """The last run strictly earlier than `before_ms`, None if there is none since 1970. Costs what `next_after` costs."""
+    """Return the last run strictly before `before_ms`, or None if there was none since 1970. The cost is that of `next_after`."""
     until_s = -(-before_ms // 1000) - 1
     if until_s < 0:
         return None
@@ -66,7 +66,7 @@ def last_before(expression: CronExpression, zone: Zone, before_ms: int) -> int |
 
 
 def upcoming(expression: CronExpression, zone: Zone, after_ms: int, count: int) -> list[int]:
-    """The next `count` runs after `after_ms`, ascending; fewer if there are no more."""
+    """Return up to `count` runs after `after_ms`, in ascending order."""
     runs: list[int] = []
     for _ in range(count):
         at_ms = next_after(expression, zone, after_ms)
@@ -78,7 +78,7 @@ def upcoming(expression: CronExpression, zone: Zone, after_ms: int, count: int) 
 
 
 def last_few(expression: CronExpression, zone: Zone, before_ms: int, count: int) -> list[int]:
-    """The last `count` runs before `before_ms`, at most `LIST_MAX`, ascending; fewer if there are no more since 1970."""
+    """Return up to `count` of the latest runs before `before_ms`, in ascending order. `count` may not exceed `LIST_MAX`."""
     assert 0 <= count <= LIST_MAX
     runs: list[int] = []
     for _ in range(count):
@@ -92,7 +92,7 @@ def last_few(expression: CronExpression, zone: Zone, before_ms: int, count: int)
 
 
 def between(expression: CronExpression, zone: Zone, from_ms: int, to_ms: int) -> Iterator[int]:
-    """The runs with `from_ms <= run < to_ms`, one by one: the caller sets the limit."""
+    """Yield the runs with `from_ms <= run < to_ms`. The caller must limit how many it takes."""
     at_ms = next_after(expression, zone, from_ms - 1)
     while at_ms is not None and at_ms < to_ms:
         yield at_ms
@@ -100,17 +100,17 @@ def between(expression: CronExpression, zone: Zone, from_ms: int, to_ms: int) ->
 
 
 def nominal_reading(expression: CronExpression, zone: Zone, at_ms: int) -> str:
-    """What the wall clock should show at the run `at_ms`: `2026-03-08 02:30`, also on the day it jumps from 02:00 to 03:00.
+    """Return the local time that the run at `at_ms` was scheduled for, such as `2026-03-08 02:30`, even if DST skipped that time.
 
-    Where several missing readings became one run it is the first of them, unless the clock then shows one that matches as well:
-    `0 2,3 * * *` runs at 03:00 that day as on any other.
+    If several skipped times were merged into one run, return the first, unless the actual local time matches too. For example, `0 2,3 * *
+    *` is reported as 03:00 on that day.
     """
     jumped = jumped_reading(expression, zone, at_ms)
     return text_of((at_ms // 1000 + zone.offset_s(at_ms // 1000)) // 60 if jumped is None else jumped)
 
 
 def jumped_reading(expression: CronExpression, zone: Zone, at_ms: int) -> int | None:
-    """The reading that the clock jumped over and that the run `at_ms` stands for; None if it shows a matching one."""
+    """Return the skipped reading that the run at `at_ms` replaces, or None if the run's actual local time matches."""
     at_s = at_ms // 1000
     reading = (at_s + zone.offset_s(at_s)) // 60
     if expression.kind is RunKind.INTERVAL or next_reading(expression, reading) == reading:
@@ -121,9 +121,9 @@ def jumped_reading(expression: CronExpression, zone: Zone, at_ms: int) -> int | 
 
 
 def reading_beyond(zone: Zone, at_s: int) -> int:
-    """The lowest reading that leads to a later instant than `at_s`, for a fixed-time schedule."""
+    """Return the lowest reading that a fixed-time schedule maps to an instant after `at_s`."""
     index = bisect_right(zone.starts_s, at_s) - 1
-    # What the clock has shown or jumped over by now: in a repeated hour the readings up to its end.
+    # Skip every reading that the clock has shown or jumped past. During a repeated hour, that is the whole hour.
     reading_s = at_s + zone.offsets_s[index] + 1
     if index and zone.shown_s[index - 1] > reading_s:
         reading_s = zone.shown_s[index - 1]
@@ -131,14 +131,14 @@ def reading_beyond(zone: Zone, at_s: int) -> int:
 
 
 def instant_of(zone: Zone, reading: int) -> int:
-    """The first instant at which the clock shows the reading, or the end of the jump that left it out."""
+    """Return the first instant at which the clock shows `reading`, or the end of the gap if it is skipped."""
     reading_s = reading * 60
     index = bisect_right(zone.shown_s, reading_s)
     return max(reading_s - zone.offsets_s[index], zone.starts_s[index])
 
 
 def _next_interval(expression: CronExpression, zone: Zone, after_s: int) -> int | None:
-    """From where the clock repeats itself, one turn without a run means there is none."""
+    """Return an interval schedule's next run. The zone repeats every 400 years, so a whole cycle without a run means there is none."""
     end_s = zone.cycle_from_s + CYCLE_S
     found_s = _first_shown(expression, zone, after_s + 1, end_s)
     if found_s is None:
@@ -148,9 +148,9 @@ def _next_interval(expression: CronExpression, zone: Zone, after_s: int) -> int 
 
 
 def _first_shown(expression: CronExpression, zone: Zone, from_s: int, to_s: int) -> int | None:
-    """The first instant in [from_s, to_s) at which the clock shows a matching reading."""
+    """Return the first instant in [from_s, to_s) at which the clock shows a matching reading."""
     index = bisect_right(zone.starts_s, from_s) - 1
-    empty_from_s, found_s = 1, 0  # readings in [empty_from_s, found_s) do not match; none known yet
+    empty_from_s, found_s = 1, 0  # readings in [empty_from_s, found_s) are known not to match; initially empty
     while from_s < to_s:
         offset_s = zone.offsets_s[index]
         reading_s = from_s + offset_s
@@ -165,7 +165,7 @@ def _first_shown(expression: CronExpression, zone: Zone, from_s: int, to_s: int)
 
 
 def _last_interval(expression: CronExpression, zone: Zone, until_s: int) -> int | None:
-    """Turn by turn, for the tuples hold one; so nearly always the first look finds it."""
+    """Return an interval schedule's last run up to `until_s`, searching one 400-year cycle at a time. The first almost always has it."""
     folded_s = zone.fold(until_s)
     while True:
         from_s = zone.cycle_from_s if folded_s else 0
@@ -179,9 +179,9 @@ def _last_interval(expression: CronExpression, zone: Zone, until_s: int) -> int 
 
 
 def _last_shown(expression: CronExpression, zone: Zone, from_s: int, until_s: int) -> int | None:
-    """The last instant in [from_s, until_s] at which the clock shows a matching reading."""
+    """Return the last instant in [from_s, until_s] at which the clock shows a matching reading."""
     index = bisect_right(zone.starts_s, until_s) - 1
-    found_s, empty_until_s = 1, 0  # readings in (found_s, empty_until_s] do not match; none known yet
+    found_s, empty_until_s = 1, 0  # readings in (found_s, empty_until_s] are known not to match; initially empty
     while until_s >= from_s:
         offset_s = zone.offsets_s[index]
         reading_s = until_s + offset_s

@@ -22,7 +22,7 @@ from wheelsched.cron.expression import CronExpression
 
 
 def next_reading(expression: CronExpression, reading: int) -> int:
-    """The first matching reading at or after `reading`. O(years until it matches): `YEARS_MAX` at most, 12 steps each."""
+    """Return the first matching reading at or after `reading`. This takes 12 steps per year searched, for at most `YEARS_MAX` years."""
     day, minute_of_day = divmod(reading, DAY_MINUTES)
     today = date.fromordinal(day + EPOCH_ORDINAL)
     year, month, day_of_month = today.year, today.month, today.day
@@ -43,7 +43,7 @@ def next_reading(expression: CronExpression, reading: int) -> int:
 
 
 def previous_reading(expression: CronExpression, reading: int) -> int:
-    """The last matching reading at or before `reading`. O(years since it matched), as `next_reading`."""
+    """Return the last matching reading at or before `reading`. The cost is that of `next_reading`."""
     day, minute_of_day = divmod(reading, DAY_MINUTES)
     today = date.fromordinal(day + EPOCH_ORDINAL)
     year, month, day_of_month = today.year, today.month, today.day
@@ -64,9 +64,9 @@ def previous_reading(expression: CronExpression, reading: int) -> int:
 
 
 def count_readings(expression: CronExpression, low: int, high: int) -> int:
-    """How many matching readings there are from `low` to before `high`; minus as many if `high` is the lower one.
+    """Count the matching readings in [low, high). If `high` is below `low`, the count is negative.
 
-    So stretches add up whichever way the clock went: to c by way of b is what it is straight. O(years between).
+    Counts of adjacent ranges therefore add up even if the clock was set back between them. The cost is linear in the years covered.
     """
     low_day, low_minute = divmod(low, DAY_MINUTES)
     high_day, high_minute = divmod(high, DAY_MINUTES)
@@ -86,7 +86,7 @@ def count_readings(expression: CronExpression, low: int, high: int) -> int:
 
 
 def _locate_day(expression: CronExpression, day: int) -> tuple[int, int, int]:
-    """(its year, how many days of that year match before it, 1 if it does itself)."""
+    """Return a day's year, the number of matching days before it in that year, and 1 if the day itself matches or else 0."""
     today = date.fromordinal(day + EPOCH_ORDINAL)
     year, month, day_of_month = today.year, today.month, today.day
     leap = is_leap(year)
@@ -103,7 +103,10 @@ def _locate_day(expression: CronExpression, day: int) -> tuple[int, int, int]:
 
 
 def _days_in_years(expression: CronExpression, first: int, end: int) -> int:
-    """How many dates of those whole years match. Years with as many days that begin alike are alike: there are 14 kinds."""
+    """Count the matching dates in the years [first, end).
+
+    Years with the same length and first weekday are identical, so only 14 are computed.
+    """
     known: dict[int, int] = {}
     total = 0
     for year in range(first, end):
@@ -120,7 +123,7 @@ def _days_in_years(expression: CronExpression, first: int, end: int) -> int:
 
 
 def _times_before(expression: CronExpression, minute_of_day: int) -> int:
-    """How many matching minutes of a day come before the given one."""
+    """Count the matching minutes of a day before `minute_of_day`."""
     hour, minute = divmod(minute_of_day, 60)
     count = (expression.hours & ((1 << hour) - 1)).bit_count() * expression.minutes.bit_count()
     if expression.hours >> hour & 1:
@@ -129,7 +132,7 @@ def _times_before(expression: CronExpression, minute_of_day: int) -> int:
 
 
 def _next_time(expression: CronExpression, minute_of_day: int) -> int:
-    """The first matching minute of the day at or after the given one; -1 if the day is over."""
+    """Return the first matching minute of the day at or after `minute_of_day`, or -1 if there is none."""
     hour, minute = divmod(minute_of_day, 60)
     hours = expression.hours >> hour
     if hours & 1:
@@ -143,7 +146,7 @@ def _next_time(expression: CronExpression, minute_of_day: int) -> int:
 
 
 def _previous_time(expression: CronExpression, minute_of_day: int) -> int:
-    """The last matching minute of the day at or before the given one; -1 if none has come yet."""
+    """Return the last matching minute of the day at or before `minute_of_day`, or -1 if there is none."""
     hour, minute = divmod(minute_of_day, 60)
     hours = expression.hours & ((2 << hour) - 1)
     if hours >> hour:
@@ -157,7 +160,7 @@ def _previous_time(expression: CronExpression, minute_of_day: int) -> int:
 
 
 def _first_day_after(expression: CronExpression, year: int, month: int) -> int:
-    """The first matching day in a later month than the given one."""
+    """Return the first matching day after the given month."""
     days, months = expression.days, expression.months
     for step in range(YEARS_MAX + 1):
         leap = is_leap(year)
@@ -174,7 +177,7 @@ def _first_day_after(expression: CronExpression, year: int, month: int) -> int:
 
 
 def _last_day_before(expression: CronExpression, year: int, month: int) -> int:
-    """The last matching day in an earlier month than the given one."""
+    """Return the last matching day before the given month."""
     days, months = expression.days, expression.months
     for step in range(YEARS_MAX + 1):
         leap = is_leap(year)

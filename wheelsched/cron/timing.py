@@ -1,4 +1,4 @@
-"""When a schedule runs, as one value: a cron expression in a zone, or elapsed time, or never; between its start and its end."""
+"""`Timing`, a value that says when one schedule runs: by cron expression, at an interval or never, between its start and end."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from wheelsched.cron.holidays import DAY_MS, day_of, spans_of
 from wheelsched.cron.instants import LIST_MAX, jumped_reading, last_before, next_after
 from wheelsched.cron.zones import Zone
 
-_JITTER_PERSON = b"ws-cron-jitter"  # part of what is promised never to change
+_JITTER_PERSON = b"ws-cron-jitter"  # changing this would move the runs of existing schedules
 
 
 def jitter_of(name: str, jitter_ms: int) -> int:
-    """How much later than their instants the runs of that schedule start: the same for ever, in [0, `jitter_ms`); 0 for 0."""
+    """Return the delay, in [0, `jitter_ms`), of every run of the named schedule. It never changes, and is 0 if `jitter_ms` is 0."""
     assert jitter_ms >= 0
     if jitter_ms == 0:
         return 0
@@ -29,10 +29,10 @@ def jitter_of(name: str, jitter_ms: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """The runs `start_at_ms <= run < end_at_ms` of a schedule; -1 stands for no such bound, and in answers for no such run.
+    """The instants at which a schedule runs, without jitter. Create one with `of_cron`, `of_interval` or `none`.
 
-    Made by `of_cron`, `of_interval` and `none`. No run is before 1970. Jitter is not in it: these are the nominal instants.
-    `skip_days` is sorted, and holds the days (`holidays.py`) without runs, in the zone or else in UTC.
+    Runs satisfy `start_at_ms <= run < end_at_ms`, and none is before 1970. As a bound, -1 means unbounded, and as a result it means no run.
+    `skip_days` lists, in order, the days without runs (`holidays.py`), in the schedule's zone or else in UTC.
     """
 
     expression: CronExpression | None
@@ -49,13 +49,13 @@ class Timing:
 
     @classmethod
     def of_interval(cls, every_ms: int, anchor_at_ms: int, start_at_ms: int = -1, end_at_ms: int = -1) -> Timing:
-        """`anchor_at_ms` is the first run, if it lies in the bounds."""
+        """Return the timing of an interval schedule. Its first run is at `anchor_at_ms`, if that is within the bounds."""
         assert every_ms > 0
         return cls(None, None, every_ms, anchor_at_ms, start_at_ms, end_at_ms)
 
     @classmethod
     def none(cls) -> Timing:
-        """Of a definition run only by hand or by API."""
+        """Return the timing of a schedule that runs only on demand."""
         return cls(None, None, 0, 0)
 
     def skipping(self, days: Iterable[int]) -> Timing:
@@ -63,7 +63,7 @@ class Timing:
         return replace(self, skip_days=tuple(sorted(set(days))))
 
     def next_after(self, after_ms: int) -> int:
-        """The first run strictly later than `after_ms`; -1 if there are no more."""
+        """Return the first run strictly after `after_ms`, or -1 if there is none."""
         at_ms = self._next_match(after_ms)
         while self.skip_days and (span := self._skipped_span(at_ms)) is not None:
             at_ms = self._next_match(span[1] - 1)
@@ -79,7 +79,7 @@ class Timing:
         return -1 if at_ms is None or 0 <= self.end_at_ms <= at_ms else at_ms
 
     def last_before(self, before_ms: int) -> int:
-        """The last run strictly earlier than `before_ms`; -1 if there was none."""
+        """Return the last run strictly before `before_ms`, or -1 if there is none."""
         at_ms = self._last_match(before_ms)
         while self.skip_days and (span := self._skipped_span(at_ms)) is not None:
             at_ms = self._last_match(span[0])
@@ -95,7 +95,7 @@ class Timing:
         return -1 if at_ms is None or at_ms < self._first_ms() else at_ms
 
     def stretch_from(self, at_ms: int) -> int:
-        """The instant that the pattern has before the run `at_ms`, whether the schedule had begun by then or not."""
+        """Return the start of the data interval of the run at `at_ms`: the previous occurrence, even if that is before `start_at_ms`."""
         at_ms = self._match_before(at_ms)
         while self.skip_days and at_ms and (span := self._skipped_span(at_ms)) is not None:
             at_ms = self._match_before(span[0] if self.expression else at_ms - (at_ms - span[0]) // self.every_ms * self.every_ms)
@@ -107,7 +107,7 @@ class Timing:
         return max(at_ms - self.every_ms, 0)
 
     def count(self, from_ms: int, to_ms: int) -> int:
-        """How many runs there are with `from_ms <= run < to_ms`; none of them is looked at."""
+        """Count the runs with `from_ms <= run < to_ms`, without enumerating them."""
         total, days = self._count_matches(from_ms, to_ms), self.skip_days
         for day in days[bisect_left(days, from_ms // DAY_MS - 1) : bisect_right(days, to_ms // DAY_MS + 1)]:
             total -= sum(self._count_matches(max(start, from_ms), min(end, to_ms)) for start, end in spans_of(day, self.zone))
@@ -120,7 +120,7 @@ class Timing:
         return count_every(self.every_ms, self.anchor_at_ms, from_ms, to_ms) if self.every_ms else 0
 
     def last_few(self, before_ms: int, count: int, from_ms: int = -1) -> list[int]:
-        """The last `count` runs, at most `LIST_MAX`, with `from_ms <= run < before_ms`, ascending."""
+        """Return the last `count` runs with `from_ms <= run < before_ms`, in ascending order. `count` may not exceed `LIST_MAX`."""
         assert 0 <= count <= LIST_MAX
         runs: list[int] = []
         while len(runs) < count and (before_ms := self.last_before(before_ms)) >= max(from_ms, 0):
@@ -129,16 +129,16 @@ class Timing:
         return runs
 
     def upcoming(self, after_ms: int, count: int) -> list[int]:
-        """The next `count` runs after `after_ms`, ascending."""
+        """Return up to `count` runs after `after_ms`, in ascending order."""
         runs: list[int] = []
         while len(runs) < count and (after_ms := self.next_after(after_ms)) >= 0:
             runs.append(after_ms)
         return runs
 
     def nominal(self, at_ms: int) -> str:
-        """The reading that the clock jumped over and that the run `at_ms` stands for, as `2026-03-08T02:30`.
+        """Return the local time, skipped by DST, that the run at `at_ms` replaces, such as `2026-03-08T02:30`.
 
-        Empty for every other run: the clock shows the reading it is named after. Of several it is the first.
+        If the run replaces several, return the first. Return an empty string for a run that happens at its scheduled local time.
         """
         if self.expression is None or self.zone is None:
             return ""

@@ -1,7 +1,7 @@
-"""Time-zone files: TZif (RFC 9636) and the rule in its footer, as a sorted list of changes of offset.
+"""Parse a TZif time zone file (RFC 9636), including the rule in its footer, into a sorted list of offset changes.
 
-The standard library reads the same files but does not tell when the next change is, and without that a search has to feel its
-way. Offsets are seconds east of UTC; instants are UTC Unix seconds.
+The standard library reads the same files but does not expose the next transition, so a search would have to probe for it. Offsets are
+seconds east of UTC, and instants are Unix seconds.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Change = tuple[int, int]  # (instant, offset from then on)
 
 @dataclass(frozen=True, slots=True)
 class ZoneFile:
-    """`first_offset_s` holds before the first of `changes`; `rule` after the last of them, for ever."""
+    """A parsed TZif file. `first_offset_s` applies before the first of `changes`, and `rule` applies after the last."""
 
     first_offset_s: int
     changes: tuple[Change, ...]
@@ -31,7 +31,10 @@ class ZoneFile:
 
 @dataclass(frozen=True, slots=True)
 class RuleDate:
-    """A date of every year and a time of day. `form`: M (week, weekday of a month), J (1-365, never 29 February) or N (0-365)."""
+    """The yearly date and local time of a DST transition.
+
+    `form` is M (a weekday in a week of a month), J (day 1-365, not counting February 29) or N (day 0-365).
+    """
 
     form: str
     month: int
@@ -40,7 +43,7 @@ class RuleDate:
     time_s: int
 
     def local_s(self, year: int) -> int:
-        """Seconds from 1970-01-01 00:00 to that reading, both of the same clock."""
+        """Return the transition's local time in `year`, as seconds since 1970-01-01 00:00 local time."""
         return (days_before_year(year) + self._day_of_year(year)) * _DAY_S + self.time_s
 
     def _day_of_year(self, year: int) -> int:
@@ -57,7 +60,7 @@ class RuleDate:
 
 @dataclass(frozen=True, slots=True)
 class FooterRule:
-    """The two changes of every year. A rule without daylight saving time is None and needs no object."""
+    """The rule for the start and end of DST in every year. A zone without DST has None instead."""
 
     standard_s: int
     daylight_s: int
@@ -65,17 +68,17 @@ class FooterRule:
     ends: RuleDate
 
     def changes(self, year: int) -> tuple[Change, Change]:
-        """In order of time: south of the equator daylight saving time ends first."""
+        """Return the year's two transitions in time order. In the southern hemisphere, the end of DST comes first."""
         start = (self.starts.local_s(year) - self.standard_s, self.daylight_s)
         end = (self.ends.local_s(year) - self.daylight_s, self.standard_s)
         return (start, end) if start < end else (end, start)
 
 
 def read_tzif(data: bytes) -> ZoneFile:
-    """Raises ValueError for what is not a TZif file of version 2 or later."""
+    """Parse a TZif file. Raise `ValueError` unless it has version 2 or later."""
     if data[:4] != b"TZif" or data[4:5] < b"2":
         raise ValueError("not a TZif file of version 2 or later")
-    # The first block repeats the second with 32-bit instants, for readers of before 2005.
+    # Skip the first block, which repeats the second with 32-bit instants for readers from before 2005.
     skipped = _HEADER.size + _block_bytes(data, 0, instant_bytes=4)
     _, _, _, _, _, time_count, type_count, _ = _HEADER.unpack_from(data, skipped)
     at = skipped + _HEADER.size
@@ -99,7 +102,10 @@ _FOOTER = re.compile(rf"{_NAME}({_TIME})(?:{_NAME}({_TIME})?,([^,/]+)(?:/({_TIME
 
 
 def parse_footer(footer: str) -> FooterRule | None:
-    """The rule for after the last listed change; None when the offset stays as it is. ValueError if it is not understood."""
+    """Parse the rule that applies after the last listed transition.
+
+    Return None for a fixed offset, and raise `ValueError` if it is invalid.
+    """
     if not footer:
         return None
     found = _FOOTER.fullmatch(footer)
@@ -131,7 +137,7 @@ def _seconds(text: str) -> int:
 
 
 def changes_until(file: ZoneFile, year_end: int) -> Iterator[Change]:
-    """Every change of offset before the end of `year_end`, in order of time; entries that change only the name are left out."""
+    """Yield every change of offset up to the end of `year_end`, in time order. Transitions that change only the zone's name are omitted."""
     offset_s = file.first_offset_s
     for at_s, to_s in _all_changes(file, year_end):
         if to_s != offset_s:
@@ -151,5 +157,5 @@ def _all_changes(file: ZoneFile, year_end: int) -> Iterator[Change]:
 
 
 def year_of(at_s: int) -> int:
-    """A year no later than that of the instant, and at most one earlier."""
+    """Return a lower bound for an instant's year, which is at most one year early."""
     return 1970 + at_s // 31_622_400 if at_s >= 0 else 1969

@@ -1,4 +1,4 @@
-"""When a schedule runs, in English. Not imported by the package itself: cron-descriptor takes a tenth of a second to load."""
+"""Describe a schedule in English. The package's `__init__` does not import this, because cron-descriptor takes 0.1 s to load."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _UNITS: Final = (("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), (
 
 
 def in_words(timing: Timing) -> str:
-    """`At 07:30, Monday through Friday`, `Every 15 minutes` or `Manual runs only`."""
+    """Return a description such as `At 07:30, Monday through Friday`, `Every 15 minutes` or `Manual runs only`."""
     if timing.expression is not None:
         return _of_cron(timing.expression.resolved)
     if not timing.every_ms:
@@ -23,13 +23,13 @@ def in_words(timing: Timing) -> str:
     return f"Every {unit}" if timing.every_ms == unit_ms else f"Every {timing.every_ms / unit_ms:.12g} {unit}s"
 
 
-@lru_cache(maxsize=20_000)  # one takes 0.7 ms
+@lru_cache(maxsize=20_000)  # each description takes 0.7 ms
 def _of_cron(resolved: str) -> str:
     try:
         return str(get_description(resolved, _OPTIONS))
     except Exception:
-        # Its grammar is not ours, and a schedule that it cannot put into words is valid all the same.
+        # cron-descriptor has a different grammar, so it may fail on a valid schedule. Show the expression instead.
         return resolved
 
 
-_of_cron("0 0 * 1 1")  # the first one reads locale data for 30 ms: now, not on the event loop
+_of_cron("0 0 * 1 1")  # the first call spends 30 ms loading locale data, so make it at import and not on the event loop

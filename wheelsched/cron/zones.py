@@ -1,9 +1,10 @@
-"""Time zones by IANA name, from one pinned copy of the data.
+"""Load time zones by IANA name from one pinned copy of the zone database.
 
-`ZoneData.of_package()` reads the tzdata package and nothing else: `PYTHONTZPATH` and the operating system's copy, often years
-old, would let two nodes of a cluster disagree. The object is one version. Watching for an update is asking it `is_current()` now and
-then; after one make another, wait until `fingerprint()` stays as it is (an installer writes file by file), and `changed_zones`
-names what has to be computed anew.
+`ZoneData.of_package()` reads only the tzdata package. `PYTHONTZPATH` or the operating system's copy, which is often years old, could make
+two nodes disagree.
+
+A `ZoneData` represents one version. To follow updates, poll `is_current()`. After a change, create new ones until `fingerprint()` is
+stable, because an installer writes file by file. `changed_zones` then lists the zones whose schedules must be recomputed.
 """
 
 from __future__ import annotations
@@ -29,13 +30,13 @@ from wheelsched.cron.tzif import changes_until, read_tzif, year_of
 CYCLE_S: Final = CYCLE_DAYS * 86_400
 _LONG_AGO_S: Final = -(1 << 62)
 _FOR_EVER_S: Final = 1 << 62
-# The longest name has 32 characters; what is longer is not looked at closely.
+# The longest real name has 32 characters. Names over this limit are truncated in errors and get no spelling suggestion.
 _NAME_LENGTH_MAX: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
 class Transition:
-    """At `at_ms` the clock, which was about to show `reading_before`, shows `reading_after` (minutes, see `calendar.py`)."""
+    """A change of UTC offset: at `at_ms` the clock jumps from `reading_before` to `reading_after` (minutes, see `calendar.py`)."""
 
     at_ms: int
     reading_before: int
@@ -48,10 +49,11 @@ class Transition:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Zone:
-    """The offsets of one zone. `starts_s[i]` is the instant from which `offsets_s[i]` holds; seconds, UTC and east of it.
+    """The UTC offsets of one time zone, as parallel tuples with one item per segment of constant offset.
 
-    `shown_s[i]` is the highest reading (seconds of the wall clock, exclusive) shown before `ends_s[i]`. It never falls, although
-    the clock does: so a reading is first shown, or jumped over, in the first segment where `shown_s` is above it.
+    `offsets_s[i]`, in seconds east of UTC, applies from the Unix second `starts_s[i]` until `ends_s[i]`.
+    `shown_s[i]` is the highest local time (in seconds, exclusive) shown before `ends_s[i]`. It never decreases, even when the clock is set
+    back. So a local time is first shown, or skipped, in the first segment whose `shown_s` exceeds it.
     """
 
     name: str
@@ -60,18 +62,18 @@ class Zone:
     ends_s: tuple[int, ...] = field(repr=False)
     offsets_s: tuple[int, ...] = field(repr=False)
     shown_s: tuple[int, ...] = field(repr=False)
-    # From here on the calendar and the zone repeat every `CYCLE_S`.
+    # From this instant on, the calendar and the zone repeat every `CYCLE_S`.
     cycle_from_s: int
 
     def fold(self, at_s: int) -> int:
-        """Seconds to take off an instant to bring it into the years the tuples cover; a multiple of `CYCLE_S`."""
+        """Return the multiple of `CYCLE_S` to subtract from an instant to bring it into the years that the tuples cover."""
         return max(0, (at_s - self.cycle_from_s) // CYCLE_S) * CYCLE_S
 
     def offset_s(self, at_s: int) -> int:
         return self.offsets_s[bisect_right(self.starts_s, at_s - self.fold(at_s)) - 1]
 
     def transitions(self, from_ms: int, to_ms: int) -> Iterator[Transition]:
-        """Those with `from_ms <= at_ms < to_ms`. O(log n) and their number."""
+        """Yield the transitions with `from_ms <= at_ms < to_ms`. Finding the first takes O(log n)."""
         folded_s = self.fold(from_ms // 1000)
         index = bisect_right(self.starts_s, -(-from_ms // 1000) - folded_s - 1)
         while index < len(self.starts_s) and (self.starts_s[index] + folded_s) * 1000 < to_ms:
@@ -81,17 +83,20 @@ class Zone:
             index += 1
 
     def local_text(self, at_ms: int) -> str:
-        """RFC 3339 with the zone's offset, to the second: `2026-03-08T03:00:00-07:00`. OverflowError past the year 9999."""
+        """Format an instant in local time, to the second, such as `2026-03-08T03:00:00-07:00`.
+
+        Raise `OverflowError` after the year 9999.
+        """
         at_s = at_ms // 1000
         offset = timezone(timedelta(seconds=self.offset_s(at_s)))
         return (datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=at_s)).astimezone(offset).isoformat()
 
 
 class ZoneData:
-    """One version of the zone database. Zones are read when first asked for, and kept."""
+    """One version of the time zone database. Zones are loaded on first use and cached."""
 
     def __init__(self, root: Traversable) -> None:
-        """`root` holds TZif files by zone name and `tzdata.zi`, as the tzdata package and most systems have them."""
+        """Open the database in `root`, which holds `tzdata.zi` and a TZif file per zone, as in the tzdata package and on most systems."""
         self._root = root
         self._zones: dict[str, Zone] = {}
         index = self._read_index_bytes()
@@ -100,34 +105,37 @@ class ZoneData:
 
     @classmethod
     def of_package(cls) -> ZoneData:
-        """The copy in the installed tzdata package."""
+        """Open the database of the installed tzdata package."""
         return cls(importlib.resources.files("tzdata").joinpath("zoneinfo"))
 
     @classmethod
     def of_folder(cls, folder: Path) -> ZoneData:
-        """A copy elsewhere, to try a patched tree."""
+        """Open the database in a directory, for example to test patched data."""
         return cls(folder)
 
     def fingerprint(self) -> str:
-        """Version and digest of all the rules: `2026b-` and 32 hexadecimal digits. A patched copy of a version differs."""
+        """Return the version and a digest of all rules: `2026b-` and 32 hexadecimal digits. A patched copy has a different digest."""
         return self._fingerprint
 
     def is_current(self) -> bool:
-        """Whether the files are still those that this was made from. Reads 100 KB: 0.2 ms, to be asked off the loop."""
+        """Return whether the files on disk are still this version. This reads 100 KB in about 0.2 ms, so call it off the event loop."""
         try:
             index = self._read_index_bytes()
         except OSError:
-            return False  # being replaced
+            return False  # an update is in progress
         return _fingerprint(self.version, index) == self._fingerprint
 
     def _read_index_bytes(self) -> bytes:
         return self._root.joinpath("tzdata.zi").read_bytes()
 
     def zone(self, name: str) -> Zone:
-        """The zone of exactly that name, aliases included. InvalidSchedule for all else: offsets, rules, paths, `localtime`."""
+        """Return the zone or alias with exactly this name.
+
+        Raise `InvalidSchedule` for anything else, such as an offset, path or `localtime`.
+        """
         known = self._zones.get(name)
         if known is None:
-            # Only names of the index reach the disk, so no path can.
+            # Only names from the index are used as paths, which prevents path traversal.
             if name not in self.names:
                 raise _unknown_zone(name, self.names, self.version)
             known = self._zones[name] = build_zone(name, self._read_file(name))
@@ -144,10 +152,10 @@ class ZoneData:
 
 
 def build_zone(name: str, data: bytes) -> Zone:
-    """A zone from the bytes of its TZif file. O(years covered), about a millisecond."""
+    """Build a zone from the bytes of its TZif file. This is linear in the years covered, and takes about a millisecond."""
     file = read_tzif(data)
     last_s = max(file.changes[-1][0] if file.changes else 0, 0)
-    # A whole year of the rule alone, so that nothing of the listed changes is still felt.
+    # Start the cycle after a full year under the footer's rule alone, so that no explicitly listed transition still affects it.
     cycle_from_year = year_of(last_s) + 3
     changes = list(changes_until(file, cycle_from_year + CYCLE_YEARS + YEARS_MAX + 1))
     starts_s = (_LONG_AGO_S, *(at_s for at_s, _ in changes))
@@ -159,10 +167,10 @@ def build_zone(name: str, data: bytes) -> Zone:
 
 
 def changed_zones(old: ZoneData, new: ZoneData, names: Iterable[str]) -> list[str]:
-    """Those of `names`, in their order, whose clock may be another in `new`: by digest of the zone's file.
+    """Return the zones in `names`, in order, whose files differ between `old` and `new`.
 
-    A name that only one of the two knows has changed. So has one that `old` has never read and whose file has been replaced
-    since: what it was can no longer be told, and to compute an instant once more does no harm.
+    A zone that only one version knows counts as changed. So does one that `old` never loaded before its files were replaced: the old
+    contents are unknown, and recomputing a schedule is harmless.
     """
     if old.fingerprint() == new.fingerprint():
         return []
@@ -185,9 +193,9 @@ def _fingerprint(version: str, index: bytes) -> str:
     return f"{version}-{hashlib.blake2b(index, digest_size=16, person=b'ws-zone-data').hexdigest()}"
 
 
-@lru_cache(maxsize=1)  # a test node would spend much of its start here
+@lru_cache(maxsize=1)  # parsing would otherwise be much of a test node's startup time
 def _read_index(text: str) -> tuple[str, frozenset[str], dict[str, str]]:
-    """(version, names of zones and links, the target of each link) of a `tzdata.zi`."""
+    """Parse `tzdata.zi` into its version, the names of all zones and links, and the target of each link."""
     lines = text.splitlines()
     first = lines[0].split() if lines else []
     if first[:2] != ["#", "version"] or len(first) != 3:

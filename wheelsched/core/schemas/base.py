@@ -63,7 +63,6 @@ class Model(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """The base class of request bodies. Unknown fields are rejected, and every optional field must default to `UNSET`."""
 
 
-
 class Nothing(Model, kw_only=True):
     """An empty request body, or an empty object."""
 
