@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from tests.harness.checks import check_audit
 from tests.harness.node import open_test_node
 from wheelsched._native import compiled
-from wheelsched.cluster.replication.apply import Applier, Member, PendingEntry
+from wheelsched.cluster.replication.apply import AppliedGroup, Applier, PendingEntry
 from wheelsched.cluster.replication.fast_path import by_group
 from wheelsched.cluster.replication.proposals import command_bytes
 from wheelsched.core.ids import group_of, order_at
@@ -136,7 +136,7 @@ class Group:
         self.log = RaftLog(self.store, (GROUP,))
         self._effects: list[Effect] = []
         self.applier = Applier(self.store, self.log, on_effects=lambda _group, effects: self._effects.extend(effects), digest_window=4)
-        self.member = Member(GROUP, self.log.group_state(GROUP))
+        self.member = AppliedGroup(GROUP, self.log.group_state(GROUP))
         self._one_by_one = one_by_one
         self._keeps_cache = keeps_cache
 

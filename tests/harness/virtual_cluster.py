@@ -22,7 +22,7 @@ from tests.harness.virtual_loop import START_MS, VirtualLoop
 from tests.harness.world import ClusterBroken, Machine, Network, Weather, World, ensure
 from tests.harness.zones import ZoneFiles
 from wheelsched.api.codec.history import archive_line
-from wheelsched.cluster.replication.apply import Member, PendingEntry
+from wheelsched.cluster.replication.apply import AppliedGroup, PendingEntry
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.transport import ClockOffsets
@@ -271,7 +271,7 @@ class VirtualNode(Machine):
         applier, life = replicas._applier, self.life
         apply, run = applier.apply, applier._run
 
-        def ran(member: Member, txn: Any, entry: EntryPayload) -> Any:
+        def ran(member: AppliedGroup, txn: Any, entry: EntryPayload) -> Any:
             done = run(member, txn, entry)
             if self.life == life:
                 self.cluster.watcher.on_run(member.group, member.state.applied_index + 1, done[1])
@@ -282,7 +282,7 @@ class VirtualNode(Machine):
             if self.life == life:
                 if not item.index % (CHECK_CACHE_EVERY << min(len(applier.job_cache.by_id) // 500, 6)):  # it reads every page
                     applier.job_cache.check(self.store, lambda job_id: group_of(job_id, self.cluster.settings.cluster.group_count))
-                self.cluster.watcher.on_applied(self, item.member.group, item.index)
+                self.cluster.watcher.on_applied(self, item.replica.group, item.index)
 
         applier.apply = watched  # type: ignore[method-assign]
         applier._run = ran  # type: ignore[method-assign]

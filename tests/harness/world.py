@@ -110,7 +110,7 @@ class Machine:
 
     def member(self, group: int) -> Replica:
         assert self.replicas is not None
-        return self.replicas._members[group]
+        return self.replicas._replicas[group]
 
     def rows(self, family: str, group: int) -> list[tuple[bytes, bytes]]:
         prefix = keys.group_prefix(group)

@@ -525,7 +525,7 @@ class Simulation(World[SimNode]):
         try:
             replicas.propose(group, Fire(0))
         except NotLeader as error:
-            leads = replicas._members[group].raft.leadership is not None  # without a lease
+            leads = replicas._replicas[group].raft.leadership is not None  # without a lease
             ensure(error.leader != replicas.node_id or leads, "hint_is_another", leader=error.leader)
         else:
             raise ClusterBroken("fires_by_lease_only", node=replicas.node_id, group=group)

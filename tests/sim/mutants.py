@@ -153,7 +153,7 @@ def installs_without_index(self: RaftLog, puts: Any, ranges: Any, group: int, *r
 
 
 async def reads_without_quorum(self: MultiRaft, group: int) -> None:
-    member = self._members[group]
+    member = self._replicas[group]
     if member.raft.leadership is None or self._stopping:
         raise member.not_leader()
 

@@ -312,7 +312,7 @@ MUTANTS = (
     Mutant("log start lost", (Image, "restored", loses_log_start), ("durability",), 2),
     Mutant("no empty entry of a new leader", (Leadership, "begin", lambda self: None), ("election",), 2),
     Mutant("leader counts its unsynced entry", (Leadership, "_append", counts_itself_early), ("durability",), 0, "lazy_disk", 20),
-    Mutant("durability of replaced entries counts", (Log, "_cut_flights", stays), ("durability",), 0, "overwritten", 10),
+    Mutant("durability of replaced entries counts", (Log, "_cut_inflight", stays), ("durability",), 0, "overwritten", 10),
     Mutant("campaign with unapplied change", (Raft, "_has_unapplied_change", lambda self: False), ("own",), 0, "churn", 60),
     Mutant("several changes pending", (Leadership, "propose_conf", change_upon_change), ("membership",), 0, "churn", 10),
     Mutant("joint commit looks at the new half only", (leadership_module, "committed_index", new_half_only), ("membership",)),

@@ -102,14 +102,14 @@ class SwallowsEffects(MultiRaft):
     """Says nothing of some entries, and does not say either that it stopped leading."""
 
     def _give_effects(self, group: int, effects: Sequence[Any]) -> None:
-        if self._members[group].state.applied_index % 7:
+        if self._replicas[group].state.applied_index % 7:
             super()._give_effects(group, effects)
 
 
 class AnswersReadsByItself(MultiRaft):
     async def read_barrier(self, group: int) -> None:
-        if self._members[group].raft.leadership is None:
-            raise self._members[group].not_leader()
+        if self._replicas[group].raft.leadership is None:
+            raise self._replicas[group].not_leader()
 
 
 class AppliesInTwoWrites(MultiRaft):

@@ -22,7 +22,7 @@ def test_callers_move_on(fault: str, node_count: int) -> None:
 
 
 def test_the_simulation_catches_a_node_that_hides_a_broken_link(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Reachability, "_set_standing", lambda *_: None)
+    monkeypatch.setattr(Reachability, "_set_connectivity", lambda *_: None)
     with pytest.raises(SeedFailed, match="due_jobs_start"):
         run_seed(1, ["link"], 3)
 

@@ -154,7 +154,7 @@ class Node(Components):
             except NodeRemoved as removed:
                 log.error("node_removed", reason=str(removed))
                 self.removed = str(removed)
-                self.leaders.is_left = True
+                self.leaders.is_removed = True
                 self.stop()
 
     # Admission and commands.

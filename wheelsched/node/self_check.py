@@ -47,7 +47,7 @@ async def watch_leader_health(node: Components) -> None:
         if is_slow:
             cooldown_until_ms = now_ms + SLOW_COOLDOWN_MS
         is_clock_off = guard is not None and guard.is_off and node.dispatcher.led
-        if (is_slow or is_clock_off or node.leaders.reach.standing is Connectivity.BEHIND) and await node.replicas.hand_over():
+        if (is_slow or is_clock_off or node.leaders.reach.connectivity is Connectivity.BEHIND) and await node.replicas.hand_over():
             # A group takes nothing while it is being handed over, and behind a slow link that may fail again and again.
             await asyncio.sleep(HAND_OVER_RETRY_S)
         await asyncio.sleep(HEALTH_CHECK_INTERVAL_S)

@@ -34,7 +34,7 @@ def node_status(node: Node) -> dict[str, Any]:
         "dispatch_lag_ms": node.dispatcher.firing.lag_ms(),
         "loop_lag_ms": round(node.lag.lag_ms, 3),
         "audit": {"sweeps": node.dispatcher.audit.sweep_count, "repairs": dispatch.audit_repairs},
-        "log": {"turns": node.replicas.turn_count, "entries": node.replicas.entry_count, "inbox": node.replicas.inbox_count},
+        "log": {"turns": node.replicas.iteration_count, "entries": node.replicas.entry_count, "inbox": node.replicas.inbox_count},
         "store": {
             "writable": store.writable,
             "disk_free_bytes": store.disk_free_bytes,

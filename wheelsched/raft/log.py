@@ -26,7 +26,7 @@ class Log:
     __slots__ = (
         "_cached_after",
         "_entries",
-        "_flights",
+        "_inflight",
         "_reader",
         "_run_firsts",
         "_run_terms",
@@ -60,7 +60,7 @@ class Log:
         self.cached_bytes = 0
         self.durable = self.unwritten_from = 0  # set below
         # Last index of each Ready in flight, cut back where its entries were replaced meanwhile.
-        self._flights: deque[int] = deque()
+        self._inflight: deque[int] = deque()
         for first, term in older_terms:
             if term != self._run_terms[-1]:
                 self._begin_run(first, term)
@@ -197,12 +197,12 @@ class Log:
         self.last_index = first - 1
         self.durable = min(self.durable, first - 1)
         self.unwritten_from = min(self.unwritten_from, first)
-        self._cut_flights(first - 1)
+        self._cut_inflight(first - 1)
 
-    def _cut_flights(self, index: int) -> None:
-        for position, mark in enumerate(self._flights):
+    def _cut_inflight(self, index: int) -> None:
+        for position, mark in enumerate(self._inflight):
             if mark > index:
-                self._flights[position] = index
+                self._inflight[position] = index
 
     def restore(self, index: int, term: int) -> None:
         """Start again behind a snapshot. Nothing of it is durable until the Ready that carries it is."""
@@ -213,7 +213,7 @@ class Log:
         self.cached_bytes = 0
         self.durable = 0
         self.unwritten_from = index + 1
-        self._cut_flights(0)
+        self._cut_inflight(0)
 
     def compact(self, index: int) -> None:
         """Drop everything up to `index`."""
@@ -253,12 +253,12 @@ class Log:
         """Entries for the next Ready, which is in flight from now on. `snapshot_index`: of the snapshot it carries as well."""
         entries = self.slice(self.unwritten_from, self.last_index)
         self.unwritten_from = self.last_index + 1
-        self._flights.append(self.last_index if entries else snapshot_index)
+        self._inflight.append(self.last_index if entries else snapshot_index)
         return entries
 
     def persisted(self) -> None:
         """The oldest Ready in flight is durable."""
-        last = self._flights.popleft()
+        last = self._inflight.popleft()
         if last > self.durable:
             self.durable = last
 

@@ -26,34 +26,34 @@ PROBE, REPLICATE, SNAPSHOT = PeerState
 class Window:
     """Appends in flight to one peer: last index and payload bytes of each, oldest first."""
 
-    __slots__ = ("_flights", "bytes", "max_bytes", "max_count")
+    __slots__ = ("_inflight", "bytes", "max_bytes", "max_count")
 
     def __init__(self, max_count: int, max_bytes: int) -> None:
-        self._flights: deque[tuple[int, int]] = deque()
+        self._inflight: deque[tuple[int, int]] = deque()
         self.bytes = 0
         self.max_count = max_count
         self.max_bytes = max_bytes  # 0: no limit
 
     def __len__(self) -> int:
-        return len(self._flights)
+        return len(self._inflight)
 
     @property
     def is_full(self) -> bool:
         """The byte limit may be passed by the last append; else one larger than the limit could never be sent."""
-        return len(self._flights) >= self.max_count or (self.max_bytes > 0 and self.bytes >= self.max_bytes)
+        return len(self._inflight) >= self.max_count or (self.max_bytes > 0 and self.bytes >= self.max_bytes)
 
     def add(self, index: int, size: int) -> None:
-        self._flights.append((index, size))
+        self._inflight.append((index, size))
         self.bytes += size
 
     def free_up_to(self, index: int) -> None:
         """Everything up to `index` arrived; an acknowledgement covers the appends before it."""
-        flights = self._flights
-        while flights and flights[0][0] <= index:
-            self.bytes -= flights.popleft()[1]
+        inflight = self._inflight
+        while inflight and inflight[0][0] <= index:
+            self.bytes -= inflight.popleft()[1]
 
     def clear(self) -> None:
-        self._flights.clear()
+        self._inflight.clear()
         self.bytes = 0
 
 

@@ -109,7 +109,7 @@ def one_more_object(commands: Any, cached_jobs: Any, unread: Any = machine._unre
 
 
 def review_all(replicas: MultiRaft, _member: object) -> None:
-    for member in replicas._members.values():
+    for member in replicas._replicas.values():
         replicas._leaderships.review(member)
 
 

@@ -113,7 +113,7 @@ class World:
         return sum(
             replica.state.fencing
             for node in self.nodes.values()
-            for replica in node.node.replicas._members.values()  # type: ignore[attr-defined]
+            for replica in node.node.replicas._replicas.values()  # type: ignore[attr-defined]
         )
 
     async def release_count(self) -> int:

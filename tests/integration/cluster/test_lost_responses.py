@@ -160,7 +160,7 @@ async def test_a_leader_whose_api_is_not_open_yet_is_asked_again(monkeypatch: py
     in_memory(monkeypatch)
     async with cluster_of("n1", "n2", "n3") as cluster:
         made = await call(cluster.nodes["n1"], "POST", "/v1/jobs", {"queue": "q", "delay_s": 600})
-        answerers = [node.leaders._answerers for node in cluster.nodes.values()]
+        answerers = [node.leaders._handlers for node in cluster.nodes.values()]
         passed = [each.pop(REQUEST.name) for each in answerers]
 
         async def open_apis() -> None:

@@ -34,7 +34,7 @@ def make_old(node: Node) -> None:
     reach = node.leaders.reach
     gossip = reach.own_gossip
     reach.own_gossip = lambda: OldLeads(gossip().groups)
-    reach._set_standing = lambda _standing: None
+    reach._set_connectivity = lambda _standing: None
 
 
 def ready(cluster: TestCluster) -> list[int]:

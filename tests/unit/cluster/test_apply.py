@@ -129,7 +129,7 @@ async def test_the_applied_index_may_lie_far_behind_the_log() -> None:
     for number in range(5 * ENTRY_COMMANDS_MAX):
         group.replicas.propose(0, a_create(number, delay_ms=number))
     for _ in range(5):
-        group.replicas._turn()
+        group.replicas._iterate()
         await store.sync()
         group.replicas._writer.synced = group.replicas._writer.written  # durable, and nobody hears of it
     assert group.created == []

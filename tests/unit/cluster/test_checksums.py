@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from tests.harness.replica_cluster import GROUP, ReplicaCluster, a_create, jobs_of
 from tests.sim.cluster_sim import SimNode
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.cluster.replication.apply import Applier, Member, PendingEntry
+from wheelsched.cluster.replication.apply import AppliedGroup, Applier, PendingEntry
 from wheelsched.cluster.replication.checksums import ChecksumNote, ReplicasDiffer, compare, end_window, fold, note_of, read_note
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.cluster.replication.settings import ReplicaSettings
@@ -62,7 +62,7 @@ def entries() -> list[list[AnyCommand]]:
 def state_after(store: Store, *, keeps_cache: bool = True) -> GroupState:
     raft_log = RaftLog(store, (GROUP,))
     applier = Applier(store, raft_log, on_effects=lambda _group, _effects: None, digest_window=10_000)
-    member = Member(GROUP, raft_log.group_state(GROUP))
+    member = AppliedGroup(GROUP, raft_log.group_state(GROUP))
     for number, commands in enumerate(entries()):
         entry = EntryPayload(NEWEST_FORMAT, 1_700_000_000_000 + number, commands)
         index = raft_log.last_index(GROUP) + 1
@@ -184,7 +184,7 @@ async def test_replicas_agree_through_crashes_snapshots_and_changes_of_the_leade
     """`applied_agrees`, which the simulation checks at every event, covers the checksums: they are in the state."""
     async with ReplicaCluster(4, voters=3, settings=ReplicaSettings(digest_window=WINDOW, compact_entries=8, keep_entries=16)) as cluster:
         await windows(cluster, 3)
-        assert {node.member(GROUP).told_digest for node in list(cluster.nodes.values())[:3]} != {0}
+        assert {node.member(GROUP).noted_index for node in list(cluster.nodes.values())[:3]} != {0}
         away = cluster.others(cluster.leader)[0]
         await away.crash(0.5)
         await windows(cluster, 6, first=2_000)

@@ -471,13 +471,13 @@ async def test_a_node_behind_a_slow_disk_waits_for_it_and_does_not_turn_in_circl
         slow = cluster.others(cluster.leader)[0]
         assert slow.replicas is not None
         slow.stalled_ms = 600
-        before = slow.replicas.turn_count
+        before = slow.replicas.iteration_count
         batches = []
         for number in range(40):
             batches.append(cluster.replicas.propose(GROUP, a_create(number)))
             await cluster.advance(10)
         assert slow.replicas._inbound, "it takes no more"
-        assert slow.replicas.turn_count - before < 100
+        assert slow.replicas.iteration_count - before < 100
         await cluster.until(lambda: all(batch.future.done() for batch in batches) and jobs_of(slow) == set(range(40)))
 
 

@@ -48,7 +48,7 @@ async def lead_both(cluster: ReplicaCluster) -> MultiRaft:
 
 def waiting(replicas: MultiRaft) -> tuple[int, int, list[int]]:
     """(commands in all inboxes, their bytes, commands by group)."""
-    return replicas.inbox_count, replicas._inboxes.bytes, [member.waiting_count for member in replicas._members.values()]
+    return replicas.inbox_count, replicas._inboxes.bytes, [member.waiting_count for member in replicas._replicas.values()]
 
 
 async def test_a_batch_is_cut_into_entries_and_answered_in_its_order() -> None:
@@ -56,7 +56,7 @@ async def test_a_batch_is_cut_into_entries_and_answered_in_its_order() -> None:
         replicas = await lead_both(cluster)
         count = 5 * ENTRY_COMMANDS_MAX + 3
         batch = replicas.propose_many(creates(range(count)))
-        assert all(type(item) is ProposalRun for member in replicas._members.values() for item in member.inbox) or not compiled("rows")
+        assert all(type(item) is ProposalRun for member in replicas._replicas.values() for item in member.inbox) or not compiled("rows")
         assert waiting(replicas)[0] == count and waiting(replicas)[2] == [(count + 1) // 2, count // 2]
         before = replicas.entry_count
         await cluster.until(batch.future.done)
@@ -152,7 +152,7 @@ async def test_a_group_that_is_lost_takes_only_its_own_commands_along_where_each
         replicas = await lead_both(cluster)
         commands = creates(range(20))
         whole, each = replicas.propose_many(commands), replicas.propose_many(commands, each=True)
-        replicas._inboxes.fail(replicas._members[1])
+        replicas._inboxes.fail(replicas._replicas[1])
         await cluster.until(each.future.done)
         assert isinstance(whole.future.exception(), NotLeader)
         answers = each.future.result()

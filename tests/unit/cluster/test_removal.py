@@ -16,8 +16,8 @@ from tests.harness.replica_cluster import GROUP, ReplicaCluster, a_create, jobs_
 from tests.harness.world import SlowStore
 from tests.sim.cluster_sim import SimNode
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.cluster.replication.recovery import load_member
-from wheelsched.cluster.replication.removal import ASK_MS, is_farewell
+from wheelsched.cluster.replication.recovery import load_replica
+from wheelsched.cluster.replication.removal import ASK_MS, is_removal_notice
 from wheelsched.cluster.replication.replica import RemovalRecord
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.replication.snapshots import state_ranges
@@ -276,7 +276,7 @@ async def test_a_farewell_of_before_it_came_back_is_no_proof() -> None:
         await add(cluster, leaving)
         await cluster.until(lambda: jobs_of(leaving) == set(range(100)))
         late = InstallSnapshot(GROUP, 4, leaving.node_id, 1, left.index, left.term, left.configuration)
-        assert is_farewell(late) and leaving.replicas is not None
+        assert is_removal_notice(late) and leaving.replicas is not None
         leaving.replicas.on_messages(4, [(GROUP, late)])
         await cluster.advance(5_000)
         assert not is_blank(leaving) and jobs_of(leaving) == set(range(100))
@@ -288,7 +288,7 @@ async def test_a_farewell_of_before_it_came_back_is_no_proof() -> None:
     ids=["nobody", "with it", "joint"],
 )
 def test_what_is_no_farewell_proves_nothing(conf: Configuration) -> None:
-    assert not is_farewell(InstallSnapshot(GROUP, 4, 2, 1, 99, 1, conf))
+    assert not is_removal_notice(InstallSnapshot(GROUP, 4, 2, 1, 99, 1, conf))
 
 
 # ---- what it says afterwards
@@ -439,7 +439,7 @@ def test_a_database_without_the_group_opens_again_and_has_all_others(tmp_path: P
             for family in keys.STATE_FAMILIES:
                 prefix = keys.group_prefix(each)
                 assert len(store.scan(family, prefix, keys.prefix_end(prefix), 2_000)) == (0 if each == group else 1_000)
-        member = load_member(store, raft_log, group, 1, ReplicaSettings(), random.Random(1), lambda _group: make_configuration([1, 2, 3]))
+        member = load_replica(store, raft_log, group, 1, ReplicaSettings(), random.Random(1), lambda _group: make_configuration([1, 2, 3]))
         assert member.left == left and member.raft.configuration == Configuration()
         assert (member.raft.term, member.raft.vote, member.raft.log.last_index, member.state.applied_index) == (8, 6, 0, 0)
     finally:

@@ -53,7 +53,7 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: Cla
             f"the body has {len(request.body)} bytes, but the limit is {REQUEST_BYTES_MAX} for a claim without completions"
         )
     reach = node.leaders.reach
-    if reach.standing is Connectivity.BEHIND:
+    if reach.connectivity is Connectivity.BEHIND:
         raise _cut_off(node)
     wait_ms, jobs_max, worker = ms_of(model.wait_s, 0), given(model.max, 1), given(model.worker, "")
     if model.worker is not UNSET:

@@ -23,7 +23,7 @@ EffectSink = Callable[[int, Sequence[Effect]], None]
 COUNTS_KEPT_MAX = 1_000
 
 
-class Member:
+class AppliedGroup:
     """This node's member of one group, as far as it has applied."""
 
     __slots__ = ("counts", "group", "machine", "state")
@@ -43,7 +43,7 @@ class Member:
 class PendingEntry(msgspec.Struct):
     """An entry in the log that waits to be durable and then applied. `entry` None: it holds no commands, only its index counts."""
 
-    member: Member
+    replica: AppliedGroup
     index: int
     term: int
     entry: EntryPayload | None
@@ -66,13 +66,13 @@ class Applier:
 
     def apply(self, item: PendingEntry) -> None:
         """Apply an entry. Its rows and its group's applied index reach the store together; then effects and replies leave."""
-        member, window = item.member, self._digest_window
-        group, state = member.group, member.state
+        replica, window = item.replica, self._digest_window
+        group, state = replica.group, replica.state
         invariant(item.index == state.applied_index + 1, "applied_agrees", group=group, index=item.index)
-        txn = Transaction(group, self._store, member.counts, self.job_cache)
+        txn = Transaction(group, self._store, replica.counts, self.job_cache)
         if item.entry is not None:
-            replies, effects = self._run(member, txn, item.entry)
-            if window and member.has_others:
+            replies, effects = self._run(replica, txn, item.entry)
+            if window and replica.has_others:
                 state.digest = fold(state.digest, txn.writes, txn.ranges)
         elif item.configure is not None:
             item.configure(txn.writes)
@@ -94,10 +94,10 @@ class Applier:
             for proposal in item.proposals:
                 start = proposal.answer(replies, start)
 
-    def _run(self, member: Member, txn: Transaction, entry: EntryPayload) -> tuple[list[Reply], list[Effect]]:
-        if len(member.counts) > COUNTS_KEPT_MAX:
-            member.counts.clear()
-        done = member.machine.apply(member.state, txn, entry)
+    def _run(self, replica: AppliedGroup, txn: Transaction, entry: EntryPayload) -> tuple[list[Reply], list[Effect]]:
+        if len(replica.counts) > COUNTS_KEPT_MAX:
+            replica.counts.clear()
+        done = replica.machine.apply(replica.state, txn, entry)
         txn.finish()
         self.job_cache.age(entry.stamp_ms)
         self.job_cache.trim()

@@ -64,32 +64,32 @@ class ApplyQueue:
         self._on_configuration = on_configuration
         self.entries: deque[PendingEntry] = deque()
 
-    def add(self, member: Replica, entry: Entry) -> None:
-        own, lost = member.take_waiting(entry.index, entry.term)
+    def add(self, replica: Replica, entry: Entry) -> None:
+        own, lost = replica.take_waiting(entry.index, entry.term)
         if lost:
-            self._inboxes.fail_in_log(lost, member.not_leader())
+            self._inboxes.fail_in_log(lost, replica.not_leader())
         if own is not None:
             self._inboxes.in_log_count -= 1
-            item = PendingEntry(member, entry.index, entry.term, own.entry, own.proposals)
+            item = PendingEntry(replica, entry.index, entry.term, own.entry, own.proposals)
         elif entry.kind == EntryKind.COMMANDS:
-            item = PendingEntry(member, entry.index, entry.term, decode_entry(entry.payload))
+            item = PendingEntry(replica, entry.index, entry.term, decode_entry(entry.payload))
         elif entry.kind == EntryKind.CONFIGURATION:
-            item = PendingEntry(member, entry.index, entry.term, None, configure=partial(self._configure, member, entry))
+            item = PendingEntry(replica, entry.index, entry.term, None, configure=partial(self._configure, replica, entry))
         elif (note := read_note(entry.payload)) is not None:
-            item = PendingEntry(member, entry.index, entry.term, None, check=partial(self._compare, member, note))
+            item = PendingEntry(replica, entry.index, entry.term, None, check=partial(self._compare, replica, note))
         else:
-            item = PendingEntry(member, entry.index, entry.term, None)
+            item = PendingEntry(replica, entry.index, entry.term, None)
         self.entries.append(item)
 
-    def drop_overtaken(self, member: Replica) -> None:
+    def drop_overtaken(self, replica: Replica) -> None:
         """What was committed before and is not applied is in the snapshot, and the rows it would change are going."""
-        unknown = OutcomeUnknown(f"group {member.group} was replaced by a snapshot during the write; retry with the same idempotency key")
-        overtaken = [item for item in self.entries if item.member is member]
+        unknown = OutcomeUnknown(f"group {replica.group} was replaced by a snapshot during the write; retry with the same idempotency key")
+        overtaken = [item for item in self.entries if item.replica is replica]
         if overtaken:
-            self.entries = deque(item for item in self.entries if item.member is not member)
+            self.entries = deque(item for item in self.entries if item.replica is not replica)
         for item in overtaken:
             fail_all(item.proposals, unknown)
-        self._inboxes.fail_in_log(member.take_all_waiting(), unknown)
+        self._inboxes.fail_in_log(replica.take_all_waiting(), unknown)
 
     def apply_some(self) -> None:
         until_ms = self._clock.mono_ms() + APPLY_BUDGET_MS
@@ -101,43 +101,43 @@ class ApplyQueue:
     def apply_next(self) -> None:
         """Apply the next entry that is committed, and tell its core."""
         item = self.entries[0]
-        member = item.member
-        assert isinstance(member, Replica)
+        replica = item.replica
+        assert isinstance(replica, Replica)
         # A leadership or lease that ended is let go of before rows change: whoever drops its memory of a group counts by the rows.
-        self._review(member)
+        self._review(replica)
         self._applier.apply(item)
         self.entries.popleft()
-        member.raft.applied(item.index)
-        if item.configure is not None or member.raft.configuration.is_joint:
-            self._dirty[member] = None  # the way out of a joint configuration is proposed once it is applied
-        if member.awaiting_apply:
-            member.settle_reads()
-        if member.state.checked_index > member.told_digest:
-            self._note_digest(member)
-        self._review(member)
-        self._compactor.compact(member)
+        replica.raft.applied(item.index)
+        if item.configure is not None or replica.raft.configuration.is_joint:
+            self._dirty[replica] = None  # the way out of a joint configuration is proposed once it is applied
+        if replica.awaiting_apply:
+            replica.settle_reads()
+        if replica.state.checked_index > replica.noted_index:
+            self._note_digest(replica)
+        self._review(replica)
+        self._compactor.compact(replica)
 
-    def _configure(self, member: Replica, entry: Entry, puts: Puts) -> None:
-        before, is_leader = member.raft.configuration, member.raft.leadership is not None
-        configuration = member.raft.apply_conf(decode_change(entry.payload))
+    def _configure(self, replica: Replica, entry: Entry, puts: Puts) -> None:
+        before, is_leader = replica.raft.configuration, replica.raft.leadership is not None
+        configuration = replica.raft.apply_conf(decode_change(entry.payload))
         if is_leader:
-            self._removal.tell_removed(member, before, entry.index, entry.term)
+            self._removal.notify_removed(replica, before, entry.index, entry.term)
         self._on_configuration()
-        self._log.add_configuration(puts, member.group, configuration.encode())
-        log.info("members_changed", group=member.group, voters=configuration.voters, learners=configuration.learners)
-        change = member.change
+        self._log.add_configuration(puts, replica.group, configuration.encode())
+        log.info("members_changed", group=replica.group, voters=configuration.voters, learners=configuration.learners)
+        change = replica.change
         if change is not None and entry.index >= change.index and not configuration.is_joint:
-            member.change = None
+            replica.change = None
             if not change.future.done():
                 change.future.set_result(configuration)
 
-    def _compare(self, member: Replica, note: ChecksumNote) -> None:
-        compare(member.group, member.state, note, self._settings.digest_window)
-        member.told_digest = max(member.told_digest, note.index)
+    def _compare(self, replica: Replica, note: ChecksumNote) -> None:
+        compare(replica.group, replica.state, note, self._settings.digest_window)
+        replica.noted_index = max(replica.noted_index, note.index)
 
-    def _note_digest(self, member: Replica) -> None:
+    def _note_digest(self, replica: Replica) -> None:
         """A leader tells the checksum of the window that ended last, once; where that cannot be now, after the next entry."""
-        raft, index = member.raft, member.state.checked_index
-        if raft.leadership is not None and raft.propose_note(note_of(member.state, self._settings.digest_window)) is Verdict.ACCEPTED:
-            member.told_digest = index
-            self._touch(member)
+        raft, index = replica.raft, replica.state.checked_index
+        if raft.leadership is not None and raft.propose_note(note_of(replica.state, self._settings.digest_window)) is Verdict.ACCEPTED:
+            replica.noted_index = index
+            self._touch(replica)

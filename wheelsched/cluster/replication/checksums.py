@@ -26,7 +26,7 @@ DIGEST_WINDOW: Final = 10_000
 
 # A job's row and that of its end are what the log brought, payload and result under the entry's checksum, around what the row of its
 # state says as well, as its row in the index does: half of the cost at 500 bytes of payload, and more with larger ones.
-_KEYS_ALONE: Final = frozenset((keys.JOBS, keys.DONE, keys.INDEX))
+_KEYS_ONLY: Final = frozenset((keys.JOBS, keys.DONE, keys.INDEX))
 _NAMES: Final = {family: family.encode() for family in keys.STATE_FAMILIES}
 _REST = struct.Struct(">QQQQ")
 
@@ -56,7 +56,7 @@ def fold(digest: int, writes: Mapping[str, Mapping[bytes, bytes | None]], ranges
         rows = writes.get(family)
         if rows:
             digest = crc32(b"".join(rows), crc32(_NAMES[family], digest))
-            if family not in _KEYS_ALONE:
+            if family not in _KEYS_ONLY:
                 try:
                     values = b"".join(rows.values())  # type: ignore[arg-type]  # what is deleted has none
                 except TypeError:

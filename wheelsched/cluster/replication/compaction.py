@@ -23,45 +23,45 @@ class LogCompactor:
         self._settings = settings
         self._snapshots = snapshots
 
-    def compact(self, member: Replica) -> None:
-        group = member.group
+    def compact(self, replica: Replica) -> None:
+        group = replica.group
         start, held_bytes = self._log.first_index(group) - 1, self._log.bytes_held(group)
-        if not is_much(member.state.applied_index - start, held_bytes, self._settings):
+        if not is_worth_compacting(replica.state.applied_index - start, held_bytes, self._settings):
             return
-        sending = self._snapshots.wanted_from(member)
-        up_to = compacted_to(member, self._settings, start=start, held_bytes=held_bytes, sending=sending, peers=self._peers)
+        sending = self._snapshots.wanted_from(replica)
+        up_to = compacted_to(replica, self._settings, start=start, held_bytes=held_bytes, sending=sending, peers=self._peers)
         if up_to > start:
-            self._drop_entries(member, up_to)
+            self._drop_entries(replica, up_to)
 
-    def _drop_entries(self, member: Replica, up_to: int) -> None:
-        ranges, puts = self._log.compact(member.group, up_to)
+    def _drop_entries(self, replica: Replica, up_to: int) -> None:
+        ranges, puts = self._log.compact(replica.group, up_to)
         self._store.write(puts, ranges)
-        member.raft.compacted(up_to)
+        replica.raft.compacted(up_to)
 
-    def bound_logs(self, members: Collection[Replica]) -> None:
+    def bound_logs(self, replicas: Collection[Replica]) -> None:
         """Logs are kept for members that are behind; all together have a bound, or one node that is away fills the disks of the others.
         Past it the longest ones lose their older half, and who needed that gets a snapshot."""
-        excess = sum([self._log.bytes_held(member.group) for member in members])
+        excess = sum([self._log.bytes_held(replica.group) for replica in replicas])
         excess -= min(self._settings.log_bytes_max, self._store.statistics().disk_free_bytes // 10)
         if excess <= 0:
             return
-        for member in sorted(members, key=lambda member: -self._log.bytes_held(member.group)):
-            start, held = self._log.first_index(member.group) - 1, self._log.bytes_held(member.group)
-            up_to = half_of(member, start)
-            if up_to > start and member.installation is None:
-                self._drop_entries(member, up_to)
-                self._snapshots.on_shortened(member.group, up_to)
-                excess -= held - self._log.bytes_held(member.group)
+        for replica in sorted(replicas, key=lambda replica: -self._log.bytes_held(replica.group)):
+            start, held = self._log.first_index(replica.group) - 1, self._log.bytes_held(replica.group)
+            up_to = half_of(replica, start)
+            if up_to > start and replica.installation is None:
+                self._drop_entries(replica, up_to)
+                self._snapshots.on_shortened(replica.group, up_to)
+                excess -= held - self._log.bytes_held(replica.group)
             if excess <= 0:
                 return
 
 
-def is_much(count: int, held_bytes: int, settings: ReplicaSettings) -> bool:
+def is_worth_compacting(count: int, held_bytes: int, settings: ReplicaSettings) -> bool:
     """Whether some of so many applied entries should go."""
     return count > settings.compact_entries or (held_bytes > settings.compact_bytes and count >= 2)
 
 
-def compacted_to(member: Replica, settings: ReplicaSettings, *, start: int, held_bytes: int, sending: Sequence[int], peers: Peers) -> int:
+def compacted_to(replica: Replica, settings: ReplicaSettings, *, start: int, held_bytes: int, sending: Sequence[int], peers: Peers) -> int:
     """Return the index up to which entries may be dropped, or `start` (where the log begins now) to drop none.
 
     The older half of the applied entries goes once there are many; the other half serves peers that lag a little. Entries that a
@@ -72,10 +72,10 @@ def compacted_to(member: Replica, settings: ReplicaSettings, *, start: int, held
     - A follower does not know how far the others are. It keeps everything while a member is unreachable, as it may be the next leader.
     - `sending` lists where snapshots in transit end (`SnapshotTransfers.wanted_from`). The log must continue from there, or snapshots
       and compaction chase each other for ever (hashicorp/raft #212)."""
-    count = member.state.applied_index - start
-    if not is_much(count, held_bytes, settings):
+    count = replica.state.applied_index - start
+    if not is_worth_compacting(count, held_bytes, settings):
         return start
-    raft, half = member.raft, half_of(member, start)
+    raft, half = replica.raft, half_of(replica, start)
     may_wait = count <= settings.keep_entries and held_bytes <= settings.keep_bytes
     wanted = [*sending]
     if raft.leadership is None:
@@ -93,7 +93,7 @@ def compacted_to(member: Replica, settings: ReplicaSettings, *, start: int, held
     return up_to if up_to - start >= max((half - start) // 8, 1) else start
 
 
-def half_of(member: Replica, start: int) -> int:
+def half_of(replica: Replica, start: int) -> int:
     """The index up to which the older half of what is applied reaches, as far as it is durable."""
-    applied = member.state.applied_index
-    return min(applied - (applied - start) // 2, member.raft.log.durable)
+    applied = replica.state.applied_index
+    return min(applied - (applied - start) // 2, replica.raft.log.durable)

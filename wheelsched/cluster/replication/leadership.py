@@ -28,7 +28,7 @@ log = structlog.get_logger()
 
 
 class LeadershipTracker:
-    """`touch(member)`: its core may have work."""
+    """`touch(replica)`: its core may have work."""
 
     def __init__(
         self,
@@ -55,50 +55,50 @@ class LeadershipTracker:
         """Whether this node is heard, so that nobody else is elected, and answered so late that it holds no lease: it leads in vain."""
         return self._is_long_late and self._clock.mono_ms() - self._late_at_ms < LATE_FOR_MS
 
-    def leads(self, member: Replica) -> bool:
+    def leads(self, replica: Replica) -> bool:
         """Whether this node may act for the group at this instant, and whoever acts for it here knows."""
-        return member.leading and self.may_lead(member)
+        return replica.leading and self.may_lead(replica)
 
-    def may_lead(self, member: Replica) -> bool:
-        leadership = member.raft.leadership
+    def may_lead(self, replica: Replica) -> bool:
+        leadership = replica.raft.leadership
         if leadership is None or leadership.lease_void:
             return False
-        if member.state.applied_index < max(leadership.first_own_index, member.acts_from_index):
+        if replica.state.applied_index < max(leadership.first_own_index, replica.acts_from_index):
             return False
-        return member.is_alone() or self._clock.mono_ms() < member.lease_until_ms
+        return replica.is_alone() or self._clock.mono_ms() < replica.lease_until_ms
 
-    def review(self, member: Replica) -> None:
+    def review(self, replica: Replica) -> None:
         """Notice that a leadership or a lease began or ended, and let go of what ended with it."""
-        raft = member.raft
+        raft = replica.raft
         if raft.leader:
-            member.timeouts.last_leader = raft.leader
-        if member.transferring and not (raft.leadership is not None and raft.leadership.transferee):
-            self._end_transfer(member)
+            replica.timeouts.last_leader = raft.leader
+        if replica.transferring and not (raft.leadership is not None and raft.leadership.transferee):
+            self._end_transfer(replica)
         led_term = raft.term if raft.leadership is not None else 0
-        if led_term != member.led_term:
-            had, member.led_term = member.led_term, led_term
+        if led_term != replica.led_term:
+            had, replica.led_term = replica.led_term, led_term
             if had:
-                self._leave(member)
-            member.lease_until_ms = member.acts_from_index = 0
+                self._leave(replica)
+            replica.lease_until_ms = replica.acts_from_index = 0
             if led_term:
                 # The first heartbeats carry the first round: what was committed before is applied about when it is confirmed.
-                self.ask(member, ReadRound(led_term, self._clock.mono_ms()))
-                self._touch(member)
-        if self.may_lead(member) != member.leading:
-            self._tell(member, not member.leading)
+                self.ask(replica, ReadRound(led_term, self._clock.mono_ms()))
+                self._touch(replica)
+        if self.may_lead(replica) != replica.leading:
+            self._set_leading(replica, not replica.leading)
 
-    def _tell(self, member: Replica, leading: bool) -> None:
-        member.leading = leading
-        if not member.is_alone():  # else there is nothing to ask about later
-            log.info("leads" if leading else "follows", group=member.group, term=member.raft.term, leader=member.leader)
-        if not leading and member.raft.leadership is not None:
+    def _set_leading(self, replica: Replica, leading: bool) -> None:
+        replica.leading = leading
+        if not replica.is_alone():  # else there is nothing to ask about later
+            log.info("leads" if leading else "follows", group=replica.group, term=replica.raft.term, leader=replica.leader)
+        if not leading and replica.raft.leadership is not None:
             # The memory that is dropped knew what it had proposed: the end of an attempt above all. If that were still to be applied when
             # memory is made anew, the worker would be told that its lease goes on, and another one would have the job a moment later.
-            self._inboxes.fail_by_lease(member)
-            member.acts_from_index = member.raft.log.last_index
-            if not member.transferring:
+            self._inboxes.fail_by_lease(replica)
+            replica.acts_from_index = replica.raft.log.last_index
+            if not replica.transferring:
                 self._note_lapse()
-        (self._on_lead if leading else self._on_follow)(member.group)
+        (self._on_lead if leading else self._on_follow)(replica.group)
 
     def _note_lapse(self) -> None:
         """Warn about frequent lapses. The groups stay here: every hand-over would give all running jobs a full lease again."""
@@ -110,50 +110,50 @@ class LeadershipTracker:
             self._lapses_at_ms = [now_ms]
             log.warning("peers_slow", remedy="this node keeps losing its leader leases; check its CPU limit, load and network")
 
-    def _leave(self, member: Replica) -> None:
-        if member.leading:
-            self._tell(member, False)
-        self._inboxes.fail(member)
-        member.fail_reads(member.not_leader())
-        member.fail_change()
+    def _leave(self, replica: Replica) -> None:
+        if replica.leading:
+            self._set_leading(replica, False)
+        self._inboxes.fail(replica)
+        replica.fail_reads(replica.not_leader())
+        replica.fail_change()
 
-    def renew(self, member: Replica, now_ms: int) -> None:
+    def renew(self, replica: Replica, now_ms: int) -> None:
         """Ask for the round that renews the lease: the heartbeat that carries it is the one that is due now."""
-        if member.raft.leadership is not None:
-            self.ask(member, ReadRound(member.raft.term, now_ms))
+        if replica.raft.leadership is not None:
+            self.ask(replica, ReadRound(replica.raft.term, now_ms))
 
-    def count_lost(self, member: Replica) -> None:
+    def count_lost(self, replica: Replica) -> None:
         """A tick for a former leader that waits for what became of its entries: not for ever, for it may be cut off."""
-        if not member.in_log or member.led_term:
-            member.lost_ticks = 0
+        if not replica.in_log or replica.led_term:
+            replica.lost_ticks = 0
             return
-        member.lost_ticks += 1
-        if member.lost_ticks >= 2 * self._settings.raft.election_tick:
-            detail = f"the leader of group {member.group} changed during the write; retry with the same idempotency key"
-            self._inboxes.fail_in_log(member.take_all_waiting(), OutcomeUnknown(detail))
+        replica.lost_ticks += 1
+        if replica.lost_ticks >= 2 * self._settings.raft.election_tick:
+            detail = f"the leader of group {replica.group} changed during the write; retry with the same idempotency key"
+            self._inboxes.fail_in_log(replica.take_all_waiting(), OutcomeUnknown(detail))
 
     # Reads.
 
-    def ask(self, member: Replica, read: ReadRound) -> None:
-        member.rounds[read] = None
-        member.raft.read_index(read)
+    def ask(self, replica: Replica, read: ReadRound) -> None:
+        replica.rounds[read] = None
+        replica.raft.read_index(read)
 
-    def ask_reads(self, member: Replica) -> None:
+    def ask_reads(self, replica: Replica) -> None:
         """All reads that came since the last turn share one round."""
-        if member.reads and member.raft.leadership is not None:
-            waiting, member.reads = member.reads, []
-            self.ask(member, ReadRound(member.raft.term, self._clock.mono_ms(), waiting))
+        if replica.reads and replica.raft.leadership is not None:
+            waiting, replica.reads = replica.reads, []
+            self.ask(replica, ReadRound(replica.raft.term, self._clock.mono_ms(), waiting))
 
-    def on_read(self, member: Replica, read: ReadRound, index: int) -> None:
+    def on_read(self, replica: Replica, read: ReadRound, index: int) -> None:
         """A majority confirmed the leader after the round began; its reads may be answered once `index` is applied."""
-        member.rounds.pop(read, None)
-        if read.term == member.raft.term and member.raft.leadership is not None:
-            member.lease_until_ms = max(member.lease_until_ms, read.at_ms + self._settings.lease_ms)
+        replica.rounds.pop(read, None)
+        if read.term == replica.raft.term and replica.raft.leadership is not None:
+            replica.lease_until_ms = max(replica.lease_until_ms, read.at_ms + self._settings.lease_ms)
             self._note_round(read.at_ms)
         if read.waiting:
-            member.awaiting_apply.append((index, read.waiting))
-            member.settle_reads()
-        self.review(member)
+            replica.awaiting_apply.append((index, read.waiting))
+            replica.settle_reads()
+        self.review(replica)
 
     def _note_round(self, asked_at_ms: int) -> None:
         """A round is too late where its lease ends before the next one can be confirmed. Counted by when they were asked: after a stall
@@ -168,36 +168,36 @@ class LeadershipTracker:
 
     # Handing over.
 
-    def transfer(self, member: Replica, to: int) -> None:
-        answer = member.raft.transfer(to)
+    def transfer(self, replica: Replica, to: int) -> None:
+        answer = replica.raft.transfer(to)
         if answer is Verdict.NOT_LEADER:
-            raise member.not_leader()
+            raise replica.not_leader()
         if answer is Verdict.REFUSED:
-            raise InvalidRequest(f"node {to} cannot take over group {member.group}: it is not a voter, or is already taking over")
-        member.transferring = to
-        self.review(member)  # a level successor was told to stand at once, and with that the lease is gone
-        self._touch(member)
+            raise InvalidRequest(f"node {to} cannot take over group {replica.group}: it is not a voter, or is already taking over")
+        replica.transferring = to
+        self.review(replica)  # a level successor was told to stand at once, and with that the lease is gone
+        self._touch(replica)
 
-    def _end_transfer(self, member: Replica) -> None:
+    def _end_transfer(self, replica: Replica) -> None:
         """A transfer ended. Where this node stayed leader after telling the other to stand, its lease is void for as long as the term
         lasts: it has itself elected anew, which takes a round, and its voters' promise to it does not stand in the way."""
-        member.transferring = 0
-        raft = member.raft
+        replica.transferring = 0
+        raft = replica.raft
         if raft.leadership is not None and raft.leadership.lease_void:
-            log.warning("transfer_failed", group=member.group, term=raft.term)
+            log.warning("transfer_failed", group=replica.group, term=raft.term)
             raft.step_down()
-            raft.step(TimeoutNow(member.group, raft.node_id, raft.node_id, raft.term))
-            self._touch(member)
+            raft.step(TimeoutNow(replica.group, raft.node_id, raft.node_id, raft.term))
+            self._touch(replica)
 
-    def successor(self, member: Replica) -> int:
+    def successor(self, replica: Replica) -> int:
         """The most level of the other voters that answer, 0 for none."""
-        leadership = member.raft.leadership
+        leadership = replica.raft.leadership
         if leadership is None:
             return 0
-        voters = member.raft.configuration.voters
+        voters = replica.raft.configuration.voters
         heard = [
             (-peer.match, node)
             for node, peer in leadership.peers.items()
-            if node in voters and node != member.raft.node_id and peer.recent_active
+            if node in voters and node != replica.raft.node_id and peer.recent_active
         ]
         return min(heard)[1] if heard else 0

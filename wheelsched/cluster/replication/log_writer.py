@@ -50,7 +50,7 @@ class LogWriter:
         raft_log: RaftLog,
         clock: Clock,
         settings: ReplicaSettings,
-        members: Collection[Replica],
+        replicas: Collection[Replica],
         *,
         outbox: Outbox,
         snapshots: SnapshotTransfers,
@@ -67,7 +67,7 @@ class LogWriter:
         self._log = raft_log
         self._clock = clock
         self._settings = settings
-        self._members = members
+        self._replicas = replicas
         self._outbox = outbox
         self._snapshots = snapshots
         self._leaderships = leaderships
@@ -90,9 +90,9 @@ class LogWriter:
         for _ in range(PASSES_MAX):
             if not self._dirty:
                 return
-            members = list(self._dirty)
+            replicas = list(self._dirty)
             self._dirty.clear()
-            taken = [(member, ready) for member in members if (ready := member.raft.take_ready()) is not None]
+            taken = [(replica, ready) for replica in replicas if (ready := replica.raft.take_ready()) is not None]
             if taken:
                 self._handle(taken)
 
@@ -100,41 +100,41 @@ class LogWriter:
         puts: Puts = {RAFT_LOG: {}, RAFT_META: {}}
         ranges: Ranges = []
         written = []
-        for member, ready in taken:
+        for replica, ready in taken:
             if self._directory_format < NEWEST_FORMAT:
-                self._note_format(member, ready, puts)
+                self._note_format(replica, ready, puts)
             if ready.snapshot is not None:
-                self._committed.drop_overtaken(member)
-                if self._snapshots.begin(member, ready, puts):
+                self._committed.drop_overtaken(replica)
+                if self._snapshots.begin(replica, ready, puts):
                     self._job_cache.clear()  # its rows go now, and the new ones come a slice at a time
                     continue
-            if member.installation is not None:
-                member.installation.waiting.append(ready)
+            if replica.installation is not None:
+                replica.installation.waiting.append(ready)
                 continue
             if ready.must_sync:
-                self._put(member, ready, puts, ranges)
-            written.append((member, ready))
+                self._put(replica, ready, puts, ranges)
+            written.append((replica, ready))
         if puts[RAFT_LOG] or puts[RAFT_META] or ranges:
             self._store.write(puts, ranges)
-        for member, ready in taken:
-            self._let_go(member, ready)
+        for replica, ready in taken:
+            self._release_early(replica, ready)
         self._await_durable(written)
         self._outbox.flush()
 
-    def _note_format(self, member: Replica, ready: Ready, puts: Puts) -> None:
+    def _note_format(self, replica: Replica, ready: Ready, puts: Puts) -> None:
         """Raise the directory's format in the batch that brings the first entry or snapshot of a newer one."""
         formats = [entry_format(entry.payload) for entry in ready.entries if entry.kind == EntryKind.COMMANDS]
-        if ready.snapshot is not None and member.incoming is not None:
-            formats.append(member.incoming.state.format)
+        if ready.snapshot is not None and replica.incoming is not None:
+            formats.append(replica.incoming.state.format)
         if (highest := max(formats, default=0)) > self._directory_format:
             self._directory_format = highest
             add_directory_format(self._store, puts, highest)
 
-    def _put(self, member: Replica, ready: Ready, puts: Puts, ranges: Ranges) -> None:
+    def _put(self, replica: Replica, ready: Ready, puts: Puts, ranges: Ranges) -> None:
         """The rows of one Ready that has any: a new commit index alone goes along with the next entry."""
-        group = member.group
+        group = replica.group
         if ready.snapshot is not None:
-            self._snapshots.put(member, ready, puts, ranges)
+            self._snapshots.put(replica, ready, puts, ranges)
             self._job_cache.clear()
         assert ready.hard_state is not None
         if ready.entries:
@@ -142,21 +142,21 @@ class LogWriter:
         else:
             self._log.add_hard_state(puts, group, ready.hard_state)
 
-    def _let_go(self, member: Replica, ready: Ready) -> None:
+    def _release_early(self, replica: Replica, ready: Ready) -> None:
         """What need not wait for the disk."""
         if ready.now:
             # A leader that can speak and not write would stay leader for ever (hashicorp/raft #503, etcd #13527).
-            is_mute = member.raft.leadership is not None and self._is_stalled()
+            is_muted = replica.raft.leadership is not None and self._is_stalled()
             for message in ready.now:
                 if type(message) is InstallSnapshot:
-                    self._snapshots.send(member, message)
-                elif not is_mute:
-                    self._outbox.add(message.to, member.group, message)
+                    self._snapshots.send(replica, message)
+                elif not is_muted:
+                    self._outbox.add(message.to, replica.group, message)
         for result in ready.reads:
             assert isinstance(result.ctx, ReadRound)
-            self._leaderships.on_read(member, result.ctx, result.index)
+            self._leaderships.on_read(replica, result.ctx, result.index)
         for entry in ready.committed:
-            self._committed.add(member, entry)
+            self._committed.add(replica, entry)
 
     def _is_stalled(self) -> bool:
         started_ms = self._sync_started_ms
@@ -171,13 +171,13 @@ class LogWriter:
         """What needs no fsync, and has none to wait for, takes effect at once; the rest when its turn is synced."""
         if any(ready.must_sync for _, ready in written):
             self.request_sync()
-        for member, ready in written:
-            if ready.must_sync or member.pending:
-                member.pending.append((self.written, ready))
-                if ready.entries and member.led_term:
+        for replica, ready in written:
+            if ready.must_sync or replica.pending:
+                replica.pending.append((self.written, ready))
+                if ready.entries and replica.led_term:
                     self.proposed = self.written
             else:
-                self._persist(member, ready)
+                self._persist(replica, ready)
 
     async def run(self) -> None:
         """One fsync after the other, each for all that was written before it began."""
@@ -199,38 +199,38 @@ class LogWriter:
 
     def _on_synced(self, number: int) -> None:
         self.synced = number
-        for member in self._members:
-            pending = member.pending
+        for replica in self._replicas:
+            pending = replica.pending
             # What needs no sync of its own waited only for those before it.
             while pending and (pending[0][0] <= number or not pending[0][1].must_sync):
-                self._persist(member, pending.popleft()[1])
+                self._persist(replica, pending.popleft()[1])
         self._outbox.flush()
         self._wake.set()
 
-    def _persist(self, member: Replica, ready: Ready) -> None:
+    def _persist(self, replica: Replica, ready: Ready) -> None:
         """A Ready is durable: what waited for that leaves now."""
-        member.raft.persisted(ready)
+        replica.raft.persisted(ready)
         for message in ready.after:
-            self._outbox.add(message.to, member.group, message)
+            self._outbox.add(message.to, replica.group, message)
         if ready.snapshot is not None:
-            self._snapshots.end(member, installed=True)
-            self._on_replaced(member.group)
+            self._snapshots.end(replica, installed=True)
+            self._on_replaced(replica.group)
         # Most others hold nothing that durability changes: heartbeats and their answers, 640 a second for 32 groups.
         if ready.must_sync or ready.ballot is not None:
-            self._dirty[member] = None
-            self._review(member)
+            self._dirty[replica] = None
+            self._review(replica)
 
     def copy_snapshots(self) -> None:
         """One slice for each group that takes a large snapshot; the last one makes it the state."""
-        for member in list(self._snapshots.installing):
-            readies = self._snapshots.copy(member)
+        for replica in list(self._snapshots.installing):
+            readies = self._snapshots.copy(replica)
             if not readies:
                 continue
             puts: Puts = {RAFT_LOG: {}, RAFT_META: {}}
             ranges: Ranges = []
             for ready in readies:
                 if ready.must_sync:
-                    self._put(member, ready, puts, ranges)
+                    self._put(replica, ready, puts, ranges)
             self._store.write(puts, ranges)
-            self._await_durable([(member, ready) for ready in readies])
+            self._await_durable([(replica, ready) for ready in readies])
             self._outbox.flush()

@@ -1,6 +1,6 @@
 """One loop for all groups of the node, each replicated by Raft: step messages, cut entries, write, send, sync, apply, answer.
 
-A turn is synchronous; what it does, and in which order, is `_turn`. All groups share one batch and one fsync, and everything for one
+A turn is synchronous; what it does, and in which order, is `_iterate`. All groups share one batch and one fsync, and everything for one
 peer leaves in one `send`. Turns go on while an fsync is under way (pipelining); new entries are cut only when the ones before them are
 durable, so load makes entries larger, not fsyncs more frequent (group commit).
 
@@ -28,8 +28,8 @@ from wheelsched.cluster.replication.log_writer import LogWriter
 from wheelsched.cluster.replication.peers import Outbox, Peers
 from wheelsched.cluster.replication.proposal_queue import ProposalQueues, fail_all
 from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, Batch, Proposal, ProposalRun, command_bytes
-from wheelsched.cluster.replication.recovery import load_member
-from wheelsched.cluster.replication.removal import LOOK_MS, ReplicaRemoval, is_farewell
+from wheelsched.cluster.replication.recovery import load_replica
+from wheelsched.cluster.replication.removal import REMOVAL_CHECK_MS, ReplicaRemoval, is_removal_notice
 from wheelsched.cluster.replication.replica import ConfigurationChange, Replica
 from wheelsched.cluster.replication.settings import GroupStatus, PeerProgress, ReplicaSettings
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
@@ -50,12 +50,12 @@ __all__ = ["MultiRaft", "ReplicaSettings"]
 
 
 # The loop never starves sockets and timers: what is left is first in the next turn.
-MESSAGES_A_TURN_MAX, DRAIN_BUDGET_MS = 1_000, 5
+MESSAGES_PER_ITERATION_MAX, DRAIN_BUDGET_MS = 1_000, 5
 # From so many commands on the node is busy (a Fire with its Claim are two), and waits so long at most for more: 3 to 8 % less CPU.
 GATHER_FROM, GATHER_MS = 3, 3
 GATHER_PASSES_MAX = 8
 # Turns written and not durable. Behind a disk that slow nothing is taken any more, heartbeats included.
-TURNS_UNSYNCED_MAX = 8
+WRITES_UNSYNCED_MAX = 8
 INBOUND_MESSAGES_MAX = 20_000
 # No proposals for a group that is so far behind in applying.
 APPLY_BACKLOG_MAX = 20_000
@@ -101,16 +101,16 @@ class MultiRaft:
         self._on_effects = on_effects
         self._on_replaced = on_replaced
         self._commands_max = commands_max
-        self._members = {group: load_member(store, raft_log, group, node_id, self.settings, rng, first_configuration) for group in groups}
-        self._is_alone = all(member.is_alone() for member in self._members.values())
+        self._replicas = {group: load_replica(store, raft_log, group, node_id, self.settings, rng, first_configuration) for group in groups}
+        self._is_alone = all(replica.is_alone() for replica in self._replicas.values())
         self._applier = Applier(store, raft_log, on_effects=self._give_effects, digest_window=self.settings.digest_window)
         self._dirty: dict[Replica, None] = {}  # replicas whose Raft core may have work, as an ordered set
         self._wake = asyncio.Event()
         self._outbox = Outbox(peers)
         self._inboxes = ProposalQueues()
         self._leaderships = LeadershipTracker(clock, self.settings, self._inboxes, self._touch, on_lead, on_follow)
-        self._snapshots = SnapshotTransfers(store, raft_log, peers, self.settings, self._touch, self._take_in)
-        self._removal = ReplicaRemoval(store, raft_log, self.settings, rng, self._outbox.add, self._on_left)
+        self._snapshots = SnapshotTransfers(store, raft_log, peers, self.settings, self._touch, self._enqueue_message)
+        self._removal = ReplicaRemoval(store, raft_log, self.settings, rng, self._outbox.add, self._on_removed)
         self._compactor = LogCompactor(store, raft_log, peers, self.settings, self._snapshots)
         self._committed = ApplyQueue(
             self._applier,
@@ -130,7 +130,7 @@ class MultiRaft:
             raft_log,
             clock,
             self.settings,
-            tuple(self._members.values()),
+            tuple(self._replicas.values()),
             outbox=self._outbox,
             snapshots=self._snapshots,
             leaderships=self._leaderships,
@@ -142,7 +142,7 @@ class MultiRaft:
             on_replaced=on_replaced,
             on_commit_ms=on_commit_ms,
         )
-        self._look_ticks = max(LOOK_MS // self.settings.tick_ms, 1)
+        self._check_ticks = max(REMOVAL_CHECK_MS // self.settings.tick_ms, 1)
         self._inbound: deque[tuple[Replica, AnyMessage]] = deque()
         self._idle = asyncio.Event()
         self._idle.set()
@@ -151,56 +151,56 @@ class MultiRaft:
         self._stopping = False
         self._stop_at_ms = 0
         self.fires_along = True
-        self.turn_count = 0
+        self.iteration_count = 0
         self.entry_count = 0
         self.dropped_count = 0  # messages of others that were not fit to be stepped
 
     def recover(self) -> int:
         """Apply what the log holds beyond the applied index and is known to be committed; call once, before `run`, which applies what
         turns out to be. Returns the number of entries."""
-        for member in self._members.values():
-            self._dirty[member] = None
+        for replica in self._replicas.values():
+            self._dirty[replica] = None
         self._writer.collect()
         count = len(self._committed.entries)
         while self._committed.entries:
             self._committed.apply_next()
-        for member in self._members.values():
-            if member.is_alone():
-                member.raft.campaign()  # there is nobody to wait for
-                self._touch(member)
+        for replica in self._replicas.values():
+            if replica.is_alone():
+                replica.raft.campaign()  # there is nobody to wait for
+                self._touch(replica)
         return count
 
     async def lead_alone(self) -> None:
         """Lead the groups in which nobody else has a vote, before `run`: who is alone acts for its groups from the first moment on."""
-        while any(member.is_alone() and not self._leaderships.leads(member) for member in self._members.values()):
-            await self._turn_and_sync()
+        while any(replica.is_alone() and not self._leaderships.leads(replica) for replica in self._replicas.values()):
+            await self._iterate_and_sync()
 
     async def apply_alone(self) -> None:
         """Apply everything that was proposed, before `run`. Only a single node can do this, because it needs no other vote."""
         while not self._is_idle():
-            await self._turn_and_sync()
+            await self._iterate_and_sync()
 
-    async def _turn_and_sync(self) -> None:
-        self._turn()
+    async def _iterate_and_sync(self) -> None:
+        self._iterate()
         await self._writer.sync_now()
 
     # ---- what others ask
 
     def watermark_ms(self, group: int) -> int:
-        return self._members[group].state.watermark_ms
+        return self._replicas[group].state.watermark_ms
 
     def feed_head(self, group: int) -> tuple[int, int]:
         """The position in the feed behind all that was applied here."""
-        state = self._members[group].state
+        state = self._replicas[group].state
         return state.time_ms, state.event_count
 
     def group_state(self, group: int) -> GroupState:
         """As applied here; not to be changed."""
-        return self._members[group].state
+        return self._replicas[group].state
 
     def applied_index(self, group: int) -> int:
         """Of the last entry whose rows are here."""
-        return self._members[group].state.applied_index
+        return self._replicas[group].state.applied_index
 
     @property
     def groups_share_fate(self) -> bool:
@@ -217,38 +217,38 @@ class MultiRaft:
 
     def leads(self, group: int) -> bool:
         """Whether this node may act for the group at this instant."""
-        return self._leaderships.leads(self._members[group])
+        return self._leaderships.leads(self._replicas[group])
 
     def leader_of(self, group: int) -> int | None:
         """The id of the node that leads the group, as far as this one knows."""
-        return self._members[group].leader
+        return self._replicas[group].leader
 
     def term_of(self, group: int) -> int:
         """The latest term this node has heard of. Used by cluster/routing/router.py to tell which news of a leader is newer."""
-        return self._members[group].raft.term
+        return self._replicas[group].raft.term
 
     def configuration(self, group: int) -> Configuration:
         """The group's members, as applied here."""
-        return self._members[group].raft.configuration
+        return self._replicas[group].raft.configuration
 
     def status(self, group: int) -> GroupStatus:
-        member = self._members[group]
-        status = member.raft.status()
+        replica = self._replicas[group]
+        status = replica.raft.status()
         peers = {node: PeerProgress(peer.state, peer.match, peer.recent_active) for node, peer in status.progress.items()}
         return GroupStatus(
             group=group,
             role=status.role.value,
             term=status.term,
-            leader=member.leader,
+            leader=replica.leader,
             leads=self.leads(group),
             commit=status.commit,
-            applied=member.state.applied_index,
+            applied=replica.state.applied_index,
             first_index=self._log.first_index(group),
             last_index=status.last_index,
             log_bytes=self._log.bytes_held(group),
             configuration=status.configuration,
             transferee=status.transferee,
-            is_installing=member.installation is not None or status.is_installing,
+            is_installing=replica.installation is not None or status.is_installing,
             peers=peers,
         )
 
@@ -268,23 +268,23 @@ class MultiRaft:
         if grouped is None:
             for group, command in commands:
                 sizes.append(command_bytes(command))
-                self._check_leads(self._members[group], by_lease=type(command) in NEEDS_LEASE)
+                self._check_leads(self._replicas[group], by_lease=type(command) in NEEDS_LEASE)
         else:
             for group in grouped:
-                self._check_leads(self._members[group], by_lease=False)
+                self._check_leads(self._replicas[group], by_lease=False)
         if self._stopping:
             raise Unavailable("the node is shutting down; try another node, or retry shortly", retry_after_s=1)
         batch = Batch(len(commands), self._loop, each=each)
         inboxes = self._inboxes
         if grouped is None:
-            inboxes.check_room(len(commands), sum(sizes), urgent=urgent, own=own)
+            inboxes.check_capacity(len(commands), sum(sizes), urgent=urgent, own=own)
             for position, (group, command) in enumerate(commands):
-                inboxes.add(self._members[group], Proposal(command, batch, position), 1, sizes[position])
+                inboxes.add(self._replicas[group], Proposal(command, batch, position), 1, sizes[position])
         else:
-            inboxes.check_room(len(commands), sum([of_group[2] for of_group in grouped.values()]), urgent=urgent, own=own)
+            inboxes.check_capacity(len(commands), sum([of_group[2] for of_group in grouped.values()]), urgent=urgent, own=own)
             for group, (of_group, positions, size, due_from_ms) in grouped.items():
                 run = ProposalRun(of_group, positions, batch, size, due_from_ms)
-                inboxes.add(self._members[group], run, len(of_group), size)
+                inboxes.add(self._replicas[group], run, len(of_group), size)
         if commands:
             self._idle.clear()
             self._wake.set()
@@ -294,12 +294,12 @@ class MultiRaft:
     def _loop(self) -> asyncio.AbstractEventLoop:
         return asyncio.get_running_loop()  # a system call before Python 3.12
 
-    def _check_leads(self, member: Replica, *, by_lease: bool) -> None:
-        if member.raft.leadership is None:
-            raise member.not_leader()
-        if by_lease and not self._leaderships.leads(member):
-            self._leaderships.review(member)  # so that who acts for the group hears of it first
-            raise member.not_leader()
+    def _check_leads(self, replica: Replica, *, by_lease: bool) -> None:
+        if replica.raft.leadership is None:
+            raise replica.not_leader()
+        if by_lease and not self._leaderships.leads(replica):
+            self._leaderships.review(replica)  # so that who acts for the group hears of it first
+            raise replica.not_leader()
 
     def propose(self, group: int, command: AnyCommand, *, urgent: bool = False) -> Batch:
         return self.propose_many(((group, command),), urgent=urgent)
@@ -307,53 +307,53 @@ class MultiRaft:
     def on_messages(self, node: int, batch: Sequence[tuple[int, AnyMessage]]) -> None:
         """What a peer sent. Taken in the next turn; what does not fit is dropped and counted, as a network may drop anything."""
         for group, message in batch:
-            member = self._members.get(group)
-            if member is None or not self._is_fit(node, group, message) or len(self._inbound) >= INBOUND_MESSAGES_MAX:
+            replica = self._replicas.get(group)
+            if replica is None or not self._is_valid(node, group, message) or len(self._inbound) >= INBOUND_MESSAGES_MAX:
                 self.dropped_count += 1
             elif type(message) is InstallSnapshot:
-                self._removal.hear(member, message)
-                self._touch(member)
+                self._removal.on_notice(replica, message)
+                self._touch(replica)
             else:
-                self._take_in(member, message)
+                self._enqueue_message(replica, message)
 
-    def _take_in(self, member: Replica, message: AnyMessage) -> None:
-        self._inbound.append((member, message))
+    def _enqueue_message(self, replica: Replica, message: AnyMessage) -> None:
+        self._inbound.append((replica, message))
         self._wake.set()
 
-    def _is_fit(self, node: int, group: int, message: AnyMessage) -> bool:
+    def _is_valid(self, node: int, group: int, message: AnyMessage) -> bool:
         if (message.group, message.sender, message.to) != (group, node, self.node_id):
             return False
         if type(message) is Append:
             # An entry that was damaged on its way, or on the sender's disk, must not reach another one.
             return all(is_sound(group, entry) for entry in message.entries)
         # A snapshot comes with its rows, through `take_snapshot`.
-        return type(message) is not InstallSnapshot or is_farewell(message)
+        return type(message) is not InstallSnapshot or is_removal_notice(message)
 
     async def take_snapshot(self, node: int, group: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> bool:
         """What a peer's `send_snapshot` brings. Returns whether this replica holds it, durably; False for one that could not be taken: it
         may be sent again. The pace is set by asking for chunks, and no more than a few MiB of them are kept in memory."""
-        member = self._members.get(group)
-        return member is not None and await self._snapshots.take(member, node, snapshot_id, chunks)
+        replica = self._replicas.get(group)
+        return replica is not None and await self._snapshots.take(replica, node, snapshot_id, chunks)
 
     def report_unreachable(self, node: int) -> None:
         """Messages to a node were probably lost: what was sent to it is found out anew."""
-        for member in self._members.values():
-            if member.raft.leadership is not None:
-                member.raft.report_unreachable(node)
-                self._touch(member)
+        for replica in self._replicas.values():
+            if replica.raft.leadership is not None:
+                replica.raft.report_unreachable(node)
+                self._touch(replica)
 
     async def read_barrier(self, group: int) -> None:
         """Return once the rows here hold everything that was acknowledged before the call (ReadIndex, thesis 6.4): all reads of a turn
         share one round of heartbeats. Raises `NotLeader` where this node does not lead, or stops to."""
-        member = self._members[group]
-        if member.raft.leadership is None or self._stopping:
-            raise member.not_leader()
+        replica = self._replicas[group]
+        if replica.raft.leadership is None or self._stopping:
+            raise replica.not_leader()
         # Where nobody else votes nobody else acknowledges, and what this node acknowledged it had applied.
-        if (self.settings.lease_reads or member.is_alone()) and self._leaderships.leads(member):
+        if (self.settings.lease_reads or replica.is_alone()) and self._leaderships.leads(replica):
             return
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        member.reads.append(future)
-        self._touch(member)
+        replica.reads.append(future)
+        self._touch(replica)
         await future
 
     # ---- leadership and members
@@ -361,7 +361,7 @@ class MultiRaft:
     def transfer(self, group: int, to: int) -> None:
         """Hand the group's leadership to another voter; it may fail silently. No effects leave from when the other is told to stand until
         it is elected, or this node anew. Raises `NotLeader`, `InvalidRequest`."""
-        self._leaderships.transfer(self._members[group], to)
+        self._leaderships.transfer(self._replicas[group], to)
 
     @property
     def is_answered_late(self) -> bool:
@@ -371,14 +371,14 @@ class MultiRaft:
         """Transfer every led group to its most level voter; returns how many are still led after `within_ms`. For a node about to stop."""
         until_ms = self._clock.mono_ms() + within_ms
         while True:
-            led = [member for member in self._members.values() if member.led_term and not member.is_alone()]
+            led = [replica for replica in self._replicas.values() if replica.led_term and not replica.is_alone()]
             if not led or self._clock.mono_ms() >= until_ms:
                 return len(led)
-            for member in led:
-                to = self._leaderships.successor(member)
-                if to and not member.transferring:
+            for replica in led:
+                to = self._leaderships.successor(replica)
+                if to and not replica.transferring:
                     with suppress(Unavailable, InvalidRequest):
-                        self.transfer(member.group, to)
+                        self.transfer(replica.group, to)
             await self._clock.sleep_until(min(self._clock.mono_ms() + self.settings.tick_ms, until_ms))
 
     def add_learner(self, group: int, node: int) -> asyncio.Future[Configuration]:
@@ -401,19 +401,19 @@ class MultiRaft:
         joint one it may need included; it fails with `OutcomeUnknown` where the leader changes on the way.
 
         Raises `NotLeader`, `InvalidRequest`, `Unavailable`: nothing was proposed."""
-        member = self._members[group]
-        raft, leadership = member.raft, member.raft.leadership
+        replica = self._replicas[group]
+        raft, leadership = replica.raft, replica.raft.leadership
         if leadership is None:
-            raise member.not_leader()
+            raise replica.not_leader()
         known = {node: peer.match for node, peer in leadership.peers.items()}
         check_change(
             raft.configuration, changes, matches=known, last_index=raft.log.last_index, voters_min=self.settings.voters_min, force=force
         )
-        if member.change is not None or raft.propose_conf(changes) is not Verdict.ACCEPTED:
+        if replica.change is not None or raft.propose_conf(changes) is not Verdict.ACCEPTED:
             raise Unavailable(f"group {group} has another change or a transfer in progress; retry in a second", retry_after_s=1)
         future: asyncio.Future[Configuration] = asyncio.get_running_loop().create_future()
-        member.change = ConfigurationChange(raft.log.last_index, future)
-        self._touch(member)
+        replica.change = ConfigurationChange(raft.log.last_index, future)
+        self._touch(replica)
         return future
 
     # ---- the loop
@@ -425,19 +425,19 @@ class MultiRaft:
         async with asyncio.TaskGroup() as tasks:
             helpers = [tasks.create_task(self._writer.run(), name="replicas sync"), tasks.create_task(self._tick(), name="replicas tick")]
             try:
-                await self._run_turns()
+                await self._run_loop()
             finally:
                 for task in helpers:
                     task.cancel()
         self.abort()
 
-    async def _run_turns(self) -> None:
+    async def _run_loop(self) -> None:
         while True:
             await self._wake.wait()
             if self._inboxes.count >= GATHER_FROM:
                 await self._gather()
             self._wake.clear()
-            self._turn()
+            self._iterate()
             if self._stopping and (self._is_idle() or self._clock.mono_ms() >= self._stop_at_ms):
                 return
             if self._wake.is_set():
@@ -455,18 +455,18 @@ class MultiRaft:
             await asyncio.sleep(0)  # sockets are read
             await asyncio.sleep(0)  # and what they brought is proposed
 
-    def _turn(self) -> None:
+    def _iterate(self) -> None:
         """Everything that can be done without waiting for the disk."""
-        self.turn_count += 1
-        is_open = self._writer.written - self._writer.synced < TURNS_UNSYNCED_MAX
+        self.iteration_count += 1
+        is_open = self._writer.written - self._writer.synced < WRITES_UNSYNCED_MAX
         if is_open:
             self._step_messages()
             if self._tick_due:
                 self._tick_due = False
                 self._tick_groups()
-            for member in self._dirty:
-                if member.reads:
-                    self._leaderships.ask_reads(member)
+            for replica in self._dirty:
+                if replica.reads:
+                    self._leaderships.ask_reads(replica)
             self._cut_entries()
             self._writer.collect()
             if self._snapshots.installing:
@@ -513,17 +513,17 @@ class MultiRaft:
         unknown = OutcomeUnknown("the node stopped before the write was durable; retry with the same idempotency key")
         for item in self._committed.entries:
             fail_all(item.proposals, unknown)
-        for member in self._members.values():
-            self._inboxes.clear(member, unknown)
-            member.fail_reads(unknown)
-            member.fail_change()
-            if member.installed is not None and not member.installed.done():
-                member.installed.set_result(False)
+        for replica in self._replicas.values():
+            self._inboxes.clear(replica, unknown)
+            replica.fail_reads(unknown)
+            replica.fail_change()
+            if replica.installed is not None and not replica.installed.done():
+                replica.installed.set_result(False)
         self._idle.set()
 
-    def _touch(self, member: Replica) -> None:
+    def _touch(self, replica: Replica) -> None:
         """Its core may have work."""
-        self._dirty[member] = None
+        self._dirty[replica] = None
         self._wake.set()
 
     # ---- input to the cores
@@ -531,80 +531,80 @@ class MultiRaft:
     def _step_messages(self) -> None:
         until_ms = self._clock.mono_ms() + DRAIN_BUDGET_MS
         inbound = self._inbound
-        for _ in range(min(len(inbound), MESSAGES_A_TURN_MAX)):
-            member, message = inbound.popleft()
-            if member.left is None and type(message) is not PreVoteRequest:
-                member.raft.step(message)
-            elif (admitted := self._removal.admit(member, message)) is not None:
-                member.raft.step(admitted)
-            self._dirty[member] = None
+        for _ in range(min(len(inbound), MESSAGES_PER_ITERATION_MAX)):
+            replica, message = inbound.popleft()
+            if replica.left is None and type(message) is not PreVoteRequest:
+                replica.raft.step(message)
+            elif (admitted := self._removal.admit(replica, message)) is not None:
+                replica.raft.step(admitted)
+            self._dirty[replica] = None
             if type(message) is InstallSnapshot:
-                self._snapshots.settle_offer(member)
+                self._snapshots.settle_offer(replica)
             if self._clock.mono_ms() >= until_ms:
                 break
-        for member in list(self._dirty):
-            self._review(member)
+        for replica in list(self._dirty):
+            self._review(replica)
 
     def _tick_groups(self) -> None:
         now_ms = self._clock.mono_ms()
         self._tick_count += 1
         # The same ticks for all groups, so that their heartbeats to a peer travel together.
         is_beat = self._tick_count % self.settings.raft.heartbeat_tick == 0
-        for member in self._members.values():
+        for replica in self._replicas.values():
             if is_beat:
-                self._leaderships.renew(member, now_ms)
-            member.raft.tick()
-            self._dirty[member] = None
-            self._leaderships.review(member)
-            self._leaderships.count_lost(member)
-        if self._tick_count % self._look_ticks == 0:
-            self._removal.look(self._members.values(), now_ms, self._is_at_work)
-            self._compactor.bound_logs(self._members.values())
+                self._leaderships.renew(replica, now_ms)
+            replica.raft.tick()
+            self._dirty[replica] = None
+            self._leaderships.review(replica)
+            self._leaderships.count_lost(replica)
+        if self._tick_count % self._check_ticks == 0:
+            self._removal.check_removals(self._replicas.values(), now_ms, self._is_busy)
+            self._compactor.bound_logs(self._replicas.values())
 
-    def _is_at_work(self, member: Replica) -> bool:
+    def _is_busy(self, replica: Replica) -> bool:
         """Whether its rows are read or written by what is under way."""
-        return bool(self._snapshots.sending_from(member.group)) or any(item.member is member for item in self._committed.entries)
+        return bool(self._snapshots.sending_from(replica.group)) or any(item.replica is replica for item in self._committed.entries)
 
-    def _on_left(self, member: Replica) -> None:
+    def _on_removed(self, replica: Replica) -> None:
         self.job_cache.clear()
         self._writer.request_sync()
-        self._leaderships.review(member)
-        self._on_replaced(member.group)
+        self._leaderships.review(replica)
+        self._on_replaced(replica.group)
 
     def _cut_entries(self) -> None:
         """One entry for each group with commands waiting, once those cut before are durable or a whole one is full."""
         busy = self._inboxes.busy
         if not busy:
             return
-        stamp_ms, is_level_with_disk = self._clock.wall_ms(), self._writer.proposed <= self._writer.synced
+        stamp_ms, is_synced = self._clock.wall_ms(), self._writer.proposed <= self._writer.synced
         self._inboxes.busy = {}
         for group in busy:
-            member = self._members[group]
-            if member.raft.leadership is None:
-                self._inboxes.fail(member)
+            replica = self._replicas[group]
+            if replica.raft.leadership is None:
+                self._inboxes.fail(replica)
                 continue
-            is_time = is_level_with_disk or member.waiting_count >= ENTRY_COMMANDS_MAX
-            is_level = member.raft.commit - member.state.applied_index < APPLY_BACKLOG_MAX
-            if is_time and is_level and self._inboxes.cut(member, stamp_ms, self._may_fire, self._commands_max(group, member.inbox)):
+            is_time = is_synced or replica.waiting_count >= ENTRY_COMMANDS_MAX
+            is_caught_up = replica.raft.commit - replica.state.applied_index < APPLY_BACKLOG_MAX
+            if is_time and is_caught_up and self._inboxes.cut(replica, stamp_ms, self._may_fire, self._commands_max(group, replica.inbox)):
                 self.entry_count += 1
-                self._dirty[member] = None
-            if member.inbox:
+                self._dirty[replica] = None
+            if replica.inbox:
                 self._inboxes.busy[group] = None
 
-    def _may_fire(self, member: Replica) -> bool:
-        return self.fires_along and self._leaderships.leads(member)
+    def _may_fire(self, replica: Replica) -> bool:
+        return self.fires_along and self._leaderships.leads(replica)
 
     # ---- callbacks of the components
 
     def _on_configuration(self) -> None:
-        self._is_alone = all(member.is_alone() for member in self._members.values())
+        self._is_alone = all(replica.is_alone() for replica in self._replicas.values())
 
-    def _review(self, member: Replica) -> None:
+    def _review(self, replica: Replica) -> None:
         """Look whether a leadership or lease began or ended; of a node that is alone they only begin."""
-        if not (self._is_alone and member.leading):
-            self._leaderships.review(member)
+        if not (self._is_alone and replica.leading):
+            self._leaderships.review(replica)
 
     def _give_effects(self, group: int, effects: Sequence[Effect]) -> None:
         # Settings are every node's business: each learns them from its own replica, whoever leads the meta group.
-        if self._members[group].leading or group == META_GROUP:
+        if self._replicas[group].leading or group == META_GROUP:
             self._on_effects(group, effects)

@@ -84,23 +84,23 @@ async def propose_each(replicas: Proposer, commands: Sequence[tuple[int, AnyComm
     by_group: dict[int, list[int]] = {}
     for position, (group, _) in enumerate(commands):
         by_group.setdefault(group, []).append(position)
-    answers: list[Reply | Exception] = [OutcomeUnknown("not answered")] * len(commands)
+    outcomes: list[Reply | Exception] = [OutcomeUnknown("not answered")] * len(commands)
     waiting: list[tuple[list[int], Batch]] = []
     for positions in by_group.values():
         try:
             batch = replicas.propose_many([commands[position] for position in positions], urgent=urgent)
         except Unavailable as error:  # refused before the log
             for position in positions:
-                answers[position] = error
+                outcomes[position] = error
         else:
             waiting.append((positions, batch))
     results = await asyncio.gather(*(batch.future for _, batch in waiting), return_exceptions=True)
     for (positions, _), result in zip(waiting, results, strict=True):
         if isinstance(result, BaseException) and not isinstance(result, Exception):
             raise result
-        for place, position in enumerate(positions):
-            answers[position] = result if isinstance(result, Exception) else result[place]
-    return answers
+        for index, position in enumerate(positions):
+            outcomes[position] = result if isinstance(result, Exception) else result[index]
+    return outcomes
 
 
 class AwaitedCommands(Protocol):

@@ -8,9 +8,9 @@ from functools import partial
 
 import structlog
 
-from wheelsched.cluster.replication.replica import BandedTimeouts, Replica, decode_left
+from wheelsched.cluster.replication.replica import BandedTimeouts, Replica, decode_removal
 from wheelsched.cluster.replication.settings import ReplicaSettings
-from wheelsched.cluster.replication.snapshots import SnapshotInstaller, described, staged_range
+from wheelsched.cluster.replication.snapshots import SnapshotInstaller, decode_description, staged_range
 from wheelsched.core.clock import Rng
 from wheelsched.model.rows import GroupState
 from wheelsched.raft import Configuration, HardState, Raft, RestoredState, decode_configuration
@@ -20,7 +20,7 @@ from wheelsched.store.raftlog import Puts, RaftLog, Ranges
 log = structlog.get_logger()
 
 
-def load_member(
+def load_replica(
     store: Store,
     raft_log: RaftLog,
     group: int,
@@ -34,9 +34,9 @@ def load_member(
     configuration = first_configuration(group) if row is None else decode_configuration(row)
     state = raft_log.group_state(group)
     raft, timeouts = make_raft(raft_log, group, node_id, settings, rng, configuration, state)
-    member = Replica(group, state, raft, timeouts)
-    member.left = None if left is None else decode_left(left)
-    return member
+    replica = Replica(group, state, raft, timeouts)
+    replica.left = None if left is None else decode_removal(left)
+    return replica
 
 
 def make_raft(
@@ -76,7 +76,7 @@ def _finish_installing(store: Store, raft_log: RaftLog, group: int) -> None:
         if store.scan(*leftovers, 1):
             store.write({}, [leftovers])
         return
-    message, state = described(row)
+    message, state = decode_description(row)
     log.warning("snapshot_installed_again", group=group, index=message.index)
     copying = SnapshotInstaller(store, group)
     while not copying.step():

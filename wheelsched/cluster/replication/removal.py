@@ -47,148 +47,148 @@ from wheelsched.store.raftlog import Puts, RaftLog, Ranges
 
 log = structlog.get_logger()
 
-LOOK_MS: Final = 1_000
+REMOVAL_CHECK_MS: Final = 1_000
 # A member without a vote that hears nothing for this long asks whether it is one.
 ASK_MS: Final = 10_000
-_NOBODY: Final = Configuration()
+_NO_MEMBERS: Final = Configuration()
 
 Send = Callable[[int, int, AnyMessage], None]
 
 
 class ReplicaRemoval:
-    """`send(node, group, message)`; `on_left(member)`: its rows are gone. One group at a time, and one a second."""
+    """`send(node, group, message)`; `on_left(replica)`: its rows are gone. One group at a time, and one a second."""
 
     def __init__(
-        self, store: Store, raft_log: RaftLog, settings: ReplicaSettings, rng: Rng, send: Send, on_left: Callable[[Replica], None]
+        self, store: Store, raft_log: RaftLog, settings: ReplicaSettings, rng: Rng, send: Send, on_removed: Callable[[Replica], None]
     ) -> None:
         self._store = store
         self._log = raft_log
         self._settings = settings
         self._rng = rng
         self._send = send
-        self._on_left = on_left
+        self._on_removed = on_removed
 
     # ---- what is said
 
-    def admit(self, member: Replica, message: AnyMessage) -> AnyMessage | None:
+    def admit(self, replica: Replica, message: AnyMessage) -> AnyMessage | None:
         """What of a message is for the core; the rest is answered here."""
-        if member.left is not None:
-            return self._admit_of_left(member, member.left, message)
+        if replica.left is not None:
+            return self._admit_after_removal(replica, replica.left, message)
         if type(message) is PreVoteRequest:
-            raft, state = member.raft, member.state
+            raft, state = replica.raft, replica.state
             # While a snapshot is being installed the core acts on the configuration of before, and the state is the one of after.
-            is_one = state.applied_index == raft.applied_index and not raft.is_installing
-            if is_one and not raft.configuration.is_joint:
-                self._bid_farewell(member, RemovalRecord(state.applied_index, state.applied_term, raft.configuration), message)
+            is_consistent = state.applied_index == raft.applied_index and not raft.is_installing
+            if is_consistent and not raft.configuration.is_joint:
+                self._send_notice(replica, RemovalRecord(state.applied_index, state.applied_term, raft.configuration), message)
         return message
 
-    def _admit_of_left(self, member: Replica, left: RemovalRecord, message: AnyMessage) -> AnyMessage | None:
+    def _admit_after_removal(self, replica: Replica, left: RemovalRecord, message: AnyMessage) -> AnyMessage | None:
         kind = type(message)
         if kind is VoteRequest:
             return None
         if kind is PreVoteRequest:
             assert isinstance(message, PreVoteRequest)
-            if not self._bid_farewell(member, left, message):
+            if not self._send_notice(replica, left, message):
                 # In the term it stands in, not in the one it asks for.
-                own_id, to = member.raft.node_id, message.sender
-                refusal = PreVoteResponse(member.group, own_id, to, message.term - 1, True, left.index, left.term)
-                self._send(to, member.group, refusal)
+                own_id, to = replica.raft.node_id, message.sender
+                refusal = PreVoteResponse(replica.group, own_id, to, message.term - 1, True, left.index, left.term)
+                self._send(to, replica.group, refusal)
             return None
         if kind is Heartbeat:
             # A leader that did not hear yet that everything is gone here would have it committed.
             return msgspec.structs.replace(message, commit=0)
         return message
 
-    def _bid_farewell(self, member: Replica, left: RemovalRecord, request: PreVoteRequest) -> bool:
+    def _send_notice(self, replica: Replica, left: RemovalRecord, request: PreVoteRequest) -> bool:
         """Tell who asks for a vote that it was no member then; whether it was told."""
         voters = left.configuration.voters
         if not voters or request.sender in left.configuration.members():
             return False
-        self._send(request.sender, member.group, farewell(member, left, request.sender))
+        self._send(request.sender, replica.group, removal_notice(replica, left, request.sender))
         return True
 
-    def tell_removed(self, member: Replica, before: Configuration, index: int, term: int) -> None:
+    def notify_removed(self, replica: Replica, before: Configuration, index: int, term: int) -> None:
         """A leader has applied a change: who is no member any more hears it from there, as far as it can be reached."""
-        after = member.raft.configuration
+        after = replica.raft.configuration
         for node in before.members():
-            if not after.is_joint and node not in after.members() and node != member.raft.node_id:
-                self._send(node, member.group, farewell(member, RemovalRecord(index, term, after), node))
+            if not after.is_joint and node not in after.members() and node != replica.raft.node_id:
+                self._send(node, replica.group, removal_notice(replica, RemovalRecord(index, term, after), node))
 
-    def hear(self, member: Replica, message: InstallSnapshot) -> None:
+    def on_notice(self, replica: Replica, message: InstallSnapshot) -> None:
         """A farewell."""
-        if member.left is None:
-            member.farewell = RemovalRecord(message.index, message.snap_term, message.conf)
-            member.raft.learn_commit(message.index, message.snap_term)
+        if replica.left is None:
+            replica.removal_notice = RemovalRecord(message.index, message.snap_term, message.conf)
+            replica.raft.learn_commit(message.index, message.snap_term)
 
     # ---- what is done
 
-    def look(self, members: Iterable[Replica], now_ms: int, is_at_work: Callable[[Replica], bool]) -> None:
-        """Drop one group that this node left, `leave_ms` after that was known; ask where it may have left. `is_at_work(member)`: its
+    def check_removals(self, replicas: Iterable[Replica], now_ms: int, is_busy: Callable[[Replica], bool]) -> None:
+        """Drop one group that this node left, `leave_ms` after that was known; ask where it may have left. `is_at_work(replica)`: its
         rows are read or written by what is under way. To be called once a second, before the cores are asked for work."""
         is_done = False
-        for member in members:
-            if member.group == META_GROUP or member.left is not None or not member.raft.log.last_index:
+        for replica in replicas:
+            if replica.group == META_GROUP or replica.left is not None or not replica.raft.log.last_index:
                 # A node that is removed from the meta group is removed altogether, and stops.
                 continue
-            left = _left(member)
+            left = _proof_of_removal(replica)
             if left is None:
-                member.leaves_at_ms = 0
-                self._ask(member, now_ms)
-            elif not member.leaves_at_ms:
-                member.leaves_at_ms = now_ms + self._settings.leave_ms
-            elif not is_done and now_ms >= member.leaves_at_ms and _is_at_rest(member) and not is_at_work(member):
-                self._leave(member, left)
+                replica.leaves_at_ms = 0
+                self._ask(replica, now_ms)
+            elif not replica.leaves_at_ms:
+                replica.leaves_at_ms = now_ms + self._settings.leave_ms
+            elif not is_done and now_ms >= replica.leaves_at_ms and _is_quiescent(replica) and not is_busy(replica):
+                self._leave(replica, left)
                 is_done = True
 
-    def _ask(self, member: Replica, now_ms: int) -> None:
-        raft = member.raft
+    def _ask(self, replica: Replica, now_ms: int) -> None:
+        raft = replica.raft
         silent_ms = raft.election_elapsed * self._settings.tick_ms
-        if raft.leadership is not None or raft.configuration.is_voter(raft.node_id) or silent_ms < ASK_MS or now_ms < member.asks_at_ms:
+        if raft.leadership is not None or raft.configuration.is_voter(raft.node_id) or silent_ms < ASK_MS or now_ms < replica.asks_at_ms:
             return
-        member.asks_at_ms = now_ms + ASK_MS
+        replica.asks_at_ms = now_ms + ASK_MS
         commit_term = raft.log.term(raft.commit) or 0
         for voter in raft.configuration.all_voters():
             # Who grants it grants nothing: a pre-vote changes nobody, and this core, which does not stand, takes no notice.
             request = PreVoteRequest(
-                member.group, raft.node_id, voter, raft.term + 1, raft.log.last_index, raft.log.last_term, False, raft.commit, commit_term
+                replica.group, raft.node_id, voter, raft.term + 1, raft.log.last_index, raft.log.last_term, False, raft.commit, commit_term
             )
-            self._send(voter, member.group, request)
+            self._send(voter, replica.group, request)
 
-    def _leave(self, member: Replica, left: RemovalRecord) -> None:
-        group, raft = member.group, member.raft
+    def _leave(self, replica: Replica, left: RemovalRecord) -> None:
+        group, raft = replica.group, replica.raft
         hard = HardState(raft.term, raft.vote, 0)
         puts: Puts = {}
         ranges: Ranges = state_ranges(group)
-        self._log.leave(puts, ranges, group, hard, _NOBODY.encode(), left.encode())
+        self._log.leave(puts, ranges, group, hard, _NO_MEMBERS.encode(), left.encode())
         self._store.write(puts, ranges)
         log.info("group_left", group=group, index=left.index, voters=left.configuration.voters)
-        member.state = GroupState()
-        member.counts.clear()
-        member.left, member.farewell, member.leaves_at_ms = left, None, 0
-        member.raft, member.timeouts = make_raft(self._log, group, raft.node_id, self._settings, self._rng, _NOBODY, member.state)
-        self._on_left(member)
+        replica.state = GroupState()
+        replica.counts.clear()
+        replica.left, replica.removal_notice, replica.leaves_at_ms = left, None, 0
+        replica.raft, replica.timeouts = make_raft(self._log, group, raft.node_id, self._settings, self._rng, _NO_MEMBERS, replica.state)
+        self._on_removed(replica)
 
 
-def farewell(member: Replica, left: RemovalRecord, to: int) -> InstallSnapshot:
+def removal_notice(replica: Replica, left: RemovalRecord, to: int) -> InstallSnapshot:
     """What proves to a node that it is no member."""
-    raft = member.raft
-    return InstallSnapshot(member.group, raft.node_id, to, raft.term, left.index, left.term, left.configuration)
+    raft = replica.raft
+    return InstallSnapshot(replica.group, raft.node_id, to, raft.term, left.index, left.term, left.configuration)
 
 
-def is_farewell(message: InstallSnapshot) -> bool:
+def is_removal_notice(message: InstallSnapshot) -> bool:
     conf = message.conf
     return bool(conf.voters) and not conf.is_joint and message.to not in conf.members()
 
 
-def _left(member: Replica) -> RemovalRecord | None:
+def _proof_of_removal(replica: Replica) -> RemovalRecord | None:
     """How this node left the group, where that is proven and nobody can count on what it holds."""
-    raft = member.raft
+    raft = replica.raft
     if raft.leadership is not None or raft.is_installing:
         return None
-    told = member.farewell
-    if told is not None and (raft.log.last_index <= told.index or raft.log.term(told.index) not in (None, told.term)):
-        return told
-    own, state = raft.configuration, member.state
+    notice = replica.removal_notice
+    if notice is not None and (raft.log.last_index <= notice.index or raft.log.term(notice.index) not in (None, notice.term)):
+        return notice
+    own, state = raft.configuration, replica.state
     if not own.voters or own.is_joint or raft.node_id in own.members() or state.applied_index != raft.applied_index:
         return None
     # What is not applied might make it a member again, which others would know before this node does.
@@ -198,15 +198,15 @@ def _left(member: Replica) -> RemovalRecord | None:
     return RemovalRecord(state.applied_index, state.applied_term, own)
 
 
-def _is_at_rest(member: Replica) -> bool:
+def _is_quiescent(replica: Replica) -> bool:
     """Nothing is on its way to the disk, into rows or to anybody who waits."""
     return not (
-        member.leading
-        or member.pending
-        or member.in_log
-        or member.inbox
-        or member.incoming is not None
-        or member.installation is not None
-        or member.awaiting_apply
-        or member.reads
+        replica.leading
+        or replica.pending
+        or replica.in_log
+        or replica.inbox
+        or replica.incoming is not None
+        or replica.installation is not None
+        or replica.awaiting_apply
+        or replica.reads
     )

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from wheelsched.cluster.replication.apply import Member
+from wheelsched.cluster.replication.apply import AppliedGroup
 from wheelsched.cluster.replication.proposals import AwaitedCommands, Proposal, ProposalRun
 from wheelsched.cluster.replication.snapshots import IncomingSnapshot, SnapshotInstaller
 from wheelsched.core.clock import Rng
@@ -92,11 +92,11 @@ class RemovalRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return msgspec.msgpack.encode(self)
 
 
-def decode_left(row: bytes) -> RemovalRecord:
+def decode_removal(row: bytes) -> RemovalRecord:
     return msgspec.msgpack.decode(row, type=RemovalRecord)
 
 
-class Replica(Member):
+class Replica(AppliedGroup):
     """This node's member of one group. Plain bookkeeping; `MultiRaft` decides."""
 
     __slots__ = (
@@ -104,7 +104,6 @@ class Replica(Member):
         "asks_at_ms",
         "awaiting_apply",
         "change",
-        "farewell",
         "in_log",
         "inbox",
         "incoming",
@@ -116,12 +115,13 @@ class Replica(Member):
         "led_term",
         "left",
         "lost_ticks",
+        "noted_index",
         "pending",
         "raft",
         "reads",
+        "removal_notice",
         "rounds",
         "timeouts",
-        "told_digest",
         "transferring",
         "waiting_count",
     )
@@ -149,10 +149,10 @@ class Replica(Member):
         self.installation: Installation | None = None
         self.change: ConfigurationChange | None = None
         self.left: RemovalRecord | None = None  # it is no member, and blank: see `leaving.py`
-        self.farewell: RemovalRecord | None = None  # what others say of that
+        self.removal_notice: RemovalRecord | None = None  # what others say of that
         self.leaves_at_ms = 0  # when it is to become so; 0: it is a member, or that is not known to be otherwise
         self.asks_at_ms = 0  # not before then, whether it is one
-        self.told_digest = 0  # index of the last checksum in the log that was applied or proposed here
+        self.noted_index = 0  # index of the last checksum in the log that was applied or proposed here
 
     @property
     def leader(self) -> int | None:

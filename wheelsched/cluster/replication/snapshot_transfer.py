@@ -33,7 +33,7 @@ SNAPSHOTS_MAX: Final = 2  # on their way, in each direction
 
 
 class SnapshotTransfers:
-    """`touch(member)`: its core may have work; `offer(member, message)`: a snapshot is at hand, its message is to be stepped."""
+    """`touch(replica)`: its core may have work; `offer(replica, message)`: a snapshot is at hand, its message is to be stepped."""
 
     def __init__(
         self,
@@ -59,32 +59,32 @@ class SnapshotTransfers:
 
     # ---- out
 
-    def send(self, member: Replica, message: InstallSnapshot) -> None:
+    def send(self, replica: Replica, message: InstallSnapshot) -> None:
         """Read the group as it is applied now, which may be further than when the core asked for it."""
-        place = (member.group, message.to)
-        if place in self._sending or len(self._sending) >= SNAPSHOTS_MAX or self.is_closed:
+        key = (replica.group, message.to)
+        if key in self._sending or len(self._sending) >= SNAPSHOTS_MAX or self.is_closed:
             # Reported, or the core would wait for it for ever; it asks again at the peer's next sign of life.
-            member.raft.report_snapshot(message.to, False)
-            self._touch(member)
+            replica.raft.report_snapshot(message.to, False)
+            self._touch(replica)
             return
-        state = member.state
-        message = msgspec.structs.replace(message, index=state.applied_index, snap_term=state.applied_term, conf=member.raft.configuration)
+        state = replica.state
+        message = msgspec.structs.replace(message, index=state.applied_index, snap_term=state.applied_term, conf=replica.raft.configuration)
         view = SnapshotView(self._store, message, state)
-        log.info("snapshot_sent", group=member.group, to=message.to, index=message.index)
-        self._behind.pop(place, None)
-        sent = self._peers.send_snapshot(message.to, member.group, message.snapshot_id, view.chunks())
-        self._sending[place] = message.index, sent
-        sent.add_done_callback(partial(self._on_sent, member, message.to))
+        log.info("snapshot_sent", group=replica.group, to=message.to, index=message.index)
+        self._behind.pop(key, None)
+        sent = self._peers.send_snapshot(message.to, replica.group, message.snapshot_id, view.chunks())
+        self._sending[key] = message.index, sent
+        sent.add_done_callback(partial(self._on_sent, replica, message.to))
 
-    def _on_sent(self, member: Replica, node: int, sent: asyncio.Future[bool]) -> None:
-        index, _ = self._sending.pop((member.group, node))
+    def _on_sent(self, replica: Replica, node: int, sent: asyncio.Future[bool]) -> None:
+        index, _ = self._sending.pop((replica.group, node))
         ok = not sent.cancelled() and sent.exception() is None and sent.result()
         if not sent.cancelled() and (error := sent.exception()) is not None:
-            log.warning("snapshot_failed", group=member.group, to=node, reason=str(error))
+            log.warning("snapshot_failed", group=replica.group, to=node, reason=str(error))
         if ok:
-            self._behind[member.group, node] = index, member.raft.log.last_index
-        member.raft.report_snapshot(node, ok)
-        self._touch(member)
+            self._behind[replica.group, node] = index, replica.raft.log.last_index
+        replica.raft.report_snapshot(node, ok)
+        self._touch(replica)
 
     def sending_from(self, group: int) -> list[int]:
         """Indexes of the group's snapshots on their way: the log behind them is wanted when they have arrived."""
@@ -96,42 +96,42 @@ class SnapshotTransfers:
             if of_group == group and index < up_to:
                 log.warning("snapshot_outrun", group=group, to=node, index=index, log_start=up_to)
                 sent.cancel()
-        for place, (index, _) in list(self._behind.items()):
-            if place[0] == group and index < up_to:
-                del self._behind[place]
+        for key, (index, _) in list(self._behind.items()):
+            if key[0] == group and index < up_to:
+                del self._behind[key]
 
-    def wanted_from(self, member: Replica) -> list[int]:
+    def wanted_from(self, replica: Replica) -> list[int]:
         """Indexes behind which the group's log is wanted: of snapshots on their way, and of members whose snapshot
         arrived and which do not hold yet what was written while it was on its way. Were that dropped, they would need the next snapshot,
         and after it the next, for ever."""
-        found = self.sending_from(member.group)
-        leadership = member.raft.leadership
-        for place in [place for place in self._behind if place[0] == member.group]:
-            index, level_index = self._behind[place]
-            peer = None if leadership is None else leadership.peers.get(place[1])
-            if peer is None or peer.match >= level_index:
-                del self._behind[place]
+        found = self.sending_from(replica.group)
+        leadership = replica.raft.leadership
+        for key in [key for key in self._behind if key[0] == replica.group]:
+            index, catch_up_index = self._behind[key]
+            peer = None if leadership is None else leadership.peers.get(key[1])
+            if peer is None or peer.match >= catch_up_index:
+                del self._behind[key]
             else:
                 found.append(max(index, peer.match))
         return found
 
     # ---- in: arrival
 
-    async def take(self, member: Replica, node: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> bool:
+    async def take(self, replica: Replica, node: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> bool:
         """Receive one, offer it to the core, and return whether this replica holds it, durably."""
-        if member.incoming is not None or self._incoming_count >= SNAPSHOTS_MAX or self.is_closed:
+        if replica.incoming is not None or self._incoming_count >= SNAPSHOTS_MAX or self.is_closed:
             return False
         self._incoming_count += 1
-        incoming = member.incoming = IncomingSnapshot(
-            self._store, member.raft.node_id, member.group, small_rows_max=self._settings.small_snapshot_rows
+        incoming = replica.incoming = IncomingSnapshot(
+            self._store, replica.raft.node_id, replica.group, small_rows_max=self._settings.small_snapshot_rows
         )
         installed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        member.installed = installed
+        replica.installed = installed
         is_whole = False
         try:
             async for chunk in chunks:
                 incoming.take(chunk)
-                left = member.left
+                left = replica.left
                 if left is not None and incoming.message.index <= left.index:
                     raise SnapshotRefused(
                         f"this node left the group at index {left.index}, but the snapshot ends at {incoming.message.index}"
@@ -143,25 +143,25 @@ class SnapshotTransfers:
                 raise SnapshotRefused(f"the header describes a different snapshot: number {message.snapshot_id} of node {message.sender}")
             is_whole = True
         except SnapshotRefused as refused:
-            log.warning("snapshot_refused", group=member.group, sender=node, reason=str(refused))
+            log.warning("snapshot_refused", group=replica.group, sender=node, reason=str(refused))
         finally:
             if not is_whole:
-                self.end(member, installed=False)
+                self.end(replica, installed=False)
         if is_whole:
-            self._offer(member, incoming.message)
+            self._offer(replica, incoming.message)
         return await asyncio.shield(installed)
 
-    def settle_offer(self, member: Replica) -> None:
+    def settle_offer(self, replica: Replica) -> None:
         """The core has seen the snapshot: it wants it, or it holds as much already, or its sender is deposed."""
-        incoming = member.incoming
+        incoming = replica.incoming
         assert incoming is not None, "a snapshot is stepped once, with its rows at hand"
-        if not member.raft.is_installing:
-            self.end(member, installed=member.raft.commit >= incoming.message.index)
+        if not replica.raft.is_installing:
+            self.end(replica, installed=replica.raft.commit >= incoming.message.index)
 
-    def end(self, member: Replica, *, installed: bool) -> None:
+    def end(self, replica: Replica, *, installed: bool) -> None:
         """It is the state now, or will not be."""
-        incoming, future = member.incoming, member.installed
-        member.incoming = member.installed = None
+        incoming, future = replica.incoming, replica.installed
+        replica.incoming = replica.installed = None
         if incoming is not None:
             self._incoming_count -= 1
             incoming.discard()
@@ -170,48 +170,48 @@ class SnapshotTransfers:
 
     # ---- in: installation
 
-    def begin(self, member: Replica, ready: Ready, puts: Puts) -> bool:
+    def begin(self, replica: Replica, ready: Ready, puts: Puts) -> bool:
         """A Ready brings a snapshot; whether its rows take more than this turn's batch. Then the batch names it (`P`), the Ready and those
         after it wait, and `copy` goes on."""
-        incoming, message = member.incoming, ready.snapshot
+        incoming, message = replica.incoming, ready.snapshot
         assert message is not None
-        is_at_hand = incoming is not None and incoming.is_complete and matches(incoming.message, message)
-        invariant(is_at_hand, "snapshot_is_at_hand", group=member.group, index=message.index)
+        has_arrived = incoming is not None and incoming.is_complete and matches(incoming.message, message)
+        invariant(has_arrived, "snapshot_is_at_hand", group=replica.group, index=message.index)
         assert incoming is not None
         if not incoming.is_staged:
             return False
         assert ready.hard_state is not None, "a snapshot moves the commit index"
-        self._log.add_installing(puts, member.group, incoming.description())
+        self._log.add_installing(puts, replica.group, incoming.description())
         # The promise counts from now on; the commit index only once there is something behind it.
-        commit = self._log.hard_state(member.group).commit
-        self._log.add_hard_state(puts, member.group, HardState(ready.hard_state.term, ready.hard_state.vote, commit))
-        member.installation = Installation(ready, SnapshotInstaller(self._store, member.group))
-        self.installing[member] = None
+        commit = self._log.hard_state(replica.group).commit
+        self._log.add_hard_state(puts, replica.group, HardState(ready.hard_state.term, ready.hard_state.vote, commit))
+        replica.installation = Installation(ready, SnapshotInstaller(self._store, replica.group))
+        self.installing[replica] = None
         return True
 
-    def copy(self, member: Replica) -> list[Ready]:
+    def copy(self, replica: Replica) -> list[Ready]:
         """Copy one slice; once all is in place, the Readies to be written now, of which the first makes it the state."""
-        installation = member.installation
+        installation = replica.installation
         assert installation is not None
         if not installation.copying.step(self._settings.copy_rows):
             return []
-        member.installation = None
-        del self.installing[member]
+        replica.installation = None
+        del self.installing[replica]
         return [installation.ready, *installation.waiting]
 
-    def put(self, member: Replica, ready: Ready, puts: Puts, ranges: Ranges) -> None:
+    def put(self, replica: Replica, ready: Ready, puts: Puts, ranges: Ranges) -> None:
         """The rows that make a snapshot the group's state, its own included where they are not in place yet."""
-        incoming = member.incoming
+        incoming = replica.incoming
         assert incoming is not None and ready.snapshot is not None and ready.hard_state is not None
         if incoming.is_staged:
-            ranges.append(staged_range(member.group))
+            ranges.append(staged_range(replica.group))
             incoming.is_staged = False  # gone with this batch
         else:
-            ranges += state_ranges(member.group)
+            ranges += state_ranges(replica.group)
             merge(puts, incoming.rows())
         state = incoming.state
-        self._log.install(puts, ranges, member.group, state, ready.hard_state, ready.snapshot.conf.encode())
-        member.state = state
-        member.left = None
-        member.counts.clear()
-        log.info("snapshot_installed", group=member.group, index=state.applied_index, sender=ready.snapshot.sender)
+        self._log.install(puts, ranges, replica.group, state, ready.hard_state, ready.snapshot.conf.encode())
+        replica.state = state
+        replica.left = None
+        replica.counts.clear()
+        log.info("snapshot_installed", group=replica.group, index=state.applied_index, sender=ready.snapshot.sender)

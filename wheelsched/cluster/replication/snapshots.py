@@ -75,7 +75,7 @@ _decode_chunk = msgspec.msgpack.Decoder(Header | RowsChunk | Part | End).decode
 _encode_chunk = msgspec.msgpack.Encoder().encode
 
 
-def _seal(crc: int, family: str, rows: Iterable[tuple[bytes, bytes]]) -> int:
+def _chain_crc(crc: int, family: str, rows: Iterable[tuple[bytes, bytes]]) -> int:
     crc = crc32(family.encode(), crc)
     for key, value in rows:
         crc = crc32(value, crc32(key, crc32(b"%d %d " % (len(key), len(value)), crc)))
@@ -116,7 +116,7 @@ class SnapshotView:
                     rows.append(row)
                     size += len(row[0]) + len(row[1])
                     row = cursor.next()
-                crc = _seal(crc, family, rows)
+                crc = _chain_crc(crc, family, rows)
                 count += len(rows)
                 for data in _in_parts(_encode_chunk(RowsChunk(family, rows, crc)), bytes_max):
                     yield data
@@ -194,7 +194,7 @@ class ChunkReader:
         self._header, self._message = header, message
 
     def _add(self, chunk: RowsChunk) -> None:
-        crc = _seal(self._crc, chunk.family, chunk.rows)
+        crc = _chain_crc(self._crc, chunk.family, chunk.rows)
         if crc != chunk.crc:
             raise SnapshotRefused(f"rows of {chunk.family} do not match their checksum, or a chunk is missing")
         if chunk.family not in keys.STATE_FAMILIES:
@@ -260,7 +260,7 @@ class IncomingSnapshot(ChunkReader):
             self.is_staged = False
 
 
-def described(row: bytes) -> tuple[InstallSnapshot, GroupState]:
+def decode_description(row: bytes) -> tuple[InstallSnapshot, GroupState]:
     """What a row `P` says."""
     header = _decode_chunk(row)
     assert isinstance(header, Header)

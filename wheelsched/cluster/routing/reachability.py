@@ -72,23 +72,23 @@ class Reachability:
         self._peers = peers
         self._gossip: dict[int, LeaderGossip] = {}
         self._heard_s: dict[int, float] = {}  # when each peer last called this node
-        self._answered_s: dict[int, float] = {}  # when each peer last answered this node
-        self._first_look_s: float | None = None
+        self._responded_s: dict[int, float] = {}  # when each peer last answered this node
+        self._first_update_s: float | None = None
         self._worse_since_s: float | None = None
         self.missed_count = len(self._groups)  # groups with no leader that this node can reach
         self._is_starting = True
-        self.standing = Connectivity.SERVING
+        self.connectivity = Connectivity.SERVING
         self.unreached: tuple[int, ...] = ()  # peers that calls do not get through to, or do not arrive from
 
     @property
     def is_cut_off(self) -> bool:
-        return self.standing is not Connectivity.SERVING
+        return self.connectivity is not Connectivity.SERVING
 
     def reason(self) -> str:
         """Return why callers should use another node, or "" if this one serves as well as any."""
-        if self.standing is Connectivity.BEHIND:
+        if self.connectivity is Connectivity.BEHIND:
             return f"this node cannot reach the leaders of {self.missed_count} groups, and another node reaches more of them"
-        if self.standing is Connectivity.ISOLATED:
+        if self.connectivity is Connectivity.ISOLATED:
             return f"this node cannot reach {len(self.unreached)} of its peers or the leaders of {self.missed_count} groups"
         return f"{self.missed_count} groups have no leader that this node knows of" if self._is_starting else ""
 
@@ -96,14 +96,14 @@ class Reachability:
         self._gossip[node], self._heard_s[node] = leads, now_s
         self._recover(now_s)
 
-    def on_answered(self, node: int, now_s: float) -> None:
-        self._answered_s[node] = now_s
+    def on_response(self, node: int, now_s: float) -> None:
+        self._responded_s[node] = now_s
         self._recover(now_s)
 
     def _recover(self, now_s: float) -> None:
         """Let a node that is starting or cut off become ready at once, without waiting for the next periodic look."""
         if self._is_starting or self.is_cut_off:
-            self.look(now_s)
+            self.update(now_s)
 
     def silent_s(self, node: int, now_s: float) -> float:
         """Return how long ago the peer's last gossip arrived; infinity if none ever did."""
@@ -121,29 +121,29 @@ class Reachability:
         replicas = self._replicas
         return LeaderGossip([(group, replicas.term_of(group)) for group in self._led()], replicas.leads(META_GROUP), self.missed_count)
 
-    def look(self, now_s: float) -> None:
+    def update(self, now_s: float) -> None:
         """Bring `standing` up to date."""
         peers = self._peers()
         # Both directions count: a leader offers its jobs by calling the node at which the workers wait.
-        reached = [node for node in peers if max(self.silent_s(node, now_s), now_s - self._answered_s.get(node, _NEVER)) < SILENT_AFTER_S]
+        reached = [node for node in peers if max(self.silent_s(node, now_s), now_s - self._responded_s.get(node, _NEVER)) < SILENT_AFTER_S]
         self.unreached = tuple(node for node in peers if node not in reached)
         missed = self._groups.difference(self._led(), *map(self.groups_led_by, reached))
         if self._replicas.leads(META_GROUP):
             missed -= {META_GROUP}
         self.missed_count = len(missed)
 
-        if self._first_look_s is None:
-            self._first_look_s = now_s
-        if not missed or now_s - self._first_look_s >= STARTING_S:
+        if self._first_update_s is None:
+            self._first_update_s = now_s
+        if not missed or now_s - self._first_update_s >= STARTING_S:
             self._is_starting = False
 
-        standing = self._compare(missed, reached, node_count=len(peers) + 1)
-        if standing is Connectivity.SERVING:
+        connectivity = self._compare(missed, reached, node_count=len(peers) + 1)
+        if connectivity is Connectivity.SERVING:
             self._worse_since_s = None
         elif self._worse_since_s is None:
             self._worse_since_s = now_s
         if self._worse_since_s is None or now_s - self._worse_since_s >= CUT_OFF_AFTER_S:
-            self._set_standing(standing)
+            self._set_connectivity(connectivity)
 
     def _compare(self, missed: Collection[int], reached: Sequence[int], *, node_count: int) -> Connectivity:
         if not missed:
@@ -161,8 +161,8 @@ class Reachability:
         up = {self._replicas.node_id, *reached}
         return any(2 * len(up.intersection(voters := self._replicas.configuration(group).voters)) > len(voters) for group in missed)
 
-    def _set_standing(self, standing: Connectivity) -> None:
-        was_cut_off, self.standing = self.is_cut_off, standing
+    def _set_connectivity(self, connectivity: Connectivity) -> None:
+        was_cut_off, self.connectivity = self.is_cut_off, connectivity
         if self.is_cut_off and not was_cut_off:
             log.warning("node_cut_off", reason=self.reason(), remedy="check the network between this node and its peers")
         elif was_cut_off and not self.is_cut_off:

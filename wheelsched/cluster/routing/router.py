@@ -33,7 +33,7 @@ Result = TypeVar("Result")
 # An election takes a second or less, and so does finding out who won: a call waits for that before it is answered 503.
 PATIENCE_S: Final = 4.0
 LOOK_AGAIN_S: Final = 0.02
-LATER_MAX: Final = 500
+DEFERRED_BATCH_MAX: Final = 500
 # Commands in one call to another node: half of what a frame holds.
 FORWARD_BYTES_MAX: Final = 4 * 1024 * 1024
 # The longest a call to another node may take.
@@ -53,7 +53,7 @@ NOT_LEADER: Final = "not-leader"
 ON_WAIT_FOR_LEADER: Final[ContextVar[Callable[[], None] | None]] = ContextVar("on_wait_for_leader", default=None)
 
 Request = Callable[[int, str, bytes, int], Awaitable[bytes]]
-Answerer = Callable[[int, str, bytes], Awaitable[bytes]]
+RpcHandler = Callable[[int, str, bytes], Awaitable[bytes]]
 
 
 class CommandResult(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -92,14 +92,14 @@ class LeaderRouter:
         self._request = request
         self.peers = peers
         self.own_id = replicas.node_id
-        self.is_left = False  # this node was removed, and nobody answers it
+        self.is_removed = False  # this node was removed, and nobody answers it
         self.reach = Reachability(replicas, group_count, led, peers)
-        self._told: dict[int, tuple[int, int | None]] = {}  # group -> (term, node); None once that node is silent or gives the group up
-        self._calls: dict[asyncio.Timeout, int] = {}  # calls that wait for a response, and the node that each went to
-        self._here: dict[str, Callable[..., Awaitable[Any]]] = {}
-        self._answerers: dict[str, Answerer] = {}
-        self._later: dict[int, deque[AnyCommand]] = {}  # by group, proposed by a task for each
-        self._later_wake = asyncio.Event()
+        self._gossiped: dict[int, tuple[int, int | None]] = {}  # group -> (term, node); None once that node is silent or gives the group up
+        self._pending_rpcs: dict[asyncio.Timeout, int] = {}  # calls that wait for a response, and the node that each went to
+        self._local_handlers: dict[str, Callable[..., Awaitable[Any]]] = {}
+        self._handlers: dict[str, RpcHandler] = {}
+        self._deferred: dict[int, deque[AnyCommand]] = {}  # by group, proposed by a task for each
+        self._deferred_wake = asyncio.Event()
         self._gossip_wake = asyncio.Event()
         self.serve(PROPOSE, self._propose_here)
         self.serve(META_INDEX, self._meta_index)
@@ -108,7 +108,7 @@ class LeaderRouter:
 
     def leader_of(self, group: int) -> int | None:
         """The id of the node that leads the group; None where none is known."""
-        term, node = self._told.get(group, (0, None))
+        term, node = self._gossiped.get(group, (0, None))
         own_term, own = self._replicas.term_of(group), self._replicas.leader_of(group)
         # A node that left the group hears no leader, in whatever term: then it goes by what it was told.
         return own if own_term > term or (own_term == term and own is not None) else node
@@ -121,12 +121,12 @@ class LeaderRouter:
 
     def on_leads(self, node: int, groups: Sequence[tuple[int, int]]) -> None:
         """Record that a node leads these groups and no others."""
-        for group, (term, leader) in self._told.items():
+        for group, (term, leader) in self._gossiped.items():
             if leader == node:
-                self._told[group] = (term, None)
+                self._gossiped[group] = (term, None)
         for group, term in groups:
-            if term >= self._told.get(group, (0, 0))[0]:
-                self._told[group] = (term, node)
+            if term >= self._gossiped.get(group, (0, 0))[0]:
+                self._gossiped[group] = (term, node)
 
     def _on_gossip(self, node: int, leads: LeaderGossip) -> None:
         now_s = _now_s()
@@ -144,19 +144,19 @@ class LeaderRouter:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._gossip(), name="gossip")
             tasks.create_task(self._watch_peers(), name="watch peers")
-            tasks.create_task(self._propose_what_waits(), name="proposals")
+            tasks.create_task(self._propose_deferred(), name="proposals")
 
     async def _watch_peers(self) -> None:
         """Keep `reach` current, forget what silent nodes claimed to lead, and end the calls to leaders that were replaced."""
         while True:
             now_s = _now_s()
-            self.reach.look(now_s)
+            self.reach.update(now_s)
             for node in self.reach.unreached:
                 if self.reach.silent_s(node, now_s) >= SILENT_AFTER_S:
                     self.on_leads(node, ())
-            replaced = {node for node in set(self._calls.values()) if self._is_replaced(node, now_s)}
-            for scope in [scope for scope, node in self._calls.items() if node in replaced]:
-                del self._calls[scope]
+            replaced = {node for node in set(self._pending_rpcs.values()) if self._is_replaced(node, now_s)}
+            for scope in [scope for scope, node in self._pending_rpcs.items() if node in replaced]:
+                del self._pending_rpcs[scope]
                 scope.reschedule(now_s)
             await asyncio.sleep(WATCH_S)
 
@@ -168,25 +168,25 @@ class LeaderRouter:
 
     async def _gossip(self) -> None:
         """Each node is told by itself: when there is news, one that has died is still being told the last."""
-        telling: dict[int, asyncio.Task[None]] = {}
+        senders: dict[int, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as tasks:
             while True:
                 self._gossip_wake.clear()
                 for node in self.peers():
-                    if node not in telling or telling[node].done():
-                        telling[node] = tasks.create_task(self._tell_leads(node), name=f"gossip to {node}")
+                    if node not in senders or senders[node].done():
+                        senders[node] = tasks.create_task(self._gossip_to(node), name=f"gossip to {node}")
                 with suppress(TimeoutError):
                     async with asyncio.timeout(GOSSIP_S):
                         await self._gossip_wake.wait()
 
-    async def _tell_leads(self, node: int) -> None:
+    async def _gossip_to(self, node: int) -> None:
         """What this node leads, and again what it leads by the time that this was answered."""
-        told: LeaderGossip | None = None
-        while told != (leads := self.reach.own_gossip()):
-            told = leads
+        sent: LeaderGossip | None = None
+        while sent != (leads := self.reach.own_gossip()):
+            sent = leads
             with suppress(WheelschedError):  # it is told again in a second
                 await self._request(node, LEADS.name, LEADS.encode((leads,)), 1_000)
-                self.reach.on_answered(node, _now_s())
+                self.reach.on_response(node, _now_s())
 
     # What is answered here.
 
@@ -196,23 +196,23 @@ class LeaderRouter:
         async def answer(_sender: int, _method: str, body: bytes) -> bytes:
             return encode(await here(*call.decode(body)))
 
-        self._here[call.name] = here
-        self._answerers[call.name] = answer
+        self._local_handlers[call.name] = here
+        self._handlers[call.name] = answer
 
-    def serve_raw(self, methods: Iterable[str], answer: Answerer) -> None:
+    def serve_raw(self, methods: Iterable[str], answer: RpcHandler) -> None:
         """`answer(sender, method, body)` takes these calls of other nodes."""
-        self._answerers.update(dict.fromkeys(methods, answer))
+        self._handlers.update(dict.fromkeys(methods, answer))
 
     async def answer(self, sender: int, method: str, body: bytes) -> bytes:
         """A call of another node. Raises `WheelschedError`, for a method that is none too."""
         if method == LEADS.name:
             self._on_gossip(sender, *LEADS.decode(body))
             return encode(None)
-        answerer = self._answerers.get(method)
-        if answerer is None:
+        handler = self._handlers.get(method)
+        if handler is None:
             # Also where its API is not open yet: whoever asks comes again.
             raise Unavailable(f"the node does not support {method}; it is still starting or runs another release", retry_after_s=1)
-        return await answerer(sender, method, body)
+        return await handler(sender, method, body)
 
     # Questions.
 
@@ -232,28 +232,31 @@ class LeaderRouter:
                 return await here()
             except Unavailable as error:
                 # What this node refuses for another reason would be refused again.
-                if self._is_vain(until_s) or (leader == self.own_id and not isinstance(error, NotLeader)):
+                if self._should_give_up(until_s) or (leader == self.own_id and not isinstance(error, NotLeader)):
                     # That nobody takes it now does not undo what somebody may have done before.
                     raise unknown or error from None
             except OutcomeUnknown as error:
                 unknown = error
-                if not is_safe or self._is_vain(until_s):
+                if not is_safe or self._should_give_up(until_s):
                     raise
             await _wait_for_leader()
 
     async def ask(self, group: int, call: Rpc[Result], *arguments: Any) -> Result:
         """The same of a typed call."""
         return await self.at_leader(
-            group, lambda: self._here[call.name](*arguments), lambda node: self.ask_node(node, call, *arguments), is_safe=call.is_safe
+            group,
+            lambda: self._local_handlers[call.name](*arguments),
+            lambda node: self.ask_node(node, call, *arguments),
+            is_safe=call.is_safe,
         )
 
-    def _is_vain(self, until_s: float) -> bool:
+    def _should_give_up(self, until_s: float) -> bool:
         """Whether to ask no more."""
-        return self.is_left or _now_s() >= until_s
+        return self.is_removed or _now_s() >= until_s
 
     async def ask_node(self, node: int, call: Rpc[Result], *arguments: Any, timeout_ms: int = CALL_MS) -> Result:
         if node == self.own_id:
-            result: Result = await self._here[call.name](*arguments)
+            result: Result = await self._local_handlers[call.name](*arguments)
             return result
         return call.decode_result(await self.request(node, call.name, call.encode(arguments), timeout_ms))
 
@@ -262,7 +265,7 @@ class LeaderRouter:
         scope = asyncio.timeout(None)
         try:
             async with scope:
-                self._calls[scope] = node
+                self._pending_rpcs[scope] = node
                 return await self._request(node, method, body, timeout_ms)
         except TimeoutError:
             if not scope.expired():
@@ -271,7 +274,7 @@ class LeaderRouter:
                 f"the leader stopped responding during {method} and was replaced; retry with the same idempotency key"
             ) from None
         finally:
-            self._calls.pop(scope, None)
+            self._pending_rpcs.pop(scope, None)
 
     async def ask_all(
         self, call: Rpc[Result], arguments: Callable[[list[int]], tuple[Any, ...]], *, also: Sequence[int] = ()
@@ -288,7 +291,7 @@ class LeaderRouter:
                 asked = [self.ask_node(node, call, *arguments(groups)) for node, groups in by_leader.items() if node is not None]
                 return list(await asyncio.gather(*asked))
             except (Unavailable, OutcomeUnknown):
-                if self._is_vain(until_s):
+                if self._should_give_up(until_s):
                     raise
             await _wait_for_leader()
 
@@ -314,19 +317,19 @@ class LeaderRouter:
         answers: dict[int, Result] = {}
         left = list(range(len(groups)))
         while left:
-            leaders = {group: self.leader_of(group) for group in {groups[place] for place in left}}
+            leaders = {group: self.leader_of(group) for group in {groups[index] for index in left}}
             by_leader: dict[int | None, list[int]] = {}
-            for place in left:
-                by_leader.setdefault(leaders[groups[place]], []).append(place)
-            asked = [ask(node, places) for node, places in by_leader.items()]
+            for index in left:
+                by_leader.setdefault(leaders[groups[index]], []).append(index)
+            asked = [ask(node, indexes) for node, indexes in by_leader.items()]
             results = await asyncio.gather(*asked) if len(asked) > 1 else [await asked[0]]  # one needs no task
-            for places, result in zip(by_leader.values(), results, strict=True):
-                answers.update(zip(places, result, strict=True))
-            left = [place for place in left if is_open(answers[place])]
-            if not left or self._is_vain(until_s):
+            for indexes, result in zip(by_leader.values(), results, strict=True):
+                answers.update(zip(indexes, result, strict=True))
+            left = [index for index in left if is_open(answers[index])]
+            if not left or self._should_give_up(until_s):
                 break
             await _wait_for_leader()
-        return [answers[place] for place in range(len(groups))]
+        return [answers[index] for index in range(len(groups))]
 
     # Commands.
 
@@ -338,45 +341,45 @@ class LeaderRouter:
             return await replicas.propose_many(pairs, urgent=_is_urgent(pairs)).future
         answers = await asyncio.shield(self._propose_all(pairs))
         if len(answers) == 1 and answers[0].reply is None:
-            answer = _told(answers[0])
+            answer = _public_result(answers[0])
             raise BY_CODE.get(answer.code, WheelschedError)(answer.detail)
-        return [answer.reply or _refused(answer) for answer in answers]
+        return [answer.reply or _as_rejection(answer) for answer in answers]
 
     async def _propose_all(self, pairs: Sequence[tuple[int, AnyCommand]]) -> list[CommandResult]:
         maybe: set[int] = set()
 
-        async def ask(node: int | None, places: list[int]) -> list[CommandResult]:
-            answers = await self._propose_to(node, pairs, places)
+        async def ask(node: int | None, indexes: list[int]) -> list[CommandResult]:
+            answers = await self._propose_to(node, pairs, indexes)
             if maybe:
                 answers = [
-                    _UNKNOWN if place in maybe and _is_gone(pairs[place][1], answer) else answer
-                    for place, answer in zip(places, answers, strict=True)
+                    _UNKNOWN if index in maybe and _is_discard_not_found(pairs[index][1], answer) else answer
+                    for index, answer in zip(indexes, answers, strict=True)
                 ]
             if node != self.own_id:
-                maybe.update(place for place, answer in zip(places, answers, strict=True) if answer is _MAYBE)
+                maybe.update(index for index, answer in zip(indexes, answers, strict=True) if answer is _MAYBE)
             return answers
 
         answers = await self.ask_each([group for group, _ in pairs], ask, lambda answer: answer.code == NOT_LEADER)
         if not maybe:
             return answers
         # That nobody leads now does not undo what somebody may have taken before.
-        return [_UNKNOWN if place in maybe and answer.code == NOT_LEADER else answer for place, answer in enumerate(answers)]
+        return [_UNKNOWN if index in maybe and answer.code == NOT_LEADER else answer for index, answer in enumerate(answers)]
 
-    async def _propose_to(self, node: int | None, pairs: Sequence[tuple[int, AnyCommand]], places: Sequence[int]) -> list[CommandResult]:
+    async def _propose_to(self, node: int | None, pairs: Sequence[tuple[int, AnyCommand]], indexes: Sequence[int]) -> list[CommandResult]:
         if node is None:
-            return [_NO_LEADER] * len(places)
-        if len(places) > 1 and node != self.own_id and sum(command_bytes(pairs[place][1]) for place in places) > FORWARD_BYTES_MAX:
-            middle = len(places) // 2
-            parts = await asyncio.gather(*(self._propose_to(node, pairs, part) for part in (places[:middle], places[middle:])))
+            return [_NO_LEADER] * len(indexes)
+        if len(indexes) > 1 and node != self.own_id and sum(command_bytes(pairs[index][1]) for index in indexes) > FORWARD_BYTES_MAX:
+            middle = len(indexes) // 2
+            parts = await asyncio.gather(*(self._propose_to(node, pairs, part) for part in (indexes[:middle], indexes[middle:])))
             return parts[0] + parts[1]
         try:
-            return await self.ask_node(node, PROPOSE, [pairs[place] for place in places])
+            return await self.ask_node(node, PROPOSE, [pairs[index] for index in indexes])
         except Unavailable:  # nothing was sent, or nothing was taken
-            return [_NO_LEADER] * len(places)
+            return [_NO_LEADER] * len(indexes)
         except WheelschedError as error:
-            if not all(is_safe_to_repeat(pairs[place][1]) for place in places):
-                return [CommandResult(None, error.code, error.detail)] * len(places)
-            return [_MAYBE] * len(places)
+            if not all(is_safe_to_repeat(pairs[index][1]) for index in indexes):
+                return [CommandResult(None, error.code, error.detail)] * len(indexes)
+            return [_MAYBE] * len(indexes)
 
     async def _propose_here(self, pairs: list[tuple[int, AnyCommand]]) -> list[CommandResult]:
         results = await propose_each(self._replicas, pairs, urgent=_is_urgent(pairs))
@@ -392,33 +395,33 @@ class LeaderRouter:
         if self._replicas.groups_share_fate:
             self._replicas.propose_many(((group, command),), own=True)  # also where no more may wait for the disk
             return
-        self._later.setdefault(group, deque()).append(command)
-        self._later_wake.set()
+        self._deferred.setdefault(group, deque()).append(command)
+        self._deferred_wake.set()
 
     @property
     def has_waiting(self) -> bool:
         """Whether something of `propose_later` is yet to be applied."""
-        return bool(self._later)
+        return bool(self._deferred)
 
-    async def _propose_what_waits(self) -> None:
+    async def _propose_deferred(self) -> None:
         """Each group's by itself: one that has no leader may have none for long."""
         proposing: dict[int, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as tasks:
             while True:
-                await self._later_wake.wait()
-                self._later_wake.clear()
-                for group in self._later:
+                await self._deferred_wake.wait()
+                self._deferred_wake.clear()
+                for group in self._deferred:
                     if group not in proposing or proposing[group].done():
-                        proposing[group] = tasks.create_task(self._propose_waiting(group), name=f"proposals of group {group}")
+                        proposing[group] = tasks.create_task(self._propose_deferred_in_group(group), name=f"proposals of group {group}")
 
-    async def _propose_waiting(self, group: int) -> None:
-        waiting = self._later[group]
+    async def _propose_deferred_in_group(self, group: int) -> None:
+        waiting = self._deferred[group]
         while waiting:
-            for answer in await self._propose_all([(group, command) for command in islice(waiting, LATER_MAX)]):
+            for answer in await self._propose_all([(group, command) for command in islice(waiting, DEFERRED_BATCH_MAX)]):
                 command = waiting.popleft()
                 if answer.code in AGAIN:
                     waiting.append(command)
-        del self._later[group]
+        del self._deferred[group]
 
     # The meta group, whose rows every node has.
 
@@ -468,13 +471,13 @@ def _failed(error: Exception) -> CommandResult:
     raise error
 
 
-def _told(answer: CommandResult) -> CommandResult:
+def _public_result(answer: CommandResult) -> CommandResult:
     """As callers know it: there is no telling them who leads."""
     return CommandResult(None, Unavailable.code, answer.detail) if answer.code == NOT_LEADER else answer
 
 
-def _refused(answer: CommandResult) -> Reply:
-    return Reply(_told(answer).code, answer.detail)
+def _as_rejection(answer: CommandResult) -> Reply:
+    return Reply(_public_result(answer).code, answer.detail)
 
 
 def _is_urgent(pairs: Sequence[tuple[int, AnyCommand]]) -> bool:
@@ -482,6 +485,6 @@ def _is_urgent(pairs: Sequence[tuple[int, AnyCommand]]) -> bool:
     return NEW_WORK.isdisjoint(map(type, map(_command_of, pairs)))
 
 
-def _is_gone(command: AnyCommand, answer: CommandResult) -> bool:
+def _is_discard_not_found(command: AnyCommand, answer: CommandResult) -> bool:
     """Of a discard that was sent before: it may be the reason itself why there is no such job."""
     return isinstance(command, Discard) and answer.reply is not None and answer.reply.refusal == NotFound.code
