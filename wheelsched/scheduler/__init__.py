@@ -1,10 +1,21 @@
-"""What a leader does with time and workers: timers into the wheel, due jobs into ready queues, ready jobs to waiters, leases.
+"""What a leader keeps in memory to start jobs on time: timers, ready queues, claims and leases.
 
-All of it is memory that can be thrown away: `loader.py` makes it again from the rows. `dispatcher.py` owns the parts and routes the
-effects of applied commands to them; read it first. Then `timers.py` (what waits), `firing.py` (what is due), `queues.py` (what is ready),
-`claims.py` (who gets it), `leases.py` (who holds it).
+All of this state is disposable, because `loader.py` rebuilds it from the stored rows. Read `dispatcher.py` first: it owns the components
+and routes the effects of applied commands to them. Then follow a job through `timers.py` (waiting), `firing.py` (due), `queues.py` (ready),
+`claims.py` (handed to a worker) and `leases.py` (running). `remote/` extends claims and limits across nodes, and `structures/` has the pure
+data structures.
 
-Promises: `never_early` (a job is readied only at or under its group's watermark), no lost wake-up (new demand meets what is ready at
-once, new ready jobs meet demand at once), nothing in memory grows with what lies beyond the horizon or a ready queue's bound, and no
-group waits for another (`flights.py`): one may have lost its quorum.
+Guarantees:
+- `never_early`: a job becomes ready only once its group's watermark has reached its due time.
+- No wake-up is lost: a new claim gets the ready jobs at once, and a newly ready job goes to a waiting claim at once.
+- Memory does not grow with the jobs beyond the timer horizon or beyond a ready queue's bound.
+- No Raft group waits for another, which may have lost its quorum (`inflight.py`).
+
+Terms used throughout:
+- A *record* is the packed 24-byte (fire_at, serial, version, flags) that stands for a job in a timing wheel or a ready queue. It is *stale*
+  if the job has changed since it was made.
+- A *lane* is a job's timing class, precise or flexible.
+- A *held* job does not become due when the watermark passes it; a `Fire` command has to name it.
+- A *parked* job is due, but is kept out of its ready queue until a limit has capacity for it.
+- A ready queue has *spilled* if it overflowed, so that its later jobs are only on disk (`refill.py`).
 """

@@ -1,6 +1,6 @@
-"""From ready records to jobs handed over: their pages are in the book, or are read into it.
+"""Turns reserved records into jobs to claim, and claimed jobs into results for workers.
 
-`native/rows.pyx` has the three loops compiled, and takes their places where it could be built.
+These three loops are the specification of their compiled copies in `native/rows.pyx`. `fast_path.py` chooses which to use.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ if TYPE_CHECKING:
 
 
 class ReservedJob(msgspec.Struct, frozen=True, gc=False):
-    """A reserved record with its row."""
+    """A job that is reserved for a claim, with its ready record and its stored row."""
 
     job_id: bytes
     version: int
     lane: int
     record: bytes
     row: bytes
-    cap: Cap | None = None  # that it was reserved under
+    cap: Cap | None = None  # the schedule's or job key's cap that admitted it
 
 
-Records = Sequence[tuple[int, bytes]]  # by lane, packed
+Records = Sequence[tuple[int, bytes]]  # (lane, packed records)
 
 
 def seeks_of(reservation: Records, by_serial: dict[int, CachedJob], group_count: int, /) -> list[bytes]:
-    """How the keys begin of the jobs that have no page, sorted."""
+    """Return the sorted key prefixes of the reserved jobs that are not in the job cache."""
     return sorted(
         keys.job_seek(group_of_serial(serial, group_count), lane, fire_at_ms, serial)
         for lane, records in reservation
@@ -46,6 +46,10 @@ def seeks_of(reservation: Records, by_serial: dict[int, CachedJob], group_count:
 def found_in(
     reservation: Records, by_serial: dict[int, CachedJob], group_count: int, kind: type[ReservedJob], /
 ) -> tuple[dict[int, list[ReservedJob]], list[ReservedJob], int]:
+    """Look up reserved records in the job cache.
+
+    Return the plain jobs by group, the jobs that a cap may apply to, and the number of stale records.
+    """
     by_group: dict[int, list[ReservedJob]] = {}
     runs: list[ReservedJob] = []
     stale = 0
@@ -70,8 +74,14 @@ def hand_over(
     order: list[tuple[int, int]],
     /,
 ) -> int:
-    """Add every job that was claimed to `handed`, and by what it is sorted (rank of its queue, lane, priority, fire_at; serial) to
-    `order`; returns how many were not. `kind`: ClaimedJob."""
+    """Append each job whose claim succeeded to `handed`, and return how many claims failed.
+
+    Args:
+        states: The state of each job after the claim, or None if it was not claimed.
+        rank: The position of the jobs' queue in the worker's order of preference.
+        kind: `ClaimedJob`, passed in so that the compiled copy need not import it.
+        order: Receives a sort key for each job: (rank, lane, priority and fire_at packed into one integer, serial).
+    """
     dropped = 0
     for job, state in zip(jobs, states, strict=True):
         if state is None:

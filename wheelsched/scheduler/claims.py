@@ -1,8 +1,8 @@
-"""Ready jobs meet workers: reserve, claim through the log, hand over; and give back whatever reached nobody.
+"""Matches ready jobs with workers: reserves them, claims them through the log, hands them over, and releases any that were not delivered.
 
-Records are reserved in the same turn in which they are looked at, so no two claims see one job; the log decides in the end, by
-version. A long poll is a `Waiter` in the queues it names: new ready jobs go to waiters at once, new waiters to what is ready at once.
-What is ready and has no waiter here is offered to the other nodes, where there are any (`RemoteClaimHook`).
+Records are reserved in the same loop iteration in which they are examined, so two claims never see the same record. The log has the final
+say, by comparing job versions. A long poll is a `Waiter` in each queue that it names. Newly ready jobs go to waiters at once, and a new
+claim gets ready jobs at once. Jobs with no local waiter are offered to other nodes through `RemoteClaimHook`.
 """
 
 from __future__ import annotations
@@ -26,56 +26,59 @@ from wheelsched.scheduler.queues import QueueState, Reservation, TenantCap, Wait
 from wheelsched.scheduler.schedule_limits import Cap, Caps
 from wheelsched.store import Store
 
-# One group without a quorum does not hold up the jobs that came out of the others: they are handed over this long after they were
-# claimed at the latest, and what comes later goes back.
+# A group without a quorum must not delay the jobs claimed from other groups. Those are handed over after this long at the latest, and
+# claims that complete later are released.
 STRAGGLERS_S: Final = 1.0
-# A claim stops looking for further jobs once caps have parked this many: a few milliseconds.
+# A claim stops looking for further jobs once caps have parked this many, which takes a few milliseconds.
 _PARKED_AT_ONCE: Final = 256
 
 
 class _Part(NamedTuple):
-    """What one claim takes out of one queue and group."""
+    """The jobs that one claim takes from one queue in one group."""
 
     queue: QueueState
     jobs: list[ReservedJob]
 
 
-_Proposal = tuple["asyncio.Future[list[Reply]]", list[_Part]]  # what was proposed together, and what it is for
+_Proposal = tuple["asyncio.Future[list[Reply]]", list[_Part]]  # a pending proposal, and the parts that it claims
 
 
 class RemoteClaimHook(Protocol):
-    """The other nodes of a cluster, as claims know them."""
+    """The interface through which `Claims` reaches the other nodes of a cluster."""
 
     def on_wait(self, waiter: Waiter) -> None:
-        """A long poll begins to wait."""
+        """Note that a long poll has started to wait, so that other nodes can be asked for jobs."""
         ...
 
     def on_surplus(self, queue: QueueState) -> None:
-        """Jobs are ready, nobody waits for them here, and another node wants some (`QueueState.remote_demand`)."""
+        """Offer ready jobs that have no local waiter to the nodes that want them (`QueueState.remote_demand`)."""
         ...
 
     def serve_starved(self, queue: QueueState) -> None:
-        """Jobs are ready and another node wants some: the one that has waited too long comes before the waiters here."""
+        """Offer ready jobs to a node that has waited too long, ahead of the local waiters."""
         ...
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
-        """Release leased jobs, uncounted, whoever leads their groups by now."""
+        """Release leased jobs without counting the attempt, at whichever nodes lead their groups now."""
         ...
 
 
 class CallbackHook(Protocol):
-    """Who has callbacks called (`callbacks.Callbacks`), as claims know it."""
+    """The interface through which `Claims` reports to the `CallbackQueue`."""
 
     def on_capacity(self, queue: QueueState) -> None:
-        """Callbacks of a queue became ready, or may be taken again."""
+        """Note that a queue has newly ready callbacks, or has capacity for them again."""
         ...
 
     def try_acquire_slot(self, queue: QueueState, job: ReservedJob) -> bool:
-        """Whether a callback may be claimed; else it was put aside. Each that may ends with one of the next two."""
+        """Hold a slot for a callback and return True, or park the job and return False.
+
+        Each True must be followed by `on_unclaimed` or `on_claimed`.
+        """
         ...
 
     def on_stale(self) -> None:
-        """Callbacks that were ready had moved on."""
+        """Note that some reserved callback records were stale."""
         ...
 
     def on_unclaimed(self, job_id: bytes) -> None: ...
@@ -83,12 +86,12 @@ class CallbackHook(Protocol):
     def on_claimed(self, state: JobState) -> None: ...
 
     def on_given_back(self, jobs: Sequence[ClaimedJob]) -> None:
-        """Leased jobs reached nobody."""
+        """Note that leased jobs are being released because they were never delivered."""
         ...
 
 
 class Claims:
-    """Claims of one node; none before `open`."""
+    """Serves this node's claims from its ready queues. No job is handed out before `open` is called."""
 
     def __init__(
         self, store: Store, replicas: MultiRaft, group_count: int, caps: Caps, on_started: Callable[[QueueState, list[JobState]], None]
@@ -99,35 +102,35 @@ class Claims:
         self._group_count = group_count
         self._caps = caps
         self._on_started = on_started
-        self._open = False  # opened, and not withheld
+        self._open = False  # True after `open`, unless `withhold` is in force
         self._is_opened = self._is_withheld = False
         self._draining = False
         self.waiter_count = 0
-        self._fresh: dict[QueueState, None] = {}  # jobs of them became ready in this turn of the loop
+        self._fresh: dict[QueueState, None] = {}  # queues to serve at the end of this loop iteration
         self._rate_timers: dict[QueueState, asyncio.TimerHandle] = {}
-        self.remote: RemoteClaimHook | None = None  # None: this node is alone
+        self.remote: RemoteClaimHook | None = None  # None on a single node
         self.callback_hook: CallbackHook | None = None  # set before anything is claimed
 
     def open(self) -> None:
-        """Hand out jobs from now on."""
+        """Start handing out jobs, unless `withhold` is in force."""
         self._is_opened = True
         self._open = not self._is_withheld
 
     def close(self) -> None:
-        """Hand out nothing until `open`; whoever asks may wait for that."""
+        """Stop handing out jobs until `open` is called. Long polls can still wait."""
         self._is_opened = self._open = False
 
     @property
     def is_open(self) -> bool:
-        """Whether jobs are handed out."""
+        """Whether jobs are being handed out."""
         return self._open
 
     def withhold(self) -> None:
-        """Hand out nothing until `admit`, opened or not."""
+        """Stop handing out jobs until `admit` is called, regardless of `open`."""
         self._is_withheld, self._open = True, False
 
     def admit(self, queues: Iterable[QueueState]) -> None:
-        """The end of `withhold`: hand out what is ready, where opened."""
+        """Undo `withhold`, and serve the given queues if claims are open."""
         self._is_withheld, self._open = False, self._is_opened
         for queue in queues:
             if queue.ready_count or queue.has_callbacks:
@@ -136,7 +139,7 @@ class Claims:
     async def claim(
         self, queues: Sequence[QueueState], *, jobs_max: int, lease_ms: int | None, wait_ms: int, worker: str
     ) -> list[ClaimedJob]:
-        """Up to `jobs_max` jobs, in order of preference of the queues; waits up to `wait_ms` for the first."""
+        """Claim up to `jobs_max` jobs, preferring earlier queues. Wait up to `wait_ms` for the first job."""
         deadline = self._loop.time() + wait_ms / 1000
         while True:
             reserved = self._reserve(queues, jobs_max)
@@ -149,8 +152,8 @@ class Claims:
                 if isinstance(offer, list):
                     return offer
                 reserved = [offer]
-            # Everything reserved may have been cancelled meanwhile: look again, also when the wait is over, for there may be jobs
-            # behind it. Each turn uses up what it reserved.
+            # All reserved jobs may have been cancelled meanwhile. Then try again, even after the deadline, because valid jobs may lie
+            # behind them. The loop ends, since each pass consumes the records that it reserved.
             if handed := await self._claim(reserved, lease_ms=lease_ms, worker=worker):
                 return handed
 
@@ -170,6 +173,7 @@ class Claims:
     async def _wait(
         self, queues: Sequence[QueueState], jobs_max: int, lease_ms: int | None, worker: str, deadline: float
     ) -> tuple[QueueState, Reservation] | list[ClaimedJob] | None:
+        """Wait as a long poll until `deadline`, in event loop time, and return the result of `Waiter.future`."""
         if deadline <= self._loop.time():
             return None
         waiter = Waiter(queues, jobs_max, lease_ms, worker)
@@ -182,7 +186,7 @@ class Claims:
         try:
             return await waiter.future
         except asyncio.CancelledError:
-            # Hung up in the very turn in which jobs were put aside for it.
+            # The client may have disconnected in the same loop iteration in which it was given jobs. Give those back.
             if waiter.future.done() and not waiter.future.cancelled():
                 offer = waiter.future.result()
                 if isinstance(offer, list):
@@ -198,24 +202,24 @@ class Claims:
     @staticmethod
     def _time_out(waiter: Waiter) -> None:
         if waiter.is_promised:
-            # Jobs are claimed for it at this moment: sent away now, it would have them released again.
+            # Another node is claiming jobs for this waiter. Timing out now would force them to be released again.
             waiter.is_late = True
         elif not waiter.future.done():
             waiter.future.set_result(None)
 
     def drain(self, queues: Sequence[QueueState]) -> None:
-        """Answer every long poll with nothing and let none wait any more: the node is stopping."""
+        """End every long poll with an empty result and let no new one wait, because the node is stopping."""
         self._draining = True
         for queue in queues:
             for waiter in list(queue.waiters):
                 self._time_out(waiter)
 
     def serve(self, queue: QueueState) -> None:
-        """New ready jobs, or room for more: give them to whoever waits, in order of arrival; then to the other nodes.
+        """Give a queue's ready jobs to local waiters in order of arrival, then offer the rest to other nodes.
 
-        Waiters here come first, for nothing has to travel; so a job never waits while a worker of any node does, but workers of other
-        nodes may wait while those here are quicker. Not for ever: a node that has waited for a second gets the next job
-        (`RemoteClaimHook.serve_starved`), so each gets one a second at least while there are any.
+        Call this when jobs become ready or capacity is freed. Local waiters come first because they need no network round trip. So no job
+        waits while any worker does, but fast local workers can keep remote ones waiting. To bound that, a node that has waited for a second
+        gets the next job (`RemoteClaimHook.serve_starved`).
         """
         if queue.tenant_cap is not None:
             self._serve_in_turn(queue.tenant_cap, queue)
@@ -223,7 +227,10 @@ class Claims:
             self._serve(queue)
 
     def _serve_in_turn(self, cap: TenantCap, queue: QueueState) -> None:
-        """Room of a tenant goes first to the queues that found none: else a busy one would keep its places for ever."""
+        """Serve a queue under a tenant's cap, after the queues that the cap held back.
+
+        Otherwise one busy queue could keep all the capacity.
+        """
         cap.recount(queue)
         if not self._open:
             return
@@ -234,10 +241,10 @@ class Claims:
             del cap.held_back[first]
             self._serve(first)
             if first.callback_count and first not in cap.held_back:
-                self.serve_soon(queue)  # the executor takes its part in the next turn of the loop
+                self.serve_soon(queue)  # let the executor claim those callbacks first
                 return
         self._serve(queue)
-        self._serve(cap)  # other nodes may wait for what is left
+        self._serve(cap)  # other nodes may be waiting for the remaining capacity
 
     def _serve(self, queue: QueueState) -> None:
         if queue.is_recalled and queue.sharing is not None:
@@ -261,8 +268,10 @@ class Claims:
             self.remote.on_surplus(queue)
 
     def serve_soon(self, queue: QueueState) -> None:
-        """`serve`, when this turn of the loop is over: jobs of one instant become ready group by group, and who waits for one is to get
-        the first of all."""
+        """Serve a queue at the end of this loop iteration.
+
+        Jobs that are due at the same time become ready group by group. Deferring lets a waiter get the earliest job of all groups.
+        """
         if not self._fresh:
             self._loop.call_soon(self._serve_fresh)
         self._fresh[queue] = None
@@ -272,10 +281,10 @@ class Claims:
         for queue in queues:
             self.serve(queue)
 
-    # For waiters of other nodes.
+    # Claims on behalf of other nodes and of the executor.
 
     def take_for_offer(self, queue: QueueState, jobs_max: int) -> Reservation:
-        """Reserve ready jobs to offer them to another node; ends with `claim_reserved` or `put_back`."""
+        """Reserve ready jobs to offer to another node. Follow this with `claim_reserved` or `put_back`."""
         if not self._open:
             return Reservation.under(queue.epoch)
         reservation = queue.take(jobs_max)
@@ -284,15 +293,21 @@ class Claims:
         return reservation
 
     async def claim_reserved(self, queue: QueueState, reservation: Reservation, *, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
-        """Claim what was reserved; fewer, or none, where jobs have moved on. Raises as `claim`."""
+        """Claim reserved jobs, and return those that had not changed meanwhile. This raises the same errors as `claim`."""
         return await self._claim([(queue, reservation)], lease_ms=lease_ms, worker=worker)
 
     async def claim_callbacks(self, reserved: list[tuple[QueueState, Reservation]], worker: str) -> list[ClaimedJob]:
-        """Claim callbacks that were reserved, under their queues' leases: those whose targets may be called. Raises as `claim`."""
+        """Claim the reserved callbacks whose targets have capacity, with their queues' lease lengths.
+
+        This raises the same errors as `claim`.
+        """
         return await self._claim(reserved, lease_ms=None, worker=worker)
 
     def end_promise(self, waiter: Waiter, jobs: list[ClaimedJob]) -> bool:
-        """What another node promised a waiter has come, nothing perhaps: then it goes on waiting. Whether it took the jobs."""
+        """Deliver the jobs that another node promised to a waiter, and return whether the waiter accepted them.
+
+        If `jobs` is empty, the waiter resumes waiting unless it has timed out or the node is stopping.
+        """
         waiter.is_promised = False
         if waiter.future.done():
             return False
@@ -306,16 +321,16 @@ class Claims:
             self.remote.on_wait(waiter)
         return False
 
-    # What holds a queue back.
+    # Rate limits and unused reservations.
 
     def on_settings(self, queue: QueueState) -> None:
-        """The queue's settings changed: how long its old rate would have held it back says nothing any more."""
+        """Serve a queue whose settings have changed, cancelling the timer that was set for its old rate."""
         if (timer := self._rate_timers.pop(queue, None)) is not None:
             timer.cancel()
         self.serve(queue)
 
     def arm_rate(self, queue: QueueState) -> None:
-        """Where a rate holds the queue back, look again when it allows the next job."""
+        """If the rate limit is holding back ready jobs, set a timer to serve the queue when the next one may start."""
         wait_ms = queue.rate_wait_ms()
         if wait_ms is None or queue in self._rate_timers or not (queue.ready_count or queue.callback_count):
             return
@@ -326,24 +341,25 @@ class Claims:
         self.serve(queue)
 
     def put_back(self, queue: QueueState, reservation: Reservation) -> None:
-        """Records that were reserved and not claimed go back where they were, and to whoever waits for them."""
+        """Return reserved but unclaimed records to their ready queues, and serve the queue's waiters."""
         self._put_back(queue, reservation)
         self.serve(queue)
 
     @staticmethod
     def _put_back(queue: QueueState, reservation: Reservation) -> None:
         for lane, records in reservation:
-            # One `take` gives records of one shelf.
+            # Each batch in a reservation comes from one ready queue, so its first record tells which.
             queue.put_back(lane, ready_index_of_flags(TIMER.unpack_from(records)[3]), records)
 
     # From reserved to leased.
 
     async def _claim(self, reserved: list[tuple[QueueState, Reservation]], *, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
+        """Propose a `Claim` for each queue and group in `reserved`, and return the jobs that were leased."""
         commands: list[tuple[int, AnyCommand]] = []
         parts: list[_Part] = []
         for queue, reservation in reserved:
             if reservation.epoch != queue.epoch:
-                # Reserved under a share of the cap that is this node's no more. Served in the end, as all of these.
+                # The reservation was made under a share of the limit that this node has since lost. `_serve_all` serves the queue below.
                 self._put_back(queue, reservation)
                 continue
             for group, of_group in self._find(queue, reservation).items():
@@ -358,8 +374,8 @@ class Claims:
             if inflight:
                 await self._wait_for_proposals(inflight)
             else:
-                await asyncio.sleep(0)  # all of it was stale or put aside: let others have their turn before the next look
-        except asyncio.CancelledError:  # it is in the log: undo through the log
+                await asyncio.sleep(0)  # every job was stale or parked; yield before the caller tries again
+        except asyncio.CancelledError:  # the claims are already proposed, so they must be undone through the log
             for future, of_proposal in inflight:
                 future.add_done_callback(partial(self._undo, of_proposal))
             self._serve_all(reserved)
@@ -372,7 +388,7 @@ class Claims:
             elif (error := future.exception()) is not None:
                 self._end_unclaimed(of_proposal, error)
                 if self._replicas.groups_share_fate and isinstance(error, Exception):
-                    refused = error  # the node ends
+                    refused = error  # the node is shutting down
             else:
                 claimed += of_proposal
                 replies += future.result()
@@ -383,7 +399,10 @@ class Claims:
         return handed
 
     def _propose(self, commands: list[tuple[int, AnyCommand]], parts: list[_Part]) -> tuple[list[_Proposal], Exception | None]:
-        """What is on its way into the log, and why the rest is not, where that has to be told. What is refused is given up here."""
+        """Propose the claims, and end the reservations of any that are rejected at once.
+
+        Return the pending proposals, and the error to raise if the caller ends up with no jobs.
+        """
         if not parts:
             return [], None
         if self._replicas.groups_share_fate:
@@ -405,10 +424,10 @@ class Claims:
 
     @staticmethod
     async def _wait_for_proposals(inflight: list[_Proposal]) -> None:
-        """Wait for what was proposed: for all of it, or for some and then `STRAGGLERS_S`."""
+        """Wait until all proposals have completed, or until `STRAGGLERS_S` has passed and at least one has."""
         futures = [future for future, _ in inflight]
         if len(futures) == 1:
-            with suppress(Exception):  # whoever called looks at it
+            with suppress(Exception):  # the caller inspects the future's exception
                 await asyncio.shield(futures[0])
             return
         done, _ = await asyncio.wait(futures, timeout=STRAGGLERS_S)
@@ -416,7 +435,7 @@ class Claims:
             await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
 
     def _undo(self, parts: list[_Part], future: asyncio.Future[list[Reply]]) -> None:
-        """Nobody waits for these any more."""
+        """Clean up after a proposal that no caller awaits any more, releasing any jobs that it leased."""
         if (error := future.exception()) is not None:
             self._end_unclaimed(parts, error)
         else:
@@ -425,8 +444,11 @@ class Claims:
             self.serve(part.queue)
 
     def _end_unclaimed(self, parts: list[_Part], error: BaseException) -> None:
-        """What was refused before the log goes back to its queue. Where another node leads, it has these jobs ready by its own rows; and
-        where the outcome is unknown they are leased, or somebody else's."""
+        """End the reservations of a failed claim.
+
+        Jobs that were rejected before reaching the log return to their ready queues. The records are dropped in two cases: another node
+        leads the group and has loaded the jobs itself, or the outcome is unknown, so the jobs are either leased or with the next leader.
+        """
         self._end_reservations(parts)
         is_gone = isinstance(error, (NotLeader, OutcomeUnknown))
         for part in parts:
@@ -439,24 +461,28 @@ class Claims:
                     self.callback_hook.on_unclaimed(job.job_id)
 
     def _serve_all(self, reserved: list[tuple[QueueState, Reservation]]) -> None:
-        """What was reserved and is not leased left room under caps: somebody else may wait for it."""
+        """Serve the queues of a finished claim, since reservations that did not become leases have freed capacity."""
         for queue, _ in reserved:
             self.serve(queue)
 
     def _hand_over(self, parts: list[_Part], replies: Sequence[Reply]) -> list[ClaimedJob]:
-        """What was claimed: queues in order of preference, precise first, then by priority, fire_at and as they were made."""
+        """End the reservations of applied claims, and return the leased jobs.
+
+        They are sorted by queue preference, then lane (precise first), priority, `fire_at` and creation order.
+        """
         self._end_reservations(parts)
         handed: list[ClaimedJob] = []
         order: list[tuple[int, int]] = []
-        started: dict[QueueState, list[JobState]] = {}  # in order of preference, as the parts are
+        started: dict[QueueState, list[JobState]] = {}  # in order of preference, like `parts`
         for part, reply in zip(parts, replies, strict=True):
             queue, of_group = part.queue, part.jobs
             started.setdefault(queue, []).extend(filter(None, reply.states))
             dropped = hand_over(of_group, reply.states, len(started), decode_spec, ClaimedJob, handed, order)
             for _ in range(dropped):
-                queue.drop_reserved()  # the job moved on between becoming ready and its claim
-            # Not with the effect of the claim: whoever leads no more at that instant, be it for a moment, hears of none. So for part of
-            # a turn a job counts twice, as reserved and as running; whoever found no room then is served after this.
+                queue.drop_reserved()  # the job changed between becoming ready and being claimed
+            # Reservations end here and not in the claim's effect, because a node that loses leadership even briefly gets no effects. So for
+            # part of a loop iteration a job counts as both reserved and running. Any claim that found no capacity then is served
+            # afterwards.
             queue.reserved -= len(of_group) - dropped
             if queue.has_callbacks:
                 self._note_callback_claims(of_group, reply.states)
@@ -473,7 +499,7 @@ class Claims:
                 self.callback_hook.on_claimed(state)
 
     def _find(self, queue: QueueState, reservation: Reservation) -> dict[int, list[ReservedJob]]:
-        """The jobs of reserved records that may be claimed, by group."""
+        """Return the reserved jobs that may be claimed, by group."""
         by_group, runs, stale = find(self._store, self._replicas.job_cache, reservation, self._group_count)
         if stale or runs or reservation.are_callbacks:
             return self._filter(queue, reservation, by_group, runs, stale)
@@ -491,7 +517,7 @@ class Claims:
         while runs:
             parked = self._pass_caps(queue, runs, by_group, are_callbacks=reservation.are_callbacks)
             parked_count += parked
-            # A claim that has found nothing yet starts over by itself.
+            # If no job has passed yet, `claim` retries anyway.
             if not parked or not by_group or reservation.are_callbacks or parked_count > _PARKED_AT_ONCE:
                 break
             more, runs, stale = find(self._store, self._replicas.job_cache, queue.take(parked), self._group_count)
@@ -504,14 +530,14 @@ class Claims:
         for _ in range(count):
             queue.drop_reserved()
         if count:
-            # One that a cap had let back and that ended otherwise meanwhile leaves its place to the next, which nothing else would wake.
+            # A stale record may have been unparked for capacity that it will now never use. Nothing else would wake the next parked job.
             for other in self._caps.unpark_runs():
                 self.serve(other)
             if reservation.are_callbacks and self.callback_hook is not None:
                 self.callback_hook.on_stale()
 
     def _pass_caps(self, queue: QueueState, runs: list[ReservedJob], by_group: dict[int, list[ReservedJob]], *, are_callbacks: bool) -> int:
-        """Add the jobs that their caps let through to `by_group`, and return how many others there were."""
+        """Add the jobs that their caps admit to `by_group`, and return how many others there were."""
         parked: list[tuple[Cap, bytes]] = []
         for job in runs:
             state = self._replicas.job_cache.by_id[job.job_id].state
@@ -527,7 +553,7 @@ class Claims:
         return len(parked)
 
     def _acquire_slots(self, queue: QueueState, jobs: Sequence[ReservedJob]) -> list[ReservedJob]:
-        """Those callbacks whose targets may be called; the others were put aside."""
+        """Return the callbacks that got a slot at their target. The others are parked, and their reservations end."""
         assert self.callback_hook is not None
         admitted = [job for job in jobs if self.callback_hook.try_acquire_slot(queue, job)]
         for _ in range(len(jobs) - len(admitted)):
@@ -542,7 +568,7 @@ class Claims:
                         self.serve(other)
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
-        """Leased jobs that reached nobody: release them, uncounted, in the background."""
+        """Release leased jobs that were never delivered, in the background and without counting the attempt."""
         if self.callback_hook is not None:
             self.callback_hook.on_given_back(jobs)
         if self.remote is not None:
@@ -551,8 +577,10 @@ class Claims:
             self.release([job.state for job in jobs])
 
     def release(self, states: Sequence[JobState]) -> Batch | None:
-        """Leases that reached nobody go back to their queues, the attempts not counted; where that cannot be proposed, when they
-        run out."""
+        """Propose the release of undelivered jobs, without counting the attempt.
+
+        Return None if nothing was proposed. Any such jobs then return to their queues when their leases expire.
+        """
         if not states:
             return None
         commands: list[tuple[int, AnyCommand]] = [
@@ -560,7 +588,7 @@ class Claims:
         ]
         try:
             return self._replicas.propose_many(commands, urgent=True)
-        except Unavailable:  # the node is stopping, mostly
+        except Unavailable:  # usually because the node is stopping
             return None
 
     def _group_of(self, job_id: bytes) -> int:

@@ -1,4 +1,7 @@
-"""Owns the leader's memory and keeps it in step with the log: every effect of an applied command passes through `on_effects`."""
+"""Owns the leader's in-memory state and keeps it consistent with the log.
+
+Every effect of an applied command goes through `Dispatcher.on_effects`.
+"""
 
 from __future__ import annotations
 
@@ -81,6 +84,8 @@ _CELLS = {status: slice(status * 3, status * 3 + 3) for status in Status if stat
 
 @dataclass(frozen=True, slots=True)
 class DispatchStatistics:
+    """A snapshot of the sizes of the scheduler's in-memory structures, for status pages and metrics."""
+
     timers: int
     timer_bytes: int
     ready: int
@@ -92,7 +97,7 @@ class DispatchStatistics:
 
 
 class Dispatcher:
-    """Timers, ready queues, claims and leases of all groups this node leads."""
+    """Builds and runs the timers, ready queues, claims and leases of all Raft groups that this node leads."""
 
     def __init__(
         self,
@@ -110,17 +115,23 @@ class Dispatcher:
         weight_of: Callable[[str], int] = lambda _tenant: 1,
         make_purger: Callable[[QueueRegistry, Sequence[int]], JobPurger] | None = None,
     ) -> None:
-        """`places`: callbacks that may be called at once; `weight_of(tenant)`: its part of what tenants share."""
+        """Build the scheduler's components and connect them.
+
+        Args:
+            callback_slots: How many callbacks may be in flight at once.
+            weight_of: Returns a tenant's weight in the fair sharing of callback slots.
+            make_purger: Builds a replacement for the default `JobPurger` from the queue registry and the live list of led groups.
+        """
         self._store = store
         self._heads = heads
         self._replicas = replicas
         self._clock = clock
         self._metrics = metrics
         self._group_count = group_count
-        # A cluster that was restored on hold: nothing fires, is claimed, runs out or is purged until it is released; all else goes on.
+        # A cluster can be restored on hold. Until it is released, no job fires, is claimed, expires or is purged; everything else works.
         self.on_hold = False
-        self.led: list[int] = []  # groups, ascending; the parts look at this very list
-        self._led_terms: dict[int, int] = {}  # by group in `led`
+        self.led: list[int] = []  # the led groups, ascending; the components share this list, so change it in place
+        self._led_terms: dict[int, int] = {}  # the Raft term of each group in `led`
         self.queues = QueueRegistry(clock, settings.ready_queue_max, self._last_start_ms, lambda tenant: self.callbacks.wants(tenant))
         self.timers = Timers(group_count, clock.wall_ms())
         self.entry_budget = EntryBudget(store, replicas.job_cache, self.timers.flows)
@@ -214,30 +225,32 @@ class Dispatcher:
         )
         self._refiller = Refiller(self.queues, self.loader, self._large_keys, self.claims, self.firing, self._suspended)
 
-    # Start, stop, start again.
+    # Start-up and changes of leadership.
 
     async def load(self) -> None:
-        """Make the memory of the groups that are led from the rows, precise lane first; claims open when that one is read. The flexible
-        lane follows in `run`, as do groups that this node comes to lead later."""
+        """Load the precise lane and the upcoming timers of the led groups from disk, then start accepting claims.
+
+        `run` loads the flexible lane's backlog, and any group that this node comes to lead later.
+        """
         await self.loader.rebuild_lane(Lane.PRECISE)
         await self.loader.load_ahead()
         if not self.on_hold:
             self.claims.open()
 
     def lead(self, group: int) -> None:
-        """This node acts for the group from now on; its memory is made by the loader, precise lane first."""
+        """Start acting as a group's leader. The loader then reads the group's jobs into memory, precise lane first."""
         assert group not in self.led
         insort(self.led, group)
         self._led_terms[group] = self._replicas.term_of(group)
         self._suspended.resume(group)
-        self._heads.forget(keys.group_prefix(group))  # whoever led it before wrote rows that nothing here was told of
+        self._heads.forget(keys.group_prefix(group))  # the cached scan bounds miss the rows written under the previous leader
         self._count_rows(group, 1)
         self.occurrences.begin(group)
         self.purger.begin(group)
         self.loader.start(group)
 
     def unlead(self, group: int) -> None:
-        """Another node acts for the group: everything about it is forgotten, in this very turn."""
+        """Stop acting as a group's leader, and drop the group's in-memory state before returning."""
         self.led.remove(group)
         self.loader.end(group)
         self.firing.forget_group(group)
@@ -269,7 +282,7 @@ class Dispatcher:
         return queues
 
     def read_settings(self) -> None:
-        """Settings of all queues, and whether the cluster is on hold, from the meta group's rows."""
+        """Read the settings of all queues, and whether the cluster is on hold, from the meta group's rows."""
         self._refresh_hold()
         prefix = keys.group_prefix(keys.META_GROUP) + b"q"
         for key, row in scan_rows(self._store, keys.META, prefix, size=1_000):
@@ -277,6 +290,7 @@ class Dispatcher:
             self._set_settings(self.queues.ensure(tenant.decode(), name.decode()), decode_queue(row))
 
     def _refresh_hold(self) -> None:
+        """Read whether the cluster is on hold, and pause or resume the components if that has changed."""
         was_on_hold, self.on_hold = self.on_hold, self._store.get(keys.META, keys.HOLD_KEY) is not None
         if was_on_hold == self.on_hold:
             return
@@ -286,7 +300,7 @@ class Dispatcher:
         if self.on_hold:
             self.claims.close()
             return
-        # As though this node came to lead them now: leases begin anew, and what schedules had due meanwhile was missed.
+        # Treat the release as a new leadership: leases start afresh, and occurrences that fell due during the hold count as missed.
         for group in list(self.led):
             self.unlead(group)
             self._suspended.forget(group)
@@ -295,7 +309,7 @@ class Dispatcher:
         self.firing.wakeup.wake()
 
     async def run(self) -> None:
-        """All loops of the dispatcher, until cancelled."""
+        """Run all of the scheduler's background loops until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.firing.run(), name="firing")
             tasks.create_task(self.occurrences.run(), name="occurrences")
@@ -308,11 +322,11 @@ class Dispatcher:
 
     @property
     def is_loaded(self) -> bool:
-        """Both lanes of every led group have been rebuilt: what is due and what is in memory agree."""
+        """Whether both lanes of every led group have been rebuilt, so that memory reflects every job that is due."""
         return not self.loader.is_behind
 
     async def _reload(self) -> None:
-        """The wall clock was set back: drop the wheels and load them anew at the new time. Leases are monotonic and stay."""
+        """Rebuild the timers and ready queues after the wall clock was set back. Leases use monotonic time, so they are kept."""
         self.firing.forget()
         self.occurrences.step_back(self._clock.wall_ms())
         self.timers.clear(self._clock.wall_ms())
@@ -331,9 +345,9 @@ class Dispatcher:
     # Effects.
 
     def on_effects(self, group: int, effects: Sequence[Effect]) -> None:
-        """Bring memory in step with one applied entry. Synchronous, so that nobody sees half of it."""
+        """Update memory with the effects of one applied log entry. This is synchronous, so no task sees a half-applied entry."""
         ready: Ready = ([], [])
-        packed: tuple[list[bytes], list[bytes]] = ([], [])  # those of many, by lane
+        packed: tuple[list[bytes], list[bytes]] = ([], [])  # ready records from the batched path, by lane
         touched: dict[QueueState, None] = {}
         if group in self._led_terms:
             self.loader.cover_watermark(group)
@@ -376,6 +390,7 @@ class Dispatcher:
         self.claims.on_settings(queue)
 
     def _set_settings(self, queue: QueueState, settings: QueueSettings) -> None:
+        """Apply a queue's new settings, and park or unpark jobs if its limit per job key has changed."""
         key_limit = queue.settings.max_concurrency_per_key
         queue.set_settings(settings)
         if key_limit == settings.max_concurrency_per_key:
@@ -388,7 +403,7 @@ class Dispatcher:
         self.claims.serve_soon(queue)
 
     def _ready(self, group: int, lane: int, records: bytes, *, is_fired: bool = False) -> None:
-        """QUEUED jobs of a group, packed: into their ready queues, and to whoever waits for them."""
+        """Add the packed records of a group's newly QUEUED jobs to their ready queues, and arrange to serve waiting claims."""
         for key, batch in split_by_queue(records):
             queue = self.queues.by_number(key >> 2 & QUEUE_NUMBER_MAX)
             if queue is None:
@@ -405,6 +420,7 @@ class Dispatcher:
             unpark_keys(self._large_keys, self.claims)
 
     def _on_swept(self, swept: Sequence[DueTimers]) -> None:
+        """Let waiting workers claim due jobs in the same log entry that fires them (see `early_claim.py`)."""
         if self.claims.waiter_count and self.claims.is_open:
             for queue in early_claim.enqueue_copies(swept, self._replicas.job_cache, self.queues):
                 self.claims.serve(queue)
@@ -413,6 +429,7 @@ class Dispatcher:
         self._ready(group, lane, records, is_fired=True)
 
     def _hold_again(self, group: int, named: Sequence[TimerDetails]) -> None:
+        """Set the timers again of jobs that are still held although a `Fire` named them."""
         rows = self._store.multiget(keys.STATE, [keys.state_key(group, details.job_id) for details in named])
         for details, row in zip(named, rows, strict=True):
             state = None if row is None else decode_state(row)
@@ -420,7 +437,10 @@ class Dispatcher:
                 self.timers.add(group, state, details.queue)
 
     def _propose(self, job_id: bytes, command: AnyCommand) -> None:
-        """What a lease or a deadline brings. Of a group that is led no more, be it since this very call, it is the next leader's."""
+        """Propose a command about one job, such as a lease expiry, without waiting for the result.
+
+        If this node no longer leads the group, the command is dropped and the work falls to the next leader.
+        """
         with suppress(Unavailable):
             self._replicas.propose_many(((group_of(job_id, self._group_count), command),), own=True)
 
@@ -428,6 +448,7 @@ class Dispatcher:
         return schedule_partition(tenant, name) * self._group_count // PARTITION_COUNT
 
     def _read_limit(self, tenant: str, schedule: str) -> int:
+        """Return how many runs of a schedule may be leased at once, or -1 for no limit."""
         row = self._store.get(keys.SCHEDULES, keys.definition_key(self.group_of_schedule(tenant, schedule), tenant, schedule))
         definition = None if row is None else decode_definition(row)
         if definition is None or definition.max_concurrency < 0:
@@ -439,41 +460,47 @@ class Dispatcher:
         return latest_start_ms(self._store.multiget(keys.META, [last_start_key(group, queue.tenant, queue.name) for group in self.led]))
 
     def _count_runs(self, tenant: str, schedule: str) -> int | None:
-        """Leased runs of a schedule; None while the rows of some may still be to be read."""
+        """Return how many runs of a schedule are leased, or None while the loader may not have read all of them."""
         if self.loader.is_behind and self.loader.is_rebuilding(self.group_of_schedule(tenant, schedule)):
             return None
         return self.leases.count_runs(tenant, schedule)
 
     def _on_rebuilt(self, group: int) -> None:
-        """Every lease of a group is known: runs that waited for that may start."""
+        """Unpark the schedule runs that could not start until all leases of the group had been loaded."""
         self._suspended.forget(group)
         for queue in self.caps.unpark_runs():
             self.claims.serve(queue)
 
     def _on_stale(self) -> None:
-        """Ready records were dropped unclaimed. One that had been let back leaves its place to the next, which nothing else would wake."""
+        """Unpark more jobs after stale ready records were dropped.
+
+        A dropped record may have been unparked for free capacity that it will now never use. Nothing else would wake the next parked job.
+        """
         self.callbacks.on_stale()
         for queue in self.caps.unpark_runs():
             self.claims.serve(queue)
 
     def find_lease(self, job_id: bytes) -> Lease | None:
-        """The lease of a running attempt of a group that this node leads."""
+        """Return the lease of a running job in a led group, reading it from disk if the loader has not reached it.
+
+        Return None if there is no lease.
+        """
         return self.leases.get(job_id) or self.loader.find_lease(group_of(job_id, self._group_count), job_id)
 
     def _repair(self, group: int, state: JobState) -> None:
-        """Put a job that memory had lost back where its state belongs."""
+        """Restore a job that the consistency check found missing from memory."""
         self._metrics.audit_repairs += 1
         ready: Ready = ([], [])
         queue = self.queues.ensure(state.tenant, state.queue)
         watermark_ms = self._replicas.watermark_ms(group)
         sort_key = (state.fire_at_ms, state.serial)
         if status_of(state, watermark_ms) is _QUEUED and queue.is_only_on_disk(state.lane, ready_index_of(state), sort_key):
-            queue.requeue(state.lane, ready_index_of(state), pack([(state, queue)]))  # it is counted already, and comes with the refill
+            queue.requeue(state.lane, ready_index_of(state), pack([(state, queue)]))  # already counted; the refill will load it
             return
         self._tracker.enter(group, state, state, queue, watermark_ms, ready)
         self._ready(group, state.lane, pack(ready[state.lane]))
 
-    # What is counted and seen.
+    # Statistics.
 
     def statistics(self) -> DispatchStatistics:
         ready = [ready for queue in self.queues for _, _, ready in queue.ready_queues()]
@@ -489,7 +516,10 @@ class Dispatcher:
         )
 
     def depth(self, queue: QueueState) -> dict[Status, tuple[int, int, int]]:
-        """Jobs by seen status and priority. QUEUED is what the ready queues hold, the rest of the waiting ones is SCHEDULED."""
+        """Return a queue's job counts by status, as users see it, and by priority.
+
+        QUEUED is not a stored status, so its count comes from the ready queues. The other waiting jobs are SCHEDULED or RETRYING.
+        """
         cells = queue.cells
         rows = {status: cells[part] for status, part in _CELLS.items()}
         scheduled, queued, retrying = rows[Status.SCHEDULED], rows[_QUEUED], rows[Status.RETRYING]
@@ -498,22 +528,22 @@ class Dispatcher:
             scheduled[priority] -= count
         for priority, not_due in enumerate(queue.retrying):
             waiting = scheduled[priority] + retrying[priority] - not_due
-            # Between a Fire and its sweep, and while a lane is read anew, fewer are counted than have become due.
+            # The QUEUED count lags behind between a `Fire` and its sweep, and while a lane is being reloaded.
             queued[priority] = min(max(queue.queued[priority], 0), waiting)
             scheduled[priority], retrying[priority] = waiting - queued[priority], not_due
         return {status: (row[0], row[1], row[2]) for status, row in rows.items()}
 
-    # The virtual clock.
+    # Stepping under a virtual clock.
 
     def next_event_ms(self) -> int | None:
-        """When anything here happens next, as wall time; None where nothing is known to."""
+        """Return the wall time of the next timer, deadline or job to load, or None if there is none or the cluster is on hold."""
         if self.on_hold:
             return None
         nexts = (self.timers.next_deadline_ms(), self.leases.next_wall_ms(), self.loader.next_row_ms())
         return min((at_ms for at_ms in nexts if at_ms is not None), default=None)
 
     async def run_once(self) -> None:
-        """Everything due at this very instant, applied."""
+        """Do all work that is due at the current time, and wait until its commands have been applied."""
         if self.loader.is_behind:
             for lane in Lane:
                 await self.loader.rebuild_lane(lane)

@@ -1,8 +1,8 @@
-"""A job that falls due while its worker waits is claimed in the very entry that fires it: one wait for the log instead of two.
+"""Claims a job in the same log entry that fires it, if a worker is already waiting. This saves one of two waits for the log.
 
-The worker is served a *copy* of the job's record, just before the `Fire` is proposed. The record itself takes the usual way, and is left
-out only where the job has moved on by then. So a copy may come to nothing in any way (the worker hangs up, the clock is set back, the
-claim is ahead of its `Fire` and the log refuses it) without a job being lost or early.
+Just before the `Fire` is proposed, the worker is served a *copy* of the job's record. The original takes the usual path, and is dropped
+only if the job has changed by then. So no job is lost or started early if the copy fails, for example because the worker disconnects, the
+clock is set back, or the claim precedes its `Fire` and is rejected.
 """
 
 from __future__ import annotations
@@ -16,12 +16,15 @@ from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import UNLIMITED, QueueState
 from wheelsched.scheduler.timers import DueTimers
 
-# Records are looked at one by one here. Where more are due at once, the second wait is the least of what they wait for.
+# Early claims handle records one by one, so they are skipped for larger batches, for which the second wait is a minor part of the delay.
 _BYTES_MAX: Final = 16 * TIMER_BYTES
 
 
 def enqueue_copies(swept: Sequence[DueTimers], job_cache: JobCache, queues: QueueRegistry) -> list[QueueState]:
-    """Put copies into those ready queues whose waiters take them all; returns these, to be served at once."""
+    """Copy due records into the queues that have no limit in force and whose waiters can take them all.
+
+    Return those queues, which the caller must serve at once.
+    """
     if sum([len(due.records) for due in swept]) > _BYTES_MAX:
         return []
     by_queue: dict[QueueState, list[tuple[JobState, bytes]]] = {}
@@ -29,7 +32,7 @@ def enqueue_copies(swept: Sequence[DueTimers], job_cache: JobCache, queues: Queu
         for record in TIMER.iter_unpack(due.records):
             cached = job_cache.by_serial.get(record[1])
             if cached is None or cached.state.run is not None:
-                return []  # its schedule or key may have a cap; and the others must not overtake it
+                return []  # a cap may apply to this job, and the others must not overtake it
             if not cached.state.callback:
                 by_queue.setdefault(queues.ensure(cached.state.tenant, cached.state.queue), []).append((cached.state, TIMER.pack(*record)))
     free = [queue for queue, jobs in by_queue.items() if len(jobs) <= queue.wanted_jobs and queue.may_take() == UNLIMITED]
@@ -40,7 +43,7 @@ def enqueue_copies(swept: Sequence[DueTimers], job_cache: JobCache, queues: Queu
 
 
 def still_waiting(records: bytes, job_cache: JobCache) -> bytes:
-    """Records that were fired, without those of jobs that had their head start."""
+    """Return the fired records, leaving out those whose jobs have changed since, as they do when claimed early."""
     if len(records) > _BYTES_MAX:
         return records
     by_serial = job_cache.by_serial

@@ -33,8 +33,12 @@ if not TYPE_CHECKING and _ROWS is not None:
 def find(
     store: Store, job_cache: JobCache, reservation: Records, group_count: int
 ) -> tuple[dict[int, list[ReservedJob]], list[ReservedJob], int]:
-    """(the jobs of reserved records by group, those that may have a cap, how many records are stale: their rows are gone)."""
-    # Jobs that are found and put aside make no entry, which would trim it. First, for a page that went later would pass for a stale record.
+    """Look up the jobs of reserved records, reading any that are not in the job cache from disk.
+
+    Return the plain jobs by group, the jobs that a schedule's or job key's cap may apply to, and the number of stale records.
+    """
+    # Log entries trim the cache, but jobs that are looked up and then parked cause no entry, so trim it here. Do it first: a job evicted
+    # after the read would be mistaken for a stale record.
     job_cache.trim()
     if seeks := seeks_of(reservation, job_cache.by_serial, group_count):
         job_cache.add_rows(store, store.find(keys.JOBS, seeks))
@@ -42,9 +46,12 @@ def find(
 
 
 class BatchedJobTracker(JobTracker):
+    """A `JobTracker` that handles batches of creates, claims and successful completions in bulk, using compiled code."""
+
     def on_change(
         self, group: int, change: JobsChanged, ready: Ready, packed: tuple[list[bytes], list[bytes]], touched: dict[QueueState, None]
     ) -> None:
+        """Handle the change as one batch if possible, and otherwise job by job."""
         if not self._loader.is_reading:
             if not change.befores and (change.afters[0].run is None or not change.afters[0].job_key):
                 self._created(group, change.afters, ready, packed)
@@ -55,7 +62,7 @@ class BatchedJobTracker(JobTracker):
         JobTracker.on_change(self, group, change, ready, packed, touched)
 
     def _created(self, group: int, states: list[JobState], ready: Ready, packed: tuple[list[bytes], list[bytes]]) -> None:
-        """As `_job_changed` for each of them, with what they share done once."""
+        """Track a batch of new jobs. The result equals `_job_changed` for each, but shared work is done once."""
         assert _ROWS is not None
         watermark_ms = self._watermark_ms(group)
         precise_ms, flexible_ms = (marks[group] for marks in self._timers.loaded_ms)
@@ -86,7 +93,7 @@ class BatchedJobTracker(JobTracker):
             self.enter(group, None, state, self._queues.ensure(state.tenant, state.queue), watermark_ms, ready)
 
     def _moved(self, group: int, change: JobsChanged, touched: dict[QueueState, None]) -> None:
-        """As `_job_changed` for jobs that were claimed or have succeeded, with what they share done once."""
+        """Track a batch of jobs that were claimed or have succeeded. The result equals `_job_changed` for each."""
         is_claim = change.cause == "claim"
         for tenant, name, before_status, after_status, priority, lane, count, grown_bytes in change.tallies:
             queue = self._queues.ensure(tenant, name)
@@ -96,7 +103,7 @@ class BatchedJobTracker(JobTracker):
             if is_claim:
                 queue.leave_queued(group, priority, count)
             else:
-                touched[queue] = None  # there is room under the queue's concurrency
+                touched[queue] = None  # ended leases free capacity under the concurrency limit
                 self._heads.note_deleted(keys.JOBS, self._lane_prefixes[lane][group], count)
                 self._heads.note_deleted(keys.INDEX, queue.index_prefix(group), count)
                 self._metrics.jobs_finished.add(tenant, name, after_status, count)

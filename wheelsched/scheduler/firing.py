@@ -1,4 +1,4 @@
-"""The clock meets the wheels: what is due becomes one `Fire` for each group, and ready once that is applied."""
+"""Sweeps due timers from the timing wheels, proposes a `Fire` for each group, and makes the jobs ready once it is applied."""
 
 from __future__ import annotations
 
@@ -19,13 +19,14 @@ from wheelsched.scheduler.occurrences import OUTAGE_MS, Occurrences
 from wheelsched.scheduler.timers import DueTimers, TimerDetails, Timers
 from wheelsched.scheduler.wakeup import Wakeup
 
-HELD_MAX = 100  # held jobs named by one command
+HELD_MAX = 100  # the most held jobs that one `Fire` names
 IDLE_MS = 1_000
-# Between two turns of flows: the claims of what fired with the last one get through the log before the next is in their way.
+# The pause between two batches of flows, so that claims for the first batch's tasks reach the log ahead of the second batch.
 FLOWS_PAUSE_S = 0.005
-# How long a slice of long work may take on a busy machine, and a job from its instant to its worker or receiver.
+# How long a slice of background work may take on a busy machine, and how long a due job takes to reach its worker or receiver.
 SLICE_MS, DELIVERY_MS = 15, 10
-# How long such work waits for a gap between jobs; and how long where it found none the last time, for they fall due all the time.
+# How long background work waits for a gap between due jobs. The shorter limit applies if it found no gap last time, because jobs are then
+# falling due continuously.
 YIELD_MS, YIELD_CROWDED_MS = 120, 5
 
 
@@ -38,10 +39,16 @@ class _Pending(NamedTuple):
 
 
 class FireLoop:
-    """Fires this node's groups. `on_ready(group, lane, packed records)` takes what has become QUEUED; `on_step_back()` is awaited when the
-    wall clock was set back, and must load the wheels anew; `on_named(group, held)` is told which held jobs were named, and sets the
-    timers again of those that are still held: a Fire whose stamp fell before their time does nothing. What schedules are to decide
-    goes to `occurrences`. `on_swept` is told of records just before their Fire is proposed."""
+    """The loop that fires the due jobs of all groups that this node leads.
+
+    Args:
+        on_swept: Called with the due timers just before their `Fire` is proposed.
+        on_ready: Called with (group, lane, packed records) of jobs that have become QUEUED.
+        on_step_back: Awaited when the wall clock was set back. It must reload the timing wheels.
+        on_named: Called with the held jobs that a completed `Fire` named. It must set new timers for any that are still held, because a
+            `Fire` stamped before a job's due time does nothing.
+        occurrences: Receives the due occurrences of schedules.
+    """
 
     def __init__(
         self,
@@ -65,8 +72,8 @@ class FireLoop:
         self._occurrences = occurrences
         self._swept_ms = clock.wall_ms()
         self._pending: dict[int, deque[_Pending]] = {}
-        self._unnamed: dict[int, list[TimerDetails]] = {}  # by group: held jobs that were swept, to be fired by name
-        self._flows: dict[int, deque[TimerDetails]] = {}  # the same of flows, which take turns
+        self._unnamed: dict[int, list[TimerDetails]] = {}  # by group: due held jobs that no `Fire` has named yet
+        self._flows: dict[int, deque[TimerDetails]] = {}  # by group: due flows, which are fired a few at a time
         self._lock = asyncio.Lock()
         self._next_ms = 0
         self._yield_limit_ms = YIELD_MS
@@ -74,36 +81,36 @@ class FireLoop:
         self.wakeup = Wakeup(clock)
         self._inflight: InflightProposals[list[TimerDetails]] = InflightProposals(
             replicas, on_late=self.wakeup.wake
-        )  # with the held jobs that each names
+        )  # the context is the held jobs that the proposal names
         self.swept_at_mono_ms = clock.mono_ms()
 
     def wake(self, due_ms: int) -> None:
-        """A timer was set; look again if it comes before what the loop sleeps for."""
+        """Wake the loop if a new timer is due before the time that the loop is sleeping until."""
         if due_ms < self._next_ms:
             self.wakeup.wake()
 
     def on_watermark(self, group: int, watermark_ms: int) -> None:
-        """A `Fire` was applied: what it covers is QUEUED now."""
+        """Make ready the swept batches that the group's new watermark covers."""
         pending = self._pending.get(group)
         while pending and pending[0].until_ms <= watermark_ms:
             batch = pending.popleft()
             self._on_ready(group, batch.lane, batch.records)
 
     def forget(self) -> None:
-        """Drop swept batches: the rows will be read again."""
+        """Drop all swept batches, because their jobs are about to be reloaded from disk."""
         self._pending.clear()
         self._unnamed.clear()
         self._flows.clear()
 
     def forget_group(self, group: int) -> None:
-        """The group is led no more."""
+        """Drop the swept batches and the pending proposal of a group that this node no longer leads."""
         self._pending.pop(group, None)
         self._unnamed.pop(group, None)
         self._flows.pop(group, None)
         self._inflight.forget(group)
 
     def withdraw(self, group: int, lane: int, fire_at_ms: int, serial: int, version: int) -> None:
-        """A job moved on after it was swept and before the Fire: take its record out of the batch."""
+        """Remove a job's record from its swept batch, because the job changed before the `Fire` was applied."""
         pending = self._pending.get(group)
         if not pending:
             return
@@ -118,8 +125,10 @@ class FireLoop:
                 return
 
     async def yield_to_due_jobs(self) -> None:
-        """Before a slice of long work: wait for precise jobs that would fall due during it, or are on their way. One takes a dozen turns
-        of the loop to start, and would wait for a slice in each."""
+        """Wait, for a limited time, until no precise job is about to fall due or is on its way to a worker.
+
+        Call this before each slice of background work. Starting a job takes about a dozen loop iterations, and a slice could delay each.
+        """
         left_ms = 0 if isinstance(self._clock, VirtualClock) else self._yield_limit_ms
         while (wait_ms := min(self._yield_wait_ms(), left_ms)) > 0:
             await asyncio.sleep(wait_ms / 1000)
@@ -127,12 +136,16 @@ class FireLoop:
         self._yield_limit_ms = YIELD_MS if left_ms else YIELD_CROWDED_MS
 
     def _yield_wait_ms(self) -> int:
+        """Return the time until the next or the latest precise job should have been delivered.
+
+        It is not positive if there is no need to wait.
+        """
         now_ms, next_ms = self._clock.wall_ms(), self._timers.next_precise_ms()
         at_ms = next_ms if next_ms is not None and next_ms <= now_ms + SLICE_MS else min(self._timers.precise_swept_ms, now_ms)
         return at_ms + DELIVERY_MS - now_ms
 
     def lag_ms(self) -> int:
-        """How far firing is behind the clock: the age of the oldest timer that is due and still in the wheel."""
+        """Return how far firing is behind the clock: the age of the oldest due timer that is still in a wheel."""
         deadline_ms = None if self.on_hold else self._timers.next_deadline_ms()
         return 0 if deadline_ms is None else max(self._clock.wall_ms() - deadline_ms, 0)
 
@@ -141,8 +154,10 @@ class FireLoop:
         return sum(len(batch.records) // TIMER_BYTES for batches in self._pending.values() for batch in batches)
 
     async def run_once(self, *, patience_s: float | None = None) -> bool:
-        """Fire everything due now; True if there is more than one sweep's worth. Returns when that is applied, or after `patience_s`:
-        then a group that does not answer holds up itself alone."""
+        """Sweep the due timers and fire them. Return True if more are due than one pass could handle.
+
+        Wait until the commands are applied, but at most `patience_s`, so that an unresponsive group delays only its own jobs.
+        """
         async with self._lock:
             self._hold_again()
             now_ms = self._clock.wall_ms()
@@ -150,8 +165,8 @@ class FireLoop:
             if self.on_hold:
                 self._swept_ms = now_ms
                 return False
-            # NTP slews the clock, which never makes it read less: a hand ahead of it means that it was set back, be it by 1 ms.
-            # A sweep would then give timers up to the hand, which are not due.
+            # NTP slewing never makes the clock go backwards, so if the wheel's hand is even 1 ms ahead, the clock was set back. A sweep
+            # would then return timers up to the hand, which are not due yet.
             while now_ms < self._timers.hand_ms:
                 await self._on_step_back()
                 now_ms = self._clock.wall_ms()
@@ -178,7 +193,10 @@ class FireLoop:
             return more or any(group not in self._inflight for group in self._flows)
 
     def _name_flows(self) -> None:
-        """As many as start one full flow's worth of tasks: what else falls due meanwhile waits for these, not for all."""
+        """Select due flows for the next `Fire`, with about `FLOW_TASKS_MAX` starting tasks in total.
+
+        Other due jobs then wait only for this batch.
+        """
         capacity = FLOW_TASKS_MAX
         for group in [group for group in self._flows if group not in self._inflight]:
             waiting = self._flows.pop(group)
@@ -186,19 +204,22 @@ class FireLoop:
                 capacity -= waiting[0].width + 1
                 self._unnamed.setdefault(group, []).append(waiting.popleft())
             if waiting:
-                self._flows[group] = waiting  # behind the other groups
+                self._flows[group] = waiting  # reinserted last, so that the other groups go first next time
             if capacity <= 0:
                 return
 
     def _hold_again(self) -> None:
-        """Held jobs were named by what has landed; where that was in vain, their timers are set again."""
+        """Pass the held jobs of completed proposals to `on_named`, which sets new timers for any that did not fire."""
         for group, named, _ in self._inflight.take_completed():
             if named:
                 self._on_named(group, named)
 
     def _propose(self, now_ms: int) -> None:
-        """A Fire for all groups with something put aside, not only those swept now: where the clock was set back before the last turn's
-        Fire got its stamp, that Fire fell short of its batch. A group whose last one is still under way comes when that has landed."""
+        """Propose a `Fire` for every group that has swept jobs and no proposal in flight.
+
+        This includes batches from earlier sweeps. If the clock was set back before the previous `Fire` was stamped, that `Fire` did not
+        cover its batch.
+        """
         waiting = [group for group, pending in self._pending.items() if pending]
         for group in dict.fromkeys((*self._unnamed, *waiting)):
             if group not in self._inflight:
@@ -209,14 +230,15 @@ class FireLoop:
                 self._inflight.propose(group, fires, named)
 
     def _await_watermark(self, group: int, lane: int, records: bytes, now_ms: int) -> None:
+        """Keep swept records until the group's watermark reaches `now_ms`, or make them ready at once if it already has."""
         if self._replicas.watermark_ms(group) >= now_ms:
-            self._on_ready(group, lane, records)  # a create due at once has moved the watermark already
+            self._on_ready(group, lane, records)  # creating an immediately due job has already moved the watermark
         else:
             self._pending.setdefault(group, deque()).append(_Pending(now_ms, lane, records))
 
     @staticmethod
     def _fire_held(held: list[TimerDetails]) -> list[Fire]:
-        """Naming a held job clears its mark; the watermark is left alone."""
+        """Return `Fire` commands that release the held jobs by name, without moving the watermark."""
         return [
             Fire(0, [(details.job_id, details.version) for details in held[start : start + HELD_MAX]])
             for start in range(0, len(held), HELD_MAX)

@@ -1,7 +1,7 @@
-"""Proposals for several groups, none of which waits for another.
+"""Tracks proposals to several Raft groups so that no group waits for another.
 
-A group that has lost its quorum answers nothing until its leader gives up, a second or two later. Whoever serves all groups of a node
-therefore never awaits them together: what is proposed for a group is a flight, one at a time for each, and a late one is left behind.
+A group that has lost its quorum does not respond until its leader steps down, a second or two later. So a loop that serves all groups must
+never await them together. It keeps at most one proposal in flight per group, and moves on if that one is slow.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from wheelsched.model.commands import AnyCommand, Reply
 
 Context = TypeVar("Context")
 
-# Several times what a healthy group takes. Waiting this long is no need, it lets what comes due meanwhile go together.
+# Several times a healthy group's commit latency. The wait is not needed for correctness; it lets work that falls due meanwhile be batched.
 PATIENCE_S: Final = 0.02
 
 
@@ -29,7 +29,7 @@ class _Proposal(Generic[Context]):
 
 
 class ProposalOutcome(NamedTuple, Generic[Context]):
-    """What became of a flight: its replies, or why there are none (its group is led elsewhere, the outcome is unknown)."""
+    """The result of a proposal: its replies, or the error if leadership was lost or the outcome is unknown."""
 
     group: int
     context: Context
@@ -37,8 +37,10 @@ class ProposalOutcome(NamedTuple, Generic[Context]):
 
 
 class InflightProposals(Generic[Context]):
-    """What one part of the dispatcher has proposed and not heard of, at most one flight a group; `on_late()` is told when one lands that
-    nobody waits for any more."""
+    """One component's pending proposals, at most one per group.
+
+    `on_late` is called when a proposal completes after `wait` has given up on it.
+    """
 
     def __init__(self, replicas: Proposer, on_late: Callable[[], None]) -> None:
         self._replicas = replicas
@@ -46,28 +48,28 @@ class InflightProposals(Generic[Context]):
         self._inflight: dict[int, _Proposal[Context]] = {}
 
     def __contains__(self, group: int) -> bool:
-        """Whether the group has one that was not taken yet."""
+        """Return whether the group has a proposal that is pending, or whose outcome has not been taken yet."""
         return group in self._inflight
 
     @property
     def has_completed(self) -> bool:
-        """Whether any can be taken."""
+        """Whether `take_completed` would return anything."""
         return any(proposal.future.done() for proposal in self._inflight.values())
 
     def propose(self, group: int, commands: Sequence[AnyCommand], context: Context) -> None:
-        """Propose what concerns one group; `cargo` comes back with the answer."""
+        """Propose commands to a group that has no proposal in flight. `context` is returned with the outcome."""
         assert group not in self._inflight
         try:
             future = self._replicas.propose_many([(group, command) for command in commands], own=True).future
-        except Unavailable as error:  # refused before the log
+        except Unavailable as error:  # rejected before reaching the log
             future = asyncio.get_running_loop().create_future()
             future.set_exception(error)
-            future.exception()  # whoever led the group may be gone before it is taken; that is no lost error
+            future.exception()  # mark it as retrieved, since the group may be lost before the outcome is taken
         proposal = self._inflight[group] = _Proposal(future, context)
         future.add_done_callback(lambda _: self._on_late() if proposal.is_late else None)
 
     async def wait(self, patience_s: float | None) -> None:
-        """Until all have landed that were launched since the last call, so long at most; None: until all have, however long."""
+        """Wait up to `patience_s` for the proposals that are not already late. With None, wait for all of them without a limit."""
         inflight = list(self._inflight.values())
         waited = [proposal.future for proposal in inflight if not proposal.future.done() and (patience_s is None or not proposal.is_late)]
         if waited:
@@ -76,7 +78,7 @@ class InflightProposals(Generic[Context]):
                 proposal.is_late = not proposal.future.done()
 
     def take_completed(self) -> list[ProposalOutcome[Context]]:
-        """All that has landed, each flight once."""
+        """Remove the completed proposals and return their outcomes."""
         completed = []
         for group, proposal in [(group, proposal) for group, proposal in self._inflight.items() if proposal.future.done()]:
             del self._inflight[group]
@@ -87,6 +89,6 @@ class InflightProposals(Generic[Context]):
         return completed
 
     def forget(self, group: int) -> Context | None:
-        """The group is led no more: nobody wants to know what becomes of its flight. What that carried."""
+        """Stop tracking the proposal of a group that this node no longer leads. Return its context, or None if there was no proposal."""
         proposal = self._inflight.pop(group, None)
         return None if proposal is None else proposal.context

@@ -22,12 +22,14 @@ _FAILURES = frozenset({Outcome.RETRYABLE_FAILURE, Outcome.FATAL_FAILURE, Outcome
 
 
 class JobMetrics:
+    """Updates the node's metrics and the statistics of queues and tenants as jobs start and change state."""
+
     def __init__(self, metrics: Metrics, queues: QueueRegistry) -> None:
         self._metrics = metrics
         self._queues = queues
 
     def on_started(self, queue: QueueState, states: list[JobState]) -> None:
-        """Attempts were handed out: the first one says how late a job is."""
+        """Record attempts that were just handed out. Only a job's first attempt counts towards lateness."""
         if not states:
             return
         if queue.settings.rate_burst >= 0 and queue.settings.strict_burst:
@@ -51,6 +53,7 @@ class JobMetrics:
             hour.lateness[lane].add(started_at_ms, late_ms, count)
 
     def on_change(self, before: JobState | None, after: JobState | None, queue: QueueState) -> None:
+        """Record a job's creation, the end of an attempt, or the job's final status."""
         if before is None:
             self._metrics.jobs_created += 1
         if after is None or before is None:
@@ -72,5 +75,8 @@ class JobMetrics:
 
 
 def counted(values: list[T]) -> Iterable[tuple[T, int]]:
-    """Each with how often it is there. Mostly all are alike, and a `Counter` costs 3 us before it has counted anything."""
+    """Return each distinct value with its count.
+
+    The values are usually all equal. That case avoids a `Counter`, which costs 3 us before it counts anything.
+    """
     return ((values[0], len(values)),) if values and values.count(values[0]) == len(values) else Counter(values).items()

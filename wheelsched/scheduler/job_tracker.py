@@ -34,6 +34,8 @@ _QUEUED = Status.QUEUED
 
 
 class JobTracker:
+    """Moves each changed job between the timers, ready queues and leases, and keeps its queue's counts current."""
+
     def __init__(
         self,
         heads: ScanBounds,
@@ -68,14 +70,22 @@ class JobTracker:
     def on_change(
         self, group: int, change: JobsChanged, ready: Ready, packed: tuple[list[bytes], list[bytes]], touched: dict[QueueState, None]
     ) -> None:
+        """Update memory for the jobs that one command changed.
+
+        Args:
+            ready: Collects, by lane, the jobs that became QUEUED. The caller adds them to the ready queues.
+            packed: Collects such jobs as packed records. Only the batched subclass uses it.
+            touched: Collects the queues that have gained capacity. The caller serves them.
+        """
         for before, after in change.pairs():
             self._job_changed(group, change.cause, before, after, ready, touched)
 
     def _job_changed(
         self, group: int, cause: str, before: JobState | None, after: JobState | None, ready: Ready, touched: dict[QueueState, None]
     ) -> None:
+        """Update memory for one job. `before` is None if the job was created, and `after` is None if it was removed."""
         if cause == "adopt":
-            return  # the lease goes on as it is
+            return  # the lease continues unchanged
         state = after or before
         assert state is not None
         queue = self._queues.ensure(state.tenant, state.queue)
@@ -89,7 +99,7 @@ class JobTracker:
             if before.status <= _CANCEL_REQUESTED:
                 self._leave(group, cause, before, after, queue, watermark_ms, touched)
             if before.status in _LEASED and (after is None or after.status not in _LEASED):
-                touched[queue] = None  # there is room under the queue's concurrency
+                touched[queue] = None  # an ended lease frees capacity under the concurrency limit
         if after is not None:
             if after.status != _DISCARDED:
                 queue.cells[after.status * 3 + after.priority] += 1
@@ -109,7 +119,7 @@ class JobTracker:
         watermark_ms: int,
         touched: dict[QueueState, None],
     ) -> None:
-        """Take an unfinished job out of where its former state had put it."""
+        """Remove an unfinished job from the leases, timers or QUEUED counts, according to its previous state."""
         if before.status in _LEASED:
             if after is None or after.status not in _LEASED:
                 self._leases.end(before.job_id)
@@ -123,7 +133,7 @@ class JobTracker:
             elif not self._loader.will_read(group, before):
                 self._leave_waiting(group, before, queue, watermark_ms)
         if after is None or after.status > _CANCEL_REQUESTED or before.fire_at_ms != after.fire_at_ms or before.lane != after.lane:
-            # Job and index rows went, to `done` or to another time: the ranges' heads move on with them.
+            # The job's row and index row were deleted, because it finished or was rescheduled. The scan bounds may now advance.
             self._heads.note_deleted(keys.JOBS, self._lane_prefixes[before.lane][group])
             self._heads.note_deleted(keys.INDEX, queue.index_prefix(group))
 
@@ -135,7 +145,7 @@ class JobTracker:
             self._firing.withdraw(group, before.lane, before.fire_at_ms, before.serial, before.version)
 
     def enter(self, group: int, before: JobState | None, after: JobState, queue: QueueState, watermark_ms: int, ready: Ready) -> None:
-        """Put an unfinished job where its new state belongs."""
+        """Add an unfinished job to the leases, the timers or `ready`, according to its new state."""
         if after.callback:
             self._callbacks.any_seen.set()
         if after.status in _LEASED:
@@ -154,12 +164,12 @@ class JobTracker:
             self._timers.add(group, after, queue)
             self._firing.wake(due_at_ms(after))
         if after.held and after.run is not None:
-            return  # a start deadline counts from the firing
+            return  # the start deadline of a held run applies only once it has fired
         if after.start_deadline_ms >= 0 and after.attempt == 0 and after.fire_at_ms < self._timers.loaded_ms[after.lane][group]:
             self._leases.watch_start(after.job_id, after.fire_at_ms + after.start_deadline_ms)
 
     def _note_new_rows(self, group: int, after: JobState, queue: QueueState) -> None:
-        """Job and index rows came: a head beyond them moves back."""
+        """Lower the cached scan bounds if the job's new row or index row lies before them."""
         prefix = self._lane_prefixes[after.lane][group]
         if self._heads.lower_bound(keys.JOBS, prefix) is not prefix:
             self._heads.note_put(keys.JOBS, prefix, job_key_of(group, after))

@@ -1,7 +1,8 @@
-"""Who holds which job, until when. Deadlines live here only: the log knows a lease's length, not its heartbeats.
+"""Tracks the leases of running jobs, and expires them.
 
-Everything is monotonic time, so that a stepped wall clock ends no lease. A new leader grants every running attempt one full lease
-anew, of the length on record. A leader that only lost its own lease for a moment keeps the deadlines (`suspended.py`).
+Deadlines exist only in memory: the log records a lease's length, but not its heartbeats. They use monotonic time, so a step of the wall
+clock ends no lease. A new leader grants every running attempt a full lease of the recorded length. A leader that only lost its own leader
+lease for a moment keeps the deadlines (`suspended_leases.py`).
 """
 
 from __future__ import annotations
@@ -20,24 +21,28 @@ from wheelsched.model.states import Outcome, Status
 from wheelsched.scheduler.suspended_leases import SuspendedLeases
 from wheelsched.scheduler.wakeup import Wakeup
 
-# Waking up this late means that the process stood still: heartbeats sent meanwhile are still in the sockets, so read them first.
+# Waking up this late means that the process stalled. Heartbeats sent meanwhile are still in the sockets, and must be read before any lease
+# is expired.
 STALL_MS = 250
 EXPIRIES_MAX = 500
 IDLE_MS = 1_000
-# An executor ends its calls in time itself and says how they went, on which depends whether an attempt counts. Here is only seen to it
-# that they end, this much later.
+# The executor enforces a callback's timeout itself, and its report decides whether the attempt counts. The timeout here is only a backstop,
+# so it comes this much later.
 CALL_GRACE_MS = 5_000
-# And on a virtual clock, which may go on by hours while a call is under way: not before somebody asks for a year.
+# A virtual clock may jump by hours while a callback is in flight, so there the grace period is a year.
 CALL_GRACE_VIRTUAL_MS = 366 * 86_400_000
-# Outdated entries that a heap may hold, besides as many as there are good ones, before it is made anew: a few ms to drop at once.
+# A heap is rebuilt when its stale entries outnumber the live ones by this many. Dropping that many takes a few milliseconds.
 OUTDATED_MAX = 4_096
-# And so many, besides as many, where it is looked at anyway.
+# The lower threshold that applies when the next deadline is looked up, which would otherwise pop them one by one.
 OUTDATED_POPPED_MAX = 64
 
 
 class Lease(msgspec.Struct, gc=False):
-    """A running attempt. Deadlines are monotonic ms; `lease_ms` is the length on record, which a new leader grants anew, `claim_ms`
-    the claim's, which a heartbeat gets that names none."""
+    """The lease of a running attempt. Deadlines are in monotonic milliseconds.
+
+    `lease_ms` is the length recorded in the log, which a new leader grants afresh. `claim_ms` is the length that the claim asked for, and
+    is the default for heartbeats.
+    """
 
     job_id: bytes
     attempt: int
@@ -47,18 +52,18 @@ class Lease(msgspec.Struct, gc=False):
     deadline_ms: int
     timeout_at_ms: int
     cancel_requested: bool
-    state: JobState  # as it was claimed, or read
+    state: JobState  # the job's state when it was claimed or loaded
     progress: bytes = b""
-    ending: bool = False  # an Expire is on its way: heartbeats are refused from here on
-    check_at_ms: int = -1  # its entry in the heap; entries of other times are outdated
-    schedule: tuple[str, str] | None = None  # (tenant, name) of the schedule that it is a run of
+    ending: bool = False  # an `Expire` has been proposed, so heartbeats are rejected
+    check_at_ms: int = -1  # the time of its live heap entry; entries with other times are stale
+    schedule: tuple[str, str] | None = None  # (tenant, schedule name), if the job is a run of a schedule
 
     def ends_at_ms(self) -> int:
         return min(self.deadline_ms, self.timeout_at_ms)
 
 
 class Leases:
-    """Running attempts and start deadlines of this node's groups, with the loop that ends them in time."""
+    """The leases and start deadlines of the jobs in the led groups, and the loop that expires them."""
 
     def __init__(
         self,
@@ -73,12 +78,13 @@ class Leases:
         self._rng = rng
         self._propose = propose
         self._suspended = suspended
-        self._call_lease_ms = CALL_GRACE_VIRTUAL_MS if is_virtual else 0  # an executor's heartbeats come in real time
+        # The executor's heartbeats follow real time, not the virtual clock.
+        self._call_lease_ms = CALL_GRACE_VIRTUAL_MS if is_virtual else 0
         self._call_timeout_ms = CALL_GRACE_VIRTUAL_MS if is_virtual else CALL_GRACE_MS
         self._leases: dict[bytes, Lease] = {}
-        self._runs: dict[tuple[str, str], int] = {}  # how many of them are runs of a schedule
+        self._runs: dict[tuple[str, str], int] = {}  # the number of leased runs, by (tenant, schedule)
         self._heap: list[tuple[int, bytes, int]] = []  # (mono ms, job id, fencing), possibly outdated
-        self._unstarted: dict[bytes, int] = {}  # start deadlines (wall ms) of jobs that wait
+        self._unstarted: dict[bytes, int] = {}  # start deadlines (wall ms) of waiting jobs, by job id
         self._starts: list[tuple[int, bytes]] = []  # heap of (wall ms, job id), possibly outdated
         self.on_hold = False
         self.wakeup = Wakeup(clock)
@@ -90,7 +96,7 @@ class Leases:
         return self._leases.get(job_id)
 
     def states(self) -> Iterator[JobState]:
-        """Of all running attempts, each as it was claimed: what has changed since is in its row."""
+        """Return the state of each running job as it was when claimed. Later changes are only in its stored row."""
         return (lease.state for lease in self._leases.values())
 
     def all(self) -> list[Lease]:
@@ -98,11 +104,14 @@ class Leases:
         return [*self._leases.values()]
 
     def count_runs(self, tenant: str, schedule: str) -> int:
-        """Leases of runs of a schedule."""
+        """Return how many runs of a schedule are leased."""
         return self._runs.get((tenant, schedule), 0)
 
     def grant(self, state: JobState, *, is_claim: bool) -> None:
-        """Note a running attempt, one that was claimed just now or an older one. A lease known already is only told of a cancel request."""
+        """Track the lease of a running attempt. `is_claim` is True if it was claimed just now, and False if it started earlier.
+
+        If the lease is already tracked, only its cancel request and recorded length are updated.
+        """
         known = self._leases.get(state.job_id)
         if known is not None and known.fencing == state.fencing:
             known.cancel_requested = state.status == Status.CANCEL_REQUESTED
@@ -133,7 +142,7 @@ class Leases:
         self._push(lease)
 
     def grant_many(self, states: Sequence[JobState]) -> None:
-        """Note attempts that were just claimed, of jobs that no schedule made."""
+        """Track the leases of a batch of newly claimed jobs, none of which may be a run of a schedule."""
         now_ms, leases, heap = self._clock.mono_ms(), self._leases, self._heap
         first = heap[0] if heap else None
         for state in states:
@@ -150,12 +159,13 @@ class Leases:
             self.wakeup.wake()
 
     def end_many(self, states: Sequence[JobState]) -> None:
-        """Attempts ended that went as these states say, of jobs that no schedule made."""
+        """Remove the leases of a batch of jobs, none of which may be a run of a schedule."""
         for state in states:
             self._leases.pop(state.job_id, None)
         self._drop_outdated()
 
     def end(self, job_id: bytes) -> Lease | None:
+        """Remove and return a job's lease, if it has one."""
         lease = self._leases.pop(job_id, None)
         if lease is not None and lease.schedule is not None:
             left = self._runs[lease.schedule] - 1
@@ -167,8 +177,8 @@ class Leases:
         return lease
 
     def _drop_outdated(self) -> None:
-        # Entries of ended attempts go when they come to the heap's head. Behind one long lease they would pile up until it is over:
-        # 1,000 jobs a second under leases of an hour were 3.6 million.
+        # The heap uses lazy deletion: an ended lease is removed only when it reaches the top. One long lease can hold millions of stale
+        # entries behind it, so rebuild the heap when they far outnumber the live ones.
         if len(self._heap) > 2 * len(self._leases) + OUTDATED_MAX:
             self._rebuild()
 
@@ -177,8 +187,10 @@ class Leases:
         heapq.heapify(self._heap)
 
     def heartbeat(self, lease: Lease, lease_ms: int, progress: bytes | None) -> int:
-        """Let a live lease run for `lease_ms` from now; returns its wall-clock deadline. The heap entry is left, to be looked at again
-        when due, unless the lease became shorter."""
+        """Make a live lease end `lease_ms` from now, and return that deadline in wall time.
+
+        A new heap entry is needed only if the lease became shorter. Otherwise the old entry is rescheduled when it falls due.
+        """
         before = lease.ends_at_ms()
         lease.deadline_ms = self._clock.mono_ms() + lease_ms + self._call_lease_ms * lease.state.callback
         if lease.ends_at_ms() < before:
@@ -195,9 +207,9 @@ class Leases:
             self.wakeup.wake()
 
     def _next_ms(self) -> int | None:
-        """The first entry that is not outdated; those before it are dropped, else each job that ended would wake the loop."""
+        """Return the time of the first live heap entry. Stale entries before it are dropped, so that finished jobs do not wake the loop."""
         if len(self._heap) > 2 * len(self._leases) + OUTDATED_POPPED_MAX:
-            # To pop an outdated entry costs 1.5 us, to keep a good one a tenth of it.
+            # Popping a stale entry costs 1.5 us, while keeping a live one in a rebuild costs a tenth of that.
             self._rebuild()
         while self._heap:
             at_ms, job_id, fencing = self._heap[0]
@@ -208,20 +220,20 @@ class Leases:
         return None
 
     def watch_start(self, job_id: bytes, deadline_at_ms: int) -> None:
-        """Skip the job if no attempt has started by then (wall ms)."""
+        """Arrange to skip a job if no attempt has started by the wall time `deadline_at_ms`."""
         self._unstarted[job_id] = deadline_at_ms
         heapq.heappush(self._starts, (deadline_at_ms, job_id))
         if self._starts[0][1] is job_id:
             self.wakeup.wake()
 
     def unwatch_start(self, job_id: bytes) -> None:
-        """The job waits no more, or not for the same time: its deadline binds no longer."""
+        """Cancel a job's start deadline, because the job has stopped waiting or was rescheduled."""
         if self._unstarted.pop(job_id, None) is not None and len(self._starts) > 2 * len(self._unstarted) + OUTDATED_MAX:
             self._starts = [(at_ms, each) for each, at_ms in self._unstarted.items()]
             heapq.heapify(self._starts)
 
     def _next_start_ms(self) -> int | None:
-        """The first start deadline that still binds; those before it are dropped."""
+        """Return the earliest live start deadline, dropping the stale heap entries before it."""
         while self._starts and self._unstarted.get(self._starts[0][1]) != self._starts[0][0]:
             heapq.heappop(self._starts)
         return self._starts[0][0] if self._starts else None
@@ -240,7 +252,7 @@ class Leases:
         self._starts.clear()
 
     def next_wall_ms(self) -> int | None:
-        """When something here is due, as wall time: for the virtual clock."""
+        """Return the wall time of the next lease or start deadline, or None. A virtual clock has to stop there."""
         now_wall, now_mono = self._clock.wall_ms(), self._clock.mono_ms()
         next_ms = self._next_ms()
         nexts = [] if next_ms is None else [now_wall + max(next_ms - now_mono, 0)]
@@ -249,7 +261,7 @@ class Leases:
         return min(nexts, default=None)
 
     def run_once(self) -> int:
-        """Propose the end of what is over, at most `EXPIRIES_MAX`; returns how many were."""
+        """Propose an `Expire` for overdue leases and start deadlines, at most `EXPIRIES_MAX` of each. Return how many were proposed."""
         if self.on_hold:
             return 0
         now_ms = self._clock.mono_ms()
@@ -257,7 +269,7 @@ class Leases:
         while (next_ms := self._next_ms()) is not None and next_ms <= now_ms and count < EXPIRIES_MAX:
             lease = self._leases[heapq.heappop(self._heap)[1]]
             if lease.ends_at_ms() > now_ms:
-                self._push(lease)  # heartbeats moved it
+                self._push(lease)  # a heartbeat has extended the lease
                 continue
             self._expire(lease, now_ms)
             count += 1
@@ -273,7 +285,7 @@ class Leases:
     def _skip_unstarted(self) -> int:
         now_wall = self._clock.wall_ms()
         count = 0
-        # The deadline itself still allows a start; apply decides with its own stamp.
+        # A job may still start exactly at its deadline. The state machine decides, using the entry's timestamp.
         while (start_ms := self._next_start_ms()) is not None and start_ms < now_wall and count < EXPIRIES_MAX:
             _, job_id = heapq.heappop(self._starts)
             del self._unstarted[job_id]
@@ -295,12 +307,16 @@ class Leases:
             self.run_once()
 
 
-Beat = tuple[bytes, int, int, int | None, bytes | None]  # (job id, attempt, fencing, lease ms or as it is, progress or as it is)
+Beat = tuple[bytes, int, int, int | None, bytes | None]  # (job id, attempt, fencing token, lease ms, progress); None means unchanged
 
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReply:
-    """`refusal` "stale-lease": not the current attempt; "unavailable" or "timeout", of one among many: nobody knows at the moment."""
+    """The result of one heartbeat.
+
+    `refusal` is empty on success, and "stale-lease" if the attempt is not the current one. Within a batch it may also be "unavailable" or
+    "timeout", which mean that the state of the lease is unknown for now.
+    """
 
     refusal: str
     detail: str
@@ -308,6 +324,6 @@ class HeartbeatReply:
     cancel_requested: bool = False
 
     def check_known(self) -> None:
-        """Raise `Unavailable` or `OutcomeUnknown` where nobody knows."""
+        """Raise `Unavailable` or `OutcomeUnknown` if the state of the lease is unknown."""
         if self.refusal in (Unavailable.code, OutcomeUnknown.code):
             raise BY_CODE[self.refusal](self.detail)

@@ -12,7 +12,10 @@ from wheelsched.scheduler.queues import LimitSharingHook, QueueState, TenantCap
 
 
 class QueueRegistry:
-    """All queues this node has seen, by name and by number."""
+    """All queues that this node has seen, indexed by tenant and name, and by queue number.
+
+    `last_start_ms` and `wants_callbacks` are passed on to every `QueueState`.
+    """
 
     def __init__(
         self, clock: Clock, ready_max: int, last_start_ms: Callable[[QueueState], int], wants_callbacks: Callable[[str], bool]
@@ -25,13 +28,14 @@ class QueueRegistry:
         self._by_number: list[QueueState | None] = []
         self.hours: defaultdict[str, HourlySeries] = defaultdict(HourlySeries)  # by tenant
         self._tenant_caps: dict[str, TenantCap] = {}
-        # Those with jobs on disk alone, and maybe some that had: whoever refills looks at these, for all of them may be 100,000.
+        # Queues that have spilled, and perhaps some that have been refilled since. The refill loop scans only these, because there may be
+        # 100,000 queues in all.
         self._spilling: dict[QueueState, None] = {}
         self._sharing: LimitSharingHook | None = None
         self._wants_callbacks = wants_callbacks
 
     def share(self, sharing: LimitSharingHook) -> None:
-        """From now on caps and rates are those of a cluster: this node starts only what it is allowed to."""
+        """Switch to cluster-wide limits: from now on, this node starts jobs only within the share that `sharing` grants it."""
         self._sharing = sharing
         for queue in (*self, *self._tenant_caps.values()):
             self._begin_sharing(queue, sharing)
@@ -46,11 +50,11 @@ class QueueRegistry:
         return self._by_name.get((tenant, name))
 
     def get_capped(self, tenant: str, name: str) -> QueueState | None:
-        """A queue; without a name, the tenant's cap."""
+        """Return the named queue, or the tenant's `TenantCap` if `name` is empty."""
         return self.get(tenant, name) if name else self._tenant_caps.get(tenant)
 
     def cap_tenant(self, tenant: str, max_concurrency: int) -> list[QueueState]:
-        """Set a tenant's cap, -1 for none; returns the queues that the one before held back."""
+        """Set a tenant's concurrency limit, or remove it with -1. Return the queues that the previous limit held back."""
         cap = self._tenant_caps.get(tenant)
         if max_concurrency == (-1 if cap is None else cap.settings.max_concurrency):
             return []
@@ -67,6 +71,7 @@ class QueueRegistry:
         return list(cap.held_back)
 
     def ensure(self, tenant: str, name: str) -> QueueState:
+        """Return a queue's state, creating it if necessary."""
         queue = self._by_name.get((tenant, name))
         if queue is None:
             queue = QueueState(
@@ -82,7 +87,7 @@ class QueueRegistry:
         return queue
 
     def forget(self, tenant: str, name: str) -> None:
-        """Its tenant is gone. Timers may still hold its number, which is never given again."""
+        """Remove a queue whose tenant was deleted. Its number is never reused, because timers may still carry it."""
         if (queue := self._by_name.pop((tenant, name), None)) is not None:
             self._by_number[queue.number] = None
             self._spilling.pop(queue, None)
@@ -95,11 +100,11 @@ class QueueRegistry:
         return self._by_tenant.get(tenant, {}).values()
 
     def by_number(self, number: int) -> QueueState | None:
-        """Return None if the queue was deleted with its tenant."""
+        """Return the queue with this number, or None if it was deleted with its tenant."""
         return self._by_number[number]
 
     def spilled(self) -> list[QueueState]:
-        """Queues with QUEUED jobs on disk alone. O(of them)."""
+        """Return the queues that have QUEUED jobs only on disk. The cost is proportional to the number of such queues."""
         for queue in [queue for queue in self._spilling if not queue.is_spilled]:
             del self._spilling[queue]
         return list(self._spilling)

@@ -1,7 +1,7 @@
-"""The ready jobs of each queue in claim order, what says how many may be taken (pause, concurrency, rate), and who waits for them.
+"""The leader's state of one queue: its ready jobs in claim order, its limits (pause, concurrency, rate) and its waiting claims.
 
-A queue may hold tasks, which workers claim, and callbacks, which the cluster calls. Each lane has a shelf for each priority of either
-kind; what may be taken is of both together.
+A queue may hold tasks, which workers claim, and callbacks, which the cluster delivers over HTTP. Each lane has one ready queue for every
+priority of each kind, selected by `ready_index`. The limits apply to both kinds together.
 """
 
 from __future__ import annotations
@@ -22,49 +22,53 @@ from wheelsched.scheduler.structures import PriorityShares, ReadyQueue, without_
 PRIORITY_COUNT = 3
 CELL_COUNT = 30  # statuses x priorities, as in QueueCounts
 UNLIMITED: Final = 1 << 30
-# A tenant asks for room for so many of its queues at once: half a millisecond.
+# A tenant's demand is summed over at most this many of its queues, which takes half a millisecond.
 _HELD_BACK_COUNTED: Final = 256
 
 
 class Reservation(list[tuple[int, bytes]]):
-    """(lane, packed records) that were reserved. `epoch`: under which of `QueueState.epoch` they were."""
+    """Records that were taken from ready queues for a claim, as a list of (lane, packed records).
+
+    `epoch` is the value of `QueueState.epoch` when they were taken.
+    """
 
     __slots__ = ("epoch",)
     epoch: int
     are_callbacks = False
 
-    # No `__init__`: it would cost each claim a microsecond.
+    # There is no `__init__`, because it would cost each claim a microsecond.
     @classmethod
     def under(cls, epoch: int) -> Self:
+        """Return an empty reservation for the given epoch."""
         reservation = cls()
         reservation.epoch = epoch
         return reservation
 
 
 class CallbackReservation(Reservation):
-    """The same of callbacks."""
+    """A `Reservation` whose jobs are callbacks instead of tasks."""
 
     __slots__ = ()
     are_callbacks = True
 
 
 class LimitSharingHook(Protocol):
-    """Who shares the caps of queues with the other nodes of a cluster, as queues know it."""
+    """The events that a queue reports to the component that divides its limits among the nodes of a cluster."""
 
     def on_settings(self, queue: QueueState) -> None:
-        """The queue's settings changed."""
+        """Handle a change of the queue's settings."""
         ...
 
     def on_no_capacity(self, queue: QueueState) -> None:
-        """Jobs are ready and asked for, and the share of this node is used up."""
+        """Note that jobs are ready and in demand, but this node has used up its share of the limit."""
         ...
 
     def on_freed(self, queue: QueueState) -> None:
-        """A job may have ended of a queue whose room others wait for (`is_recalled`)."""
+        """Note that a job may have ended in a queue whose capacity other nodes are waiting for (`is_recalled`)."""
         ...
 
     def on_started(self, queue: QueueState) -> None:
-        """Jobs have started under a strict rate, whose bucket does not refill until the coordinator knows."""
+        """Note that jobs have started under a strict rate. Its bucket does not refill until the coordinator hears of them."""
         ...
 
 
@@ -77,7 +81,7 @@ def _never_started(_queue: QueueState) -> int:
 
 
 class QueueState:
-    """What the leader knows of one queue of one tenant. `number` is this process's number of it, carried by timers."""
+    """The leader's in-memory state of one tenant's queue: job counts, ready queues, limits and waiting claims."""
 
     __slots__ = (
         "_bucket",
@@ -129,28 +133,36 @@ class QueueState:
         last_start_ms: Callable[[QueueState], int] = _never_started,
         wants_callbacks: Callable[[str], bool] = _no_callbacks_wanted,
     ) -> None:
-        """`spilling`: where a queue puts itself down when a ready queue of it spills."""
+        """Create the state of an empty queue with default settings.
+
+        Args:
+            number: Identifies the queue in timer records. It is valid only within this process.
+            ready_max: How many records each ready queue holds before it spills.
+            spilling: The shared set to which the queue adds itself when one of its ready queues spills.
+            last_start_ms: Reads from the led groups' rows when a job last started under a strict rate, or 0 if none has.
+            wants_callbacks: Returns whether the executor would accept another callback of the given tenant now.
+        """
         self.tenant = tenant
         self.name = name
         self.number = number
         self.settings = QueueSettings()
-        self.cells = [0] * CELL_COUNT  # stored jobs by status and priority, all groups of this node
-        self.stored_bytes = 0  # of them
-        self.retrying = [0] * PRIORITY_COUNT  # of them: retries whose time has not come
-        self.flows: dict[tuple[Status, int], int] = {}  # of them: flows that run, by seen status and priority
-        self.reserved = 0  # taken from a ready queue, and not yet told what became of the claim
-        # QUEUED jobs, spilled ones included: one more with each record made ready, one less with each job that leaves. Records whose
-        # job has left stay in a ready queue until they are taken, so those cannot be asked.
+        self.cells = [0] * CELL_COUNT  # stored jobs in the led groups, indexed by status * 3 + priority
+        self.stored_bytes = 0  # total size of those jobs
+        self.retrying = [0] * PRIORITY_COUNT  # retries that are not due yet, by priority
+        self.flows: dict[tuple[Status, int], int] = {}  # running flows, by user-visible status and priority
+        self.reserved = 0  # jobs taken from a ready queue whose claim has no result yet
+        # The number of QUEUED jobs by priority, including spilled ones. It is counted separately because the lengths of the ready queues
+        # include stale records, which stay there until they are taken.
         self.queued = [0] * PRIORITY_COUNT
-        self._queued_of: dict[int, list[int]] = {}  # the same by group
+        self._queued_of: dict[int, list[int]] = {}  # `queued`, broken down by group
         self.waiters: dict[Waiter, None] = {}  # in order of arrival
-        self.wanted_jobs = 0  # jobs that they take, all together
-        self.remote_demand = 0  # nodes with waiters that jobs of this one may be offered to
+        self.wanted_jobs = 0  # the sum of the waiters' `jobs_max`
+        self.remote_demand = 0  # how many other nodes have waiters that could be offered jobs of this queue
         self.activity = QueueStats()
-        self._ready: list[ReadyQueue | None] = [None] * (2 * PRIORITY_COUNT)  # tasks
-        self.has_callbacks = False  # or ever had any
+        self._ready: list[ReadyQueue | None] = [None] * (2 * PRIORITY_COUNT)  # ready queues of tasks, by lane and priority
+        self.has_callbacks = False  # stays True once the queue has had a callback
         self._callbacks: list[ReadyQueue | None] = []
-        self._is_odd_for_callbacks = False  # whose turn it is where room can not be halved
+        self._is_odd_for_callbacks = False  # whether callbacks get the extra slot when the capacity is odd
         self._wants_callbacks = wants_callbacks
         self._ready_max = ready_max
         self._spilling = spilling
@@ -159,23 +171,23 @@ class QueueState:
         self._clock = clock
         self._tokens = 0.0
         self._tokens_at_ms = clock.mono_ms()
-        # Under a strict rate, a single node uses `_bucket`. A node of a cluster returns the tokens that expired, which may be a day's.
+        # Under a strict rate, a single node uses `_bucket`. A cluster node counts its expired tokens and returns them to the coordinator,
+        # because they may be a whole day's worth.
         self._bucket: StrictBucket | None = None
         self._stale_tokens = 0
-        self.last_start_ms = last_start_ms  # reads it from the led groups' rows; 0: none
-        # In a cluster a cap is shared out: of `max_concurrency` this node may use `allowance`, of the rate the tokens it was given. Both
-        # hold for the groups that it led when it was given them (`LimitSharingHook`); with every change of those a new
-        # `epoch` begins, and what
-        # was reserved in the one before is not claimed any more.
-        self.sharing: LimitSharingHook | None = None  # None: this node is alone, and the caps are its own
+        self.last_start_ms = last_start_ms  # see the constructor's arguments
+        # In a cluster the limits are divided among the nodes. This node may use `allowance` of `max_concurrency`, and the rate tokens that
+        # it was granted. A grant is valid only for the groups that the node led when it got it. Each change of those groups starts a new
+        # `epoch`, and reservations from an earlier epoch are no longer claimed.
+        self.sharing: LimitSharingHook | None = None  # None on a single node, which has the whole of every limit
         self.allowance = UNLIMITED
         self.epoch = 0
-        self.is_recalled = False  # other nodes wait for what ends here
+        self.is_recalled = False  # other nodes are waiting for the capacity that jobs free here
         self.tokens_until_ms = 0
         self.tenant_cap: TenantCap | None = None
 
     def index_prefix(self, group: int) -> bytes:
-        """Of the queue's rows in `index`; kept, since every create and end asks for it."""
+        """Return the key prefix of the queue's index rows in a group. It is cached, since every create and completion needs it."""
         prefix = self._index_prefixes.get(group)
         if prefix is None:
             prefix = self._index_prefixes[group] = keys.queue_prefix(group, self.tenant, self.name)
@@ -189,7 +201,7 @@ class QueueState:
             self._change_strict_rate(settings)
         elif settings.rate_per_s != self.settings.rate_per_s or settings.strict_burst or self.settings.strict_burst:
             self._bucket, self._stale_tokens = None, 0
-            # Full, as a bucket that nobody drew from: the first second may take a second's worth.
+            # Start with a full bucket, so the first second may use a whole second's tokens.
             self._tokens, self._tokens_at_ms = max(settings.rate_per_s, 1.0), self._clock.mono_ms()
             if self.sharing is not None:
                 self._tokens = 0.0
@@ -198,14 +210,14 @@ class QueueState:
             self.sharing.on_settings(self)
 
     def _change_strict_rate(self, settings: QueueSettings) -> None:
-        """Keep what the bucket holds: changing a strict rate must not allow an extra start."""
+        """Switch to another strict rate but keep the bucket's tokens, so that the change cannot allow an extra start."""
         if self._bucket is not None:
             self._bucket.fill(self._clock.mono_ms(), self.reserved)
             self._bucket.rate_per_s, self._bucket.burst = settings.rate_per_s, settings.strict_burst
         self.tokens_until_ms = 0
 
     def begin_epoch(self) -> None:
-        """Other groups are led: the share of the cap was for those before."""
+        """Give up this node's share of the limits, because it was granted for a different set of led groups."""
         self.epoch += 1
         self.allowance, self.is_recalled = 0, False
         if self.settings.strict_burst:
@@ -213,7 +225,7 @@ class QueueState:
 
     @property
     def shares_a_cap(self) -> bool:
-        """With other nodes: its own `max_concurrency` or its tenant's."""
+        """Whether the queue's or its tenant's `max_concurrency` is divided among the nodes of a cluster."""
         return self.sharing is not None and (self.settings.max_concurrency >= 0 or self.tenant_cap is not None)
 
     @property
@@ -228,29 +240,32 @@ class QueueState:
 
     @property
     def has_demand(self) -> bool:
-        """A worker waits for its jobs, at this node or another."""
+        """Whether a worker on any node is waiting for jobs of this queue."""
         return bool(self.waiters or self.remote_demand)
 
     @property
     def running(self) -> int:
-        """Leased jobs, RUNNING or CANCEL_REQUESTED."""
+        """The number of leased jobs: those that are RUNNING (cells 6 to 8) or CANCEL_REQUESTED (cells 12 to 14).
+
+        The sum is written out because every claim from a queue with a concurrency limit computes it.
+        """
         cells = self.cells
         return cells[6] + cells[7] + cells[8] + cells[12] + cells[13] + cells[14]
 
     @property
     def cancelling(self) -> int:
-        """Jobs and flows that are seen CANCEL_REQUESTED."""
+        """The number of jobs and flows that users see as CANCEL_REQUESTED."""
         return sum(self.cells[12:15]) + sum([count for (status, _), count in self.flows.items() if status is Status.CANCEL_REQUESTED])
 
     def sums(self) -> tuple[int, int, int, int, int]:
-        """Jobs that are seen (SCHEDULED, QUEUED, running, RETRYING, DEAD): `Dispatcher.depth` at a tenth of its cost."""
+        """Return the numbers of (SCHEDULED, QUEUED, running, RETRYING, DEAD) jobs. This costs a tenth as much as `Dispatcher.depth`."""
         cells, retrying, flows = self.cells, sum(self.retrying), sum(self.flows.values())
         waiting = cells[0] + cells[1] + cells[2] + cells[9] + cells[10] + cells[11] - retrying - flows
         queued = min(max(sum(self.queued), 0), waiting)
         return waiting - queued, queued, self.running + flows, retrying, cells[18] + cells[19] + cells[20]
 
     def ready_queue(self, lane: int, ready_index: int) -> ReadyQueue:
-        """`shelf` as of `model.rows.ready_index_of`."""
+        """Return one of the ready queues, creating it if necessary. `ready_index` comes from `model.rows.ready_index_of`."""
         index, ready = lane * PRIORITY_COUNT + ready_index, self._ready
         if ready_index >= CALLBACK_INDEX_BASE:
             if not self.has_callbacks:
@@ -262,7 +277,7 @@ class QueueState:
         return queue
 
     def ready_queues(self) -> Iterator[tuple[int, int, ReadyQueue]]:
-        """(lane, shelf, queue) of those that were ever used."""
+        """Yield (lane, ready index, ready queue) for each ready queue that has been created."""
         for first, queues in ((0, self._ready), (CALLBACK_INDEX_BASE, self._callbacks)):
             for index, queue in enumerate(queues):
                 if queue is not None:
@@ -275,7 +290,7 @@ class QueueState:
         self._queued_of.clear()
 
     def forget_group(self, group: int, partitions: tuple[int, int]) -> None:
-        """The group is led no more: its ready jobs go. `partitions`: its first and last."""
+        """Drop the ready jobs of a group that this node no longer leads. `partitions` is the group's first and last partition."""
         for priority, count in enumerate(self._queued_of.pop(group, ())):
             self.queued[priority] -= count
         for _, _, queue in self.ready_queues():
@@ -283,9 +298,9 @@ class QueueState:
                 queue.put_back(without_partitions(queue.take(len(queue)), *partitions))
 
     def leave_queued(self, group: int, priority: int, count: int = 1) -> None:
-        """QUEUED jobs moved on; their records stay behind, and are dropped when they are taken."""
+        """Count jobs that are no longer QUEUED. Their records stay in the ready queue, and are dropped as stale when taken."""
         self.queued[priority] -= count
-        # One that became due and moved on in a single entry leaves before that entry's records come.
+        # The count may be negative for a moment: if one entry both fires and claims a job, this runs before `make_ready`.
         self._of_group(group)[priority] -= count
 
     def _of_group(self, group: int) -> list[int]:
@@ -296,21 +311,21 @@ class QueueState:
 
     @property
     def ready_count(self) -> int:
-        """Records of tasks at hand in memory, stale ones included."""
+        """The number of task records in the ready queues, including stale ones."""
         return sum(map(len, filter(None, self._ready)))
 
     @property
     def callback_count(self) -> int:
-        """The same of callbacks."""
+        """The number of callback records in the ready queues, including stale ones."""
         return sum(len(queue) for queue in self._callbacks if queue is not None)
 
     @property
     def wanting_count(self) -> int:
-        """Records of both kinds, which a cap is shared out for."""
+        """The number of ready records of both kinds, which is this node's demand for a share of the queue's limits."""
         return self.ready_count + self.callback_count if self.has_callbacks else self.ready_count
 
     def head(self) -> tuple[int, int] | None:
-        """(lane, fire_at) of the task that is taken next, its priority apart; None where none is at hand."""
+        """Return (lane, fire_at) of the next ready task, ignoring priorities, or None if no task is in memory."""
         for lane in LANES:
             queues = self._ready[lane * PRIORITY_COUNT : (lane + 1) * PRIORITY_COUNT]
             heads = [head[0] for queue in queues if queue is not None and (head := queue.head()) is not None]
@@ -319,12 +334,15 @@ class QueueState:
         return None
 
     def may_take(self) -> int:
-        """How many jobs its own settings and its tenant's allow now."""
+        """Return how many jobs may start now under both the queue's limits and its tenant's."""
         capacity = self.own_capacity()
         return capacity if self.tenant_cap is None else min(capacity, self.tenant_cap.own_capacity())
 
     def own_capacity(self) -> int:
-        """How many jobs pause, concurrency and rate allow now. O(1): a full cap costs nothing to skip."""
+        """Return how many jobs the queue's own pause, concurrency and rate settings allow now.
+
+        This is O(1), so a full queue is cheap to skip.
+        """
         settings = self.settings
         if settings.paused:
             return 0
@@ -339,16 +357,17 @@ class QueueState:
         return max(capacity, 0)
 
     def rate_wait_ms(self) -> int | None:
-        """Until the rate allows another job; None where the rate is not what holds the queue back."""
+        """Return the time until the rate limit allows another job, or None if the caller need not set a timer for it."""
         rate = self.settings.rate_per_s
         if rate <= 0 or self.settings.paused or self.sharing is not None:
-            return None  # of a shared rate the next tokens come by themselves
+            return None  # under a shared rate, the coordinator sends the next tokens
         self._refill()
         if self._bucket is not None:
             return None if self._tokens >= 1 else self._bucket.wait_ms()
         return None if self._tokens >= 1 else max(1, int((1 - self._tokens) * 1000 / rate) + 1)
 
     def _refill(self) -> None:
+        """Add the rate tokens that have accrued. Under a shared rate, drop the granted tokens once they have expired."""
         now_ms = self._clock.mono_ms()
         if self.sharing is not None:
             if now_ms >= self.tokens_until_ms:
@@ -358,12 +377,12 @@ class QueueState:
             return
         rate = self.settings.rate_per_s
         if self.settings.rate_burst >= 0 and (burst := self.settings.strict_burst):
-            if self._bucket is None:  # not made with the settings, which are read before the log is replayed
+            if self._bucket is None:  # created lazily, because the settings are read before the log is replayed
                 self._bucket = StrictBucket(rate, burst, now_ms, self.idle_ms())
             self._bucket.fill(now_ms, self.reserved)
             self._tokens = self._bucket.whole_tokens
             return
-        # At most one second's worth, and at least one job, so that rates below one a second work.
+        # The bucket holds one second's tokens, but at least one, so that rates below one job per second work.
         self._tokens = min(max(rate, 1.0), self._tokens + rate * (now_ms - self._tokens_at_ms) / 1000)
         self._tokens_at_ms = now_ms
 
@@ -379,13 +398,13 @@ class QueueState:
         return max(self._clock.wall_ms() - at_ms, 0) if at_ms else NEVER_STARTED
 
     def note_started(self, count: int) -> None:
-        """Reserved jobs have just started under a strict rate, and no longer count as reserved."""
+        """Note that `count` jobs have just started under a strict rate. They must no longer be counted in `reserved`."""
         if self._bucket is not None:
             self._bucket.fill(self._clock.mono_ms(), self.reserved + count)
         elif self.sharing is not None:
             self.sharing.on_started(self)
 
-    # A share of a rate, in whole tokens.
+    # This node's share of a cluster-wide rate, in whole tokens.
 
     @property
     def tokens(self) -> int:
@@ -393,13 +412,13 @@ class QueueState:
         return int(self._tokens)
 
     def add_tokens(self, count: int, until_ms: int) -> None:
-        """Start that many more, until then."""
+        """Add `count` granted tokens. All tokens then expire at the monotonic time `until_ms`."""
         self._refill()
         self._tokens += count
         self.tokens_until_ms = until_ms
 
     def drop_tokens(self) -> int:
-        """Give back what is left of the share; how many that were."""
+        """Give up the unused tokens, and return how many there were."""
         left = self.tokens
         self._tokens = 0.0
         return left
@@ -411,8 +430,11 @@ class QueueState:
         return count
 
     def _part_of(self, capacity: int, *, callbacks: bool) -> int:
-        """What one kind may take of the room there is: where both have jobs ready and are asked for, each half of it, and an odd place
-        in turn. Whoever came first would else keep the other from ever running."""
+        """Return how much of `capacity` either the callbacks or the tasks may use.
+
+        If both kinds are ready and in demand, each gets half, and an odd slot alternates between them. Otherwise the kind that came first
+        could starve the other.
+        """
         if not 0 < capacity < UNLIMITED:
             return capacity
         others = self.ready_count if callbacks else self.callback_count
@@ -426,7 +448,7 @@ class QueueState:
         return part
 
     def callback_capacity(self) -> int:
-        """How many callbacks pause, concurrency and rate allow now."""
+        """Return how many callbacks may start now under the limits of the queue and its tenant."""
         capacity = self.own_capacity()
         if not capacity and self.sharing is not None:
             self.sharing.on_no_capacity(self)
@@ -435,15 +457,20 @@ class QueueState:
         return self._part_of(capacity, callbacks=True)
 
     def take_callbacks(self, lane: int, priority: int, count: int) -> bytes:
-        """Reserve the first callbacks of one priority, `count` at most; the caller has asked `callback_room`. Reservations end as
-        those of `take`."""
+        """Reserve up to `count` callbacks of one lane and priority, and return their records.
+
+        The caller must have checked `callback_capacity`, and must end each reservation as described for `take`.
+        """
         records = self.ready_queue(lane, CALLBACK_INDEX_BASE + priority).take(count)
         self._reserve(len(records) // TIMER_BYTES)
         return records
 
     def take(self, jobs_max: int) -> Reservation:
-        """Reserve up to `jobs_max` ready tasks: (lane, packed records), precise before flexible, then by priority shares, then
-        by fire_at. Each reservation ends with the answer to its claim, or by `put_back` or `drop_reserved`."""
+        """Reserve up to `jobs_max` ready tasks, as far as the limits allow.
+
+        The precise lane comes before the flexible one. Within a lane, priorities are served by their weights, each in order of `fire_at`.
+        Every reservation must end with the result of its claim, with `put_back` or with `drop_reserved`.
+        """
         capacity = self.own_capacity()
         if capacity < jobs_max and self.sharing is not None and self.ready_count > capacity:
             self.sharing.on_no_capacity(self)
@@ -483,7 +510,7 @@ class QueueState:
             self._add_to_tokens(-count)
 
     def put_back(self, lane: int, ready_index: int, records: bytes) -> None:
-        """Records taken and not claimed go back where they were."""
+        """End the reservation of records that were not claimed: requeue them and refund their rate tokens."""
         count = len(records) // TIMER_BYTES
         self.reserved -= count
         self.requeue(lane, ready_index, records)
@@ -491,21 +518,27 @@ class QueueState:
             self._add_to_tokens(count)
 
     def requeue(self, lane: int, ready_index: int, records: bytes) -> None:
-        """Records that were ready before return; what finds no room stays on disk, and is read again from there."""
+        """Add records of jobs that are already counted as QUEUED to a ready queue. Those that do not fit are read from disk later."""
         queue = self.ready_queue(lane, ready_index)
         queue.put_back(records)
         self._note_spill(queue)
 
     def drop_reserved(self, *, may_have_started: bool = False) -> None:
-        """A record taken turned out to be of a job that has moved on: it goes nowhere."""
+        """End one reservation without requeueing its record, for example because the record was stale.
+
+        The rate token is refunded, unless the job `may_have_started` under a strict rate.
+        """
         self.reserved -= 1
         if may_have_started and self.settings.strict_burst:
             self.note_started(1)
         elif self.settings.rate_per_s >= 0:
-            self._add_to_tokens(1)  # nothing started
+            self._add_to_tokens(1)  # nothing started, so refund the token
 
     def make_ready(self, group: int, lane: int, ready_index: int, records: bytes, count: int) -> None:
-        """`count` jobs of a group have become QUEUED; `records` may lack those that the same entry takes on."""
+        """Count `count` jobs of a group as QUEUED, and add their records to a ready queue.
+
+        There may be fewer records than jobs: those that are parked, or that the same log entry claims, have none.
+        """
         priority = ready_index if ready_index < CALLBACK_INDEX_BASE else ready_index - CALLBACK_INDEX_BASE
         self.queued[priority] += count
         self._of_group(group)[priority] += count
@@ -518,43 +551,44 @@ class QueueState:
             self._spilling[self] = None
 
     def is_only_on_disk(self, lane: int, ready_index: int, sort_key: tuple[int, int]) -> bool:
-        """Whether a QUEUED job at this place, (fire_at, serial), is left to the refill."""
+        """Return whether a QUEUED job with this (fire_at, serial) lies in the spilled part of its ready queue."""
         mark = self.ready_queue(lane, ready_index).spilled_from
         return mark is not None and sort_key >= mark
 
     @property
     def will_refill(self) -> bool:
-        """Whether whoever reads spilled jobs again looks at this queue."""
+        """Whether the refill loop has this queue on its list."""
         return self in self._spilling
 
     @property
     def is_spilled(self) -> bool:
-        """Some of its QUEUED jobs are on disk alone."""
+        """Whether some of the queue's QUEUED jobs are only on disk."""
         return any(queue.spilled_from is not None for _, _, queue in self.ready_queues())
 
     def spilled(self) -> Iterator[tuple[int, int, ReadyQueue]]:
-        """Ready queues that are running low and have the rest of their jobs on disk alone."""
+        """Yield (lane, ready index, ready queue) for each spilled ready queue that is at most half full."""
         for lane, ready_index, queue in self.ready_queues():
             if queue.spilled_from is not None and len(queue) <= self._ready_max // 2:
                 yield lane, ready_index, queue
 
     def note_refill(self, lane: int, ready_index: int, mark: tuple[int, int] | None, records: bytes) -> None:
-        """Take records read from disk again; all of the queue up to `mark` (None: all there is) is in memory now."""
+        """Add records that were read back from disk. All jobs before `mark` are now in memory; None means that none is left on disk."""
         queue = self.ready_queue(lane, ready_index)
         queue.set_spilled_from(mark)
         queue.push_batch(records)
         self._note_spill(queue)
 
     def note_claim(self) -> None:
-        """A worker asks, or has waited until now."""
+        """Record the current time as the last time that a worker asked for jobs of this queue."""
         self.activity.last_claim_at_ms = self._clock.wall_ms()
 
 
 class TenantCap(QueueState):
-    """A tenant's `max_concurrency`, as a queue without name or jobs that has running and reserved what all its queues have. So a cluster
-    shares it out as it does a queue's.
+    """A tenant's `max_concurrency`, modelled as a queue with no name and no jobs.
 
-    A queue is counted anew when it reserves, when it is served, as it is after whatever frees a place, and when other groups are led.
+    Its `running` and `reserved` are the sums over the tenant's queues, so a cluster can divide it among nodes like any queue's limit. A
+    queue's part is recounted when it reserves jobs, when it is served (which follows anything that frees capacity), and when the led groups
+    change.
     """
 
     __slots__ = ("_counted", "_queues", "_running", "held_back")
@@ -562,7 +596,7 @@ class TenantCap(QueueState):
     def __init__(self, tenant: str, clock: Clock, queues: Callable[[str], Collection[QueueState]]) -> None:
         super().__init__(tenant, "", -1, clock, 0, {})
         self.tenant_cap = self
-        self.held_back: dict[QueueState, None] = {}  # queues that found too little room, in the order of their turns
+        self.held_back: dict[QueueState, None] = {}  # queues that are waiting for the tenant's capacity, in the order of service
         self._queues = queues
         self._counted: dict[QueueState, tuple[int, int]] = {}
         self._running = 0
@@ -580,7 +614,7 @@ class TenantCap(QueueState):
         return sum(min(queue.wanting_count, queue.own_capacity()) for queue in itertools.islice(self.held_back, _HELD_BACK_COUNTED))
 
     def capacity_for(self, queue: QueueState, wanted: int) -> int:
-        """How many more may run. Where that is less than wanted, the queue is served when there is more."""
+        """Return how many more of the tenant's jobs may start. If that is less than `wanted`, list `queue` to be served later."""
         capacity = self.own_capacity()
         if capacity < wanted:
             self.held_back[queue] = None
@@ -589,6 +623,7 @@ class TenantCap(QueueState):
         return capacity
 
     def recount(self, queue: QueueState) -> None:
+        """Update the tenant's totals with the queue's current numbers of running and reserved jobs."""
         if queue is not self:
             running, reserved = self._counted.get(queue, (0, 0))
             now = self._counted[queue] = queue.running, queue.reserved
@@ -602,11 +637,10 @@ class TenantCap(QueueState):
 
 
 class Waiter:
-    """A long poll: how many jobs it takes, from which queues, and where they are put for it: reserved ones, or leased ones that another
-    node sent, or None when its time is over.
+    """A long-polling claim that is waiting for jobs from one or more queues.
 
-    It stands in its queues until jobs are promised to it. It leaves them in the very turn of the promise, be that of this node or of
-    another one, so that it is never promised jobs twice.
+    `future` resolves to a queue and a reservation to claim, to jobs that another node has already leased for it, or to None on timeout. The
+    waiter leaves all its queues in the same loop iteration in which any node promises it jobs, so it is never promised jobs twice.
     """
 
     __slots__ = ("future", "is_enqueued", "is_late", "is_promised", "jobs_max", "lease_ms", "number", "queues", "worker")
@@ -619,8 +653,8 @@ class Waiter:
         self.lease_ms = lease_ms
         self.worker = worker
         self.number = next(self._numbers)
-        self.is_promised = False  # another node claims for it
-        self.is_late = False  # its time ended meanwhile
+        self.is_promised = False  # another node is claiming jobs for it
+        self.is_late = False  # it timed out while `is_promised` was set
         self.is_enqueued = False
         self.future: asyncio.Future[tuple[QueueState, Reservation] | list[ClaimedJob] | None] = asyncio.get_running_loop().create_future()
         self._join()
@@ -632,6 +666,7 @@ class Waiter:
             queue.wanted_jobs += self.jobs_max
 
     def leave(self) -> None:
+        """Remove the waiter from all its queues. Calling this again does nothing."""
         if self.is_enqueued:
             self.is_enqueued = False
             for queue in self.queues:
@@ -640,7 +675,7 @@ class Waiter:
                 queue.note_claim()
 
     def rejoin(self) -> None:
-        """Stand where it stood before it left. O(waiters), for a promise that came to nothing."""
+        """Put the waiter back at its original position in its queues, after a promise that brought no jobs. This is O(waiters)."""
         self._join()
         for queue in self.queues:
             for later in [other for other in queue.waiters if other.number > self.number]:

@@ -23,6 +23,8 @@ REFILL_INTERVAL_S = 0.02
 
 
 class Refiller:
+    """The background loop that refills spilled ready queues and sorts the records that `LargeKeys` has set aside."""
+
     def __init__(
         self,
         queues: QueueRegistry,
@@ -40,14 +42,14 @@ class Refiller:
         self._suspended = suspended
 
     async def run(self) -> None:
-        """Read spilled jobs again before their ready queue runs dry, a slice a turn."""
+        """Refill spilled ready queues before they run empty, one slice per loop iteration, until cancelled."""
         while True:
-            self._suspended.tick()  # this loop wakes often enough, and a timer of its own would cost an idle node CPU
+            self._suspended.tick()  # stall detection borrows this loop, because a timer of its own would cost an idle node CPU
             if not await self.run_once():
                 await asyncio.sleep(REFILL_INTERVAL_S)
 
     async def run_once(self) -> bool:
-        """A slice for each ready queue that runs low; False where none does."""
+        """Read one slice for each ready queue that is running low. Return False if there was nothing to do."""
         busy = False
         if (sorted_queue := self._large_keys.sort_slice()) is not None:
             unpark_keys(self._large_keys, self._claims)
@@ -59,7 +61,7 @@ class Refiller:
             for lane, ready_index, _ in list(queue.spilled()):
                 if (
                     ready_index >= CALLBACK_INDEX_BASE or len(queue.ready_queue(lane, ready_index)) > 2 * REFILL_ROWS
-                ):  # else workers would run dry
+                ):  # yield only if workers have enough jobs left
                     await self._firing.yield_to_due_jobs()
                 self._refill_slice(queue, lane, ready_index)
                 busy = True
@@ -69,7 +71,7 @@ class Refiller:
     def _refill_slice(self, queue: QueueState, lane: int, ready_index: int) -> None:
         mark = queue.ready_queue(lane, ready_index).spilled_from
         if mark is None:
-            return  # read by the other caller meanwhile
+            return  # a concurrent `run_once` has finished the refill
         records, reached = self._loader.refill(queue, lane, ready_index, mark, REFILL_ROWS)
         queue.note_refill(lane, ready_index, reached, records)
         unpark_keys(self._large_keys, self._claims)

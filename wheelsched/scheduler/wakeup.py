@@ -1,4 +1,4 @@
-"""Sleep until an instant or a wake-up, whichever is first: the wait of every loop here."""
+"""An interruptible sleep, used by the scheduler's background loops."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import asyncio
 
 from wheelsched.core.clock import Clock
 
-# Bounds a wait on a clock that may be stepped or stand still: whoever waits looks again this often.
+# The longest single wait. The clock may be stepped or stand still, so callers check it again this often.
 _RECHECK_S = 1.0
 
 
 class Wakeup:
-    """One waiter. A wake-up before the wait is kept, so none is lost."""
+    """Lets one task sleep until a deadline or until it is woken. A wake-up that comes before the wait is remembered."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -21,11 +21,11 @@ class Wakeup:
         self._event.set()
 
     async def wait_until(self, mono_ms: int) -> None:
-        """Return at `mono_ms`, at a wake-up, or after a second at most."""
+        """Sleep until the monotonic time `mono_ms` or until woken, but for at most one second."""
         if not self._event.is_set():
             delay_s = min((mono_ms - self._clock.mono_ms()) / 1000, _RECHECK_S)
             if delay_s > 0:
-                # A bare call_later is a third of the cost of wait_for, and these loops turn hundreds of times a second.
+                # `call_later` costs a third as much as `wait_for`, and the loops wait hundreds of times a second.
                 handle = asyncio.get_running_loop().call_later(delay_s, self._event.set)
                 try:
                     await self._event.wait()
@@ -36,5 +36,5 @@ class Wakeup:
         self._event.clear()
 
     async def wait_for_pending_io(self) -> None:
-        """Let sockets that filled up while the process stood still be read first."""
+        """Sleep briefly, so that data that arrived while the process was stalled is read first."""
         await asyncio.sleep(_RECHECK_S / 4)
