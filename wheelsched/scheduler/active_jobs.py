@@ -1,6 +1,7 @@
-"""Which unfinished jobs are leased, retry later or are held: memory knows them, where `index` lists all that wait by `fire_at` alone.
+"""Finds the leased, retrying and held jobs from the leader's memory, for job listings.
 
-So a listing of the few that retry does not walk past all that wait for a worker, and creates and claims write no row for it.
+The index on disk orders all unfinished jobs by `fire_at` alone. Using memory lets a listing of a few retrying jobs skip the whole QUEUED
+backlog, without an extra index row for every create and claim.
 """
 
 from __future__ import annotations
@@ -16,12 +17,12 @@ from wheelsched.scheduler.leases import Leases
 from wheelsched.scheduler.loader import TimerLoader
 from wheelsched.scheduler.timers import Timers
 
-# Looked at before others get their turn: about a millisecond.
+# How many jobs are examined before yielding to the event loop, which takes about a millisecond.
 _AT_ONCE = 2_000
 
 
 class ActiveJobs:
-    """Of the groups that this node leads."""
+    """A view of the leased, retrying and held jobs in the groups that this node leads."""
 
     def __init__(
         self, leases: Leases, timers: Timers, loader: TimerLoader, watermark_ms: Callable[[int], int], *, group_count: int
@@ -33,21 +34,24 @@ class ActiveJobs:
         self._group_count = group_count
 
     def knows(self, groups: Iterable[int]) -> bool:
-        """Whether all that has fired of these groups is in memory."""
+        """Return whether these groups have been rebuilt, so that memory has all their active jobs."""
         return not self._loader.is_behind or not any(map(self._loader.is_rebuilding, groups))
 
     def is_active(self, sort_key: bytes) -> bool:
-        """Whether the job at a place is known to be leased, to retry later, or to be held. O(1)."""
+        """Return whether the job with this index sort key is known to be leased, waiting to retry, or held. This is O(1)."""
         _, serial, job_id = keys.parse_place(sort_key)
         group = group_of(job_id, self._group_count)
         return self._leases.get(job_id) is not None or self._timers.details_of(group, serial) is not None
 
     async def find(self, groups: Collection[int], tenant: str, queue: str, statuses: Collection[Status]) -> AsyncIterator[list[bytes]]:
-        """Where such jobs stand in `index` under the watermarks, as `keys.place`, in no order: those in `statuses`, and maybe some that
-        have moved on. SCHEDULED: those that are held. Empty `queue`: of all queues. O(leased + retrying + held)."""
-        # Taken in one turn: who moves from one to the other meanwhile is in one of them.
+        """Yield batches of the index sort keys (`keys.place`) of active jobs at or below the watermarks, in no particular order.
+
+        The result has all jobs in `statuses`, and may include some that have changed since. SCHEDULED selects held jobs, and an empty
+        `queue` selects all queues. The cost is O(leased + retrying + held).
+        """
+        # Copy both lists without awaiting in between, so that a job that moves from one to the other is not missed.
         leased = [] if LEASED.isdisjoint(statuses) else [*self._leases.states(), *self._timers.flows.states(groups)]
-        wanted_of = (Status.SCHEDULED in statuses, Status.RETRYING in statuses)  # by `retry`
+        wanted_of = (Status.SCHEDULED in statuses, Status.RETRYING in statuses)  # indexed by `TimerDetails.retry`
         all_details = {group: self._timers.all_details(group) for group in groups} if any(wanted_of) else {}
         is_any = Status.RUNNING in statuses
         for start in range(0, len(leased), _AT_ONCE):

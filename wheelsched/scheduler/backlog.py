@@ -1,4 +1,4 @@
-"""Since when the QUEUED jobs of a queue have been waiting, and who is before whom: read off its ready queues."""
+"""Reads from the ready queues how long a queue's jobs have been waiting, and how many jobs are ahead of a given one."""
 
 from __future__ import annotations
 
@@ -17,10 +17,12 @@ from wheelsched.store import Store
 _READS_AT_ONCE: Final = 100
 _RETRIES: Final = slice(3 * Status.RETRYING, 3 * Status.RETRYING + 3)
 
-Head = tuple[int, int, bool]  # when it became due, its lane, whether it is a callback
+Head = tuple[int, int, bool]  # (due time, lane, whether it is a callback)
 
 
 class Backlog:
+    """Answers questions about the QUEUED jobs of a queue. It drops the stale records that it meets, and then calls `on_stale`."""
+
     def __init__(
         self, store: Store, targets: CallbackTargets, watermark_ms: Callable[[int], int], on_stale: Callable[[], None], *, group_count: int
     ) -> None:
@@ -31,11 +33,13 @@ class Backlog:
         self._group_count = group_count
 
     def oldest_ms(self, queue: QueueState) -> int | None:
-        """When the job became due that has waited longest, as far as one look tells."""
+        """Return when the longest-waiting job became due, or None if a single bounded pass finds no job."""
         return min((due_ms for due_ms, _, _ in self._read_heads(queue)[0]), default=None)
 
     async def heads(self, queue: QueueState) -> list[Head]:
-        """The first job of each ready queue. After a cancel of many, thousands of stale records may lie in front of it."""
+        """Return the first job of each ready queue, yielding to the event loop while skipping stale records, of which a bulk cancel leaves
+        thousands.
+        """
         while True:
             heads, dropped = self._read_heads(queue)
             if dropped:
@@ -44,14 +48,15 @@ class Backlog:
                 return heads
 
     def _read_heads(self, queue: QueueState) -> tuple[list[Head], int]:
-        """The heads that were found, and how many records were dropped on the way, whose jobs have moved on."""
+        """Return the first job of each ready queue as far as found, and the number of stale records dropped (at most `_READS_AT_ONCE`)."""
         heads: list[Head] = []
         dropped = 0
         if not any(queue.queued):
             return heads, dropped
         if queue.has_callbacks and (parked := self._targets.oldest_parked(queue, self._due_at_ms)) is not None:
             heads.append((*parked, True))
-        # A record says it all unless some may be stale, or of retries: those stand at their `fire_at`, and have not waited since then.
+        # The record alone gives the due time, unless it may be stale or a retry. A retry's record has the job's original `fire_at`, which
+        # is earlier than the time at which the retry became due.
         is_plain = _has_no_stale(queue) and queue.cells[_RETRIES] == queue.retrying
         for lane, ready_index, ready in queue.ready_queues():
             while dropped < _READS_AT_ONCE and (head := ready.head()) is not None:
@@ -65,7 +70,7 @@ class Backlog:
         return heads, dropped
 
     async def count_ahead(self, queue: QueueState, job: JobState, most: int) -> int:
-        """Jobs of its kind that come before a QUEUED one by lane, priority and time; about `most` at most."""
+        """Count the jobs of the same kind (task or callback) that precede a QUEUED job by lane, priority and time. Stop at about `most`."""
         own = (job.lane, ready_index_of(job), job.fire_at_ms, job.serial)
         ahead: list[tuple[int, tuple[int, int]]] = []
         for lane, ready_index, ready in queue.ready_queues():
@@ -84,7 +89,7 @@ class Backlog:
         return count
 
     def _due_at_ms(self, lane: int, sort_key: tuple[int, int]) -> int | None:
-        """Of the job at (fire_at, serial); None where that is not QUEUED."""
+        """Read when the job with this (fire_at, serial) became due. Return None if it is not QUEUED."""
         group = group_of_serial(sort_key[1], self._group_count)
         for key, _ in self._store.find(keys.JOBS, [keys.job_seek(group, lane, *sort_key)]):
             row = self._store.get(keys.STATE, keys.state_key(group, keys.parse_job_key(key)[4]))
@@ -94,5 +99,5 @@ class Backlog:
 
 
 def _has_no_stale(queue: QueueState) -> bool:
-    """Whether there is one record for each QUEUED job."""
+    """Return whether the queue has only tasks and exactly one record for each QUEUED job."""
     return not queue.has_callbacks and queue.ready_count == sum(queue.queued)

@@ -1,11 +1,11 @@
-"""Callbacks on their way to the executor, which makes the calls: whose turn it is, and what became of each call.
+"""Chooses which ready callbacks go to the executor, the process that makes the HTTP calls, and tracks each call until it ends.
 
-The executor asks for jobs of all queues at once. Precise ones come before flexible ones; within a lane tenants take turns by weight
-(deficit round robin, one job costs one); within a tenant priorities are served as in a queue, and of one priority whatever was due first.
-Whether a job's target may be called is seen when its row is read: `targets.py` lets it through or puts it aside.
+The executor claims from all queues at once. Precise jobs come before flexible ones. Within a lane, tenants are served by weight (deficit
+round robin, with a cost of one per job). Within a tenant, priorities get shares as they do in a queue, and the earliest job of a priority
+goes first. A job's target is known only once its row is read; `callback_targets.py` then admits or parks the job.
 
-A dead endpoint may have half a million jobs due at once, and it takes seconds to put them aside. So a tenant whose jobs were mostly put
-aside rests until no other job is about to start, and every other look then takes from each of its queues in turn.
+A dead endpoint may have half a million jobs due at once, and parking them takes seconds. So a tenant whose jobs were mostly parked is
+delayed until no other job is about to start, and every second claim takes from its queues round robin instead of earliest first.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ from wheelsched.scheduler.parked import ReadyQueueRef
 from wheelsched.scheduler.queues import PRIORITY_COUNT, CallbackReservation, QueueState, Reservation
 from wheelsched.scheduler.structures import DeficitRoundRobin, PriorityShares
 
-# Queues that one claim looks at, in turn: a few hundred microseconds.
+# The most queues that one claim examines, which takes a few hundred microseconds. The others get their turn in later claims.
 QUEUES_LOOKED_AT: Final = 256
 SWEEP_S: Final = 1.0
-_FEW: Final = 16  # jobs that are put aside in a quarter of a millisecond
+_FEW: Final = 16  # this many jobs can be parked in a quarter of a millisecond
 
 
 class CallbackClaimer(Protocol):
-    """What claims do for callbacks as for any job (`claims.Claims`)."""
+    """The part of `claims.Claims` that the callback queue uses."""
 
     @property
     def is_open(self) -> bool: ...
@@ -57,43 +57,50 @@ class CallbackClaimer(Protocol):
 
 
 class _Choice(NamedTuple):
-    """What may be taken of a queue in one claim."""
+    """A queue that one claim may take callbacks from, with its remaining capacity and the records taken so far."""
 
     queue: QueueState
-    capacity: list[int]  # one number, which all lanes and priorities take from
+    capacity: list[int]  # a one-element list, so that all lanes and priorities can decrement it
     taken: CallbackReservation
 
 
 class CallbackQueue:
-    """The callbacks of all queues of this node, and the calls that are under way."""
+    """Serves the executor's claims from the ready callbacks of all queues, and tracks the calls in flight."""
 
     def __init__(
         self, claims: CallbackClaimer, slot_count: int, weight_of: Callable[[str], int], yield_to_due_jobs: Callable[[], Awaitable[None]]
     ) -> None:
-        """`places`: calls at once; `weight_of(tenant)`: its part of them while others want some, too."""
+        """Create an empty callback queue.
+
+        Args:
+            slot_count: How many calls may be in flight at once.
+            weight_of: Returns a tenant's weight, which sets its share while tenants compete for slots.
+            yield_to_due_jobs: Awaited before background work; see `FireLoop.yield_to_due_jobs`.
+        """
         self._claims = claims
         self._weight_of = weight_of
         self.yield_to_due_jobs = yield_to_due_jobs
         self._loop = asyncio.get_running_loop()
         self.targets = CallbackTargets(slot_count, self.now_ms)
-        # By tenant, queues some of whose callbacks are ready, perhaps. Apart, for one that may begin no more calls may have thousands.
+        # Queues that may have ready callbacks. They are grouped by tenant, so that a tenant without capacity is skipped in one step even if
+        # it has thousands of queues.
         self._ready: dict[str, dict[QueueState, None]] = {}
         self._fair_queues = (DeficitRoundRobin(), DeficitRoundRobin())  # by lane
         self._shares: dict[str, PriorityShares] = {}  # by tenant
         self._waiters: dict[asyncio.Future[None], None] = {}
-        self._chosen: dict[bytes, CallbackSlot] = {}  # by job: their claims are on their way through the log
-        self._calls: dict[tuple[bytes, int], CallbackSlot] = {}  # by job and fencing token: handed out
-        self._in_turn: set[str] = set()  # tenants whose next look takes from each queue in turn
-        self._parked_surplus: Counter[str] = Counter()  # of the last look, by tenant: how many more jobs were not let through than were
+        self._chosen: dict[bytes, CallbackSlot] = {}  # by job id: slots of jobs whose claims are in flight
+        self._calls: dict[tuple[bytes, int], CallbackSlot] = {}  # by (job id, fencing token): slots of jobs handed to the executor
+        self._in_turn: set[str] = set()  # tenants whose next claim takes from their queues round robin
+        self._parked_surplus: Counter[str] = Counter()  # by tenant: jobs parked minus jobs admitted in the last claim
         self._delayed: set[str] = set()
         self._delay_began, self._step_began = asyncio.Event(), asyncio.Event()
         self._is_unpark_scheduled = False
         self._is_draining = False
-        self.any_seen = asyncio.Event()  # this node leads a callback, or has led one
+        self.any_seen = asyncio.Event()  # set once this node has seen a callback job in a group that it leads
 
     def now_ms(self) -> int:
-        """The time that targets are judged by, monotonic."""
-        # Of a virtual clock too: nobody waits on one for an answer.
+        """Return the monotonic time that circuit breakers and pacing use."""
+        # This is real time even under a virtual clock, because HTTP responses arrive in real time.
         return int(self._loop.time() * 1000)
 
     async def run(self) -> None:
@@ -103,6 +110,7 @@ class CallbackQueue:
             await self._sweep()
 
     async def _end_pauses(self, began: asyncio.Event, pause_ms: int, end: Callable[[], None]) -> None:
+        """Each time `began` is set, wait for `pause_ms` and for due jobs to start, then call `end` and unpark jobs."""
         while await began.wait():
             await asyncio.sleep(pause_ms / 1000)
             await self.yield_to_due_jobs()
@@ -116,24 +124,24 @@ class CallbackQueue:
             await self.yield_to_due_jobs()
             self.targets.sweep()
             self._unpark()
-            # Of room that tasks and callbacks share in turn: whoever did not take its turn lets the other go on.
+            # Tasks and callbacks split a queue's capacity. Serve the queues so that one kind can use what the other has left.
             for queue in self._next_queues(self._ready):
                 self._claims.serve(queue)
 
-    # Who waits.
+    # Waiting claims.
 
     def wants(self, tenant: str) -> bool:
-        """See `queues.Calling`."""
+        """Return whether the executor is waiting for jobs and the tenant has a free slot."""
         return bool(self._waiters) and self.targets.tenant_capacity(tenant) > 0
 
     def on_capacity(self, queue: QueueState) -> None:
-        """Callbacks of a queue became ready, or may be taken again."""
+        """Note that a queue has newly ready callbacks, or has capacity for them again."""
         if queue.callback_count:
             self._ready.setdefault(queue.tenant, {})[queue] = None
             self._wake()
 
     def drain(self) -> None:
-        """Let nobody wait any more: the node is stopping."""
+        """End all waiting claims and let no new one wait, because the node is stopping."""
         self._is_draining = True
         self._wake()
 
@@ -143,8 +151,10 @@ class CallbackQueue:
                 waiter.set_result(None)
 
     async def claim(self, *, jobs_max: int, wait_ms: int, worker: str) -> list[ClaimedJob]:
-        """Up to `jobs_max` leased callbacks whose targets may be called; waits up to `wait_ms` for the first. Of each job handed out the
-        end is to be told (`end`)."""
+        """Lease up to `jobs_max` callbacks whose targets have capacity, waiting up to `wait_ms` for the first.
+
+        The caller must call `end` for each job that it receives.
+        """
         deadline = self._loop.time() + wait_ms / 1000
         while True:
             reserved = self._take(jobs_max)
@@ -156,7 +166,7 @@ class CallbackQueue:
                 return handed
 
     async def _wait(self, deadline: float) -> bool:
-        """Until there may be something to take; False where the time is over."""
+        """Wait until there may be a callback to take. Return False if the deadline passes or the node is stopping."""
         if self._is_draining or self._loop.time() >= deadline:
             return False
         waiter = self._loop.create_future()
@@ -169,9 +179,10 @@ class CallbackQueue:
             del self._waiters[waiter]
         return waiter.done() and not waiter.cancelled()
 
-    # Whose turn it is.
+    # Fair selection.
 
     def _take(self, jobs_max: int) -> list[tuple[QueueState, Reservation]]:
+        """Reserve up to `jobs_max` callbacks, divided among lanes, tenants and priorities as the module describes."""
         if not self._claims.is_open or not self._ready or self._is_draining:
             return []
         self._review_last_take()
@@ -183,7 +194,7 @@ class CallbackQueue:
             for tenant, choices in by_tenant.items():
                 count = sum(min(choice.capacity[0], sum(_ready_in(choice.queue, lane))) for choice in choices)
                 if (cap := choices[0].queue.tenant_cap) is not None:
-                    count = min(count, cap.own_capacity())  # each of its queues was told all of that
+                    count = min(count, cap.own_capacity())  # each queue's capacity included the whole of the tenant's
                 if count := min(count, self.targets.tenant_capacity(tenant)):
                     available[tenant] = count
                     fair_queue.add(tenant, self._weight_of(tenant))
@@ -194,7 +205,10 @@ class CallbackQueue:
         return [(choice.queue, choice.taken) for choices in by_tenant.values() for choice in choices if choice.taken]
 
     def _review_last_take(self) -> None:
-        """Before the next one, not when its claim has landed: there are several claims at once."""
+        """Delay or switch to round robin the tenants whose jobs were mostly parked in the previous claim.
+
+        This runs before the next claim instead of when the previous one completes, because several claims can be in flight at once.
+        """
         for tenant, surplus in self._parked_surplus.items():
             if surplus > 0 and tenant not in self._in_turn:
                 self._in_turn.add(tenant)
@@ -206,7 +220,7 @@ class CallbackQueue:
         self._parked_surplus.clear()
 
     def _choices(self) -> dict[str, list[_Choice]]:
-        """By tenant, what may be taken of queues that have callbacks ready."""
+        """Return, by tenant, the queues that have ready callbacks and capacity for them."""
         by_tenant: dict[str, list[_Choice]] = {}
         for queue in self._next_queues(
             tenant for tenant in self._ready if tenant not in self._delayed and self.targets.tenant_capacity(tenant) > 0
@@ -217,13 +231,13 @@ class CallbackQueue:
             capacity = queue.callback_capacity()
             if capacity > 0:
                 by_tenant.setdefault(queue.tenant, []).append(_Choice(queue, [capacity], CallbackReservation.under(queue.epoch)))
-            elif not queue.own_capacity():  # under a tenant's cap it stays: the next place is for the oldest job of all its queues
-                self._forget(queue)  # whatever gives it room tells `on_room`
+            elif not queue.own_capacity():  # if only the tenant's cap is full, stay listed: the next slot goes to its oldest job
+                self._forget(queue)  # `on_capacity` lists it again
                 self._claims.arm_rate(queue)
         return by_tenant
 
     def _next_queues(self, tenants: Iterable[str]) -> list[QueueState]:
-        """`QUEUES_LOOKED_AT` at most, as many of each tenant; they go behind the others."""
+        """Return up to `QUEUES_LOOKED_AT` queues, divided evenly among the tenants, and move them to the back of the order."""
         queues = []
         looked_at = list(islice(tenants, QUEUES_LOOKED_AT))
         for tenant in looked_at:
@@ -240,7 +254,7 @@ class CallbackQueue:
             del self._ready[queue.tenant]
 
     def _take_of(self, choices: Sequence[_Choice], shares: PriorityShares, lane: int, count: int) -> int:
-        """Reserve `count` of one tenant and lane, or as many as there are."""
+        """Reserve up to `count` callbacks of one tenant and lane, and return how many were reserved."""
         ready = [_ready_in(choice.queue, lane) for choice in choices]
         critical, default, bulk = (sum(of_queue[priority] for of_queue in ready) for priority in range(PRIORITY_COUNT))
         taken = 0
@@ -248,12 +262,12 @@ class CallbackQueue:
             taken += _take_first(choices, lane, priority, share, in_turn=choices[0].queue.tenant in self._in_turn)
         return taken
 
-    # Whether a target may be called: asked by `claims.py` for each job whose row was found.
+    # Admission. `claims.py` calls these methods for each reserved callback, once its row has been read.
 
     def try_acquire_slot(self, queue: QueueState, job: ReservedJob) -> bool:
-        """Hold a place for the job's call; False where it was put aside instead."""
+        """Hold a slot for a job's call and return True, or park the job and return False."""
         if job.job_id in self._chosen:
-            return True  # a record that is there twice: one of the two is refused by the log
+            return True  # a duplicate record; the state machine rejects one of the two claims
         url = _url_of(job)
         origin = origin_of(url)
         call = self.targets.begin(queue.tenant, origin, url)
@@ -262,37 +276,40 @@ class CallbackQueue:
             self.targets.park(queue.tenant, origin, ref, job.record, url)
             return False
         self._chosen[job.job_id] = call
-        self._parked_surplus[queue.tenant] -= 2  # from the one side to the other
+        self._parked_surplus[queue.tenant] -= 2  # `_take` counted it as parked; count it as admitted instead
         if self.targets.is_pacing:
             self._step_began.set()
         return True
 
     def on_stale(self) -> None:
-        """Some that were ready had moved on."""
+        """Unpark more jobs, because some reserved records were stale."""
         self.targets.on_stale()
         self._unpark_soon()
 
     def on_unclaimed(self, job_id: bytes) -> None:
-        """Nothing became of a job that was let through."""
+        """Free the slot of a job whose claim failed."""
         if (call := self._chosen.pop(job_id, None)) is not None:
             self._end(call, TargetHealth.UNKNOWN)
 
     def on_claimed(self, state: JobState) -> None:
-        """It is leased."""
+        """Assign a job's slot to the attempt that has just been leased."""
         if (call := self._chosen.pop(state.job_id, None)) is not None:
             self._calls[state.job_id, state.fencing] = call
 
     def on_given_back(self, jobs: Sequence[ClaimedJob]) -> None:
-        """Leased jobs reached nobody: those among them that are callbacks are not called."""
+        """Free the slots of any callbacks among leased jobs that were never delivered."""
         for job in jobs if self._calls else ():
             self.end(job.state.job_id, job.state.fencing)
 
-    # How calls end.
+    # Ending calls.
 
     def end(
         self, job_id: bytes, fencing: int, endpoint: TargetHealth = TargetHealth.UNKNOWN, *, retry_after_ms: int = -1, error: str = ""
     ) -> tuple[bool, int]:
-        """A call is over, or will not be made: (whether its attempt counts, how many ms it took). Told twice, nothing more happens."""
+        """Free the slot of a call that has ended or will not be made, and update its target's circuit breakers.
+
+        Return whether the attempt counts, and the call's duration in milliseconds. Ending the same call again has no effect.
+        """
         call = self._calls.pop((job_id, fencing), None)
         if call is None:
             return True, 0
@@ -303,24 +320,24 @@ class CallbackQueue:
         counts = self.targets.end(call, endpoint, retry_after_ms=retry_after_ms, error=error)
         for breaker, epoch in epochs:
             if breaker.epoch != epoch and breaker.state is BreakerState.OPEN:
-                # A millisecond more, for the loop may be one early.
+                # Add a millisecond, because the event loop may run a timer that much too early.
                 self._loop.call_later((breaker.opens_at_ms - self.now_ms() + 1) / 1000, self._look_at, call.target)
         self._unpark_soon()
         return counts
 
     def _look_at(self, target: Target) -> None:
-        """It may be probed."""
+        """Unpark a job to probe a target whose breaker has been open for long enough."""
         self.targets.touch(target)
         self._unpark()
 
     def reset(self, tenant: str, name: str) -> Host | None:
-        """See `CallbackTargets.reset`."""
+        """Close a host's circuit breakers (see `CallbackTargets.reset`) and unpark its jobs."""
         host = self.targets.reset(tenant, name)
         self._unpark_soon()
         return host
 
     def _unpark_soon(self) -> None:
-        """When this turn of the loop is over: calls end by the hundred."""
+        """Unpark jobs once, at the end of this loop iteration, since hundreds of calls may end in one iteration."""
         if not self._is_unpark_scheduled:
             self._is_unpark_scheduled = True
             self._loop.call_soon(self._unpark)
@@ -330,7 +347,7 @@ class CallbackQueue:
         for queue in self.targets.unpark():
             self._ready.setdefault(queue.tenant, {})[queue] = None
         if self._ready:
-            self._wake()  # a tenant may have room that had none
+            self._wake()  # a tenant that had no free slot may have one now
 
 
 def _url_of(job: ReservedJob) -> str:
@@ -338,13 +355,13 @@ def _url_of(job: ReservedJob) -> str:
 
 
 def _ready_in(queue: QueueState, lane: int) -> tuple[int, int, int]:
-    """Callbacks at hand by priority."""
+    """Return the number of ready callback records in a queue's lane, by priority."""
     critical, default, bulk = (len(queue.ready_queue(lane, CALLBACK_INDEX_BASE + priority)) for priority in range(PRIORITY_COUNT))
     return critical, default, bulk
 
 
 def _take_first(choices: Sequence[_Choice], lane: int, priority: int, count: int, *, in_turn: bool) -> int:
-    """Reserve the `count` that were due first, wherever they are, or of each queue in turn; how many there were."""
+    """Reserve up to `count` callbacks of one priority, earliest first across the queues or round robin if `in_turn`. Return how many."""
     heads: list[tuple[tuple[int, int], int]] = []
     for number, choice in enumerate(choices):
         head = choice.queue.ready_queue(lane, CALLBACK_INDEX_BASE + priority).head()
@@ -355,7 +372,7 @@ def _take_first(choices: Sequence[_Choice], lane: int, priority: int, count: int
     while heads and taken < count:
         (round_number, _), number = heapq.heappop(heads)
         queue, capacity, records = choices[number]
-        # One by one, as long as others may be next.
+        # Take one job at a time while another queue may have the next one.
         part = queue.take_callbacks(lane, priority, 1 if heads else min(count - taken, capacity[0]))
         records.append((lane, part))
         taken += len(part) // TIMER_BYTES

@@ -1,18 +1,20 @@
-"""The targets of callbacks: how many calls each may have under way, and the jobs that wait until it may have more.
+"""Limits the concurrent calls to each callback target, and parks the jobs whose target has no capacity.
 
-A `Host` is a tenant's `scheme://host:port`, and a `Target` is one route of it: a URL, or URLs that differ only in ids. Each has a breaker
-(`breaker.py`), and a call needs room in both. The route's breaker holds back a broken URL, and the host's spares a host that is down.
-So that a broken route does not hold up the others, a route that has not failed may make one trial call regardless of the host's breaker.
+A `Host` is a tenant's `scheme://host:port`, and a `Target` is one route of it: a URL, or URLs that differ only in ids. Each has a circuit
+breaker (`circuit_breaker.py`), and a call needs capacity in both. The route's breaker holds back a broken URL, and the host's spares a host
+that is down. So that a broken route does not hold up the others, a route that has not failed may make one trial call regardless of the
+host's breaker.
 
-Places are a second bound. A call begins
-only while its tenant holds fewer places than are free, and its host fewer than are free less its tenant's: so one tenant alone gets half
-of them, one host alone a third, and whoever comes next finds as much free, however many endpoints hang.
-Targets that nobody has had an answer from yet, or lately, count as one: a thousand hosts that hang have ten calls each before they are
-known to, and would else fill their tenant's half. While another tenant has calls made, too, these begin at a pace: what begins at once
-also times out at once, and each time the executor would be busy with nothing else for tenths of a second.
+Each call also needs one of the node's *slots*. A call begins only while its tenant holds fewer slots than are free, and its host holds
+fewer than the free slots minus its tenant's. So a single tenant gets at most half of the slots and a single host a third, and slots remain
+for newcomers however many endpoints hang.
 
-A job whose target has no room is put aside by target and comes back when a call to it ends. What is known here is this node's alone, of
-the calls that it handed out, wherever the groups of their jobs have gone since. Time is real, in monotonic milliseconds.
+A tenant's *unresponsive* targets, which have not responded yet or recently, count as one host. Otherwise a thousand hanging hosts would get
+ten calls each before their breakers open, and fill the tenant's half. While another tenant is also making calls, calls to unresponsive
+targets are paced: calls that begin together also time out together, which would occupy the executor for tenths of a second.
+
+A parked job returns to its ready queue when a call to its target ends. All state here is local to this node and covers the calls that it
+handed out, even if their groups have since moved. Times are real monotonic milliseconds.
 """
 
 from __future__ import annotations
@@ -33,25 +35,29 @@ from wheelsched.scheduler.parked import Parked, ReadyQueueRef
 from wheelsched.scheduler.queues import PRIORITY_COUNT, QueueState
 from wheelsched.scheduler.structures import PriorityShares
 
-# A target is known for so long after its last call. One that failed then is for as long as that would keep jobs waiting.
+# How long a target is remembered after its last call. A failing one is remembered for as long as its breaker could hold back jobs.
 KNOWN_MS: Final = 600_000
 FAILED_KNOWN_MS: Final = FAILING_AFTER_MS
-# Of more than this, those called longest ago are forgotten before: each has a kilobyte, and a tenant may have each job go elsewhere.
+# Beyond this many targets, the least recently called are forgotten early. Each takes a kilobyte, and a tenant could give every job a
+# different host.
 KNOWN_MAX: Final = 100_000
-# Targets whose jobs wait for places that others hold stand in lines. When a call ends so many are looked at in each of so many, in turn.
+# Targets that are waiting for slots stand in lines. When a call ends, `LINES` lines are visited in rotation, each until `LOOKS` targets in
+# a row could unpark nothing.
 LOOKS, LINES = 8, 32
-# Looked at once a second: a few milliseconds.
+# How many targets with parked jobs are checked each second, which takes a few milliseconds.
 SWEPT: Final = 1_000
-JUDGED: Final = 5 * SWEPT  # whether they are still to be known: more than can be called for the first time
-# Of the jobs put aside, those that moved on are dropped when the oldest is asked for, so many at once.
+JUDGED: Final = 5 * SWEPT  # targets checked for expiry each second; more than can be added in that time
+# The most stale records that one call of `oldest_parked` drops.
 DROPPED: Final = 100
 ERROR_LENGTH_MAX: Final = 200
-# Failures in a row: such a target is one of those that do not answer.
+# After this many consecutive failures, a target counts as unresponsive.
 DOUBTED_AFTER: Final = 3
-# The pace of a tenant's calls to those. Each needs a new connection, of which an executor makes some 600 a second with TLS. Each one
-# that is answered adds to the calls of a step, for up to a second: a thousand hosts that are well are all called within a few round trips.
+# A tenant may begin `PACE_CALLS` calls to unresponsive targets every `PACE_MS`. Each needs a new connection, and an executor makes about
+# 600 TLS connections a second. Each target that responds raises the allowance for up to a second, so a thousand healthy hosts are all
+# called within a few round trips.
 PACE_MS, PACE_CALLS = 10, 3
-# It is kept while so many are under way, two new targets' worth, and for so long after a call of another tenant.
+# Pacing applies only once `UNPACED` such calls are in flight (the windows of two new targets), and only for `SHARED_MS` after a call of
+# another tenant.
 UNPACED: Final = 20
 SHARED_MS: Final = 10_000
 # The first URLs of a pattern get a route each, and later ones share one. Beyond `ROUTES_MAX`, all new URLs share one more route.
@@ -66,7 +72,11 @@ _ID_OR_QUERY: Final = re.compile(r"\?.*|(?<=/)(?!v[0-9]+/)[^/?0-9]*[0-9][^/?]*")
 
 
 class Host:
-    """One origin of one tenant. `routes` are by URL or pattern, least recently called first; `failed` since the host last responded."""
+    """One origin of one tenant, with its circuit breaker and routes.
+
+    `routes` is keyed by URL or pattern, least recently called first. `failed` has the keys of the routes that have failed since the host
+    last responded.
+    """
 
     __slots__ = ("breaker", "failed", "in_flight", "last_error", "name", "routes")
 
@@ -101,7 +111,11 @@ class Host:
 
 
 class Target:
-    """One route of a host. `name` is the host's; `failed_urls` are those of the route's latest failures in a row."""
+    """One route of a host, with its circuit breaker and parked jobs.
+
+    `name` is the host's name. `failed_urls` are the URLs of the route's latest consecutive failures. `answers` is False while the target
+    counts as unresponsive.
+    """
 
     __slots__ = (
         "answers",
@@ -126,24 +140,26 @@ class Target:
         self.host = host or Host(name)
         self.key = self.pattern = ""
         self.failed_urls: tuple[str, ...] = ()
-        self.has_responded = False  # to the call that ended last
+        self.has_responded = False  # whether the most recently ended call got a response
         self.breaker = CircuitBreaker()
         self.answers = answers
         self.in_flight = 0
         self.parked = Parked()
-        # Jobs that were let back and not looked at since. What is let back a second time meanwhile would be put aside again, and
-        # again: a thousand calls that end one by one would bring back half a million jobs. A guess, forgotten by `CallbackTargets.sweep`.
+        # An estimate of the jobs that were unparked and have not been examined since; `CallbackTargets.sweep` resets it. Without it the
+        # same capacity would be handed out repeatedly, and a thousand calls ending one by one would unpark half a million jobs only to park
+        # them again.
         self.returning = 0
         self.shares = PriorityShares()
         self.called_at_ms = called_at_ms
 
     @property
     def line(self) -> tuple[str, bool]:
+        """The key of the line in which this target waits for slots."""
         return self.tenant, self.answers
 
 
 class CallbackSlot:
-    """A place that is held, from the moment in which a job is chosen to the report of how its call ended."""
+    """A slot that one call holds, from when its job is chosen until its outcome is reported."""
 
     __slots__ = ("began_at_ms", "epoch", "host_epoch", "is_trial", "target", "url")
 
@@ -151,35 +167,36 @@ class CallbackSlot:
         self.target = target
         self.url = url
         self.epoch = self.host_epoch = _BYPASSED
-        self.is_trial = False  # past a host's breaker that is not closed
+        self.is_trial = False  # whether the call bypassed a host's breaker that is not closed
         self.began_at_ms = began_at_ms
 
 
 class CallbackTargets:
-    """All targets that were called lately, are under way, or are waited for."""
+    """The table of targets that were called recently, have calls in flight, or have parked jobs. It allocates the slots among them."""
 
     def __init__(self, slot_count: int, now_ms: Callable[[], int]) -> None:
         self._slot_count = slot_count
         self._now_ms = now_ms
         self._hosts: dict[tuple[str, str], Host] = {}
-        self._known: dict[Target, None] = {}  # called or looked at longest ago first
+        self._known: dict[Target, None] = {}  # least recently called or checked first
         self._unsorted: list[Target] = []  # shared routes that a URL has left; their jobs are to be assigned to routes again
-        self._held: Counter[str] = Counter()  # places by tenant
-        self._unanswered: Counter[str] = Counter()  # those among them of targets that do not answer
-        self._touched: dict[Target, None] = {}  # there may be room again
+        self._held: Counter[str] = Counter()  # slots held, by tenant
+        self._unanswered: Counter[str] = Counter()  # slots held by unresponsive targets, by tenant
+        self._touched: dict[Target, None] = {}  # targets that may have capacity again
         self._returning: Counter[str] = Counter()  # the sum of `Target.returning`, by tenant
-        # Their jobs wait for places that others hold. By `Target.line`: behind another tenant's thousands one would wait for minutes.
+        # Targets that are waiting for slots, by `Target.line`. In a single line, a target could wait for minutes behind thousands of
+        # another tenant's.
         self._behind: dict[tuple[str, bool], dict[Target, None]] = {}
-        self._expected: dict[Target, None] = {}  # those whose `returning` may be more than 0
-        self._parked: dict[Target, None] = {}  # there are any
+        self._expected: dict[Target, None] = {}  # targets whose `returning` may be above 0
+        self._parked: dict[Target, None] = {}  # targets that have parked jobs
         self._parked_count = 0
-        # When the first was due that is put aside of a queue, and where. There may be as many targets as jobs, so all of them are gone
-        # through in rounds: the other one is that which the round makes.
+        # The due time and location of each queue's oldest parked job. There may be as many targets as jobs, so they are scanned in
+        # incremental rounds. `_next_oldest` is built by the current round, and then replaces `_oldest`.
         self._oldest: dict[QueueState, tuple[int, Target, ReadyQueueRef]] = {}
         self._next_oldest: dict[QueueState, tuple[int, Target, ReadyQueueRef]] = {}
         self._left_in_round = 0
         self._last_tenant, self._alone_from_ms = "", 0
-        self._paced: Counter[str] = Counter()  # calls by tenant since `next_step`
+        self._paced: Counter[str] = Counter()  # paced calls since `next_step`, by tenant
         self._answered: Counter[str] = Counter()  # targets that began to answer since `sweep`, by tenant
         self.in_flight = 0
 
@@ -200,15 +217,15 @@ class CallbackTargets:
 
     @property
     def free(self) -> int:
-        """Places that nobody holds."""
+        """The number of unused slots."""
         return self._slot_count - self.in_flight
 
     def tenant_capacity(self, tenant: str) -> int:
-        """How many more calls a tenant may begin if nobody else does."""
+        """Return how many more calls a tenant may begin if no other tenant begins any."""
         return max((self.free - self._held[tenant] + 1) // 2, 0)
 
     def statistics(self) -> tuple[int, int]:
-        """(jobs that wait, hosts that are not called, wholly or in part, because they fail)."""
+        """Return the number of parked jobs, and the number of hosts with an open or probing breaker on the host or on any route."""
         held = (BreakerState.OPEN, BreakerState.PROBING)
         return self._parked_count, len({one.host for one in self._known if one.breaker.state in held or one.host.breaker.state in held})
 
@@ -229,7 +246,7 @@ class CallbackTargets:
         return target
 
     def begin(self, tenant: str, origin: Origin, url: str = "") -> CallbackSlot | None:
-        """Hold a place for a call, until `end`; None where the target has no room."""
+        """Hold a slot for a call until `end`. Return None if the target has no capacity."""
         target = self._route(tenant, origin, url)
         if target.returning:
             target.returning -= 1
@@ -258,14 +275,18 @@ class CallbackTargets:
 
     @property
     def is_pacing(self) -> bool:
-        """Whether `next_step` is to be called, `PACE_MS` after this became so."""
+        """Whether a paced call has begun in this step. The caller must call `next_step` `PACE_MS` after this becomes True."""
         return bool(self._paced)
 
     def next_step(self) -> None:
+        """Start a new pacing step, which renews every tenant's allowance of paced calls."""
         self._paced.clear()
 
     def acquire_slot(self, target: Target) -> bool:
-        """A place without a breaker, until `release_slot`, if there is one: for sinks, which have targets and a backoff of their own."""
+        """Try to hold a slot until `release_slot`, ignoring the breakers.
+
+        Event sinks use this, since they have their own targets and backoff.
+        """
         has_capacity = self._left(target) > 0
         if has_capacity:
             self._hold(target, 1)
@@ -275,7 +296,7 @@ class CallbackTargets:
         self._hold(target, -1)
 
     def _hold(self, target: Target, count: int) -> None:
-        """Places more, or less where it is negative."""
+        """Add `count`, which may be negative, to the slots held by a target, its host and its tenant."""
         target.in_flight += count
         target.host.in_flight += count
         self.in_flight += count
@@ -285,9 +306,9 @@ class CallbackTargets:
                 del by_tenant[target.tenant]
 
     def _capacity(self, target: Target, promised: int = 0) -> int:
-        """How many calls to a target may begin. Notes where only places of others are in the way.
+        """Return how many calls to a target may begin. If only slots are lacking, put the target in line for one.
 
-        `promised` is the part of the host's room that jobs let back to its other routes will take.
+        `promised` is the part of the host's capacity that jobs unparked for its other routes will use.
         """
         host, now_ms = target.host, self._now_ms()
         capacity = target.breaker.capacity(target.in_flight, now_ms)
@@ -308,17 +329,20 @@ class CallbackTargets:
         return min(capacity, left)
 
     def _left(self, target: Target) -> int:
-        """How many places the others leave to a target."""
+        """Return how many more slots a target may take under the sharing and pacing rules."""
         # An idle route is not charged for the places that the other routes of its host hold.
         held = (target.in_flight and target.host.in_flight) if target.answers else self._unanswered[target.tenant]
-        # Each call that begins takes from what is free, and adds to what its tenant and its target hold.
+        # Divide by three: each new call takes one free slot, and adds one each to the tenant's and the target's counts.
         left = (self.free - self._held[target.tenant] - held + 2) // 3
         if not self._is_paced(target):
             return left
         return min(left, max(UNPACED - held, PACE_CALLS + self._answered[target.tenant] - self._paced[target.tenant]))
 
     def end(self, call: CallbackSlot, endpoint: TargetHealth, *, retry_after_ms: int = -1, error: str = "") -> bool:
-        """The call is over; False where its attempt is not to count (`CircuitBreaker.end`)."""
+        """Free a call's slot and report its outcome to the breakers.
+
+        Return False if the attempt does not count (see `CircuitBreaker.end`).
+        """
         target, host = call.target, call.target.host
         self._hold(target, -1)
         if error:
@@ -337,8 +361,8 @@ class CallbackTargets:
             for breaker, epoch in ((target.breaker, call.epoch), (host.breaker, call.host_epoch)):
                 if epoch == _BYPASSED and (call.is_trial or endpoint is TargetHealth.SUCCESS) and breaker.state is not BreakerState.CLOSED:
                     breaker.reset()
-        if target in self._known:  # else its tenant is gone
-            self._known[target] = self._known.pop(target)  # those called last stand last
+        if target in self._known:  # otherwise its tenant was deleted
+            self._known[target] = self._known.pop(target)  # move it to the most recently called end
             if target.key == target.pattern and target.breaker.state is BreakerState.OPEN:
                 self._split(target)
         self._judge(target, endpoint)
@@ -360,7 +384,7 @@ class CallbackTargets:
         self._unsorted.append(shared)
 
     def _judge(self, target: Target, endpoint: TargetHealth) -> None:
-        """Whether it answers. Its calls under way count as what it is now."""
+        """Update whether a target counts as responsive, and move its calls in flight to the matching counters."""
         answers = target.answers
         if endpoint in (TargetHealth.SUCCESS, TargetHealth.ALIVE):
             answers = True
@@ -374,7 +398,7 @@ class CallbackTargets:
             self._hold(target, under_way)
 
     def touch(self, target: Target) -> None:
-        """There may be room: `unpark` looks at it."""
+        """Mark a target as possibly having capacity, so that the next `unpark` checks it."""
         self._touched[target] = None
 
     def reset(self, tenant: str, name: str) -> Host | None:
@@ -389,7 +413,7 @@ class CallbackTargets:
         return host
 
     def forget_tenant(self, tenant: str) -> None:
-        """It is gone with all its jobs, and whoever gets its name is not to see whom it called."""
+        """Drop a deleted tenant's targets, so that a later tenant with the same name cannot see which hosts it called."""
         for target in [target for target in self._known if target.tenant == tenant]:
             self._forget(target)
             self._parked.pop(target, None)
@@ -402,10 +426,10 @@ class CallbackTargets:
         if not target.host.routes:
             del self._hosts[target.tenant, target.name]
 
-    # Jobs that wait.
+    # Parked jobs.
 
     def park(self, tenant: str, origin: Origin, ref: ReadyQueueRef, record: bytes, url: str = "") -> None:
-        """Put a job aside whose target had no room."""
+        """Park a job whose target has no capacity."""
         target = self._route(tenant, origin, url)
         target.parked.add(ref, record)
         self._parked[target] = None
@@ -415,7 +439,7 @@ class CallbackTargets:
                 oldest[ref.queue] = (target.parked.first(ref)[0], target, ref)
 
     def unpark(self) -> list[QueueState]:
-        """Let jobs return to their queues whose targets have room again; the queues that got some."""
+        """Return parked jobs to their ready queues if their targets have capacity again. Return the queues that received jobs."""
         if not self._touched and not self._behind:
             return []
         touched, self._touched = self._touched, {}
@@ -430,7 +454,7 @@ class CallbackTargets:
             for target in list(islice(behind, SWEPT)):
                 if misses >= LOOKS:
                     break
-                del behind[target]  # noted again, at the end, where it still waits
+                del behind[target]  # it rejoins at the back if it still lacks slots
                 misses = 0 if self._unpark(target, queues) else misses + 1
             if self._behind.pop(line):
                 self._behind[line] = behind
@@ -469,7 +493,9 @@ class CallbackTargets:
 
     @staticmethod
     def _unpark_probe(target: Target, queues: dict[QueueState, None]) -> int:
-        """The job that has waited longest, of each place in turn: one that breaks its receiver goes behind the others."""
+        """Unpark one job as a probe: the oldest of each ready queue in rotation, so that a job that breaks its receiver goes behind the
+        others.
+        """
         for ref in list(target.parked):
             if ref.queue.may_take():
                 count = target.parked.unpark(ref, 1)
@@ -481,8 +507,10 @@ class CallbackTargets:
 
     @staticmethod
     def _unpark_lane(target: Target, lane: int, capacity: int, queues: dict[QueueState, None]) -> int:
-        """By priority shares, then those first whose first job was due first. What its queue holds back stays where it is: it would
-        keep the others waiting."""
+        """Unpark up to `capacity` jobs of a lane, by priority shares and then earliest first. Return how many.
+
+        Jobs whose own queue has no capacity stay parked, because they would use up the target's capacity without starting.
+        """
         parked = target.parked
         refs = [ref for ref in parked if ref.lane == lane and ref.queue.may_take()]
         if not refs or not capacity:
@@ -502,7 +530,7 @@ class CallbackTargets:
         return count
 
     def forget_parked(self, partitions: tuple[int, int] = (0, PARTITION_COUNT - 1)) -> None:
-        """Groups are led no more, or the ready queues are made anew. `partitions`: the first and the last that are concerned."""
+        """Drop the parked jobs in a range of partitions (first, last), because their group was lost or the ready queues are being rebuilt."""
         for target in list(self._parked):
             target.parked.forget_partitions(*partitions)
             if not target.parked:
@@ -512,8 +540,11 @@ class CallbackTargets:
         self._find_oldest(len(self._parked))
 
     def oldest_parked(self, queue: QueueState, due_at_ms: Callable[[int, tuple[int, int]], int | None]) -> tuple[int, int] | None:
-        """(when it was due, lane) of the job that has waited longest among those put aside of a queue, known within a second for each
-        `SWEPT` targets. What has moved on is dropped on the way: `due_at_ms(lane, (fire_at, serial))` is None of that."""
+        """Return (due time, lane) of a queue's oldest parked job, or None if none is known.
+
+        The result may lag by one second for every `SWEPT` targets. `due_at_ms(lane, (fire_at, serial))` returns None for a stale record,
+        which is then dropped.
+        """
         for _ in range(DROPPED):
             found = self._oldest.get(queue)
             if found is None:
@@ -530,7 +561,7 @@ class CallbackTargets:
         return None
 
     def on_stale(self) -> None:
-        """Jobs that were let back had moved on, and nobody knows to which targets: others may come in their places."""
+        """Reset every target's count of unparked jobs, because some of those jobs were stale and their targets are unknown."""
         self._returning.clear()
         for target in self._expected:
             target.returning = 0
@@ -538,11 +569,11 @@ class CallbackTargets:
         self._expected.clear()
 
     def has_parked(self, queue: QueueState) -> bool:
-        """Whether jobs of a queue are put aside, or were within a second."""
+        """Return whether a queue has parked callbacks. The answer may lag by about a second."""
         return queue in self._oldest
 
     def _find_oldest(self, count: int) -> list[Target]:
-        """Look at the next `count` targets that have jobs put aside, in turn; which those were."""
+        """Advance the search for each queue's oldest parked job by `count` targets, and return those targets."""
         if self._left_in_round <= 0:
             self._left_in_round = len(self._parked)
         targets = list(islice(self._parked, count))
@@ -558,17 +589,17 @@ class CallbackTargets:
             self._oldest, self._next_oldest = self._next_oldest, {}
         return targets
 
-    # Once a second.
+    # Periodic maintenance.
 
     def sweep(self) -> None:
-        """Look again at those for whom jobs wait, whatever was missed, so many in turn; forget who was not called for long."""
+        """Recheck some targets with parked jobs in case a wake-up was missed, and forget unused targets. Call this once a second."""
         self._returning.clear()
         self._answered.clear()
         for target in self._expected:
             target.returning = 0
         self._expected.clear()
         for target in self._find_oldest(SWEPT):
-            if target not in self._behind.get(target.line, ()):  # which are looked at in turn
+            if target not in self._behind.get(target.line, ()):  # `unpark` already visits the targets that are in line
                 self._touched[target] = None
         self._forget_unused()
 
@@ -578,7 +609,7 @@ class CallbackTargets:
             is_well = target.breaker.state is target.host.breaker.state is BreakerState.CLOSED
             is_old = target.called_at_ms <= now_ms - (KNOWN_MS if is_well else FAILED_KNOWN_MS)
             if target.in_flight or target.parked or not (is_old or (is_well and surplus > 0)):
-                self._known[target] = self._known.pop(target)  # behind the others
+                self._known[target] = self._known.pop(target)  # move it to the back
             else:
                 self._forget(target)
                 surplus -= 1

@@ -1,7 +1,7 @@
-"""Whether a target may be called, and how often at once: a window that follows its answers, and a breaker that opens while it fails.
+"""The circuit breaker of a callback target, with a concurrency window that grows with successes and shrinks with failures.
 
-Time comes in as an argument, in monotonic milliseconds. A call belongs to the epoch in which it began: how it ends says nothing about
-the target any more once the breaker has opened or closed since.
+Time is passed in, as monotonic milliseconds. Every change of state starts a new *epoch*. The outcome of a call that began in an earlier
+epoch is ignored, because it no longer says anything about the target.
 """
 
 from __future__ import annotations
@@ -10,15 +10,19 @@ from enum import IntEnum
 from typing import Final
 
 WINDOW_FIRST: Final = 10
-FAILURES_MAX: Final = 10  # in a row
-# How long it stays open: the first time, the second …; from the last on always that.
+FAILURES_MAX: Final = 10  # consecutive failures that open the breaker
+# How long the breaker stays open the first time, the second time, and so on. The last value repeats.
 OPEN_MS: Final = (1_000, 2_000, 4_000, 8_000, 15_000)
 RETRY_AFTER_MS_MAX: Final = 60_000
 FAILING_AFTER_MS: Final = 24 * 3_600_000
 
 
 class BreakerState(IntEnum):
-    """The later, the worse."""
+    """The state of a circuit breaker, from best to worst.
+
+    PROBING is the half-open state, which allows one call. FAILING follows a day of failures: calls are made again and their attempts count,
+    so that the jobs eventually finish.
+    """
 
     CLOSED = 0
     PROBING = 1
@@ -27,43 +31,43 @@ class BreakerState(IntEnum):
 
 
 class TargetHealth(IntEnum):
-    """What the end of a call says about its target."""
+    """What the outcome of a call shows about the health of its target."""
 
-    UNKNOWN = 0  # nothing: the target was not reached on purpose, or nobody heard how it ended
+    UNKNOWN = 0  # the call was deliberately not made, or its outcome was never reported
     SUCCESS = 1
-    ALIVE = 2  # it answers, and refuses
+    ALIVE = 2  # the target responded, but rejected the request
     FAILURE = 3
 
 
 class CircuitBreaker:
-    """Of one target. Each call begins with `begin` and ends with `end`."""
+    """Decides how many calls to one target may be in flight. Call `begin` before each call and `end` after it."""
 
     __slots__ = ("_down_since_ms", "_is_probed", "_open_count", "_retry_after", "epoch", "failures", "opens_at_ms", "state", "window")
 
     def __init__(self) -> None:
         self.epoch = 0
-        self._down_since_ms = -1  # the first failure since the target last answered
+        self._down_since_ms = -1  # the time of the first failure since the target last responded, or -1
         self._close()
 
     def _close(self) -> None:
         self._enter(BreakerState.CLOSED)
-        self.failures = 0  # in a row
-        self.opens_at_ms = -1  # while it is open: when it is probed
+        self.failures = 0  # consecutive
+        self.opens_at_ms = -1  # while open, the time at which a probe is allowed
         self._open_count = 0
-        self._retry_after: tuple[int, ...] = ()  # instants that the last `FAILURES_MAX` failures in a row named, -1: none
+        self._retry_after: tuple[int, ...] = ()  # the Retry-After times of the last `FAILURES_MAX` consecutive failures; -1 if absent
 
     def _enter(self, state: BreakerState) -> None:
         self.state = state
         self.epoch += 1
         self.window = WINDOW_FIRST
-        self._is_probed = False  # the one call of PROBING is under way
+        self._is_probed = False  # whether the single probe call is in flight
 
     def capacity(self, in_flight: int, now_ms: int) -> int:
-        """How many more calls may begin. An open breaker that has waited long enough is probed from now on."""
+        """Return how many more calls may begin. If the breaker has been open for long enough, this also moves it to its next state."""
         if self.state is BreakerState.OPEN:
             if now_ms < self.opens_at_ms:
                 return 0
-            # After a day jobs are not kept waiting any more: their attempts count, so that each ends.
+            # After a day of failures, stop holding jobs back. Their attempts count again, so that every job eventually finishes.
             is_over = now_ms - self._down_since_ms >= FAILING_AFTER_MS
             self._enter(BreakerState.FAILING if is_over else BreakerState.PROBING)
         if self.state is BreakerState.PROBING:
@@ -71,12 +75,12 @@ class CircuitBreaker:
         return max(self.window - in_flight, 0)
 
     def begin(self) -> int:
-        """A call begins, of which `end` is to be told with the epoch returned."""
+        """Note that a call begins, and return the epoch to pass to `end`."""
         self._is_probed = self.state is BreakerState.PROBING
         return self.epoch
 
     def end(self, epoch: int, endpoint: TargetHealth, now_ms: int, retry_after_ms: int = -1) -> bool:
-        """A call ended; False where its attempt is not to count, for it was a probe that failed."""
+        """Record a call's outcome. Return False if it was a failed probe, whose attempt does not count against the job."""
         if epoch != self.epoch:
             return True
         if self.state is BreakerState.PROBING:
@@ -93,7 +97,7 @@ class CircuitBreaker:
 
     def _end_probe(self, endpoint: TargetHealth, now_ms: int, retry_after_ms: int) -> bool:
         if endpoint is TargetHealth.UNKNOWN:
-            self._is_probed = False  # the next one tells
+            self._is_probed = False  # allow another probe
         elif endpoint is TargetHealth.FAILURE:
             self.failures += 1
             self._note_retry_after(now_ms, retry_after_ms)
@@ -126,6 +130,6 @@ class CircuitBreaker:
         self.opens_at_ms = max(now_ms + pause_ms, *self._retry_after)
 
     def reset(self) -> None:
-        """Closed, from the first window on: somebody knows that the target is well."""
+        """Close the breaker and restore the initial window, because the target is known to be healthy."""
         self._down_since_ms = -1
         self._close()

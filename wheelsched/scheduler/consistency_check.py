@@ -1,8 +1,8 @@
-"""A slow sweep that compares the rows at or under the watermark with memory, and repairs what is missing. Its count must stay zero.
+"""A slow background sweep that compares the rows at or below the watermark with memory, and repairs what is missing.
 
-Ready queues hand out in order of (fire_at, serial), so a QUEUED row that sorts before the head of its ready queue, and is neither
-reserved nor on disk alone, can only have been forgotten, and so can one on disk alone that no refill is going to read. Leases, retries
-and held jobs are in tables that can be asked.
+Every repair indicates a bug, so the repair count must stay zero. Ready queues hand out jobs in order of (fire_at, serial). So a QUEUED job
+has been lost if it sorts before the head of its ready queue and is neither reserved nor spilled, or if it is spilled and no refill will
+read it. Leases, retries and held jobs can be looked up directly.
 """
 
 from __future__ import annotations
@@ -33,13 +33,15 @@ from wheelsched.store.scan_bounds import ScanBounds
 SLICE_ROWS = 200
 # The sweep pauses between slices so that it takes a few percent of a core at most.
 PAUSE_S = 0.05
-# What became due this recently may still be on its way from the wheel through the log.
+# A job that became due this recently may still be waiting for its `Fire` to be applied.
 GRACE_MS = 5_000
 
 log = structlog.get_logger()
 
 
 class ConsistencyCheck:
+    """Periodically checks that every due or running job on disk is also in the leader's memory."""
+
     def __init__(
         self,
         store: Store,
@@ -59,7 +61,7 @@ class ConsistencyCheck:
         repair: Callable[[int, JobState], None],
         yield_to_due_jobs: Callable[[], Awaitable[None]],
     ) -> None:
-        """`repair(group, state)` puts a job back that memory had lost."""
+        """Create the check. It calls `repair(group, state)` for each job that is missing from memory."""
         self._store = store
         self._heads = heads
         self._replicas = replicas
@@ -84,7 +86,7 @@ class ConsistencyCheck:
                 await self.sweep(pause_s=PAUSE_S)
 
     async def sweep(self, *, pause_s: float = 0.0) -> int:
-        """One pass over all groups and lanes; returns how many repairs it made."""
+        """Check all led groups and lanes once, and return the number of repairs."""
         repairs = 0
         for lane in (Lane.PRECISE, Lane.FLEXIBLE):
             for group in list(self._led):
@@ -97,7 +99,7 @@ class ConsistencyCheck:
         prefix = keys.job_range(group, lane, 0)[:3]
         start = self._heads.lower_bound(keys.JOBS, prefix)
         repairs = 0
-        # A group that was lost and won again during the sweep is not in memory before it has been read anew.
+        # Stop if the loader is behind: a group that was lost and regained during the sweep is not in memory until it is reloaded.
         while group in self._led and not self._loader.is_behind:
             end = keys.job_range(group, lane, max(self._settled_ms(group), 0))
             rows = self._store.scan(keys.JOBS, start, end, SLICE_ROWS)
@@ -107,14 +109,15 @@ class ConsistencyCheck:
             start = rows[-1][0] + b"\0"
             await asyncio.sleep(pause_s)
             await self._yield_to_due_jobs()
-        return repairs  # led no more, or being read
+        return repairs  # the group was lost, or is being reloaded
 
     def _settled_ms(self, group: int) -> int:
-        # The grace is counted from the hand: the watermark of a group that has nothing to fire stands still.
+        """Return the time before which every due job must have reached its ready queue."""
+        # The grace period is measured from the wheel's hand, because the watermark of an idle group does not advance.
         return min(self._replicas.watermark_ms(group) + 1, self._timers.hand_ms - GRACE_MS)
 
     def _check(self, group: int, lane: int, job_ids: Sequence[bytes]) -> int:
-        """Compare and repair in one turn, so that nothing moves in between."""
+        """Check and repair a slice of jobs without awaiting, so that no job changes in between. Return the number of repairs."""
         rows = self._store.multiget(keys.STATE, [keys.state_key(group, job_id) for job_id in job_ids])
         missing = [state for row in rows if row is not None and self._is_missing(group, state := decode_state(row))]
         for state in missing:
@@ -132,9 +135,9 @@ class ConsistencyCheck:
             return due_at_ms(state) < self._settled_ms(group) and self._was_passed_over(state)
         is_buffered = state.run is not None and state.run.phase == Phase.BUFFERED
         if state.held and (is_buffered or is_running_flow(state) or state.job_id in self._occurrences):
-            return False  # no instant is waited for, or its turn comes
+            return False  # it needs no timer, or `Occurrences` is already handling it
         if self._settled_ms(group) <= due_at_ms(state) <= self._timers.hand_ms:
-            return False  # swept, and on its way through the log
+            return False  # swept, and its `Fire` is in flight
         return self._timers.details_of(group, state.serial) is None
 
     def _was_passed_over(self, state: JobState) -> bool:

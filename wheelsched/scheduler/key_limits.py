@@ -1,8 +1,8 @@
-"""`max_concurrency_per_key`: the cap of one job key, and what keeps a key's backlog out of the ready queues.
+"""Enforces `max_concurrency_per_key`, and keeps the backlog of a large job key out of the ready queues.
 
 The key's index (`model/job_keys.py`) says how many of its jobs are leased and which are next. So a key's limit and order hold from the
-moment that a node leads its group, and parking a job just drops its ready record: `KeyCap.unpark` makes new records from the index.
-A job may then have two records, and the second is stale by the time that it is taken.
+moment that a node leads its group, and parking a job just drops its ready record: `KeyCap.unpark` makes new records from the index. A job
+may then have two records, and the second is stale by the time that it is taken.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LARGE_KEY_JOBS: Final = 256
 UNPARKED_MAX: Final = 128
 # Retries are indexed by the time of their next attempt. The order of `fire_at` holds among this many due ones of a key and priority.
 RETRIES_COMPARED: Final = 256
-# How many records of a batch are sampled for large keys, and how many are sorted in one turn of the loop.
+# How many records of a batch are sampled for large keys, and how many are sorted in one loop iteration.
 _SAMPLES_MAX, _SORTED_AT_ONCE = 4, 128
 
 
@@ -59,11 +59,12 @@ class KeyReader:
         return job_keys.decode_key_row(self._store.get(keys.SCHEDULES, job_keys.key_row_key(group, digest)))
 
     def queued(self, group: int, digest: bytes, row: KeyRow, priority: int, count: int) -> list[bytes]:
-        """Return the places of the first `count` QUEUED jobs of a key and priority, by `fire_at` and creation."""
+        """Return the sort keys of the first `count` QUEUED jobs of a job key and priority, in order of `fire_at` and creation."""
         retries = self._due(group, digest, row, RETRIES + priority, max(RETRIES_COMPARED, count))
         return sorted(self._due(group, digest, row, FRESH + priority, count) + retries)[:count]
 
     def claimable(self, group: int, sort_keys: list[bytes]) -> list[JobState]:
+        """Return the states of the jobs with these sort keys, leaving out any that the loader has yet to reach."""
         rows = self._store.multiget(keys.STATE, [keys.state_key(group, keys.parse_place(sort_key)[2]) for sort_key in sort_keys])
         return [state for row in rows if row is not None and not self._will_read(group, state := decode_state(row))]
 
@@ -79,7 +80,7 @@ class KeyReader:
 
 
 class KeyCap(Cap):
-    """The cap of one job key. With a limit, it also lets jobs through only in the key's order."""
+    """The cap of one job key. If it has a limit, it also admits jobs only in the key's order."""
 
     __slots__ = ("_digest", "_has_parked", "_queue", "_reader", "_reserved_ids", "unparked")
 
@@ -149,7 +150,7 @@ class KeyCap(Cap):
         return [sort_key for sort_key in sort_keys if keys.parse_place(sort_key)[2] not in self._reserved_ids][:count]
 
     def _unpark(self, count_max: int) -> bool:
-        """Give the next jobs of each priority a ready record, as many as there is room for. Return whether any got one."""
+        """Give the next jobs of each priority a ready record, as far as capacity allows. Return whether any job got one."""
         count = min(self.capacity(), count_max)
         if count <= 0:
             return False
@@ -168,6 +169,8 @@ class KeyCap(Cap):
 
 
 class _Unsorted(NamedTuple):
+    """Records that were kept out of a ready queue because they may belong to a large key."""
+
     queue: QueueState
     group: int
     lane: int
@@ -192,13 +195,13 @@ class LargeKeys:
         self.changed: dict[Cap, None] = {}  # caps that `unpark_changed` has to look at
 
     def on_change(self, state: JobState) -> None:
-        """Note that a job with a key has changed, which may have freed room or made another job the next."""
+        """Note that a job with a key has changed, which may have freed capacity or made another job the next in order."""
         if isinstance(cap := self._caps.get(state), KeyCap):
             cap.unparked.discard(state.job_id)
             self.changed[cap] = None
 
     def parks(self, queue: QueueState, state: JobState) -> bool:
-        """Park a QUEUED job if its key is large, and return whether it was parked. Call `unpark_changed` before the turn ends."""
+        """Park a QUEUED job if its key is large, and return whether it was parked. Call `unpark_changed` before the next await."""
         if queue.settings.max_concurrency_per_key < 0 or not state.job_key:
             return False
         cap = self._caps.get(state)
@@ -213,11 +216,15 @@ class LargeKeys:
         return True
 
     def unpark_changed(self) -> list[QueueState]:
+        """Unpark jobs of the keys that have changed, and return the queues that received any."""
         caps, self.changed = self.changed, {}
         return [queue for cap in caps for queue in self._caps.unpark(cap)]
 
     def without_large_keys(self, queue: QueueState, lane: int, ready_index: int, records: bytes) -> bytes:
-        """Return the records that may enter a ready queue now, and set the others aside. Call `unpark_changed` before the turn ends."""
+        """Return the records that may enter a ready queue now, and keep the others for `sort_slice`.
+
+        Call `unpark_changed` before the next await.
+        """
         for _ in range(_SAMPLES_MAX):
             middle = len(records) // TIMER_BYTES // 2 * TIMER_BYTES
             sample = self._states(lane, records[middle : middle + TIMER_BYTES])
@@ -251,7 +258,7 @@ class LargeKeys:
         self._unsorted = deque(batch for batch in self._unsorted if group not in (None, batch.group))
 
     def _states(self, lane: int, records: bytes) -> list[JobState]:
-        """Return the states of the jobs whose records are still current. The book is not filled with jobs that may wait for hours."""
+        """Return the states of the jobs whose records are not stale. They are not added to the job cache, since they may wait for hours."""
         versions, states, seeks = set(), [], []
         for fire_at_ms, serial, version, _ in TIMER.iter_unpack(records):
             versions.add((serial, version))

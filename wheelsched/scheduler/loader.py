@@ -1,8 +1,8 @@
-"""From disk into memory: timers shortly before the horizon reaches them, and everything due after a start or a clock step.
+"""Loads jobs from disk into memory: timers as they come within the horizon, and everything already due after a start or a clock step.
 
-Each row is read once, by range, in slices, so that no turn takes more than a few milliseconds. The mark moves before the range is
-read, and what is left of the range is noted: a job that changes during the scan is the scan's where that has yet to come to its row
-(`will_read`), else its effect's. So it is in memory exactly once, and a scan that was cut short goes on where it stopped.
+Each row is read once, by range scans in slices of a few milliseconds. A group's *mark* (`Timers.loaded_ms`) moves before the range up to it
+is read, and the unread part of the range is recorded. If a job changes during a scan, the scan loads it if it has not reached the row yet
+(`will_read`); otherwise the command's effect does. So each job enters memory exactly once, and an interrupted scan can resume.
 """
 
 from __future__ import annotations
@@ -38,22 +38,29 @@ from wheelsched.store import Rows, Store
 from wheelsched.store.scan_bounds import ScanBounds
 
 SLICE_ROWS = 500
-# Rows carry payloads: with large ones a slice is fewer rows, so that no turn reads much more than this.
+# Rows include payloads, so a slice has fewer rows if they are large. One slice reads about this many bytes at most.
 SLICE_BYTES = 2 * 1024 * 1024
 SLICE_ROWS_MIN = 8
-# Of the horizon, read at least this far ahead whatever the memory: less would make timers late.
+# The loader reads at least this far ahead even when there are too many timers, because less would make jobs late.
 AHEAD_MS_MIN = 10_000
 # Above this many timers the loader reads less far ahead (24 bytes each).
 TIMERS_MAX = 8_000_000
 RECHECK_MS = 1_000
 
-Range = tuple[bytes, bytes]  # keys of a group and lane still to be read: start <= key < end
-Mark = tuple[int, int]  # (fire_at ms, serial): where a ready queue's records go on, on disk
+Range = tuple[bytes, bytes]  # the unread keys of a group and lane: start <= key < end
+Mark = tuple[int, int]  # (fire_at ms, serial): where the spilled part of a ready queue begins
 
 
 class TimerLoader:
-    """Keeps the wheels of the groups in `led` filled up to the horizon. `on_ready(group, lane, packed records)` takes what is found due;
-    `on_rebuilt(group)` is told when all that has fired is in memory, every lease among it."""
+    """Keeps the timing wheels of the led groups filled up to the horizon, and rebuilds a group's state when this node becomes its leader.
+
+    Args:
+        on_ready: Called with (group, lane, packed records) of jobs that are already due.
+        on_rebuilt: Called with a group once all its due and running jobs, and so all its leases, are in memory.
+        on_timers: Called after timers were added.
+        on_callback: Called for each callback job that is read.
+        parks: Parks a QUEUED job if its job key is large, and returns whether it did.
+    """
 
     def __init__(
         self,
@@ -77,7 +84,7 @@ class TimerLoader:
         self._store = store
         self._heads = heads
         self._job_cache = job_cache
-        self._is_running = False  # a start does not wait for the book
+        self._is_running = False  # the job cache is filled only once this is set, to keep start-up fast
         self._clock = clock
         self._timers = timers
         self._queues = queues
@@ -88,20 +95,22 @@ class TimerLoader:
         self._on_ready = on_ready
         self._on_rebuilt = on_rebuilt
         self._on_timers = on_timers
-        self._on_callback = on_callback  # told of each that is read
-        self._parks = parks  # whether a QUEUED job waits behind its key's cap, and so gets no record
+        self._on_callback = on_callback  # called for each callback job that is read
+        self._parks = parks  # a job that this parks gets no ready record
         self._lock = asyncio.Lock()
-        self._behind: dict[tuple[int, int], Range] = {}  # by (lane, group): left to `rebuild_lane`
-        self._ahead: dict[tuple[int, int], Range] = {}  # by (lane, group): left to `load_ahead`
+        self._behind: dict[tuple[int, int], Range] = {}  # by (lane, group): unread rows at or below the watermark
+        self._ahead: dict[tuple[int, int], Range] = {}  # by (lane, group): unread rows above the watermark
         self._slice_rows = SLICE_ROWS
-        self._has_new_group = False  # its marks have to move before `run` reads on
+        self._has_new_group = False  # tells `run` to move a new group's marks before reading further
         self._slice_count = 0
         self._last_slice: dict[tuple[int, int], int] = {}  # by (lane, group): `_slice_count` when `run` last read from it
         self.wakeup = Wakeup(clock)
 
     def start(self, group: int) -> None:
-        """Nothing of the group is in memory: all rows are to be read, those at or under its watermark by `rebuild_lane`, the others by
-        `load_ahead`."""
+        """Schedule the loading of a group that has nothing in memory.
+
+        `rebuild_lane` reads the rows at or below the group's watermark, and `load_ahead` reads the later ones.
+        """
         for lane in (Lane.PRECISE, Lane.FLEXIBLE):
             self._ahead.pop((lane, group), None)
             above_ms = self._watermark_ms(group) + 1
@@ -112,27 +121,27 @@ class TimerLoader:
         self.wakeup.wake()
 
     def end(self, group: int) -> None:
-        """The group is led no more."""
+        """Stop loading a group that this node no longer leads."""
         for lane in (Lane.PRECISE, Lane.FLEXIBLE):
             self._ahead.pop((lane, group), None)
             self._behind.pop((lane, group), None)
 
     @property
     def is_behind(self) -> bool:
-        """Something that has fired is on disk alone, and will be read."""
+        """Whether any group has rows at or below its watermark that have not been read yet."""
         return bool(self._behind)
 
     def is_rebuilding(self, group: int) -> bool:
-        """The same of one group."""
+        """Return whether a group has rows at or below its watermark that have not been read yet."""
         return bool(self._behind) and ((Lane.PRECISE, group) in self._behind or (Lane.FLEXIBLE, group) in self._behind)
 
     @property
     def is_reading(self) -> bool:
-        """Whether any row is still to be read."""
+        """Whether any scan is unfinished, above or below a watermark."""
         return bool(self._behind or self._ahead)
 
     def will_read(self, group: int, state: JobState) -> bool:
-        """Whether a scan has yet to come to the row of this job, so that memory must not learn of it before. O(1)."""
+        """Return whether a scan has yet to reach this job's row. If so, the caller must not add the job to memory. This is O(1)."""
         if not self._behind and not self._ahead:
             return False
         key = job_key_of(group, state)
@@ -150,10 +159,10 @@ class TimerLoader:
                 self._move_mark(group, lane, watermark_ms + 1)
                 self.wakeup.wake()
 
-    # Ahead of time: rows above the watermark.
+    # Loading ahead: rows above the watermark.
 
     async def load_ahead(self) -> None:
-        """Bring every group and lane up to the horizon; precise lanes first."""
+        """Load the timers of every led group up to the horizon, precise lanes first."""
         async with self._lock:
             for lane in (Lane.PRECISE, Lane.FLEXIBLE):
                 for group in list(self._led):
@@ -161,7 +170,7 @@ class TimerLoader:
 
     async def _load_group(self, group: int, lane: int) -> None:
         if group not in self._led:
-            return  # lost while others were read
+            return  # leadership was lost while other groups were being read
         self._move_mark(group, lane, self._clock.wall_ms() + self._reach_ms())
         while (lane, group) in self._ahead:
             self._load_slice(group, lane)
@@ -169,6 +178,7 @@ class TimerLoader:
                 await asyncio.sleep(0)
 
     def _move_mark(self, group: int, lane: int, until_ms: int) -> None:
+        """Advance the mark of a group and lane to `until_ms`, and extend the range that is left to read."""
         marks = self._timers.loaded_ms[lane]
         if until_ms > marks[group]:
             start, _ = self._ahead.get((lane, group), (keys.job_range(group, lane, marks[group]), b""))
@@ -179,12 +189,14 @@ class TimerLoader:
         if rows := self._next_slice(self._ahead, group, lane):
             self._add_timers(group, lane, rows)
             if lane == Lane.PRECISE and self._is_running and self._job_cache.free_bytes > 0:
-                self._job_cache.add_rows(self._store, rows)  # now there is time for it, at their instant there is none
+                self._job_cache.add_rows(self._store, rows)  # cache the jobs now, because there is no time to read them when they fall due
             self._on_timers()
 
     def _next_slice(self, ranges: dict[tuple[int, int], Range], group: int, lane: int) -> Rows:
-        """Read on in the range of a group and lane. The caller takes the rows into memory in the same turn: nothing may change
-        between that and the range's new start."""
+        """Read the next slice of a group's and lane's unread range, and advance the range.
+
+        The caller must add the rows to memory without awaiting, because `will_read` already treats them as loaded.
+        """
         left = ranges.get((lane, group))
         if left is None:
             return []
@@ -200,7 +212,7 @@ class TimerLoader:
         return rows
 
     def _reach_ms(self) -> int:
-        """How far ahead to read; halved and halved again while the wheels are full."""
+        """Return how far ahead to load: the horizon, halved repeatedly while there are more than `TIMERS_MAX` timers."""
         reach, count = self._horizon_ms, len(self._timers)
         while count > TIMERS_MAX and reach > AHEAD_MS_MIN:
             reach, count = reach // 2, count // 2
@@ -231,7 +243,7 @@ class TimerLoader:
         return None if row is None else decode_state(row)
 
     def next_row_ms(self) -> int | None:
-        """The first `fire_at` at or beyond the loaded marks: where a virtual clock has to stop for the loader."""
+        """Return the earliest `fire_at` that has not been loaded yet, or None. A virtual clock has to stop there."""
         found = []
         for lane in (Lane.PRECISE, Lane.FLEXIBLE):
             for group in self._led:
@@ -244,7 +256,7 @@ class TimerLoader:
     async def run(self) -> None:
         self._is_running = True
         while True:
-            # A third of the horizon ahead of need; a short horizon is looked after more often.
+            # Move the marks at least three times per horizon, so that timers are loaded well before they are due.
             again_ms = self._clock.mono_ms() + min(RECHECK_MS, self._horizon_ms // 3 + 1)
             until_ms = self._clock.wall_ms() + self._reach_ms()
             for lane in (Lane.PRECISE, Lane.FLEXIBLE):
@@ -277,10 +289,10 @@ class TimerLoader:
         self._load_slice(group, lane)
         return key in self._behind or key in self._ahead
 
-    # After a start or a clock step: rows at or under the watermark.
+    # Rebuilding after a start or a clock step: rows at or below the watermark.
 
     async def rebuild_lane(self, lane: int) -> None:
-        """Read the unfinished rows of a lane that have fired: ready, retrying, running or held, as their state rows say."""
+        """Load a lane's unfinished jobs at or below the watermarks, as ready, retrying, running or held according to their states."""
         async with self._lock:
             for group in list(self._led):
                 await self._rebuild_group(group, lane)
@@ -322,8 +334,11 @@ class TimerLoader:
         self._on_ready(group, lane, pack(ready))
 
     def find_lease(self, group: int, job_id: bytes) -> Lease | None:
-        """The lease of a running attempt whose row is still to be read; None where there is none. Its worker is alive, or somebody asks
-        on its behalf: told that there is no lease, it would drop its work, which nobody else may take up before the lease is over."""
+        """Load and return the lease of a running job that the rebuild has not reached yet. Return None if there is no such job.
+
+        Its worker may send a heartbeat during the rebuild. If it were told that the lease is gone, it would abandon work that no other
+        worker may take over until the lease expires.
+        """
         if not self.is_rebuilding(group):
             return None
         state = self._state(group, job_id)
@@ -332,11 +347,13 @@ class TimerLoader:
         self._leases.grant(state, is_claim=False)
         return self._leases.get(job_id)
 
-    # Spilled ready queues: read again from the queue's own range of `index`.
+    # Refilling spilled ready queues from the queue's index rows.
 
     def refill(self, queue: QueueState, lane: int, ready_index: int, mark: Mark, rows_max: int) -> tuple[bytes, Mark | None]:
-        """Ready records of one queue and shelf from the mark on, and the mark to go on from; None when everything up to the
-        watermarks has been read."""
+        """Read about `rows_max` index rows from `mark` on, and return the records that belong in one ready queue.
+
+        Also return the mark to continue from, or None if everything up to the watermarks has been read.
+        """
         found: list[tuple[Mark, int]] = []
         complete_below: Mark | None = None
         of_group_max = rows_max // max(len(self._led), 1) + 8
@@ -349,7 +366,8 @@ class TimerLoader:
             if reached is not None:
                 complete_below = reached if complete_below is None else min(complete_below, reached)
         if complete_below is not None:
-            # Other groups may hold jobs between their last row read and this mark: leave what lies beyond it for the next time.
+            # Records beyond the lowest mark that any group reached must wait for the next refill, because that group may have earlier jobs
+            # that are still unread.
             found = [item for item in found if item[0] < complete_below]
         flags = timer_flags(queue.number, ready_index % CALLBACK_INDEX_BASE, KIND_JOB, ready_index >= CALLBACK_INDEX_BASE)
         return b"".join(TIMER.pack(at_ms, low, version, flags) for (at_ms, low), version in sorted(found)), complete_below

@@ -1,7 +1,7 @@
-"""Occurrences of schedules that have come: decided a slice at a time, each with its successor in the same command.
+"""Processes the due occurrences of schedules, a slice at a time. One command decides an occurrence and creates its successor.
 
-Plain jobs fire by the watermark, a hundred thousand for one row. An occurrence costs some ten rows, so however many are due, a
-slice of them takes its turn beside everything else and none waits behind all of them.
+A hundred thousand plain jobs can fire by moving one watermark, but each occurrence writes about ten rows. So occurrences are handled in
+small slices between other work, and no job has to wait behind all of them.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ from wheelsched.scheduler.wakeup import Wakeup
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 
-# Rows of so many are read, decided and proposed at once, about 7 ms of the loop: a plain job that falls due meanwhile waits for two or
-# three of these. Larger ones decide little faster.
+# This many occurrences are read, decided and proposed together, which takes about 7 ms. A plain job that falls due meanwhile waits for two
+# or three slices. Larger slices are only slightly faster.
 SLICE: Final = 48
-# After a start, workers get this long to report what ended meanwhile, before an overlap with it is decided.
+# After this node becomes leader, workers get this long to report runs that have ended, before an overlap policy is applied to those runs.
 REPORT_MS: Final = 2_000
 TRIES_MAX: Final = 20
-# What could not be decided rests for so long: an upgrade of the time-zone data takes some seconds.
+# An occurrence that could not be decided is retried after this long. An upgrade of the time-zone data takes a few seconds.
 RETRY_DELAY_MS: Final = 10_000
 IDLE_MS: Final = 1_000
-# Firing that stood still for longer was an outage: what was due meanwhile is missed, not late.
+# A pause in firing longer than this is an outage: occurrences that fell due during it count as missed, not late.
 OUTAGE_MS: Final = 30_000
 
 _NEXT = int(Phase.NEXT)
@@ -50,6 +50,8 @@ log = structlog.get_logger()
 
 @dataclass(slots=True)
 class _Waiting:
+    """A due occurrence that has not been decided yet."""
+
     group: int
     details: TimerDetails
     tries: int = 0
@@ -57,7 +59,7 @@ class _Waiting:
 
 
 class Occurrences:
-    """Decides the waiting occurrences of this node's groups when they have come."""
+    """The loop that decides what to do about each due occurrence in the led groups (run or skip it), and proposes that."""
 
     def __init__(
         self,
@@ -70,7 +72,7 @@ class Occurrences:
         group_of_schedule: Callable[[str, str], int],
         is_automatic: bool,
     ) -> None:
-        """`by_itself` False: nothing is decided but in `turn` and `decide_now`; time stands still between the steps of a test."""
+        """Create the loop. If `is_automatic` is False, as under a virtual clock, only `run_once` and `decide_now` decide anything."""
         self._store = store
         self._replicas = replicas
         self._clock = clock
@@ -78,20 +80,20 @@ class Occurrences:
         self._timetable = timetable
         self._group_of_schedule = group_of_schedule
         self._is_automatic = is_automatic
-        # Swept and not yet looked at: (group, packed records); a hundred thousand come in a few sweeps.
+        # (group, packed records) that were swept but not examined yet. A few sweeps may deliver a hundred thousand records.
         self._swept: deque[tuple[int, bytes]] = deque()
         self._retries: deque[_Waiting] = deque()
-        self._delayed: deque[tuple[int, _Waiting]] = deque()  # (mono ms when it is tried again, what could not be decided)
-        self._named: set[bytes] = set()  # job ids of all these but the swept, and of what is under way
+        self._delayed: deque[tuple[int, _Waiting]] = deque()  # (monotonic time of the retry, occurrence)
+        self._named: set[bytes] = set()  # job ids of the occurrences that are in flight or awaiting a retry
         self._wakeup = Wakeup(clock)
         self._lock = asyncio.Lock()
         self._inflight: InflightProposals[list[_Waiting]] = InflightProposals(replicas, on_late=self._wakeup.wake)
         self.on_hold = False
         self._began_mono_ms = 0
-        self._began_ms: dict[int, int] = {}  # by group: what was due before was missed
+        self._began_ms: dict[int, int] = {}  # by group: when firing began; earlier occurrences were missed
 
     def begin(self, group: int) -> None:
-        """Firing of a group begins."""
+        """Record that firing starts now for a group, and resume its pending cancellations."""
         self._began_ms[group] = self._clock.wall_ms()
         self._began_mono_ms = self._clock.mono_ms()
         if not self.on_hold:
@@ -105,12 +107,12 @@ class Occurrences:
                 self._replicas.propose_many(cancels, own=True)
 
     def begin_again(self) -> None:
-        """Firing goes on after it stood still."""
+        """Restart firing for all groups after an outage, so that occurrences that fell due during it count as missed."""
         for group in self._began_ms:
             self.begin(group)
 
     def end(self, group: int) -> None:
-        """The group is led no more."""
+        """Drop the pending occurrences of a group that this node no longer leads."""
         del self._began_ms[group]
         self._swept = deque(part for part in self._swept if part[0] != group)
         for item in [*self._retries, *(item for _, item in self._delayed)]:
@@ -121,7 +123,7 @@ class Occurrences:
         self._named.difference_update(item.details.job_id for item in self._inflight.forget(group) or ())
 
     def step_back(self, now_ms: int) -> None:
-        """The wall clock was set back; the timers are loaded anew."""
+        """Drop all pending occurrences, because the wall clock was set back and the timers will be reloaded."""
         for group, began_ms in self._began_ms.items():
             self._began_ms[group] = min(began_ms, now_ms)
         self._swept.clear()
@@ -130,12 +132,12 @@ class Occurrences:
         self._named.clear()
 
     def add(self, group: int, records: bytes) -> None:
-        """Packed records of occurrences whose time has come."""
+        """Queue the packed records of due occurrences for a decision."""
         self._swept.append((group, records))
         self._wakeup.wake()
 
     def __contains__(self, job_id: bytes) -> bool:
-        """Whether it is under way. One that was swept only is among the timers still."""
+        """Return whether an occurrence is in flight or awaiting a retry. One that has only been swept is still listed in `Timers`."""
         return job_id in self._named
 
     def __len__(self) -> int:
@@ -147,11 +149,11 @@ class Occurrences:
             if self._is_automatic:
                 while self._waits and not self.on_hold:
                     if not await self._slice(PATIENCE_S):
-                        break  # until one of those groups has answered
+                        break  # only groups with a proposal in flight are left; a reply wakes the loop
                     await asyncio.sleep(0)
 
     async def run_once(self) -> bool:
-        """Decide a slice; False where nothing waits."""
+        """Decide one slice of occurrences. Return False if none is pending or the cluster is on hold."""
         if not self._waits or self.on_hold:
             return False
         await self._slice(None)
@@ -166,7 +168,7 @@ class Occurrences:
         return bool(self._delayed) and self._delayed[0][0] <= self._clock.mono_ms()
 
     async def decide_now(self, tenant: str, name: str) -> None:
-        """Decide a schedule's waiting occurrence if it has come, before something else is done to the schedule."""
+        """Decide a schedule's next occurrence if it is due. Call this before changing the schedule."""
         group = self._group_of_schedule(tenant, name)
         for _ in range(TRIES_MAX):
             found = self._timetable.read(group, tenant, name)
@@ -184,7 +186,10 @@ class Occurrences:
             await self._replicas.propose_many(((group, command),), own=True).future
 
     async def _slice(self, patience_s: float | None) -> bool:
-        """Decide what can be decided now; False where everything that waits is of groups that have not answered yet."""
+        """Decide the next slice.
+
+        Return False if nothing could be taken, as when all pending occurrences are in groups with a proposal in flight.
+        """
         async with self._lock:
             self._settle()
             batch = self._take()
@@ -196,7 +201,10 @@ class Occurrences:
             return bool(batch)
 
     def _take(self) -> list[_Waiting]:
-        """The next slice. What is of a group that has not answered yet goes to the back, so that it is in nobody's way."""
+        """Remove and return the next slice.
+
+        Occurrences of groups with a proposal in flight move to the back, so that they block no others.
+        """
         while self._is_delay_over:
             self._retries.append(self._delayed.popleft()[1])
         batch: list[_Waiting] = []
@@ -237,8 +245,8 @@ class Occurrences:
             try:
                 decided = self._timetable.decide(definition, course, now_ms=now_ms, began_ms=began_ms, check=item.tries > 0)
             except Exception as error:
-                # Whatever it is, it is this schedule's alone: one that was accepted under newer time-zone data or grammar, a zone's file
-                # that an upgrade has just removed. It ended the node, and the next one that tried.
+                # An error here affects only this schedule, and must not stop the node, or each next leader in turn. For example, the
+                # schedule was accepted under newer time-zone data or grammar, or an upgrade has just removed its zone's file.
                 self._retry_later(item, definition.name, repr(error))
                 continue
             commands, items = proposed.setdefault(item.group, ([], []))
@@ -254,17 +262,20 @@ class Occurrences:
                 await asyncio.sleep(0.05)
 
     def _settle(self) -> None:
-        """What became of that which was decided."""
+        """Process the completed proposals, and retry the occurrences whose decisions were rejected as outdated."""
         for _, items, replies in self._inflight.take_completed():
             for index, item in enumerate(items):
                 if not isinstance(replies, Exception) and replies[index].refusal == OUTDATED:
                     self._again(item)
                 else:
-                    # Decided, or the group is led no more: then the next leader reads the row again.
+                    # Either it was decided, or leadership was lost and the next leader will load it again.
                     self._named.discard(item.details.job_id)
 
     def _read(self, batch: list[_Waiting]) -> list[tuple[_Waiting, Definition, Course]]:
-        """The schedules of what is still their next occurrence; the rest has moved on."""
+        """Return each occurrence with its schedule's definition and course.
+
+        Drop those that are no longer their schedule's next occurrence.
+        """
         batch = [item for item in batch if item.group in self._began_ms]
         states = self._store.multiget(keys.STATE, [keys.state_key(item.group, item.details.job_id) for item in batch])
         found: list[tuple[_Waiting, JobState, str]] = []
@@ -286,6 +297,7 @@ class Occurrences:
         return schedules
 
     def _must_wait_for_reports(self, definition: Definition, course: Course, began_ms: int) -> bool:
+        """Return whether an overlap decision should wait, because workers may not yet have told this new leader that runs have ended."""
         return (
             self._is_automatic
             and bool(course.runs)
@@ -303,7 +315,7 @@ class Occurrences:
             self._retry_later(item, "", "its schedule changed during every attempt")
 
     def _retry_later(self, item: _Waiting, schedule: str, error: str) -> None:
-        """Try it again in a while, and again; it is told of once."""
+        """Retry an occurrence after `RETRY_DELAY_MS`, without a limit on the retries. Only its first failure is logged."""
         if not item.was_delayed:
             log.error("occurrence_not_decided", schedule=schedule, queue=item.details.queue.name, error=error)
         item.tries, item.was_delayed = 1, True

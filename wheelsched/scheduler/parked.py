@@ -1,5 +1,4 @@
-"""Ready jobs that were looked at and may not start yet: put aside until what they wait for comes, so that nobody looks at them again and
-again."""
+"""Holds ready jobs that cannot start yet outside their ready queues, so that claims do not examine them again and again."""
 
 from __future__ import annotations
 
@@ -11,7 +10,7 @@ from wheelsched.scheduler.structures import without_partitions
 
 
 class ReadyQueueRef(NamedTuple):
-    """Where a ready record lies: see `QueueState.ready_queue`."""
+    """Identifies one ready queue; see `QueueState.ready_queue`."""
 
     queue: QueueState
     lane: int
@@ -19,7 +18,7 @@ class ReadyQueueRef(NamedTuple):
 
 
 class Parked(dict[ReadyQueueRef, bytearray]):
-    """Packed records by where they lay, in the order in which they were put aside; no place is kept empty."""
+    """The packed records of parked jobs, by the ready queue that they came from and in the order of parking. No value is ever empty."""
 
     @property
     def count(self) -> int:
@@ -29,7 +28,7 @@ class Parked(dict[ReadyQueueRef, bytearray]):
         self.setdefault(ref, bytearray()).extend(record)
 
     def unpark(self, ref: ReadyQueueRef, count: int) -> int:
-        """Let the first of a place return to it, `count` at most; how many that were."""
+        """Return up to `count` of the first records to their ready queue, and return how many there were."""
         records = self[ref]
         taken = bytes(records[: count * TIMER_BYTES])
         del records[: len(taken)]
@@ -39,18 +38,18 @@ class Parked(dict[ReadyQueueRef, bytearray]):
         return len(taken) // TIMER_BYTES
 
     def first(self, ref: ReadyQueueRef) -> tuple[int, int]:
-        """(fire_at, serial) of the first of a place."""
+        """Return (fire_at, serial) of the first record that was parked from a ready queue."""
         at_ms, serial, _, _ = TIMER.unpack_from(self[ref])
         return at_ms, serial
 
     def drop_first(self, ref: ReadyQueueRef) -> None:
-        """Its job has moved on."""
+        """Drop the first record that was parked from a ready queue, because it is stale."""
         del self[ref][:TIMER_BYTES]
         if not self[ref]:
             del self[ref]
 
     def forget_partitions(self, first: int, last: int) -> None:
-        """A group is led no more."""
+        """Drop the records in partitions `first` to `last`, whose group this node no longer leads."""
         for ref, records in list(self.items()):
             kept = without_partitions(bytes(records), first, last)
             if kept:

@@ -1,6 +1,6 @@
-"""What went on lately, of each queue and each tenant: for operators, in memory alone, and deciding nothing.
+"""Recent activity of each queue and tenant, for operators. It is kept only in memory, and no scheduling decision depends on it.
 
-A node keeps what happened in the groups that it led at the time; the whole is the sum over all nodes. Instants are wall ms.
+A node records what happened in the groups that it led at the time, so cluster totals are sums over all nodes. Times are wall milliseconds.
 """
 
 from __future__ import annotations
@@ -11,21 +11,22 @@ from itertools import repeat
 from typing import Final
 
 LATENESS_WINDOW_MS: Final = 300_000
-# Some 120 bytes each, and queues come in thousands: 4,096 would be half a megabyte of each. The p99 stands on ten of these.
+# A sample takes about 120 bytes and there may be thousands of queues, so 4,096 samples (half a megabyte per queue) would be too many. With
+# this size, ten samples lie above the p99.
 _LATENESS_SAMPLES_MAX: Final = 1_024
 STARTS_WINDOW_MS: Final = 60_000
 DEATHS_WINDOW_MS: Final = 900_000
 
 STEP_MS: Final = 10_000
 STEP_COUNT: Final = 360
-# The first two are how many there were, the others how many times it happened.
+# The first two series are gauges, and the others count events.
 SERIES: Final = ("ready", "running", "started", "failed", "dead")
 
 Quantiles = tuple[float, float]  # p50 and p99, seconds
 
 
 class LatenessSamples:
-    """How late the latest starts were."""
+    """A bounded sample of how late the most recent jobs started."""
 
     __slots__ = ("_samples",)
 
@@ -42,14 +43,14 @@ class LatenessSamples:
         samples.extend(repeat((started_at_ms, late_ms), count))
 
     def quantiles(self, now_ms: int) -> Quantiles | None:
-        """Of the last five minutes."""
+        """Return the p50 and p99 of lateness over the last five minutes, in seconds, or None if no job started."""
         from_ms = now_ms - LATENESS_WINDOW_MS
         recent = sorted([late for started, late in self._samples if started >= from_ms])
         return (recent[len(recent) // 2] / 1000, recent[len(recent) * 99 // 100] / 1000) if recent else None
 
 
 class MovingCount:
-    """How often something happened within a window that ends now, to a sixtieth of it."""
+    """Counts events in a sliding window, with a resolution of one sixtieth of the window."""
 
     __slots__ = ("_buckets", "_total", "_window_ms", "last_at_ms")
 
@@ -69,52 +70,55 @@ class MovingCount:
         self._total += count
 
     def read(self, now_ms: int) -> tuple[int, int]:
-        """(how often, when first); what is too old is forgotten on the way."""
+        """Return the number of events in the window and the time of the first, after dropping the buckets that have left the window."""
         buckets = self._buckets
         while buckets and buckets[0][1] <= now_ms - self._window_ms:
             self._total -= buckets.pop(0)[2]
         return self._total, buckets[0][0] if buckets else now_ms
 
     def peak(self, from_ms: int) -> int:
-        """The fuller of the last two buckets, since an instant: the very last may have just begun."""
+        """Return the larger count of the last two buckets that reach `from_ms`.
+
+        Two are compared because the last may have only just begun.
+        """
         return max((count for _, last_ms, count in self._buckets[-2:] if last_ms >= from_ms), default=0)
 
 
 class QueueStats:
-    """Of one queue. Instants are 0 for never."""
+    """The recent activity of one queue. A time of 0 means never."""
 
     __slots__ = ("deaths", "last_claim_at_ms", "last_dead_id", "last_error", "lateness", "no_capacity_at_ms", "starts")
 
     def __init__(self) -> None:
-        self.last_claim_at_ms = 0  # a worker asked, or stopped waiting
-        self.no_capacity_at_ms = 0  # this node's share of `max_concurrency` was found used up
+        self.last_claim_at_ms = 0  # when a worker last claimed or stopped waiting
+        self.no_capacity_at_ms = 0  # when this node's share of `max_concurrency` was last found exhausted
         self.lateness = LatenessSamples()
         self.starts = MovingCount(STARTS_WINDOW_MS)
         self.deaths = MovingCount(DEATHS_WINDOW_MS)
-        self.last_dead_id = b""  # until somebody has looked up its error
+        self.last_dead_id = b""  # the latest dead job, until its error has been read into `last_error`
         self.last_error = ""
 
 
 class HourlySeries:
-    """Of one tenant: `SERIES` in steps, 7 KB; and lateness by lane."""
+    """One tenant's `SERIES` over the last hour in ten-second steps (7 KB), and its lateness by lane."""
 
     def __init__(self) -> None:
         self.lateness = (LatenessSamples(), LatenessSamples())
         self._series = {name: array("I", [0]) * STEP_COUNT for name in SERIES}
-        self._step = 0  # of their last values
+        self._step = 0  # the step of each series' last element
 
     def add(self, name: str, at_ms: int, count: int = 1) -> None:
         self._move_to(at_ms // STEP_MS)
         self._series[name][-1] += count
 
     def fill(self, name: str, from_step: int, to_step: int, value: int) -> None:
-        """There were so many in all these steps, both included."""
+        """Set a gauge to `value` for the steps from `from_step` to `to_step` inclusive."""
         self._move_to(to_step)
         count = min(max(to_step - from_step + 1, 1), STEP_COUNT)
         self._series[name][-count:] = array("I", [value]) * count
 
     def read(self, step: int) -> list[list[int]]:
-        """Each of `SERIES`, ending with this step."""
+        """Return the values of each of `SERIES` for the hour that ends with `step`."""
         self._move_to(step)
         return [values.tolist() for values in self._series.values()]
 
@@ -123,6 +127,7 @@ class HourlySeries:
             count = min(step - self._step, STEP_COUNT)
             for values in self._series.values():
                 values[:] = values[count:] + array("I", [0]) * count
-        # A step behind is another node's clock, or an entry that was applied late; more, a clock that was set back.
+        # Ignore being one step behind, which comes from another node's clock or an entry that was applied late. Being further behind means
+        # that the clock was set back.
         if step != self._step - 1:
             self._step = step

@@ -175,7 +175,7 @@ class QueueState:
         # because they may be a whole day's worth.
         self._bucket: StrictBucket | None = None
         self._stale_tokens = 0
-        self.last_start_ms = last_start_ms  # see the constructor's arguments
+        self.last_start_ms = last_start_ms
         # In a cluster the limits are divided among the nodes. This node may use `allowance` of `max_concurrency`, and the rate tokens that
         # it was granted. A grant is valid only for the groups that the node led when it got it. Each change of those groups starts a new
         # `epoch`, and reservations from an earlier epoch are no longer claimed.

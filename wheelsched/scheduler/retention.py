@@ -1,7 +1,7 @@
-"""The end of history: finds finished jobs over their queue's retention and proposes `Purge` in slices.
+"""Finds finished jobs that have outlived their queue's retention, and proposes `Purge` commands for them in slices.
 
-Finished jobs lie in ranges, one a group, queue and status, and there may be millions of either. So nothing is looked at twice in vain:
-each look says when the next one can find something, and until then a queue costs nothing, however many have finished jobs.
+Finished jobs are stored in one key range per group, queue and status, and there may be millions of jobs or of ranges. To avoid useless
+scans, each scan works out the earliest time at which the next could find an expired job. Until then the queue costs nothing.
 """
 
 from __future__ import annotations
@@ -28,21 +28,24 @@ from wheelsched.scheduler.wakeup import Wakeup
 from wheelsched.store import Rows, Store
 
 SLICE_JOBS = 100
-# Of one range, read in vain in one sweep; the next one goes on behind them.
+# The most slices without an expired job that one sweep reads in a range. The next sweep continues after them.
 SLICES_MAX = 10
-# A job that ends long after its time comes to lie among older ones, which are not looked at for so long.
+# Rows are ordered by `fire_at`, so a job that finishes very late lands among rows that were already scanned. Those are scanned again after
+# the retention period or this long, whichever is longer.
 STRETCH_MS_MIN: Final = 3_600_000
-# Nobody waits for this. A group that does not answer for so long is left alone until it does.
+# How long to wait for a purge to be applied. Purging is not urgent, so a slower group is skipped until it responds.
 PATIENCE_S: Final = 1.0
 QUEUES_PER_ITERATION: Final = 1_000
 _NEVER_MS: Final = 1 << 62
-_LAST: Final = b"\xff" * 24  # a position behind all jobs of a range
+_LAST: Final = b"\xff" * 24  # a position after every job in a range
 _PURGED = sorted((*FINAL, Status.DISCARDED))
 
 
 class _Stretch(NamedTuple):
-    """Finished jobs that lie one behind the other in their range, up to a position: none of them is over before `look_at_ms`. So many of
-    them were seen."""
+    """A run of consecutive finished jobs in a range, ending at position `end`, none of which expires before `check_at_ms`.
+
+    `job_count` is how many jobs the scan saw in it.
+    """
 
     end: bytes
     check_at_ms: int
@@ -51,16 +54,16 @@ class _Stretch(NamedTuple):
 
 @dataclass(slots=True)
 class _NextScan:
-    """When a queue is to be looked at next, as long as its retention is this one."""
+    """When a queue should next be scanned. This is valid only while the queue's retention is still `retention_ms`."""
 
     retention_ms: int
     at_ms: int = 0
 
 
 class JobPurger:
-    """The finished jobs of all groups in `led`. `services/blobs/archive.py` writes them down first."""
+    """The loop that deletes expired finished jobs in the led groups. A subclass in `services/blobs/archive.py` archives them first."""
 
-    is_thorough = False  # `SLICES_MAX` does not count
+    is_thorough = False  # if True, a sweep ignores `SLICES_MAX`
 
     def __init__(
         self, queues: QueueRegistry, store: Store, replicas: MultiRaft, clock: Clock, *, led: Sequence[int], interval_s: float
@@ -73,18 +76,18 @@ class JobPurger:
         self.on_hold = False
         self._next_ms = 0
         self._next_scans: dict[QueueState, _NextScan] = {}
-        self._begun: set[int] = set()  # groups of which no queue has been looked at
-        self._stretches: dict[tuple[int, int, int], list[_Stretch]] = {}  # by (group, queue's number, status), from the beginning on
+        self._begun: set[int] = set()  # newly led groups, which have not been scanned yet
+        self._stretches: dict[tuple[int, int, int], list[_Stretch]] = {}  # by (group, queue number, status), in key order
         self._inflight: InflightProposals[None] = InflightProposals(replicas, on_late=lambda: None)
         self._lock = asyncio.Lock()
         self._wakeup = Wakeup(clock)
 
     def begin(self, group: int) -> None:
-        """The group is led from now on."""
+        """Include a newly led group in the next sweep, for all queues."""
         self._begun.add(group)
 
     def end(self, group: int) -> None:
-        """The group is led no more."""
+        """Drop the state of a group that this node no longer leads."""
         self._begun.discard(group)
         self._inflight.forget(group)
         self._forget(range_id for range_id in self._stretches if range_id[0] == group)
@@ -94,7 +97,7 @@ class JobPurger:
             self._stretches.pop(range_id, None)
 
     async def run_once(self) -> int:
-        """A whole sweep if it is time; returns how many jobs were removed."""
+        """Run a full sweep if one is due, and return how many jobs were removed."""
         async with self._lock:
             now_ms = self._clock.wall_ms()
             if self.on_hold or not self._is_time(now_ms):
@@ -109,22 +112,23 @@ class JobPurger:
         begun, self._begun = self._begun, set()
         removed = 0
         queues = list(self._queues)
-        if deleted := {queue.number for queue in self._next_scans.keys() - queues}:  # with their tenants
+        if deleted := {queue.number for queue in self._next_scans.keys() - queues}:  # queues deleted with their tenants
             self._next_scans = {queue: next_scan for queue, next_scan in self._next_scans.items() if queue.number not in deleted}
             self._forget(range_id for range_id in self._stretches if range_id[1] in deleted)
         for number, queue in enumerate(queues):
             if groups := self._groups_to_scan(queue, begun, now_ms):
                 removed += await self._scan_queue(queue, groups, now_ms)
             if groups or not number % QUEUES_PER_ITERATION:
-                await asyncio.sleep(0)  # some hundred seeks a queue: let others have their turn
+                await asyncio.sleep(0)  # a queue takes about a hundred seeks, so yield to the event loop
         return removed
 
     def _forget_looks(self) -> None:
-        """The next sweep looks at everything."""
+        """Make the next sweep scan everything again."""
         self._next_scans.clear()
         self._stretches.clear()
 
     def _groups_to_scan(self, queue: QueueState, begun: set[int], now_ms: int) -> list[int]:
+        """Return the groups in which to scan a queue: all led groups if its next scan is due, and otherwise only the newly led ones."""
         next_scan = self._next_scans.get(queue)
         retention_ms = queue.settings.retention_ms
         if next_scan is None:
@@ -134,16 +138,16 @@ class JobPurger:
             next_scan.retention_ms, next_scan.at_ms = retention_ms, 0
         if next_scan.at_ms > now_ms:
             return [group for group in self._led if group in begun]
-        # What ends from now on is over after that at the earliest, and the tombstone of a job that is discarded.
+        # Neither a job that finishes from now on, nor the tombstone of one that is discarded, can expire before this time.
         next_scan.at_ms = now_ms + min(retention_ms, KEEP_KEYED_MS)
         return list(self._led)
 
     async def _scan_queue(self, queue: QueueState, groups: Sequence[int], now_ms: int) -> int:
-        """Remove what is over, and note when to come again; returns how many jobs were removed."""
+        """Remove a queue's expired jobs and schedule its next scan. Return how many jobs were removed."""
         next_scan = self._next_scans[queue]
         removed = 0
         for status in _PURGED:
-            # Nobody counts the tombstones.
+            # Tombstones of discarded jobs are not counted in `cells`, so their ranges are always scanned.
             if status == Status.DISCARDED or any(queue.cells[status * 3 : status * 3 + 3]):
                 for group in groups:
                     count, at_ms = await self._purge(group, queue, status, now_ms)
@@ -152,18 +156,19 @@ class JobPurger:
         return removed
 
     async def _purge(self, group: int, queue: QueueState, status: Status, now_ms: int) -> tuple[int, int]:
-        """Remove what is over of one range: how many jobs that were, and when the first of the others may be."""
+        """Remove the expired jobs of one range. Return how many there were, and the earliest time at which another could expire."""
         retention_ms = self._retention_ms(queue, status)
         prefix = keys.done_prefix(group, queue.tenant, queue.name, status)
         range_id = (group, queue.number, status)
         known_stretches = self._stretches.pop(range_id, ())
         if not self._store.scan(keys.DONE, prefix, keys.prefix_end(prefix), 1):
             return 0, _NEVER_MS  # most ranges are empty
-        # A job ends at or after its fire_at: nothing that was due later can be over, unless it was cancelled, and perhaps deleted then.
+        # A job finishes at or after its `fire_at`, so jobs that were due later cannot have expired. The exceptions are cancelled and
+        # discarded jobs, which may finish earlier.
         end = _LAST if status in (Status.CANCELLED, Status.DISCARDED) else keys.time_prefix(max(now_ms - retention_ms, 0))
         stretches: list[_Stretch] = []
         removed = 0
-        # Behind those that are known lies what has never been looked at.
+        # The extra stretch at the end stands for the rows that have never been scanned.
         for known in (*known_stretches, _Stretch(end, 0, 0)):
             if known.check_at_ms > now_ms:
                 _append(stretches, known)
@@ -172,13 +177,14 @@ class JobPurger:
             command = Purge(queue.tenant, queue.name, status, now_ms - retention_ms, SLICE_JOBS, after)
             removed += await self._scan_stretch(group, command, known.end, retention_ms, stretches)
         if len(stretches) > 1 and group in self._led:
-            self._stretches[range_id] = stretches  # a single one is read again as quickly, and there may be a range for every queue
+            # A single stretch is not worth keeping: it is quick to rescan, and every queue may have one.
+            self._stretches[range_id] = stretches
         later = self._store.scan(keys.DONE, prefix + end, keys.prefix_end(prefix), 1)
         at_ms = [keys.parse_place(key[-keys.PLACE_BYTES :])[0] + retention_ms + 1 for key, _ in later]
         return removed, min((*at_ms, *(stretch.check_at_ms for stretch in stretches)), default=_NEVER_MS)
 
     async def _scan_stretch(self, group: int, command: Purge, end: bytes, retention_ms: int, stretches: list[_Stretch]) -> int:
-        """Remove what is over between `command.after` and `end`, and add the others to the stretches; returns how many were removed."""
+        """Remove the expired jobs between `command.after` and `end`, and add the others to `stretches`. Return how many were removed."""
         now_ms = command.before_ms + retention_ms
         prefix = keys.done_prefix(group, command.tenant, command.queue, command.status)
         removed = empty_slices = 0
@@ -191,34 +197,34 @@ class JobPurger:
                 count = await self._remove(group, command, over)
                 removed += count
                 if count < len(over):
-                    break  # the group does not answer, or jobs came in between
+                    break  # the group did not respond, or other jobs were inserted in the range
             else:
                 empty_slices += 1
             if rows:
                 command = replace(command, after=rows[-1][0][len(prefix) :])
             if left_ms:
-                # What ends later may come to lie among these.
+                # Jobs that finish later may land among these rows; see `STRETCH_MS_MIN`.
                 check_at_ms = min(*left_ms, now_ms + max(retention_ms, STRETCH_MS_MIN))
                 _append(stretches, _Stretch(command.after, check_at_ms, len(left_ms)))
             if len(rows) < SLICE_JOBS:
                 return removed
-            await asyncio.sleep(0)  # there may be millions
-        _append(stretches, _Stretch(end, now_ms, 0))  # the next sweep goes on here
+            await asyncio.sleep(0)  # yield, since there may be millions of rows
+        _append(stretches, _Stretch(end, now_ms, 0))  # the next sweep continues here
         return removed
 
     @staticmethod
     def _retention_ms(queue: QueueState, status: Status) -> int:
         if status == Status.DEAD:
             return max(DEAD_RETENTION_MS, queue.settings.retention_ms)
-        # A discarded job's key is refused until its row's own `keep_until`.
+        # A discarded job's tombstone has its own expiry (`keep_until`), until which its idempotency key is rejected.
         return 0 if status == Status.DISCARDED else queue.settings.retention_ms
 
     async def _remove(self, group: int, command: Purge, over: Sequence[JobState]) -> int:
-        """How many jobs are taken care of. `over`: those that the command would remove now."""
+        """Remove `over`, the expired jobs that `command` currently selects, and return how many were handled. Subclasses override this."""
         return await self._propose(group, command)
 
     async def _propose(self, group: int, command: Purge) -> int:
-        """How many jobs that removed; 0 where the group has not answered, now or to what was proposed before."""
+        """Propose a purge and return how many jobs it removed. Return 0 if the group has not responded to it or to the previous one."""
         self._inflight.take_completed()
         if group in self._inflight:
             return 0
@@ -235,7 +241,7 @@ class JobPurger:
 
 
 def _append(stretches: list[_Stretch], stretch: _Stretch) -> None:
-    """Add the next one; small ones become one, so that there are few."""
+    """Append a stretch, merging it with the previous one if both are small, so that the list stays short."""
     if stretches and stretches[-1].job_count + stretch.job_count <= SLICE_JOBS:
         last = stretches.pop()
         stretch = _Stretch(stretch.end, min(last.check_at_ms, stretch.check_at_ms), last.job_count + stretch.job_count)
@@ -243,6 +249,6 @@ def _append(stretches: list[_Stretch], stretch: _Stretch) -> None:
 
 
 def _over_at_ms(rows: Rows, retention_ms: int) -> list[tuple[JobState, int]]:
-    """When each of these is over."""
+    """Return the state of each finished job with the time at which it expires."""
     states = [decode_done(row).state for _, row in rows]
     return [(state, max(state.finished_at_ms + retention_ms + 1, kept_until_ms(state))) for state in states]

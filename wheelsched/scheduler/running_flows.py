@@ -1,5 +1,8 @@
-"""Flows whose tasks are under way. They wait for no instant and no worker, and are known for depths and listings alone: their rows say
-SCHEDULED."""
+"""Tracks the flows whose tasks are in progress.
+
+Such a flow is stored as SCHEDULED, but waits for neither a time nor a worker. It is tracked for queue depths, job listings and
+`EntryBudget`.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from wheelsched.scheduler.queues import QueueState
 
 
 class RunningFlows:
-    """Of the groups that this node leads."""
+    """The running flows of the groups that this node leads. It keeps the counts in `QueueState.flows` current."""
 
     def __init__(self) -> None:
         self._flows: defaultdict[int, dict[bytes, tuple[JobState, QueueState]]] = defaultdict(dict)  # by group and job id

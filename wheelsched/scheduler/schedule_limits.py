@@ -1,9 +1,9 @@
-"""Limits on how many jobs of one schedule, or of one job key, may be leased at once.
+"""Limits on how many jobs of one schedule, or of one job key, may be leased at once. Such a limit is called a *cap*.
 
-A job passes its cap between leaving a ready queue and being claimed. If the cap is full, the job is parked and returns when a lease ends,
-so a full cap costs one look per waiting job, not one per claim. The two kinds of cap differ only in where parked jobs wait: a schedule's
-runs in memory (`ScheduleCap`), and a key's jobs in the key's index on disk (`key_caps.py`). A cap is in memory only while it has jobs that
-are reserved or parked.
+A job is checked against its cap between leaving a ready queue and being claimed. If the cap is full, the job is parked and returns when a
+lease ends, so a full cap costs one check per waiting job, not one per claim. The two kinds of cap differ only in where parked jobs wait: a
+schedule's runs in memory (`ScheduleCap`), and a key's jobs in the key's index on disk (`key_limits.py`). A cap is in memory only while it
+has jobs that are reserved or parked.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from wheelsched.scheduler.queues import UNLIMITED, QueueState
 
 
 class Cap(ABC):
-    """One limit, and the jobs that it has let through or parked. All of its jobs are in one group."""
+    """One concurrency limit, and the jobs that it has admitted or parked. All of its jobs are in one group."""
 
     __slots__ = ("group", "name", "reserved")
 
     def __init__(self, name: Hashable, group: int) -> None:
         self.name = name
         self.group = group
-        self.reserved = 0  # let through, and the claim has not been answered yet
+        self.reserved = 0  # admitted jobs whose claims have no result yet
 
     @property
     @abstractmethod
@@ -45,21 +45,22 @@ class Cap(ABC):
 
     @abstractmethod
     def unpark(self) -> list[QueueState]:
-        """Return parked jobs to their ready queues if there is room, and return those queues."""
+        """Return parked jobs to their ready queues if there is capacity, and return those queues."""
 
     @abstractmethod
     def forget_parked(self) -> None: ...
 
     def capacity(self) -> int:
+        """Return how many more jobs may be admitted. This is 0 while the number of leased jobs is unknown."""
         if self.limit < 0:
             return UNLIMITED
         leased = self.count_leased()
         return 0 if leased is None else self.limit - leased - self.reserved
 
     def reserve(self, queue: QueueState, state: JobState, record: bytes) -> bool:
-        """Let a job through to its claim, or park it and return False.
+        """Admit a job to be claimed and return True, or park it and return False.
 
-        Jobs are reserved even without a limit, because one that is set later must count the claims that are under way.
+        Jobs are reserved even without a limit, because a limit that is set later must count the claims in flight.
         """
         if self.capacity() <= 0:
             self.park(queue, state, record)
@@ -71,7 +72,7 @@ class Cap(ABC):
         self.reserved -= 1
 
     def is_reserved(self, job_id: bytes) -> bool:
-        """Return whether another record of this job is known to have been let through."""
+        """Return whether another record of this job is known to have been admitted."""
         return False
 
     @property
@@ -80,7 +81,7 @@ class Cap(ABC):
 
 
 class ScheduleCap(Cap):
-    """A schedule's `max_concurrency`."""
+    """The cap that enforces a schedule's `max_concurrency`. It keeps parked runs in memory."""
 
     __slots__ = ("_count_runs", "_parked", "definition_limit")
 
@@ -100,7 +101,7 @@ class ScheduleCap(Cap):
 
     @property
     def is_idle(self) -> bool:
-        # It stays while runs are leased, which saves reading the definition again for each of them.
+        # Keep the cap while runs are leased, to avoid reading the schedule's definition again for each run.
         return super().is_idle and self.count_leased() == 0
 
     def count_leased(self) -> int | None:
@@ -111,7 +112,7 @@ class ScheduleCap(Cap):
 
     def unpark(self) -> list[QueueState]:
         capacity = self.capacity() if self._parked else 0
-        # A run that is let back reserves nothing, and its queue may have no worker. So every place gets as many runs as there is room for,
+        # An unparked run reserves nothing, and its queue may have no worker. So each ready queue gets as many runs as the whole capacity,
         # and those that are claimed too late are parked again.
         refs = list(self._parked) if capacity > 0 else []
         for ref in refs:
@@ -123,7 +124,7 @@ class ScheduleCap(Cap):
 
 
 class Caps:
-    """The caps of the groups that this node leads. Methods that free room return the queues that have jobs ready again.
+    """The caps of the groups that this node leads. Methods that free capacity return the queues that have ready jobs again.
 
     Args:
         read_limit: Returns the `max_concurrency` of (tenant, schedule), or -1 if it has none or was deleted.
@@ -175,7 +176,7 @@ class Caps:
         return is_reserved
 
     def unreserve(self, cap: Cap, job_id: bytes) -> list[QueueState]:
-        """Note that a job's claim was applied, or came to nothing."""
+        """End a job's reservation after its claim was applied or failed, and unpark jobs if that frees capacity."""
         cap.unreserve(job_id)
         return self.unpark(cap)
 
@@ -187,18 +188,18 @@ class Caps:
         return queues
 
     def on_definition(self, tenant: str, schedule: str) -> list[QueueState]:
-        """Note that a schedule changed, and perhaps its limit."""
+        """Read a changed schedule's limit again, and unpark its runs if there is now capacity."""
         cap = self._of_schedules.get((tenant, schedule))
         if cap is not None:
             cap.definition_limit = self.read_limit(tenant, schedule)
         return self.unpark(cap)
 
     def unpark_runs(self) -> list[QueueState]:
-        """Unpark the runs of every schedule that has room."""
+        """Unpark the runs of every schedule that has capacity."""
         return [queue for cap in list(self._of_schedules.values()) if cap.has_parked for queue in self.unpark(cap)]
 
     def unpark_all(self) -> list[QueueState]:
-        """Unpark jobs wherever there is room. This takes time in proportion to the number of caps."""
+        """Unpark the jobs of every cap that has capacity. This takes time in proportion to the number of caps."""
         return [queue for cap in list(self._caps.values()) if cap.has_parked for queue in self.unpark(cap)]
 
     def has_parked(self, state: JobState) -> bool:

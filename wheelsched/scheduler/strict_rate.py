@@ -1,7 +1,7 @@
 """The token bucket of a strict rate, used by a single node and by the coordinator of a cluster.
 
 Time passes between taking a token and starting its job, and that time varies. If the bucket refilled meanwhile, a slow start could be
-followed too closely by a quick one. So a token that is out keeps its place in the bucket until it is known to be used or returned.
+followed too closely by a quick one. So a token that was taken still counts against the burst until it is known to be used or returned.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ _ROUNDING: Final = 1e-9
 
 
 class StrictBucket:
-    """Holds `tokens`, which accrue at `rate_per_s` up to `burst`. Times are monotonic."""
+    """A token bucket that fills at `rate_per_s` up to `burst`. Times are monotonic."""
 
     __slots__ = ("_filled_at_ms", "burst", "rate_per_s", "tokens")
 
     def __init__(self, rate_per_s: float, burst: float, now_ms: int, idle_ms: int) -> None:
-        """`idle_ms` is the time since the queue's last start, when the bucket is taken to have been empty, or `NEVER_STARTED`."""
+        """Create a bucket as if it had been empty at the queue's last start, `idle_ms` ago. With `NEVER_STARTED` it is full."""
         self.rate_per_s, self.burst = rate_per_s, burst
         self.tokens = burst if idle_ms == NEVER_STARTED else min(burst, rate_per_s * idle_ms / 1000)
         self._filled_at_ms = now_ms
@@ -34,5 +34,5 @@ class StrictBucket:
         return max(int(self.tokens + _ROUNDING), 0)
 
     def wait_ms(self) -> int:
-        """Return how long it takes at least until there is a whole token."""
+        """Return the minimum time until the bucket holds a whole token."""
         return int(max(1 - self.tokens, 0.0) * 1000 / self.rate_per_s) + 1

@@ -28,13 +28,18 @@ LeaseT = TypeVar("LeaseT", bound=_HasDeadline)
 
 @dataclass(slots=True)
 class _Lapse(Generic[LeaseT]):
+    """The job leases of one group, saved when this node stopped acting as its leader in `term`."""
+
     term: int
     since_ms: int  # monotonic
     leases: dict[bytes, LeaseT]
 
 
 class SuspendedLeases(Generic[LeaseT]):
-    """Leases by group, from the lapse of the leader's lease until their rows are read again. `term_of(group)` is the current Raft term."""
+    """Saves each group's job leases from when the leader's lease lapses until the jobs are reloaded.
+
+    `term_of(group)` returns the group's current Raft term.
+    """
 
     def __init__(self, clock: Clock, term_of: Callable[[int], int], group_count: int) -> None:
         self._clock = clock

@@ -1,8 +1,8 @@
-"""What waits: wheels for each group, and a table for the timers that need more than their record holds.
+"""The timers of waiting jobs: timing wheels for each group, plus tables for the timers that need more data than a record holds.
 
-A job's record leads to its row by (fire_at, serial). A retry is due at another time than its row's, and a held job
-must be fired by name: both are few, and have an entry in `special` keyed by the serial. The next occurrences of schedules are
-held too, but may be very many: theirs are swept as packed records and looked up when their turn comes.
+A plain job's record identifies its row by (fire_at, serial). That is not enough for a retry, which is due at a different time than its
+row's `fire_at`, or for a held job, which must be fired by id. These are few, and have a `TimerDetails` keyed by serial. The next
+occurrences of schedules are held too, but may be very many. They are swept as packed records and looked up later, a slice at a time.
 """
 
 from __future__ import annotations
@@ -19,24 +19,24 @@ from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.running_flows import RunningFlows
 from wheelsched.scheduler.structures import TimingWheel, WheelSet
 
-# What one sweep may give at most; about 64 wheels share it, precise ones first.
+# The most records that one sweep returns. About 64 wheels share this budget, precise ones first.
 SWEEP_RECORDS_MAX = 32_768
 SWEEP_DETAILS_MAX = 2_048
 _NEXT, _BUFFERED = int(Phase.NEXT), int(Phase.BUFFERED)
-# The kind is in the word's low byte.
+# The timer's kind is in the low byte of the record's flags, at this offset.
 _FLAGS_AT = 20
 _KINDS = bytes(byte & 7 for byte in range(256))
 _RUNS_OF_KIND = re.compile(rb"(?s)(.)\1*")
 
 
-# A group has three wheels, swept in this order. Retries have one of their own so that it is known when the next job is due whose time
-# somebody chose: theirs is drawn by lot, and endpoints that are down make hundreds a second.
+# A group has three wheels, swept in this order. Retries have their own, so that `next_precise_ms` reflects only times that a user chose.
+# Retry times are random, and endpoints that are down produce hundreds of retries a second.
 _PRECISE, _RETRIES, _FLEXIBLE = range(3)
 LANE_OF_RANK = (0, 0, 1)
 
 
 class TimerDetails(NamedTuple):
-    """A timer that is not simply its job's `fire_at`."""
+    """The extra data for the timer of a retry or a held job, which a packed record cannot hold."""
 
     job_id: bytes
     version: int
@@ -45,12 +45,15 @@ class TimerDetails(NamedTuple):
     queue: QueueState
     retry: bool
     serial: int
-    width: int = 0  # of a flow: how many tasks start with it
+    width: int = 0  # for a flow, how many tasks start when it fires
 
 
 class DueTimers(NamedTuple):
-    """What a sweep found for one group and lane: records to ready once the watermark covers them, held jobs to fire by name, and
-    the packed records of occurrences, which need their successors to fire."""
+    """The timers that a sweep found due in one group and lane.
+
+    `records` become ready once the watermark covers them. `held` are jobs that a `Fire` must name. `occurrences` are the packed records of
+    schedule occurrences, each of which fires together with the creation of its successor.
+    """
 
     group: int
     lane: int
@@ -60,16 +63,17 @@ class DueTimers(NamedTuple):
 
 
 class Timers:
-    """Timers of all groups of this node up to the loaded mark of each group and lane.
+    """The timers of all led groups, up to the loader's mark for each group and lane.
 
-    `loaded_ms[lane][group]`: everything due before it, and above the watermark when loaded, is in the wheel; what comes in below
-    it must be added here, what comes in at or above it is left to the loader."""
+    `loaded_ms[lane][group]` is that mark. Jobs that are due before it and had not fired when they were loaded are in a wheel. A new job
+    that is due before the mark must be added here; one at or after it is left to the loader.
+    """
 
     def __init__(self, group_count: int, now_ms: int) -> None:
         self._group_count = group_count
         self._wheels = WheelSet(len(LANE_OF_RANK) * group_count, now_ms)
         self._precise = [self._wheels.wheel(group) for group in range(group_count)]
-        self.precise_swept_ms = 0  # when one of those was due last
+        self.precise_swept_ms = 0  # when a precise timer was last swept
         self._details: list[dict[int, TimerDetails]] = [{} for _ in range(group_count)]
         self._next: list[dict[int, TimerDetails]] = [{} for _ in range(group_count)]
         self.loaded_ms: list[list[int]] = [[0] * group_count, [0] * group_count]
@@ -83,7 +87,7 @@ class Timers:
         return self._wheels.reserved_bytes
 
     def clear(self, now_ms: int) -> None:
-        """Forget everything; the loader starts again from marks set by the caller."""
+        """Drop all timers. The caller must then restart the loader, which resets the marks."""
         self._wheels.clear(now_ms)
         for table in self._details:
             for details in table.values():
@@ -96,7 +100,7 @@ class Timers:
             self.flows.clear_group(group)
 
     def clear_group(self, group: int) -> None:
-        """The group is led no more."""
+        """Drop the timers of a group that this node no longer leads."""
         for details in self._details[group].values():
             if details.retry:
                 details.queue.retrying[details.priority] -= 1
@@ -113,7 +117,7 @@ class Timers:
         return self._wheels.hand_ms
 
     def add(self, group: int, state: JobState, queue: QueueState) -> None:
-        """Set the timer of a waiting job if it falls before the loaded mark."""
+        """Set a waiting job's timer if it is due before the loader's mark. Retries always get one, and running flows are only listed."""
         if is_running_flow(state):
             self.flows.add(group, state, queue)
             return
@@ -137,12 +141,12 @@ class Timers:
             if retry:
                 queue.retrying[state.priority] += 1
             if (state.held and run is not None and run.phase == _BUFFERED) or is_parked_flow(state):
-                return  # what it waits for is no instant
+                return  # it waits for other runs to end, not for a time
         wheel = self._wheel_of(group, state)
         wheel.add(due_ms, state.serial, state.version, timer_flags(queue.number, state.priority, kind, state.callback))
 
     def add_records(self, group: int, lane: int, records: bytes) -> None:
-        """Plain jobs' timers, packed, as the loader reads them."""
+        """Add the packed timers of plain jobs, which are neither retries nor held."""
         self._wheels.wheel((_FLEXIBLE if lane else _PRECISE) * self._group_count + group).add_batch(records)
 
     def _wheel_of(self, group: int, state: JobState) -> TimingWheel:
@@ -150,7 +154,7 @@ class Timers:
         return self._wheels.wheel(rank * self._group_count + group)
 
     def cancel(self, group: int, state: JobState) -> None:
-        """Remove the timer that `add` set for this very state, if it did."""
+        """Remove the timer that `add` set for exactly this state of the job, if it set one."""
         if is_running_flow(state):
             self.flows.remove(group, state.job_id)
             return
@@ -162,7 +166,7 @@ class Timers:
         self._wheel_of(group, state).cancel(due_ms, state.serial, state.version)
 
     def on_named(self, group: int, state: JobState) -> None:
-        """A held job was fired: its timer is out of the wheel, or it never had one."""
+        """Drop the details of a held job that was fired. Its timer has already been swept, or it never had one."""
         self._forget_details(group, state.serial)
 
     def _forget_details(self, group: int, serial: int) -> None:
@@ -172,14 +176,15 @@ class Timers:
             details.queue.retrying[details.priority] -= 1
 
     def details_of(self, group: int, serial: int) -> TimerDetails | None:
+        """Return the details of a retry or a held job, or None for any other job."""
         return self._details[group].get(serial) or self._next[group].get(serial)
 
     def all_details(self, group: int) -> list[TimerDetails]:
-        """Retries whose time has not come, and held jobs."""
+        """Return the details of a group's held jobs, and of its retries that are not due yet."""
         return [*self._details[group].values(), *self._next[group].values()]
 
     def take_next(self, group: int, records: bytes) -> list[TimerDetails]:
-        """The occurrences that swept records are of, but for those that have moved on; their timers are gone."""
+        """Remove and return the details of the occurrences in swept `records`, skipping stale records."""
         table = self._next[group]
         taken = []
         for _, serial, version, _ in TIMER.iter_unpack(records):
@@ -193,12 +198,13 @@ class Timers:
         return None if deadline < 0 else deadline
 
     def next_precise_ms(self) -> int | None:
-        """The same without retries and flexible jobs."""
+        """Return when the next precise job is due, not counting retries, or None if there is no such timer."""
         return min([deadline for wheel in self._precise if (deadline := wheel.next_deadline()) >= 0], default=None)
 
     def sweep(self, now_ms: int) -> tuple[list[DueTimers], bool]:
-        """Everything due by `now_ms` within the budget, and whether there is more."""
-        # Special ones are looked up one by one, some 5 us each: a sweep of 32,768 of them held the loop for a third of a second.
+        """Remove and return the timers due by `now_ms`, up to the sweep's budget, and whether more are due."""
+        # Timers with details are looked up one by one, at about 5 us each. If there are many, use a smaller budget so that the sweep does
+        # not block the event loop.
         are_few = sum(map(len, self._details)) <= SWEEP_DETAILS_MAX
         records_max = SWEEP_RECORDS_MAX if are_few else SWEEP_DETAILS_MAX
         swept = self._wheels.sweep(now_ms, records_max)
@@ -208,7 +214,7 @@ class Timers:
         return found, self._wheels.hand_ms < now_ms
 
     def _resolve(self, index: int, records: bytes) -> DueTimers:
-        """Turn records of retries into records of their rows, and set held jobs apart."""
+        """Split a wheel's swept records by kind, converting each retry's record to one that carries its row's `fire_at`."""
         rank, group = divmod(index, self._group_count)
         lane, table = LANE_OF_RANK[rank], self._details[group]
         if not table and not self._next[group]:
@@ -216,7 +222,7 @@ class Timers:
         plain: list[bytes] = []
         held: list[TimerDetails] = []
         occurrences: list[bytes] = []
-        # Record by record a full sweep took 33 ms; by runs of one kind it takes what the special ones cost.
+        # Handle runs of records of the same kind in bulk. Going record by record takes 33 ms for a full sweep.
         for run in _RUNS_OF_KIND.finditer(records[_FLAGS_AT :: TIMER.size].translate(_KINDS)):
             kind = run[1][0]
             part = records[run.start() * TIMER.size : run.end() * TIMER.size]
@@ -233,8 +239,8 @@ class Timers:
         for _, serial, version, flags in TIMER.iter_unpack(records):
             details = table.get(serial)
             if details is None or details.version != version:
-                continue  # its job has moved on
-            if not details.width:  # a flow may have to wait for its turn, and is known here until then
+                continue  # a stale record
+            if not details.width:  # a due flow may wait for a later `Fire`, and stays listed until then
                 self._forget_details(group, serial)
             if flags & 7 == KIND_HELD:
                 held.append(details)
@@ -243,7 +249,7 @@ class Timers:
 
 
 def pack(states: Sequence[tuple[JobState, QueueState]]) -> bytes:
-    """Ready records of QUEUED jobs."""
+    """Return the packed ready records of QUEUED jobs."""
     return b"".join(
         TIMER.pack(state.fire_at_ms, state.serial, state.version, timer_flags(queue.number, state.priority, KIND_JOB, state.callback))
         for state, queue in states

@@ -1,4 +1,4 @@
-"""When schedules run, computed for the leader: time zones are known here, and what comes out of it travels in commands."""
+"""Computes when schedules run. Only the leader uses time-zone data; the results reach the replicas inside commands."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ from wheelsched.model.rows import decode_course, decode_definition
 from wheelsched.model.schedules import CATCH_UP_MAX, LATE_ALLOWED_MS, Course, Definition, Missed, NextRun, Reason
 from wheelsched.store import Store
 
-# Parsed schedules kept: a few hundred bytes each, and a parse costs some 20 us.
+# The size of the cache of parsed schedules. Each takes a few hundred bytes, and saves about 20 us of parsing.
 TIMINGS_MAX: Final = 20_000
 _SKIP_DAYS_PER_TIMING: Final = 10  # this many skipped days take as much memory as a timing
-# Occurrences with a job of their own that are passed over in a row: those of a backfill of the future, or of a clock set back.
+# The most consecutive occurrences that `next_run` skips because they already have jobs, after a backfill of the future or a clock step
+# backwards.
 EXISTING_MAX: Final = 100_000
-# Steps back to the last occurrence that has started, of windows that overlap: of a day over a second they are some 350, 10 us each.
+# The most steps that `last_started` takes back through overlapping start windows. A one-day window on a schedule that runs every second
+# needs about 350 steps of 10 us each.
 OVERLAPPING_MAX: Final = 2_000
 
 _HOUR_MS: Final = 3_600_000
@@ -28,7 +30,7 @@ _Key = tuple[str, str, str, int, int, int, int, tuple[int, ...]]
 
 
 class Timetable:
-    """Instants of definitions under one version of the time-zone data, and what to do about those that have come."""
+    """Computes the occurrences of schedules with one version of the time-zone data, and decides what to do about due ones."""
 
     def __init__(self, store: Store, zones: ZoneData, *, group_count: int) -> None:
         self._store = store
@@ -44,17 +46,21 @@ class Timetable:
         return self._zones
 
     def use(self, zones: ZoneData) -> None:
-        """Compute by other time-zone data from now on."""
+        """Switch to different time-zone data, and clear the caches."""
         self._zones = zones
         self._timings.clear()
         self._timings_size = 0
         self._advice.clear()
 
     def timing(self, definition: Definition) -> Timing:
-        """Raise `InvalidSchedule` for an invalid expression or zone, and `Unavailable` if the zone's file cannot be read."""
+        """Return a definition's parsed timing, from the cache if possible.
+
+        Raise `InvalidSchedule` for an invalid expression or zone, and `Unavailable` if the zone's file cannot be read.
+        """
         if not definition.cron and not definition.every_ms:
             return Timing.none()
-        # The name counts where a field is hashed by it; a few other expressions have the letter too.
+        # An `H` field is a hash of the schedule's name, so the name is part of the cache key. Matching other uses of the letter is
+        # harmless.
         name = definition.name if "h" in definition.cron.lower() else ""
         bounds = (definition.start_ms, definition.end_ms, definition.skip_days)
         key = (definition.cron, name, definition.zone, definition.every_ms, definition.anchor_ms, *bounds)
@@ -75,7 +81,10 @@ class Timetable:
         return Timing.of_interval(definition.every_ms, definition.anchor_ms, start_ms, end_ms)
 
     def advice(self, definition: Definition, now_ms: int) -> tuple[str, ...]:
-        """What may surprise about it in the coming year; kept for an hour, for thousands of schedules share an expression."""
+        """Return warnings about surprising behaviour of a schedule in the coming year.
+
+        They are cached for an hour, because thousands of schedules may share an expression.
+        """
         timing, zone = self.timing(definition), self.zone(definition)
         if timing.expression is None or zone is None:
             return ()
@@ -101,8 +110,12 @@ class Timetable:
             raise Unavailable(f"the time zone data cannot be read: {error}", retry_after_s=10) from error
 
     def next_run(self, definition: Definition, after_ms: int, *, besides: bytes = b"", check: bool = True) -> NextRun:
-        """The first occurrence after an instant that has no job yet, `besides` apart. `check` False: whether it has one is left to
-        apply, which answers `outdated`."""
+        """Return the first occurrence after `after_ms` that has no job yet.
+
+        Args:
+            besides: The id of a job to treat as if it did not exist.
+            check: If False, do not look for existing jobs. The state machine then rejects the command as `outdated` if there is one.
+        """
         timing, zone = self.timing(definition), self.zone(definition)
         version, digest = ("", "") if zone is None else (self._zones.version, zone.digest)
         for _ in range(EXISTING_MAX):
@@ -115,12 +128,13 @@ class Timetable:
         return NextRun(-1, "", version, digest)
 
     def has_job(self, definition: Definition, at_ms: int, besides: bytes = b"") -> bool:
+        """Return whether the occurrence at `at_ms` already has a job, other than the one with the id `besides`."""
         job_id = occurrence_id(definition.schedule_id, at_ms)
         key = keys.state_key(group_of(job_id, self._group_count), job_id)
         return job_id != besides and self._store.get(keys.STATE, key) is not None
 
     def read(self, group: int, tenant: str, name: str) -> tuple[Definition, Course] | None:
-        """A schedule as it was applied last."""
+        """Return a schedule's definition and course as last applied, or None if it does not exist."""
         definition = self._store.get(keys.SCHEDULES, keys.definition_key(group, tenant, name))
         course = self._store.get(keys.SCHEDULES, keys.course_key(group, tenant, name))
         if definition is None or course is None:
@@ -128,9 +142,10 @@ class Timetable:
         return decode_definition(definition), decode_course(course)
 
     def last_started(self, definition: Definition, before_ms: int) -> int:
-        """The last occurrence that was to start before an instant, its jitter and its place in the window counted; -1: there was none.
+        """Return the last occurrence that was due to start before `before_ms`, or -1 if there is none.
 
-        Where windows overlap, an earlier one may start after a later one: it counts as started with that.
+        Start times include the schedule's jitter and the occurrence's position in its start window. If windows overlap, an earlier
+        occurrence may start after a later one; it counts as having started with the later one.
         """
         timing = self.timing(definition)
         at_ms = timing.last_before(before_ms - definition.offset_ms)
@@ -142,8 +157,12 @@ class Timetable:
         return at_ms
 
     def decide(self, definition: Definition, course: Course, *, now_ms: int, began_ms: int, check: bool) -> Occur:
-        """What to do about the waiting occurrence, which has come. `began_ms`: when firing began. What was to start before was missed,
-        and so was all since; but a second is merely late, whoever leads and however often that changes."""
+        """Return the command that runs or skips a schedule's due occurrence.
+
+        `began_ms` is when this leader began firing. If the occurrence should have started before then, it and the following ones up to then
+        were missed, and the schedule's policy for missed runs applies. A delay of under a second is only late, however often the leader
+        changes.
+        """
         at_ms = course.next_at_ms
         if course.next_fire_at_ms > began_ms - LATE_ALLOWED_MS:
             following = self.next_run(definition, at_ms, check=check)
@@ -152,12 +171,15 @@ class Timetable:
 
 
 def start_ms(definition: Definition, at_ms: int) -> int:
-    """When the run of an occurrence is to start."""
+    """Return when the run of the occurrence at `at_ms` should start, including jitter and its position in the start window."""
     return placed(occurrence_id(definition.schedule_id, at_ms), at_ms + definition.offset_ms, definition.window_ms)[1]
 
 
 class _Recovery:
-    """The missed occurrences of one outage (tests/vectors/README.md, "At one instant", 4), without looking at each of them."""
+    """Applies a schedule's policy to the occurrences missed in one outage, without enumerating them.
+
+    The rules are in tests/vectors/README.md, "At one instant", item 4.
+    """
 
     def __init__(self, timetable: Timetable, definition: Definition, course: Course, now_ms: int, began_ms: int) -> None:
         self._timetable = timetable
@@ -166,12 +188,12 @@ class _Recovery:
         self._at_ms, self._fire_at_ms = course.next_at_ms, course.next_fire_at_ms
         self._now_ms = now_ms
         self._began_ms = began_ms
-        self._reason = 0  # of the waiting one, where it does not run
+        self._reason = 0  # why the pending occurrence is skipped; 0 if it runs
         self._left_out: list[tuple[int, int, int, int]] = []
 
     def command(self, *, check: bool) -> Occur:
         definition, timetable = self._definition, self._timetable
-        # The waiting one was missed, whatever newer time-zone data says of its instant.
+        # The pending occurrence counts as missed even if newer time-zone data would move it.
         last_ms = max(timetable.last_started(definition, self._began_ms - LATE_ALLOWED_MS + 1), self._at_ms)
         following = timetable.next_run(definition, last_ms, check=check)
         first_ms = self._at_ms
@@ -183,7 +205,7 @@ class _Recovery:
         if definition.missed == Missed.SKIP:
             self._leave(first_ms, last_ms + 1, Reason.MISSED)
         elif definition.missed == Missed.RUN_LATEST:
-            # One that falls on the recovery itself is the latest, and on time.
+            # An occurrence that falls exactly on the time of recovery is the latest one, and runs on time.
             is_latest = following.at_ms == -1 or start_ms(definition, following.at_ms) > self._began_ms
             if is_latest and first_ms <= last_ms:
                 runs = [last_ms]
@@ -191,7 +213,7 @@ class _Recovery:
         elif first_ms <= last_ms:
             runs = self._timing.last_few(last_ms + 1, CATCH_UP_MAX, first_ms)
             if first_ms == self._at_ms and first_ms not in runs and len(runs) < CATCH_UP_MAX:
-                runs.insert(0, first_ms)  # newer time-zone data has no such instant; it had come all the same
+                runs.insert(0, first_ms)  # it fell due, although newer time-zone data no longer has this instant
             self._leave(first_ms, runs[0], Reason.CATCH_UP_CAP)
         return Occur(
             definition.tenant,
@@ -207,13 +229,16 @@ class _Recovery:
         )
 
     def _last_too_late(self) -> int:
-        """The last one that would start later than its deadline allows; -1: none would."""
+        """Return the last occurrence that has already passed its starting deadline, or -1 if none has."""
         before_ms = self._now_ms - self._definition.starting_deadline_ms
         last_ms = self._timetable.last_started(self._definition, before_ms)
         return max(last_ms, self._at_ms) if self._fire_at_ms < before_ms else last_ms
 
     def _leave(self, from_ms: int, to_ms: int, reason: Reason) -> None:
-        """Occurrences of [from, to): the waiting one has a job, the others are a record."""
+        """Skip the occurrences in [from_ms, to_ms).
+
+        The pending one has a job, which gets `reason`; the others are recorded as one range.
+        """
         if from_ms >= to_ms:
             return
         if from_ms == self._at_ms:
