@@ -100,7 +100,7 @@ class Host:
         return (url if sum(route.pattern == pattern for route in self.routes.values()) < OWN_ROUTES else pattern), pattern
 
     def allows_trial(self, target: Target) -> bool:
-        """Return whether a route may make one call although the host's breaker has no room."""
+        """Return whether a route may make one call although the host's breaker has no capacity."""
         if target.in_flight or target.key in self.failed:
             return False
         return sum(route.in_flight > 0 or route.key in self.failed for route in self.routes.values()) < SUSPECT_ROUTES_MAX
@@ -330,7 +330,7 @@ class CallbackTargets:
 
     def _left(self, target: Target) -> int:
         """Return how many more slots a target may take under the sharing and pacing rules."""
-        # An idle route is not charged for the places that the other routes of its host hold.
+        # An idle route is not charged for the slots that the other routes of its host hold.
         held = (target.in_flight and target.host.in_flight) if target.answers else self._unanswered[target.tenant]
         # Divide by three: each new call takes one free slot, and adds one each to the tenant's and the target's counts.
         left = (self.free - self._held[target.tenant] - held + 2) // 3
@@ -530,7 +530,7 @@ class CallbackTargets:
         return count
 
     def forget_parked(self, partitions: tuple[int, int] = (0, PARTITION_COUNT - 1)) -> None:
-        """Drop the parked jobs in a range of partitions (first, last), because their group was lost or the ready queues are being rebuilt."""
+        """Drop the parked jobs of a lost group, given its first and last partition, or all of them before a rebuild."""
         for target in list(self._parked):
             target.parked.forget_partitions(*partitions)
             if not target.parked:

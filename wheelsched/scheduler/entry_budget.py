@@ -27,9 +27,9 @@ from wheelsched.scheduler.running_flows import RunningFlows
 from wheelsched.store import Store
 
 WORK_MAX: Final = FLOW_TASKS_MAX
-# Rewriting or deleting a row, relative to creating a job.
+# The work of rewriting or deleting a row, relative to creating a job.
 _ROW: Final = 1 / 8
-# A scan of a tenant's tokens or sinks, of which there may be 1,000.
+# The work of scanning a tenant's tokens or sinks, of which there may be 1,000.
 _SCAN: Final = 10
 
 # Commands whose work can be read from the command itself.
@@ -56,6 +56,8 @@ _WEIGHED_WITHOUT_FLOWS: Final = WEIGHED - {*_ENDS}
 
 
 class EntryBudget:
+    """Estimates the work of a group's pending commands, to limit how many of them go into one log entry."""
+
     def __init__(self, store: Store, job_cache: JobCache, flows: RunningFlows) -> None:
         self._store = store
         self._job_cache = job_cache
@@ -84,7 +86,11 @@ class EntryBudget:
         return ENTRY_COMMANDS_MAX
 
     def _work(self, group: int, command: Any, counted: set[bytes]) -> float:
-        """However many tasks of a flow end, each of the others starts once: `counted` has those flows."""
+        """Return the estimated work of one command.
+
+        `counted` holds the flows and job keys already charged to this entry. A flow is charged once, because each of its tasks starts at
+        most once however many others end.
+        """
         if (weigh := _BY_COMMAND.get(type(command))) is not None:
             return weigh(command)
         if isinstance(command, c.CreateWithKey):
@@ -92,7 +98,7 @@ class EntryBudget:
         if isinstance(command, c.PutSchedule):
             wanted = decode_definition(command.definition)
             existing = None if wanted.overlap == Overlap.ALLOW else self._definition(group, wanted.tenant, wanted.name)
-            # A schedule that leaves `allow` looks through its last 1,000 runs.
+            # Changing a schedule's overlap policy away from `allow` scans its last 1,000 runs.
             return WORK_MAX if existing is not None and existing.overlap == Overlap.ALLOW else 0
         if isinstance(command, _OF_A_SCHEDULE):
             runs = command.instants if isinstance(command, c.Backfill) else command.runs if isinstance(command, c.Occur) else ()

@@ -109,7 +109,7 @@ class KeyCap(Cap):
             return False  # a stale record
         self.unparked.discard(state.job_id)
         if self.is_reserved(state.job_id):
-            self.park(queue, state, record)  # usually a second record, but the job may be QUEUED again before its claim is answered
+            self.park(queue, state, record)  # Usually a duplicate record, but the job may be QUEUED again before its claim completes.
             return False
         if self.limit >= 0 and not self._is_next(state):
             self.park(queue, state, record)
