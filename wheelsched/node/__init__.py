@@ -1,10 +1,14 @@
-"""Builds everything once and hands it around: one kind of node, alone or one of several.
+"""Builds a node from its settings, starts it and stops it. The same `Node` class serves a single node and a cluster member.
 
-Read in this order: `build.py` chooses store, clock and network from the settings, `parts.py` wires all parts, and `node.py` gives them a
-life. A node that stops drains first: new work is refused, long polls are answered, what is in the log is applied.
+A node drains before it stops: it rejects new work, responds to long polls, and applies everything that is already in its log.
 
-`gate.py` takes what peers send before there is a node. `time_travel.py` moves a virtual clock. `fitness.py` and `clock_guard.py` make a
-node step back that should not lead; `status.py`, `gauges.py` and `canaries.py` tell how it is doing.
+Read `build.py` first: it chooses the store, clock and network. `components.py` wires the components together, and `node.py` adds the
+lifecycle. The other modules:
+
+- `peer_handler.py` receives messages from peers, even before the node exists.
+- `self_check.py` and `clock_guard.py` make an unhealthy node give up its leaderships.
+- `status.py`, `gauges.py`, `canaries.py` and `systemd.py` report the node's health.
+- `reload.py` handles SIGHUP, `upgrade.py` raises the data format, and `virtual_time.py` advances a virtual clock.
 """
 
 from wheelsched.node.build import open_node

@@ -1,4 +1,4 @@
-"""The composition root: the only place where clocks, disks, sockets and chance are chosen."""
+"""The composition root: the only place that chooses a node's clock, store, sockets and source of randomness."""
 
 from __future__ import annotations
 
@@ -48,19 +48,20 @@ from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog
 from wheelsched.store.rocks import RocksStore
 
-# The raft id of a node that is alone.
+# The Raft id of a node that runs without a cluster.
 SINGLE_NODE_ID: Final = 1
 
 log = structlog.get_logger()
 
 
 async def open_node(settings: Settings, *, without: Collection[str] = (), archive_line: ArchiveLine | None = None) -> Node:
-    """A node with its log replayed and its precise lane loaded, ready for `run`: member of its cluster where `cluster.nodes` names any,
-    else alone. The very first start of a cluster waits for all its nodes but those in `without`, an operator's word that they never took
-    part.
+    """Return a node that is ready for `run`, with its log replayed and its precise timers loaded.
 
-    Raises what `RocksStore` raises for a data directory that is locked, foreign or corrupt, other `StoreError`s (`StartRefused` among
-    them), ValueError for a file of `cluster.tls` that cannot be used, and OSError where the peer address is taken.
+    The node is a cluster member if `cluster.nodes` is set, and a single node otherwise. The first start of a cluster waits for all its
+    nodes except those in `without`, which the operator asserts have never taken part.
+
+    Raises a `StoreError` (such as `StartRefused`) if the data directory is locked, corrupt or another node's, `ValueError` if a
+    `cluster.tls` file is unusable, and `OSError` if the peer address is in use.
     """
     try:
         if settings.cluster.nodes:
@@ -81,7 +82,7 @@ async def open_alone(
     read_zones: Callable[[], ZoneData] | None = None,
     archive_line: ArchiveLine | None = None,
 ) -> Node:
-    """A cluster of one. What is not in `settings` is for tests."""
+    """Open a single node. Tests can pass their own store, clock, random generator and time-zone data."""
     metrics = Metrics(version=__version__)
     opened = store or open_store(settings, metrics)
     try:
@@ -121,7 +122,7 @@ async def open_alone(
 
 
 async def open_member(settings: Settings, *, without: Collection[str] = (), archive_line: ArchiveLine | None = None) -> Node:
-    """One node of several."""
+    """Open a cluster member: connect to its peers, bootstrap the cluster if it is new, check the clock, and start the node."""
     clock, rng = GuardedClock(open_real_clock(settings)), random.SystemRandom()
     metrics = Metrics(version=__version__)
     store = open_store(settings, metrics)
@@ -152,7 +153,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
             formats=(directory_format(store), offered_format(settings)),
         )
         if identity.cluster_id:
-            # Before anybody is asked what time it is: nodes that were replaced have other ids than the settings stand for.
+            # Load the member table before comparing clocks: a replaced node has a different id than the settings imply.
             use_members(transport, MemberTable(store), identity, settings.cluster.nodes)
         await transport.listen()
         running = asyncio.create_task(transport.run(), name="transport")
@@ -161,7 +162,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
         await _unless_ended(running, format0.settle_sources(store, identity.raft_id, peers, transport.request, clock))
         guard = ClockGuard(clock, transport.offsets)
         await _unless_ended(running, guard.settle())
-        # Each job and each end of an attempt draws: what names no secret need not ask the kernel every time.
+        # Every new job and every completion needs random bits. They are not secret, so avoid a system call for each.
         fast_rng = random.Random(rng.getrandbits(256))
         node = _build_member(settings, store, clock, fast_rng, metrics, identity, transport, running, guard, archive_line)
         if settings.cluster.tls.cert_file:
@@ -236,14 +237,14 @@ def _build_member(
 
 
 def _add_monitoring(node: Node) -> None:
-    """These look at the whole node, as from outside."""
+    """Add the canaries and gauges, which observe the whole node and so are built after it."""
     canaries = Canaries(node)
     node.background_tasks["canaries"] = canaries.run
     node.metrics.sources += (Gauges(node).samples, canaries.samples, node.sinks.samples)
 
 
 async def _unless_ended(running: asyncio.Task[None], work: Coroutine[Any, Any, None]) -> None:
-    """Do the work, or raise what ended the transport meanwhile."""
+    """Await `work`. If the transport's task `running` fails first, raise its exception."""
     task = asyncio.ensure_future(work)
     try:
         await asyncio.wait({running, task}, return_when=asyncio.FIRST_COMPLETED)

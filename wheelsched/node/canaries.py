@@ -1,6 +1,6 @@
-"""Canaries: in each group that it leads a node makes a job of its own now and then, and is its worker.
+"""Canary jobs: a node periodically creates a job in each group that it leads, then claims and completes it.
 
-They go the whole way (log, wheel, watermark, claim, completion), so a group that has stopped is noticed also while nobody has work for it.
+A canary takes the whole path (log, timing wheel, watermark, claim, completion), so a stalled group is noticed even while it is idle.
 """
 
 from __future__ import annotations
@@ -20,26 +20,28 @@ from wheelsched.node.node import Node
 from wheelsched.runtime.metrics import LATENESS_BOUNDS_S, Histogram, Samples
 
 QUEUE: Final = "canary"
-# Longer than a commit takes: a job that is due as it is applied passes the wheel by.
+# The delay must exceed a commit's duration, because a job that is already due when applied bypasses the timing wheel.
 DELAY_MS: Final = 100
-# They are looked for, and not waited for: a waiter would be offered those of other nodes, and be counted as a worker.
+# Canaries are polled for. A long poll would be offered other nodes' canaries and would be counted as a worker.
 POLL_S: Final = 0.1
 FAST_POLL_S: Final = 0.002
 FAST_POLLS_MAX: Final = 500
 
 _SETTINGS: Final = QueueSettings(retention_ms=3_600_000)
-# One whose node died is tried again until it succeeds: a dead letter would stay for months.
+# Retry a canary whose node died until it succeeds, because a dead letter would stay for months.
 _SPEC: Final = encode_spec(JobSpec(max_attempts=100))
 
 
 class Canaries:
+    """Creates and runs a node's canary jobs, and reports their lateness and last success as metrics."""
+
     def __init__(self, node: Node) -> None:
         self._node = node
         self._interval_ms = round(node.settings.scheduler.canary_interval_s * 1000)
         self._due_mono_ms = [node.clock.mono_ms() + self._interval_ms] * node.settings.cluster.group_count
         self._is_queue_set = False
         self._lateness = Histogram(LATENESS_BOUNDS_S)
-        self._succeeded_at_ms: dict[int, int] = {}  # by group; it stays when the group is led no more, so that its age can be seen
+        self._succeeded_at_ms: dict[int, int] = {}  # by group; kept after losing leadership, so that its age stays visible
 
     def samples(self) -> Samples:
         yield "canary_lateness_seconds", (), self._lateness
@@ -47,7 +49,7 @@ class Canaries:
             yield "canary_success_timestamp_seconds", (str(group),), at_ms / 1000
 
     async def run(self) -> None:
-        """Until cancelled. What fails is told by the timestamp that stands still."""
+        """Run canaries until cancelled. Errors are ignored: a failure shows as a success timestamp that stops advancing."""
         while self._interval_ms:
             await asyncio.sleep(POLL_S)
             with suppress(WheelschedError):
@@ -59,7 +61,7 @@ class Canaries:
                     await asyncio.sleep(FAST_POLL_S)
 
     def _create_due(self) -> set[int]:
-        """The groups that got one. A group that was taken over is overdue here, and gets it at once."""
+        """Create a canary in each group that is due for one, and return those groups. A newly led group is due at once."""
         node, now_ms = self._node, self._node.clock.mono_ms()
         due = [] if node.dispatcher.on_hold else [group for group in node.dispatcher.led if self._due_mono_ms[group] <= now_ms]
         if due and not self._is_queue_set:
@@ -69,13 +71,13 @@ class Canaries:
         for group in due:
             job_id = moved_to_group(node.new_job_id(), group, len(self._due_mono_ms))
             create = Create(job_id, SYSTEM, QUEUE, int(Priority.DEFAULT), -1, delay_ms, 0, 0, _SPEC, b"null")
-            with suppress(WheelschedError):  # not waited for either: a group that is stuck is to hold up no other
+            with suppress(WheelschedError):  # do not await the result, so that a stuck group delays no other
                 node.replicas.propose_many(((group, create),), own=True)
                 self._due_mono_ms[group] = now_ms + self._interval_ms - (now_ms - self._due_mono_ms[group]) % self._interval_ms
         return set(due)
 
     async def _work(self) -> set[int]:
-        """Claim and complete those that are ready, also what an earlier leader left; the groups in which that succeeded."""
+        """Claim and complete the ready canaries, including those left by an earlier leader. Return the groups in which one succeeded."""
         node = self._node
         queue = node.dispatcher.queues.get(SYSTEM, QUEUE)
         if queue is None or not any(queue.queued):

@@ -1,4 +1,4 @@
-"""Whether this node's clock may be trusted, by what the clocks of the others say."""
+"""Decides whether this node's clock can be trusted, by comparing it with the clocks of its peers."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import structlog
 from wheelsched.cluster.transport import ClockOffsets
 from wheelsched.runtime.clock import GuardedClock
 
-# Pings go out as soon as a peer is connected; a node that is down is not waited for.
+# The longest wait at start-up for a peer's clock. Pings go out as soon as a peer connects, so a longer silence means it is down.
 SETTLE_MS = 10_000
-# Those that are up are heard of within a ping or two.
+# Running peers respond within a ping or two. After this long, the responses received so far are enough.
 HEARD_MS = 2_000
 POLL_MS = 20
 
@@ -20,14 +20,18 @@ log = structlog.get_logger()
 
 @dataclass(slots=True)
 class ClockGuard:
-    """`is_off`: this clock is more than 250 ms from more than half of the cluster's; then others should lead."""
+    """Detects a wrong local clock.
+
+    `is_off` is true while this clock differs by more than 250 ms from more than half of the cluster's clocks. Other nodes should then
+    lead.
+    """
 
     clock: GuardedClock
     offsets: ClockOffsets
     is_off: bool = False
 
     def check(self) -> None:
-        """To be called several times a second."""
+        """Update `is_off`, and accept a forward jump of the clock if the majority confirms it. Call this several times a second."""
         clock = self.clock
         mono_ms = clock.mono_ms()
         if doubted_ms := clock.doubted_ms:
@@ -43,9 +47,11 @@ class ClockGuard:
             log.warning(event, majority_is_ahead_ms=offset_ms, remedy="synchronise this machine's clock with NTP")
 
     async def settle(self) -> None:
-        """At the start of a node, before it may lead: hear what time the others have. A machine that comes up with its clock ahead would
-        fire what is not due the moment it is elected; where most others contradict it, theirs is the time. Without most of the others
-        nobody is elected, so that not waiting for ever does no harm."""
+        """Compare clocks with the peers at start-up, before this node may lead, and adopt the majority's time if this clock is ahead.
+
+        A node whose clock is ahead would fire jobs early as soon as it was elected. Giving up after `SETTLE_MS` is safe, because no node
+        can be elected without a majority.
+        """
         clock = self.clock
         started_ms = clock.mono_ms()
         while (waited_ms := clock.mono_ms() - started_ms) < SETTLE_MS:
@@ -57,7 +63,7 @@ class ClockGuard:
         log.warning("clocks_unknown", waited_ms=SETTLE_MS, reason="no other node is reachable")
 
     def _adopt_majority_time(self, offsets: list[int]) -> None:
-        # Of two clocks none can be told to be wrong: then the later start is the safer one, for nothing fires early by it.
+        # With only two clocks there is no majority. Use the one that is behind, because it cannot fire anything early.
         known = sorted([0, *offsets])
         offset_ms = known[0] if len(known) == 2 else known[(len(known) - 1) // 2]
         if offset_ms < -self.clock.LEAP_MS:
@@ -69,7 +75,7 @@ class ClockGuard:
             self.clock.follow(offset_ms)
 
     def reasons(self) -> tuple[str, ...]:
-        """For `/readyz`."""
+        """Return the reasons, for `/readyz`, why the clock makes this node unready. The result is empty if the clock is fine."""
         if not self.is_off:
             return ()
         return ("this machine's clock is more than 250 ms from the majority's; synchronise it with NTP",)

@@ -1,4 +1,4 @@
-"""The wiring of a node, all of it: its parts, what they do by themselves, and who hears what from the log."""
+"""Creates and connects all components of a node, lists their background tasks, and routes Raft events to them."""
 
 from __future__ import annotations
 
@@ -64,9 +64,16 @@ ArchiveLine = Callable[[JobService, JobState], bytes]
 
 @dataclass(frozen=True, slots=True)
 class Network:
-    """The way to the other nodes. `request(node, method, body, timeout_ms)` as of `peers.Transport`; `peers()`: their ids; `transport`: it
-    at work, which ends with the node, and the node with it; `statistics()`: what `/status` tells of the others;
-    `on_format(format)`: the cluster's format rose, so peers that do not know it must be rejected."""
+    """A cluster member's connection to the other nodes.
+
+    Args:
+        request: Sends an RPC, as `Transport.request(node, method, body, timeout_ms)` does.
+        peers: Returns the ids of the other nodes.
+        transport: The task that runs the transport. If either it or the node ends, so does the other.
+        clock_guard: Compares this node's clock with those of its peers.
+        statistics: Returns the per-peer figures for `/status`.
+        on_format: Called when the cluster's data format rises, so that peers that do not support it are rejected.
+    """
 
     request: Request
     peers: Callable[[], Sequence[int]]
@@ -78,8 +85,17 @@ class Network:
 
 @dataclass(eq=False, repr=False)
 class Components:
-    """A new part is made in `__init__`. If it works by itself it is named in `chores`; if a virtual clock is to move it, in `timed`;
-    if it follows the log, in the `on_` methods."""
+    """All components of a node, built in dependency order. `Node` adds the lifecycle.
+
+    To add a component, create it in `__post_init__`. List it in `background_tasks` if it runs by itself, in `timed` if a virtual clock
+    must drive it, and in the `on_` methods if it follows the log.
+
+    Args:
+        read_zones: Loads the time-zone data that is currently installed.
+        make_replicas: Builds the Raft groups, which call this object's `on_` methods. It runs before the other components exist.
+        network: The connection to the other nodes, or None for a single node.
+        archive_line: Renders a finished job for the archive. If an archive is configured, no job is purged without this function.
+    """
 
     settings: Settings
     store: Store
@@ -98,10 +114,10 @@ class Components:
         self.heads = ScanBounds(store)
         self.files = FileWatcher()
         self.lag = LoopLag()
-        self.membership: MembershipService | None = None  # of one that is not alone: set before it runs
+        self.membership: MembershipService | None = None  # set by `Node.join` before a cluster member runs
         self._started = False
 
-        # The log, what a leader does, and the ways to the others.
+        # Replication, the scheduler, and routing to other nodes.
         replicas = self.replicas = self.make_replicas(self)
         archive_line = self.archive_line
         line_of = None if archive_line is None else lambda state: archive_line(self.jobs, state)
@@ -124,7 +140,7 @@ class Components:
         on_format = network.on_format if network is not None else lambda _format: None
         self.upgrade = FormatUpgrade(offered_format(settings), store, replicas, leaders, on_format)
 
-        # work/
+        # Jobs, queues and schedules.
         self.jobs: JobService
         jobs = self.jobs = JobService(store, self.heads, replicas, dispatcher, leaders, clock)
         queues = self.queues = QueueService(store, dispatcher, jobs, leaders, clock)
@@ -141,27 +157,27 @@ class Components:
         self.heartbeat_many = attempts.heartbeat_many
         self.complete_many = attempts.complete_many
 
-        # callbacks/, blobs/, backup/
+        # Callbacks, blobs and backups.
         self.targets = TargetAdmin(dispatcher.callbacks, leaders, clock)
         self.signing = SigningKeys(store, clock, leaders.propose_meta, leaders.catch_up)
         self.blobs = BlobService(settings, store, replicas, leaders, clock, rng, lambda: dispatcher.on_hold)
         self.archive = dispatcher.purger if isinstance(dispatcher.purger, Archive) else None
         self.backups = BackupService(settings, store, clock, rng, read_at_leaders(store, leaders), cluster_id=self._cluster_id)
 
-        # tenancy/
+        # Tenants.
         propose_meta_later = partial(leaders.propose_later, keys.META_GROUP)
         self.access = AccessControl(store, clock, settings, self.files, catch_up=leaders.catch_up, propose_later=propose_meta_later)
         self.tenants = TenantService(store, self.access, leaders, self.blobs.sweep, clock)
         self.audit = AuditLog(store, leaders)
         self.quotas = Quotas(leaders, self.access, dispatcher)
 
-        # insight/
+        # Bulk selection and diagnostics.
         self.selections = JobSelector(store, replicas, jobs, leaders)
         self.waits = WaitReasons(dispatcher, jobs, queues, leaders, clock)
         self.dead_letters = DeadLetterGroups(dispatcher, jobs, queues, leaders)
         self.overviews = OverviewService(store, dispatcher, queues, leaders, clock, name_of=self._name_of, is_clock_off=self._is_clock_off)
 
-        # feed/
+        # Events.
         self.feed = FeedReader(store, replicas, leaders, clock)
         self.sinks = SinkService(store, self.feed, dispatcher, leaders, self.signing, rng, cluster=settings.cluster.name)
         alerts = TroubleMonitor(store, dispatcher, leaders, self.sinks, clock, queues.trouble)
@@ -173,7 +189,7 @@ class Components:
             TimedWork(self.quotas.forget_counts),
         )
         self.time_travel = VirtualTimeDriver(clock, store, dispatcher, timed)
-        # Each is a task of this name for as long as the node runs; one that raises ends the node.
+        # Each entry runs as a named task for as long as the node does. If one raises, the node stops.
         self.background_tasks: dict[str, Callable[[], Coroutine[Any, Any, None]]] = {
             "dispatcher": dispatcher.run,
             "overview": self.overviews.run,
@@ -189,7 +205,7 @@ class Components:
         if not self.clock_is_virtual:
             self.background_tasks["feed"] = feed_retention.run
 
-        # sharing/
+        # Claims and queue limits across nodes.
         self.remote_claims: RemoteClaims | None = None
         self.allowances: Allowances | None = None
         if network is not None:
@@ -216,10 +232,10 @@ class Components:
     def _is_clock_off(self) -> bool:
         return self.network is not None and self.network.clock_guard is not None and self.network.clock_guard.is_off
 
-    # What the log tells.
+    # Callbacks from the Raft groups.
 
     def on_effects(self, group: int, effects: Sequence[Effect]) -> None:
-        # While the log is replayed nobody is served yet: memory is made from the rows afterwards.
+        # Effects are ignored during log replay: no requests are served yet, and in-memory state is loaded from the rows afterwards.
         if self._started:
             self.dispatcher.on_effects(group, effects)
             self.sinks.on_effects(group, effects)
@@ -255,7 +271,7 @@ class Components:
         self.leaders.on_changed()
 
     def on_replaced(self, group: int) -> None:
-        """A snapshot took the place of all rows of a group."""
+        """Refresh cached state after a snapshot has replaced all rows of a group."""
         self.heads.forget(keys.group_prefix(group))
         if group == keys.META_GROUP and self._started:
             self._read_settings()

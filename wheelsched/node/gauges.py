@@ -1,4 +1,4 @@
-"""What is true of a node now, rather than counted: read from its parts when somebody scrapes."""
+"""Gauge metrics, which are read from the node's components at scrape time."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from wheelsched.scheduler.queues import QueueState
 from wheelsched.store.scanning import scan_slices
 
 _UNFINISHED: Final = ("SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "CANCEL_REQUESTED")
-# A definition holds its payload: few at a time.
+# A schedule's definition includes its payload, so read only a few at a time.
 SCHEDULES_A_SLICE: Final = 50
-# Some 20 ms. Where there are more, the next scrape goes on, and a group's last count stands until it has a new one.
+# This takes about 20 ms. The next scrape continues the count, and a group's previous count is reported until then.
 SLICES_A_SCRAPE: Final = 100
 
 
 class Gauges:
-    """A source of `Metrics`."""
+    """A source of samples for `Metrics` that reports the node's current state."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -73,12 +73,12 @@ class Gauges:
     def _cluster_samples(self) -> Samples:
         peers, replicas = self._peers(), self._node.replicas
         led = [replicas.status(group) for group in (*self._dispatcher.led, keys.META_GROUP) if replicas.leads(group)]
-        # What a node holds that is down, a new leader does not know: it would seem to lack the whole log.
+        # Ignore nodes that are down: a new leader does not know their progress, so they would appear to lack the whole log.
         up = {peer.node for peer in peers if peer.connected}
         lags = (status.last_index - follower.match for status in led for node, follower in status.peers.items() if node in up)
         yield "replica_lag_entries", (), max(lags, default=0)
         yield "groups_led", (), len(self._dispatcher.led)
-        # Who was last heard to lead counts only while it can be reached.
+        # The last known leader of a group counts only while it is reachable.
         leaders = map(self._node.leaders.leader_of, (*range(self._node.settings.cluster.group_count), keys.META_GROUP))
         yield "groups_without_leader", (), sum(leader != replicas.node_id and leader not in up for leader in leaders)
         for peer in peers:
@@ -95,7 +95,7 @@ class Gauges:
             yield "schedules", (state,), sum(self._schedules[group][state] for group in self._dispatcher.led if group in self._schedules)
 
     def _count_schedules(self) -> Iterator[bool]:
-        """Go through the groups that are led, again and again; False after each slice, True after the last group."""
+        """Count the schedules of the led groups in an endless cycle. Yield False after each slice, and True after each full pass."""
         while True:
             for group in list(self._dispatcher.led):
                 counts: Counter[str] = Counter()
@@ -106,14 +106,15 @@ class Gauges:
             yield True
 
     def _queue_samples(self) -> Samples:
-        """Those without labels of their own as one, at the end."""
+        """Yield the samples of each queue. Queues that have no labels of their own are aggregated and yielded last."""
         metrics = self._node.metrics
         others: dict[tuple[str, tuple[str, ...]], float] = {}
         for queue in list(self._dispatcher.queues):
             if queue.tenant == SYSTEM:
                 continue
             labels = metrics.queue_labels.label(queue.tenant, queue.name)
-            # A counter that is first seen at 40 has not increased, as Prometheus sees it: the first jobs that die would wake nobody.
+            # Export the counter at 0. Prometheus sees no increase in a counter that first appears at 40, so the first dead jobs would raise
+            # no alert.
             metrics.jobs_finished.add(*labels, Status.DEAD, 0)
             if labels != OTHER:
                 yield from self._job_samples(queue, labels)
@@ -137,7 +138,7 @@ class Gauges:
 
     def _claim_samples(self, queue: QueueState, labels: Labels) -> Samples:
         yield "queue_paused", labels, queue.settings.paused
-        # Callbacks need no worker: none is missed where they are all that waits.
+        # Callbacks need no worker, so omit the claim age if only callbacks are waiting.
         if queue.ready_count or not queue.has_callbacks:
             asked_at_ms = queue.activity.last_claim_at_ms or self._started_at_ms
             yield "queue_claim_age_seconds", labels, 0 if queue.waiters else self._age_s(asked_at_ms)

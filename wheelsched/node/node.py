@@ -1,4 +1,4 @@
-"""A running node, alone or one of several: its life from start to drain, what it lets in, and whether it is ready."""
+"""The lifecycle of a node (start, run, drain, stop), its admission control and its readiness."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ from wheelsched.node.self_check import release_workers, watch_disk, watch_leader
 from wheelsched.services.diagnostics.overview import HELD
 from wheelsched.services.views import Readiness
 
-# A dispatcher that has not swept its wheels for this long is stuck, whatever the API can still answer.
+# A dispatcher that has not checked its timers for this long is stuck, even if the API still responds.
 STUCK_MS: Final = 5_000
-# How long a node that stops waits for what it began for other nodes: several round trips, and little of a restart.
+# How long a stopping node waits for work that it began for other nodes: several round trips, yet a small part of a restart.
 SETTLE_S: Final = 0.5
 
 
@@ -39,10 +39,12 @@ log = structlog.get_logger()
 
 
 class Node(Components):
-    """`api` calls its parts. What concerns one job or schedule is done by the node that leads its group (`leaders`), all else by any.
+    """A running scheduler node. The API's handlers call its components.
 
-    Milliseconds and bytes in and out. What changes state raises `Unavailable` before anything was accepted, or `OutcomeUnknown` after;
-    refusals come back in `Reply.refusal`."""
+    A request about one job or schedule is handled by the leader of its group (see `leaders`); any node can handle the others. Times are
+    in milliseconds and payloads are bytes. An operation that changes state raises `Unavailable` if nothing was accepted, or
+    `OutcomeUnknown` if it may have taken effect. A rejection by the state machine is returned in `Reply.refusal`.
+    """
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -52,7 +54,7 @@ class Node(Components):
         self._draining = False
         self._partition_picker = PartitionPicker(self.rng)
         self._stop = asyncio.Event()
-        self.removed = ""  # why the node is no member any more, and ended by itself
+        self.removed = ""  # if the node stopped because it was removed from the cluster, the reason
         self.started_at_s = time.time()
         self.background_tasks["disk"] = partial(watch_disk, self, self.stop)
         if self.network is not None:
@@ -63,19 +65,19 @@ class Node(Components):
             }
 
     def join(self, membership: MembershipService) -> None:
-        """Who else belongs to the cluster; before `run`."""
+        """Attach the cluster's membership service and serve its RPCs. Call this before `run`."""
         self.membership = membership
         self.leaders.serve_raw(membership.METHODS, lambda _sender, method, body: membership.answer(method, body))
 
     @property
     def cluster(self) -> ClusterAdmin | SingleNodeAdmin:
-        """Members, groups and their changes."""
+        """Return the interface for inspecting and changing the cluster's members and groups."""
         return self._single_node_admin if self.membership is None else self.membership.admin
 
-    # Life.
+    # Lifecycle.
 
     async def start(self) -> None:
-        """Replay the log, load what is due and near. Call once, before `run`."""
+        """Replay the log and load the jobs that are due now or soon. Call this once, before `run`."""
         entries = self.replicas.recover()
         self._started = True
         self._read_settings()
@@ -88,10 +90,12 @@ class Node(Components):
         log.info("node_loaded", entries_replayed=entries, timers=len(self.dispatcher.timers))
 
     async def run(self, *, settles: bool = True) -> None:
-        """Serve until `stop`; then hand over what is led, apply what is in the log, flush and close the store. Raises what stopped it
-        otherwise.
+        """Serve until `stop` is called, then transfer leaderships, apply the rest of the log, and flush and close the store.
 
-        On a virtual clock nothing happens by itself but what is due at the start; `settles` False leaves that to `time_travel`, too.
+        If a background task fails, the node stops and the exception propagates.
+
+        With a virtual clock, only work that is due at start-up runs without the clock being advanced. If `settles` is False, that work
+        also waits for `time_travel`.
         """
         if settles and self.clock_is_virtual:
             self.background_tasks["settling"] = self.time_travel.settle
@@ -103,7 +107,7 @@ class Node(Components):
                 watching = tasks.create_task(_watch_transport(transport), name="transport")
                 await self._stop.wait()
                 await self._hand_over()
-                # Dispatch ends first: a timer that fires or a lease that runs out meanwhile could not be proposed any more.
+                # Stop dispatching before replication: a timer that fired or a lease that expired afterwards could not be proposed.
                 for task in others:
                     task.cancel()
                 await asyncio.wait(others)
@@ -118,7 +122,7 @@ class Node(Components):
             self.store.close()
 
     def drain(self) -> None:
-        """Refuse new work and answer every long poll; what is under way goes on."""
+        """Start rejecting new work and respond to every long poll. Requests in progress continue."""
         if not self._draining:
             self._draining = True
             self.backups.drain()
@@ -133,14 +137,14 @@ class Node(Components):
         self._stop.set()
 
     async def _hand_over(self) -> None:
-        """So that nobody waits for an election."""
+        """Transfer this node's leaderships before it stops, so that no group has to wait for an election."""
         claims = self.remote_claims
         if claims is None:
             return
-        # What was leased for a worker of another node is to reach it, else it waits for the end of its lease.
+        # Deliver the jobs already leased to other nodes' workers first, or they would be stuck until their leases expire.
         await claims.settle(SETTLE_S)
         left = await self.replicas.hand_over()
-        claims.offers.is_closed = True  # of groups that nobody took over: it would be leased and not delivered
+        claims.offers.is_closed = True  # jobs of the groups that nobody took over would be leased but never delivered
         log.info("leaderships_handed_over", left=left)
         await claims.settle(SETTLE_S)
         until_ms = self.clock.mono_ms() + int(SETTLE_S * 1000)
@@ -163,16 +167,21 @@ class Node(Components):
         return new_job_id(self.clock.wall_ms(), self.rng)
 
     def new_job_ids(self, tenant: str, count: int) -> list[bytes]:
-        """For jobs that a caller makes without keys. Spread one by one where something counts on that: other nodes, which are to have
-        their part of any batch, and `max_due_per_minute`, of which each group has its part."""
+        """Return ids for a batch of jobs that have no idempotency keys.
+
+        Ids normally share a partition. They are spread at random if something relies on an even spread: other nodes, which should get
+        their share of every batch, or `max_due_per_minute`, of which each group enforces a share.
+        """
         now_ms = self.clock.wall_ms()
         if self.replicas.groups_share_fate and not self.quotas.minute_max(tenant):
             return self._partition_picker.take(count, now_ms, self.replicas.entry_count)
         return [new_job_id(now_ms, self.rng) for _ in range(count)]
 
     def check_admission(self, *, new_jobs: bool = True) -> None:
-        """Raise `Unavailable` where a call cannot be taken now: draining, not ready, loop lagging. The disk being low refuses only what
-        makes `new_jobs`: claiming and ending the jobs there are is what frees it."""
+        """Raise `Unavailable` if the node is draining, its event loop is lagging, or its disk is low.
+
+        A low disk rejects only requests that create jobs (`new_jobs`), because claiming and finishing existing jobs is what frees space.
+        """
         if self._draining:
             raise Unavailable("the node is shutting down; retry shortly", retry_after_s=1)
         if new_jobs and not self.store.writable:
@@ -184,26 +193,28 @@ class Node(Components):
             raise Unavailable("the node is overloaded; retry shortly", retry_after_s=1)
 
     async def propose(self, command: AnyCommand) -> Reply:
-        """Through the log of the job's group, wherever that is led; returns when it is applied, and so durable. Not for commands that may
-        take a schedule's next occurrence away: see `JobService.change`."""
+        """Propose a command to the leader of its job's group, and return the reply once the command is durable and applied.
+
+        Use `JobService.change` instead for commands that may remove a schedule's next occurrence.
+        """
         return (await self.propose_many((command,)))[0]
 
     async def propose_many(self, commands: Sequence[AnyCommand]) -> list[Reply]:
-        """The same for many, in order, with one wait."""
+        """Propose several commands at once, as `propose` does, and return their replies in order."""
         self.queues.note_all(commands)
         return await self.leaders.propose(with_groups(commands, self.group_count))
 
     async def release_hold(self, author: Author = NOBODY) -> bool:
-        """Let a cluster that was restored on hold dispatch from now on; False where it was not on hold."""
+        """Let a cluster that was restored on hold start dispatching. Return False if it was not on hold."""
         return not (await self.leaders.propose_meta(ReleaseHold(author))).replayed
 
     def use_limits(self, limits: LimitSettings) -> None:
-        """For calls from now on."""
+        """Apply new limits to all later requests."""
         self.settings = replace(self.settings, limits=limits)
         if self.membership is not None:
             self.membership.tell_settings(self.settings)
 
-    # What operators see.
+    # Health.
 
     @property
     def is_stuck(self) -> bool:
@@ -230,14 +241,14 @@ class Node(Components):
         return Readiness(not reasons, tuple(reasons))
 
     def health(self) -> Health:
-        """What any node shows of this one."""
+        """Return the summary of this node's health that appears in the cluster status on every node."""
         free_bytes = self.store.statistics().disk_free_bytes
         lag_ms = self.dispatcher.firing.lag_ms()
         return Health(self.readiness().reasons, free_bytes, lag_ms, self.zones.version, self.leaders.reach.unreached)
 
 
 async def _watch_transport(transport: asyncio.Task[None] | None) -> None:
-    """Raise what broke the transport, if it does."""
+    """Wait for the transport's task to end, and raise its exception if it failed."""
     if transport is not None:
         await asyncio.wait({transport})
         transport.result()

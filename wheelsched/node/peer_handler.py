@@ -1,4 +1,4 @@
-"""What the transport hands in, from before there is a node to take it."""
+"""Passes messages from the transport to the node. The transport starts first, so they can arrive before the node exists."""
 
 from __future__ import annotations
 
@@ -12,11 +12,13 @@ from wheelsched.core.errors import Unavailable
 from wheelsched.node.node import Node
 from wheelsched.raft import AnyMessage
 
-# Pieces of a snapshot that wait for the replica; the sender has four on their way.
+# Snapshot chunks that may be buffered for the replica. The sender keeps up to four in flight.
 CHUNKS_MAX: Final = 4
 
 
 class PeerHandler:
+    """Implements the transport's callbacks. Until `node` is set, it serves bootstrap RPCs and drops or rejects the rest."""
+
     def __init__(self, bootstrap: BootstrapHandler) -> None:
         self.bootstrap = bootstrap
         self.node: Node | None = None
@@ -44,7 +46,7 @@ class PeerHandler:
         incoming = self._incoming.get(key)
         if incoming is None:
             if sequence:
-                return False  # its beginning was refused
+                return False  # the snapshot's first chunk was rejected
             incoming = self._incoming[key] = _IncomingSnapshot()
             incoming.start(self.node.replicas, *key)
         try:
@@ -60,7 +62,7 @@ class PeerHandler:
 
 
 class _IncomingSnapshot:
-    """One snapshot on its way from the transport's pieces to the replica that asks for them."""
+    """A bounded buffer between the transport, which pushes a snapshot's chunks, and the replica, which pulls them."""
 
     def __init__(self) -> None:
         self._queue: asyncio.Queue[bytes | None] = asyncio.Queue(CHUNKS_MAX)
@@ -80,7 +82,7 @@ class _IncomingSnapshot:
             yield chunk
 
     async def take(self, data: bytes, last: bool) -> bool:
-        """Hand a piece on; whether the sender may go on, or with the last one whether all of it is installed."""
+        """Pass a chunk to the replica. Return whether the sender may continue or, for the last chunk, whether the snapshot is installed."""
         assert self._install_task is not None
         putting = asyncio.ensure_future(self._queue.put(None if last else data))
         await asyncio.wait({putting, self._install_task}, return_when=asyncio.FIRST_COMPLETED)

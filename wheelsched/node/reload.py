@@ -1,6 +1,6 @@
-"""SIGHUP: settings, time-zone data, tokens and certificates are read again, and what a running node can take up it does.
+"""Handles SIGHUP: rereads the settings, time-zone data, tokens and certificates, and applies what can change at run time.
 
-A terminal that closes sends it, too. So a node goes on without the one it was started from, and must not fail at the next line it prints.
+Closing a terminal also sends SIGHUP. The node keeps running then, so its output is redirected to keep the next write from failing.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ log = structlog.get_logger()
 
 
 class ReloadHandler:
-    """`load` reads the settings anew, as at the start."""
+    """Reloads a node's configuration on SIGHUP. `load` reads the settings the same way as at start-up."""
 
     def __init__(self, settings: Settings, load: Callable[[], Settings]) -> None:
-        self._settings = settings  # as they are in use
+        self._settings = settings  # the settings currently in effect
         self._load = load
         self._wanted = asyncio.Event()
         self._terminals = [descriptor for descriptor in (_STDOUT, _STDERR) if os.isatty(descriptor)]
 
     def listen(self) -> None:
-        """From now on SIGHUP ends nothing. What it asks for is done once the node runs."""
+        """Install the signal handler, so that SIGHUP no longer ends the process. A reload is deferred until `run` starts."""
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, self._on_signal)
 
     def _on_signal(self) -> None:
@@ -50,7 +50,7 @@ class ReloadHandler:
         self._wanted.set()
 
     async def run(self, node: Node, systemd: Systemd, reload_executors: Callable[[], None]) -> None:
-        """Do what signals ask for, until cancelled. Of several nodes each is told by itself."""
+        """Reload after each SIGHUP, until cancelled. Only this node reloads; each cluster member needs its own signal."""
         while True:
             await self._wanted.wait()
             self._wanted.clear()

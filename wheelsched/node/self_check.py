@@ -1,4 +1,7 @@
-"""A node watches its own disk, clock and link: it hands over what it cannot lead well, and stops where it cannot write."""
+"""Background checks of a node's own disk, clock and network.
+
+An unhealthy node transfers its leaderships, and a node that cannot write stops.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,12 @@ from wheelsched.node.components import Components
 from wheelsched.store.fail_stop import exit_now
 
 UPKEEP_INTERVAL_S: Final = 0.25
-# Heads looked up a time, about 2 ms each; a prefix comes due after some 10,000 ends.
+# Scan bounds advanced per check, at about 2 ms each. A key prefix needs this after about 10,000 finished jobs.
 TRIM_PREFIXES: Final = 2
-# A node that can talk but not write is worse than none: whoever waits for it would wait for ever.
+# A node that responds but cannot write is worse than a dead one, because others would wait for it forever.
 SYNC_STALL_MS: Final = 30_000
 HEALTH_CHECK_INTERVAL_S: Final = 0.1
-# What is led waits for the disk of its leader as well. One that is slow for a moment has its chance again.
+# Commits also wait for the leader's disk, so a slow node gives up its groups. It may lead again, since slowness can be brief.
 SLOW_SYNC_MS: Final = 250
 SLOW_COOLDOWN_MS: Final = 10_000
 HAND_OVER_RETRY_S: Final = 2.0
@@ -27,10 +30,13 @@ log = structlog.get_logger()
 
 
 async def watch_leader_health(node: Components) -> None:
-    """A node whose clock is wrong hands over what it leads, again whenever it was elected nevertheless; and so does one whose disk
-    hangs or whose link is slow: the others need it for nothing. Where all are slow, that comes once in ten seconds.
+    """Transfer this node's leaderships whenever it is unfit to lead, until cancelled. It is unfit if:
 
-    A node that cannot reach a leader whom its peers reach hands over too, because that leader's workers cannot reach this node's groups."""
+    - Its clock is wrong. The transfer is repeated whenever it is elected anyway.
+    - Its disk or network is slow, since the others can commit without it. This happens at most every ten seconds, in case all nodes are
+      slow.
+    - It cannot reach a leader that its peers reach, because that leader's workers then cannot reach this node's groups.
+    """
     assert node.network is not None
     guard, cooldown_until_ms = node.network.clock_guard, 0
     while True:
@@ -48,7 +54,7 @@ async def watch_leader_health(node: Components) -> None:
             cooldown_until_ms = now_ms + SLOW_COOLDOWN_MS
         is_clock_off = guard is not None and guard.is_off and node.dispatcher.led
         if (is_slow or is_clock_off or node.leaders.reach.connectivity is Connectivity.BEHIND) and await node.replicas.hand_over():
-            # A group takes nothing while it is being handed over, and behind a slow link that may fail again and again.
+            # Pause after a failed transfer: a group accepts no proposals during one, and over a slow link it may fail repeatedly.
             await asyncio.sleep(HAND_OVER_RETRY_S)
         await asyncio.sleep(HEALTH_CHECK_INTERVAL_S)
 
@@ -62,7 +68,7 @@ async def release_workers(node: Components) -> None:
 
 
 async def watch_disk(node: Components, stop: Callable[[], None]) -> None:
-    """Disk space, and the heads of ranges that lost rows."""
+    """Stop the node if its disk is full or an fsync hangs. Also advance the scan bounds of key ranges past their deleted rows."""
     while True:
         node.store.check_disk()
         if node.store.sync_pending_ms() > SYNC_STALL_MS:

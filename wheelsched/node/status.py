@@ -1,4 +1,4 @@
-"""What a node tells of itself at `/status`."""
+"""Builds the body of the `/status` response."""
 
 from __future__ import annotations
 
@@ -49,8 +49,11 @@ def node_status(node: Node) -> dict[str, Any]:
 
 
 def _peer_status(peer: PeerStatistics) -> dict[str, Any]:
-    """Messages and bytes count from the start of this process; `dropped_messages`: for want of a connection or of room. `settings_differ`:
-    a sentence for each setting that all nodes should share and these two do not."""
+    """Render the statistics of one peer. Counters start at zero when this process starts.
+
+    `dropped_messages` counts messages dropped because there was no connection or the send queue was full. `settings_differ` has a
+    sentence for each setting that should be equal on all nodes but differs from this peer's.
+    """
     return {
         "node": peer.name,
         "connected": peer.connected,

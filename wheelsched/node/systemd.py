@@ -1,4 +1,4 @@
-"""What a node tells systemd (`Type=notify`, conf/systemd/wheelsched.service): that it listens, and that it still looks at its timers."""
+"""Notifications to systemd (`Type=notify`, see conf/systemd/wheelsched.service): start-up, reloads, shutdown and the watchdog."""
 
 from __future__ import annotations
 
@@ -14,17 +14,19 @@ from wheelsched.runtime.process import notify_systemd
 if TYPE_CHECKING:
     from wheelsched.node import Node
 
-# Often enough for any WatchdogSec of whole seconds.
+# This is frequent enough for any WatchdogSec of one second or more.
 _INTERVAL_S: Final = 0.5
 
 
 class Systemd:
+    """Reports a node's state to systemd. It does nothing if the process has no notification socket."""
+
     def __init__(self) -> None:
         self._is_started = False
 
     @asynccontextmanager
     async def serving(self, node: Node) -> AsyncIterator[None]:
-        """From when the node listens until it begins to stop."""
+        """Report regularly while the block runs, and announce the shutdown when it ends. Enter it once the node is listening."""
         async with asyncio.TaskGroup() as tasks:
             reporting = tasks.create_task(self._keep_reporting(node), name="systemd")
             yield
@@ -33,7 +35,7 @@ class Systemd:
         notify_systemd("STOPPING=1", "STATUS=stopping")
 
     async def _keep_reporting(self, node: Node) -> None:
-        """On the node's loop, so that a loop that hangs falls silent, too."""
+        """Report at a fixed interval. This runs on the node's event loop, so a hung loop also triggers the watchdog."""
         while "NOTIFY_SOCKET" in os.environ:
             self.report(node)
             await asyncio.sleep(_INTERVAL_S)
@@ -41,10 +43,10 @@ class Systemd:
     def report(self, node: Node) -> None:
         readiness = node.readiness()
         lines = [f"STATUS={'; '.join(readiness.reasons) or 'ready'}"]
-        # Not by readiness: workers are ordered after this unit, and a node with a full disk needs them to make room.
+        # READY ignores readiness: workers start after this unit, and a node with a full disk needs them to free space.
         if not self._is_started:
             lines.append("READY=1")
-        # Not by readiness: a restart mends neither a full disk nor a missing majority.
+        # The watchdog ignores readiness too: a restart fixes neither a full disk nor a missing majority.
         if not node.is_stuck:
             lines.append("WATCHDOG=1")
         if notify_systemd(*lines):
@@ -52,7 +54,7 @@ class Systemd:
 
     @contextmanager
     def reloading(self) -> Iterator[None]:
-        """A reload ends with READY=1, which a node that does not listen yet must not say."""
+        """Announce a reload around the block. Stay silent if the node is not listening yet, because a reload ends with READY=1."""
         is_notified = self._is_started and notify_systemd("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
         yield
         if is_notified and self._is_started:

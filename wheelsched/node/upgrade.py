@@ -27,7 +27,7 @@ from wheelsched.store import Store
 
 log = structlog.get_logger()
 
-# A format 1 release does not know this call, so a node that does not answer is taken to offer no more than that.
+# A format 1 release does not know this RPC, so a node that does not respond is assumed to offer only format 1.
 OFFERED: Final[Rpc[int]] = Rpc("format_offered", tuple[()], int, is_safe=True)
 # The wait between attempts doubles: a new cluster is ready within moments, while a rolling upgrade may take days.
 RETRY_MIN_S, RETRY_MAX_S = 0.05, 1.0
@@ -50,7 +50,7 @@ class FormatUpgrade:
 
     @property
     def format(self) -> int:
-        """The cluster's format: that of the meta group, as far as this node has applied its log."""
+        """Return the cluster's format, which is the meta group's format as far as this node has applied its log."""
         return self._replicas.group_state(META_GROUP).format
 
     def require(self, format_version: int, feature: str) -> None:
@@ -66,7 +66,7 @@ class FormatUpgrade:
         return self._offered
 
     def wake(self) -> None:
-        """Check again: this node leads another group, or a snapshot replaced the meta group."""
+        """Trigger another check, because this node now leads another group or a snapshot replaced the meta group."""
         self._wake.set()
 
     def on_effects(self, effects: Sequence[Effect]) -> None:
@@ -92,7 +92,7 @@ class FormatUpgrade:
             retry_s = RETRY_MIN_S if is_done else min(2 * retry_s, RETRY_MAX_S)
 
     async def _raise_formats(self) -> bool:
-        """Return whether nothing is left to do for the groups that this node leads."""
+        """Raise the format of the groups that this node leads, if possible. Return True if nothing is left to do."""
         if self._behind((META_GROUP,), self._offered):
             await self._raise_meta()
         if (wanted := self.format) > self._seen_format:

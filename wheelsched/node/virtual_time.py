@@ -1,4 +1,4 @@
-"""A virtual clock is moved: all that is due on the way happens at its own instant, and has happened when the call returns."""
+"""Advances a virtual clock, running everything that falls due on the way at its exact time."""
 
 from __future__ import annotations
 
@@ -14,30 +14,36 @@ from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.store import Store
 
-CLOCK_KEY: Final = b"C"  # raft_meta: last instant of a virtual clock
-# Steps of a virtual clock without getting anywhere mean a bug, not a busy year.
+CLOCK_KEY: Final = b"C"  # key in raft_meta that stores the virtual clock's last time
+# This many steps in a row without the clock moving indicate a bug, not a heavy load.
 STANDSTILL_STEPS_MAX: Final = 100_000
 
 
 class TimedWork(NamedTuple):
-    """Work beside the dispatcher's that is due by the node's clock. `turn()` does what it is time for, wherever the clock stops: at
-    its goal, and at the instants before it that any `stops(to_ms)` names."""
+    """Periodic work outside the dispatcher that a virtual clock has to drive.
+
+    Args:
+        run_once: Does whatever is due. It is called at the target time and at every intermediate stop.
+        stops: Given the target time, returns the earlier times at which the clock must stop for this work.
+    """
 
     run_once: Callable[[], Awaitable[None]]
     stops: Callable[[int], Iterable[int]] = lambda _to_ms: ()
 
 
 class VirtualTimeDriver:
+    """Moves a node's virtual clock forward on request, and returns only when all work that fell due is done."""
+
     def __init__(self, clock: Clock, store: Store, dispatcher: Dispatcher, timed: Sequence[TimedWork]) -> None:
         self._clock = clock
         self._store = store
         self._dispatcher = dispatcher
         self._timed = timed
         self._advancing = asyncio.Lock()
-        self.is_settled = not isinstance(clock, VirtualClock)  # what came due while the node was down is decided
+        self.is_settled = not isinstance(clock, VirtualClock)  # whether the work that fell due during downtime is done
 
     async def advance(self, to_ms: int) -> int:
-        """Fire everything on the way, each at its instant; return the new now. Raises `NotFound` with a real clock."""
+        """Advance the clock to `to_ms` and return the new time. Raise `NotFound` if the node uses the real clock."""
         clock = self._clock
         if not isinstance(clock, VirtualClock):
             raise NotFound("this node uses the real clock; start it with --clock virtual to control time")
@@ -49,14 +55,14 @@ class VirtualTimeDriver:
             return clock.wall_ms()
 
     async def settle(self) -> None:
-        """On a virtual clock: let everything happen that is due at this very instant."""
+        """Run everything that is due at the virtual clock's current time."""
         clock = self._clock
         assert isinstance(clock, VirtualClock)
         async with self._advancing:
             await self._go_to(clock, clock.wall_ms())
 
     async def _go_to(self, clock: VirtualClock, to_ms: int) -> None:
-        """Each event on the way at its own instant."""
+        """Step the clock to `to_ms`, stopping at each dispatcher event, then run the timed work."""
         await self._dispatcher.run_once()
         steps = 0
         while (next_ms := self._dispatcher.next_event_ms()) is not None and next_ms <= to_ms:

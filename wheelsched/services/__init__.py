@@ -1,8 +1,15 @@
-"""Jobs, queues and schedules as callers ask for them, in milliseconds and bytes: what `api/` turns into HTTP.
+"""The product's features as operations, which `api/` exposes over HTTP. Times are in milliseconds and payloads are bytes.
 
-Each part answers for the groups that this node leads, from their rows and the dispatcher's memory, and puts together what all leaders have.
+A service reads the groups that this node leads from the store and the dispatcher's memory, and uses RPCs to merge the results of all
+leaders. A method whose name ends in `_here` uses only this node's data. Replicated state changes only through the Raft log.
 
-`views.py` has what they answer with. `jobs.py` reads jobs, which `listing.py` finds and whose errors `failures.py` puts into one line.
-`queues.py` shows and sets queues, and `trouble.py` says what is wrong with one. `schedules.py` keeps schedules, with `recent_runs.py`;
-`zones.py` lets them follow new time-zone data, and `forecast.py` counts what will be due. `attempts.py` is what workers call.
+Read `views.py` (the result types) and `jobs.py` first.
+
+- Jobs: `job_listing.py` finds them, `job_selection.py` selects them for bulk changes, `results.py` waits for them to finish, and
+  `error_summary.py` summarises their errors.
+- Workers: `attempts.py` handles claims, heartbeats and completions, and `workers.py` lists the workers.
+- Queues: `queues.py` reads and configures them, and `trouble.py` diagnoses them.
+- Schedules: `schedules.py` manages them, `time_zones.py` applies new time-zone data, and `forecast.py` counts upcoming jobs.
+
+Each larger feature has a subpackage. Keep this file free of imports, so that importing one service does not load the whole server.
 """

@@ -1,4 +1,4 @@
-"""What a worker does: it claims jobs, keeps their leases alive, and ends or gives back its attempts."""
+"""The operations that workers use: claim jobs, renew their leases, and complete or release attempts."""
 
 from __future__ import annotations
 
@@ -24,6 +24,8 @@ HEARTBEAT: Final[Rpc[list[HeartbeatReply]]] = Rpc("heartbeat", tuple[list[Beat],
 
 
 class AttemptService:
+    """Serves claims from the groups that this node leads, and routes heartbeats and completions to each job's leader."""
+
     def __init__(
         self, replicas: MultiRaft, dispatcher: Dispatcher, queues: QueueService, leaders: LeaderRouter, rng: Rng, metrics: Metrics
     ) -> None:
@@ -39,8 +41,11 @@ class AttemptService:
     async def claim(
         self, tenant: str, queues: Sequence[str], *, jobs_max: int, lease_ms: int | None, wait_ms: int, worker: str
     ) -> list[ClaimedJob]:
-        """Lease up to `jobs_max` ready jobs of the groups that are led here; with none ready wait up to `wait_ms` (real time) for the
-        first. Cancelling the call while it waits or claims gives back whatever was claimed for it, uncounted."""
+        """Lease up to `jobs_max` ready jobs from the groups that this node leads.
+
+        If none is ready, wait up to `wait_ms` of real time for the first. If the call is cancelled, any jobs already leased for it are
+        released without using up an attempt.
+        """
         queue_states = self._queues.claimed_from(tenant, queues)
         started = time.monotonic()
         claimed = await self._dispatcher.claims.claim(queue_states, jobs_max=jobs_max, lease_ms=lease_ms, wait_ms=wait_ms, worker=worker)
@@ -49,18 +54,21 @@ class AttemptService:
         return claimed
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
-        """The answer with these jobs did not reach the worker: release them, uncounted, in the background."""
+        """Release claimed jobs whose response never reached the worker. This runs in the background and uses up no attempt."""
         self._dispatcher.claims.give_back(jobs)
 
     def release_later(self, jobs: Sequence[ClaimedJob]) -> None:
-        """The same, wherever their groups are led."""
+        """Release undelivered jobs as `give_back` does, but also in groups that other nodes lead."""
         for job in jobs:
             state = job.state
             group = group_of(state.job_id, self._group_count)
             self._leaders.propose_later(group, Release(state.job_id, state.attempt, state.fencing, undelivered=True))
 
     async def heartbeat_many(self, beats: Sequence[Beat], *, tenant: str = "") -> list[HeartbeatReply]:
-        """In order, with one wait. `tenant`: whose caller has the tokens, here and below; empty: this node or another."""
+        """Renew leases at their groups' leaders and return the replies in order.
+
+        `tenant` restricts the request to that tenant's jobs. It is empty if the caller is a node.
+        """
 
         async def ask(node: int | None, indexes: list[int]) -> list[HeartbeatReply]:
             if node is None:
@@ -74,7 +82,7 @@ class AttemptService:
         return await self._leaders.ask_each(groups, ask, lambda reply: reply.refusal in AGAIN)
 
     async def _beat_all(self, beats: Sequence[Beat], tenant: str) -> list[HeartbeatReply]:
-        """Of leases in groups that are led here."""
+        """Renew leases in the groups that this node leads."""
         longer: list[tuple[int, AnyCommand]] = []
         indexes: list[int] = []
         for index, (job_id, attempt, fencing, lease_ms, _) in enumerate(beats):
@@ -82,9 +90,9 @@ class AttemptService:
             if lease is not None and lease_ms is not None and lease_ms > lease.lease_ms:
                 longer.append((group_of(job_id, self._group_count), Extend(job_id, attempt, fencing, lease_ms, tenant)))
                 indexes.append(index)
-        # All at once: the log may keep those waiting that go through it.
+        # Renew all leases in memory first, because the extensions below may have to wait for the log.
         replies = [self._beat(tenant, *beat) for beat in beats]
-        # A longer one than the log knows has to outlive this node.
+        # A lease longer than the one in the log must be replicated, so that it survives the loss of this node.
         extended = await propose_each(self._replicas, longer, urgent=True) if longer else []
         for index, response in zip(indexes, extended, strict=True):
             if isinstance(response, WheelschedError):
@@ -98,7 +106,7 @@ class AttemptService:
     def _beat(self, tenant: str, job_id: bytes, attempt: int, fencing: int, lease_ms: int | None, progress: bytes | None) -> HeartbeatReply:
         group = group_of(job_id, self._group_count)
         if not self._replicas.leads(group):
-            # Its leases are known elsewhere: who holds one must not be told here that it is over.
+            # Only the leader knows the group's leases. Reporting a stale lease here would wrongly stop its worker.
             return HeartbeatReply(Unavailable.code, f"group {group} is led by another node")
         lease = self._live_lease(job_id, attempt, fencing, tenant)
         if lease is None:
@@ -117,7 +125,10 @@ class AttemptService:
     async def complete_many(
         self, completions: Sequence[tuple[bytes, int, int, int, bytes, bytes, int]], *, tenant: str = ""
     ) -> list[Reply]:
-        """End attempts, each (job id, attempt, fencing, outcome, error, result, retry_after_ms)."""
+        """Complete attempts and return the replies in order.
+
+        Each completion is (job id, attempt, fencing token, outcome, error, result, retry_after_ms).
+        """
         draw = self._rng.getrandbits
         commands = [
             Complete(job_id, attempt, fencing, outcome, draw(32), error, result, retry_after_ms, tenant)

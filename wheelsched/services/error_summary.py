@@ -1,4 +1,4 @@
-"""A job's error in one line, and which errors are the same one."""
+"""Summarises a job's error in one line, and groups errors that differ only in numbers and ids."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ _NUMBER: Final = re.compile(r"[0-9]+(?:\.[0-9]+)?")
 
 
 def error_summary(error: bytes) -> str:
-    """The first line of an error's JSON; of an object, `type: message`."""
+    """Return the first line of a JSON-encoded error, truncated. An error object is rendered as `type: message`."""
     return _first_line(error)[:_SUMMARY_LENGTH_MAX]
 
 
 def error_pattern(error: bytes) -> str:
-    """The same with `#` for numbers and ids. Cut afterwards, since those differ in length."""
+    """Return an error's summary with numbers and ids replaced by `#`. It is truncated afterwards, because their lengths vary."""
     line = _HEXADECIMAL.sub(lambda run: run[0] if run[0].isalpha() else "#", _first_line(error)[: 2 * _SUMMARY_LENGTH_MAX])
     return _NUMBER.sub("#", line)[:_SUMMARY_LENGTH_MAX]
 
@@ -34,7 +34,7 @@ def error_group(queue: str, pattern: str) -> str:
 def _first_line(error: bytes) -> str:
     try:
         value = msgspec.json.decode(error)
-    except (msgspec.DecodeError, UnicodeError):  # none at all, half a surrogate pair, a number that no float holds
+    except (msgspec.DecodeError, UnicodeError):  # no error, a lone surrogate, or a number too large for a float
         value = None
     if isinstance(value, dict):
         value = ": ".join(str(value[name]) for name in ("type", "message") if value.get(name)) or None

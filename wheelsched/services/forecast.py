@@ -1,7 +1,7 @@
-"""How many jobs fall due in each minute to come, by queue: so that a spike is seen before it comes.
+"""Counts the jobs that fall due in each coming minute, by queue, so that operators can see a spike in advance.
 
-Waiting jobs are counted from their index rows, which lie in order of time; of schedules the waiting occurrence has such a row, and those
-after it are computed. What is not known yet (retries, jobs that clients will create) is not in it.
+Existing jobs, including each schedule's pending occurrence, are counted from the index, which is ordered by time. Later occurrences are
+computed. Future retries and jobs that clients have yet to create are not included.
 """
 
 from __future__ import annotations
@@ -31,24 +31,24 @@ from wheelsched.store.scanning import scan_rows, scan_slices
 
 MINUTE_MS: Final = 60_000
 _SLICE: Final = 500
-_SCAN_ROWS: Final = 20  # to begin a scan costs as much as so many rows
-# Occurrences of one schedule looked at one by one; of a schedule with more, minutes are counted instead.
+_SCAN_ROWS: Final = 20  # starting a scan costs as much as reading this many rows
+# Up to this many occurrences of a schedule are enumerated. Beyond that they are counted per minute.
 _LISTED_MAX: Final = 2_000
-# Instants computed before others have their turn: half a millisecond.
+# Occurrences computed before yielding to the event loop: about 0.5 ms.
 _INSTANTS_AT_ONCE: Final = 100
-# Queues of minutes that are packed, summed or written before others have their turn: a millisecond or so.
+# Per-queue counts encoded, summed or rendered before yielding to the event loop: about 1 ms.
 _QUEUES_AT_ONCE: Final = 1_000
 
 T = TypeVar("T")
 Due = defaultdict[int, Counter[str]]  # jobs by start of the minute and queue
 
-# Each minute's jobs by queue are packed by themselves: a day of 1,000 queues is too much to pack or unpack in one turn of the loop.
+# Each minute is encoded separately, because a day of 1,000 queues is too much for one iteration of the event loop.
 FORECAST: Rpc[list[tuple[int, bytes]]] = Rpc("forecast", tuple[list[int], str, int, int], list[tuple[int, bytes]], is_safe=True)
 _unpack: Final = msgspec.msgpack.Decoder(dict[str, int]).decode
 
 
 class ForecastService:
-    """What will be due in all groups."""
+    """Merges the forecasts of all groups' leaders."""
 
     def __init__(self, store: Store, timetable: Timetable, leaders: LeaderRouter) -> None:
         self._store = store
@@ -57,12 +57,14 @@ class ForecastService:
         leaders.serve(FORECAST, self._here)
 
     async def minutes(self, tenant: str, *, from_ms: int, to_ms: int, top: int | None = None) -> list[MinuteForecast]:
-        """Jobs of a tenant that will be due in each minute that begins in [from, to), those with none left out; of each
-        minute the `top` busiest queues."""
+        """Return a tenant's forecast for each minute that begins in [from_ms, to_ms), omitting empty minutes.
+
+        If `top` is given, each minute lists only that many of its busiest queues.
+        """
         try:
             found = await self._leaders.ask_all(FORECAST, lambda groups: (groups, tenant, from_ms, to_ms))
         except PayloadTooLarge:
-            # So many queues in so many minutes that no answer between nodes holds them: one half after the other.
+            # The result does not fit in one RPC response, so request each half of the range separately.
             middle_ms = _minute((from_ms + to_ms) // 2)
             if not from_ms < middle_ms < to_ms:
                 raise
@@ -73,15 +75,17 @@ class ForecastService:
         return [_busiest(at_ms, queues, top) async for at_ms, queues in iterate_yielding(summed, lambda minute: minute[1])]
 
     async def _here(self, groups: Sequence[int], tenant: str, from_ms: int, to_ms: int) -> list[tuple[int, bytes]]:
-        """(minute, jobs by queue) of groups that are led here, in order."""
+        """Return (minute, encoded counts by queue) in time order, for groups that this node leads."""
         self._leaders.require(*groups)
         counts = await forecast(self._store, self._timetable, groups, tenant, from_ms=from_ms, to_ms=to_ms)
         return [(at_ms, encode(counts.pop(at_ms))) async for at_ms in iterate_yielding(sorted(counts), counts.__getitem__)]
 
 
 async def forecast(store: Store, timetable: Timetable, groups: Sequence[int], tenant: str, *, from_ms: int, to_ms: int) -> Due:
-    """A tenant's jobs due by minute and queue, for minutes that begin in [from, to). O(its queues, its jobs due then, runs of its
-    schedules), a millisecond or so at a time."""
+    """Count a tenant's due jobs by minute and queue, for the minutes that begin in [from_ms, to_ms).
+
+    The cost is linear in its queues, due jobs and schedule occurrences. The function yields to the event loop about every millisecond.
+    """
     counts: Due = defaultdict(Counter)
     for group in groups:
         await _count_rows(store, group, tenant, from_ms, to_ms, counts)
@@ -90,12 +94,12 @@ async def forecast(store: Store, timetable: Timetable, groups: Sequence[int], te
 
 
 async def _count_rows(store: Store, group: int, tenant: str, from_ms: int, to_ms: int, counts: Due) -> None:
-    """Queue by queue, from the keys of the index alone: where a minute ends in them is found by halving."""
+    """Add the existing jobs to `counts`. Only index keys are used, and the end of each minute is found by binary search."""
     work = 0
     for prefix, _ in scan_rows(store, keys.COUNTS, keys.counts_prefix(group, tenant), size=_SLICE):
         _, queue = keys.parse_counts_key(prefix)
         slices = scan_slices(store, keys.INDEX, prefix + keys.time_prefix(from_ms), prefix + keys.time_prefix(to_ms), size=_SLICE)
-        for rows in chain(slices, [[]]):  # a queue with none is work, too
+        for rows in chain(slices, [[]]):  # the extra empty slice counts the cost of scanning an empty queue
             first = 0
             while first < len(rows):
                 minute_ms = _minute(keys.parse_place(rows[first][0][len(prefix) :])[0])
@@ -109,7 +113,7 @@ async def _count_rows(store: Store, group: int, tenant: str, from_ms: int, to_ms
 
 
 async def _count_occurrences(store: Store, timetable: Timetable, group: int, tenant: str, from_ms: int, to_ms: int, counts: Due) -> None:
-    """Those after the waiting one, whose row is counted."""
+    """Add each schedule's future occurrences to `counts`, except the pending one, which has an index row and is already counted."""
     for rows in scan_slices(store, keys.SCHEDULES, keys.courses_prefix(group, tenant), size=_SLICE):
         for key, row in rows:
             course = decode_course(row)
@@ -131,7 +135,7 @@ async def _count_occurrences(store: Store, timetable: Timetable, group: int, ten
 
 
 def _spread(timing: Timing, from_ms: int, to_ms: int) -> Iterator[tuple[int, int]]:
-    """(instant, runs) of a timing in [from, to), one by one: each costs some 5 us. There may be none at an instant."""
+    """Yield (time, number of runs) for a timing in [from_ms, to_ms). Each item costs about 5 us, and its number may be 0."""
     total = timing.count(from_ms, to_ms) if from_ms < to_ms else 0
     if total <= _LISTED_MAX:
         at_ms = from_ms - 1
@@ -144,7 +148,7 @@ def _spread(timing: Timing, from_ms: int, to_ms: int) -> Iterator[tuple[int, int
 
 
 async def iterate_yielding(minutes: Iterable[T], queues_of: Callable[[T], Sized]) -> AsyncIterator[T]:
-    """The minutes; others have their turn in between."""
+    """Iterate over `minutes`, yielding to the event loop after about every `_QUEUES_AT_ONCE` queues."""
     count = 0
     for minute in minutes:
         count += 5 + len(queues_of(minute))  # a minute itself costs as much as five of its queues
@@ -167,7 +171,7 @@ def _busiest(at_ms: int, queues: Counter[str], top: int | None) -> MinuteForecas
 
 
 def due_in_minute(store: Store, group: int, at_ms: int, *, most: int) -> int:
-    """Jobs of one group that are due in the minute of an instant; at most about `most`."""
+    """Count a group's jobs that are due in the minute of `at_ms`, stopping at `most` in each lane."""
     start_ms = _minute(at_ms)
     count = 0
     for lane in (Lane.PRECISE, Lane.FLEXIBLE):

@@ -1,10 +1,11 @@
-"""Where the jobs of a filter lie, in the groups that a node leads: all of them in no order, or the first by (fire_at, creation).
+"""Finds candidate jobs for a filter in the groups that this node leads: all of them unordered, or the first by (fire_at, creation).
 
-Each status is read from its own place. Finished jobs lie in `done`, a range for each group, queue and status. What has fired and waits for
-a worker lies in `index` up to the watermark, what has not lies above it; what is leased, retries later or is held, memory knows.
+Each status has its own source. Finished jobs are in the `done` column family, in one key range per group, queue and status. Queued jobs
+are in `index` up to the watermark, and scheduled jobs above it. Leased, retrying and held jobs are tracked in memory.
 
-The ranges are not merged: a thousand queues have 32,000. They are read one after the other, and the best places so far narrow the span in
-which the next ones are looked for, so that most ranges cost one seek. Unfinished jobs come first: one that ends meanwhile is met in `done`.
+The ranges are not merge-sorted, because a thousand queues have 32,000 of them. They are read one after another, and the best sort keys
+so far narrow the span for the rest, so most ranges cost one seek. Unfinished jobs are read first, so a job that finishes during the scan
+is still found in `done`.
 """
 
 from __future__ import annotations
@@ -26,29 +27,29 @@ from wheelsched.store import Rows, Store
 from wheelsched.store.scan_bounds import ScanBounds
 
 _BATCH_ROWS_MIN, _BATCH_ROWS_MAX = 8, 256
-# A stretch is as long as comes to this: rows hold payloads and results.
+# Batches are also limited by size, because rows contain payloads and results.
 _BATCH_BYTES: Final = 512 * 1024
-# In the time of one seek, so many rows are read.
+# One seek costs as much as reading this many rows.
 _SEEK_ROWS: Final = 8
 _ROWS_AT_ONCE: Final = 400
 _QUEUES_AT_ONCE: Final = 250
 _UNFINISHED: Final = frozenset(Status) - FINAL - {Status.DISCARDED}
 _UNFINISHED_CELLS: Final = slice(0, 3 * Status.SUCCEEDED)
 
-Row = tuple[bytes, bytes | None]  # its place; the row of a finished job, None of another
-_Range = tuple[str, bytes, bytes, bytes]  # family, prefix, and the places between which it is read
+Row = tuple[bytes, bytes | None]  # (sort key, the job's row if it is finished)
+_Range = tuple[str, bytes, bytes, bytes]  # (column family, prefix, start sort key, end sort key)
 
 
 @dataclass(slots=True)
 class Span:
-    """Places: start <= place < end."""
+    """A half-open range of job sort keys: start <= key < end."""
 
     start: bytes
     end: bytes
 
     @classmethod
     def of(cls, wanted: JobFilter, cursor: bytes | None = None) -> Span:
-        """What is left of a listing after a place."""
+        """Return the span of a listing that remains after `cursor`."""
         start, end = keys.time_prefix(wanted.from_ms), keys.time_prefix(wanted.to_ms)
         if cursor is None:
             return cls(start, end)
@@ -56,7 +57,7 @@ class Span:
 
 
 class JobScanner:
-    """What it finds are candidates: whoever reads their rows sees whether they match. Yields to the loop while it reads."""
+    """Scans for jobs that may match a filter, yielding to the event loop regularly. The caller must check each candidate."""
 
     def __init__(
         self, store: Store, heads: ScanBounds, dispatcher: Dispatcher, watermark_ms: Callable[[int], int], group_count: int
@@ -69,7 +70,7 @@ class JobScanner:
         self._watermark_ms = watermark_ms
 
     async def first(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, count: int) -> list[bytes]:
-        """The first `count` places after `cursor`, in the order wanted."""
+        """Return the sort keys of the first `count` candidates after `cursor`, in the filter's order."""
         span = Span.of(wanted, cursor)
         best: list[bytes] = []
         known: set[bytes] = set()
@@ -77,7 +78,7 @@ class JobScanner:
         async for rows in self.walk(wanted, groups, span, one_in=8):
             best += [sort_key for sort_key, _ in rows if sort_key not in known]
             known.update(sort_key for sort_key, _ in rows)
-            # Often, so that no sort has much to do.
+            # Sort often, so that no single sort blocks the event loop for long.
             if len(best) - sorted_count > count // 8:
                 best.sort(reverse=wanted.descending)
                 known.difference_update(best[count:])
@@ -87,7 +88,7 @@ class JobScanner:
         return sorted(best, reverse=wanted.descending)[:count]
 
     async def walk(self, wanted: JobFilter, groups: Sequence[int], span: Span, *, one_in: int = 32) -> AsyncIterator[list[Row]]:
-        """All within `span`, which the caller may narrow on the way."""
+        """Yield batches of all candidates within `span`. The caller may narrow `span` between batches."""
         if wanted.job_key:
             for rows in self._of_key(wanted, groups, span):
                 yield [(key[-keys.PLACE_BYTES :], None) for key, _ in rows]
@@ -125,8 +126,8 @@ class JobScanner:
 
     def _candidates(self, wanted: JobFilter, family: str, rows: Rows, one_in: int) -> list[Row]:
         if wanted.labels and family != keys.INDEX:
-            # Rows without the label's bytes are passed over, but for one in so many, by a byte of its id: whoever bounds the candidates
-            # that are looked at thereby bounds the rows that are read.
+            # Skip rows that lack the label's bytes, but let one in `one_in` through, chosen by a byte of its id. That way a caller that
+            # limits the candidates also limits the rows read.
             label = label_bytes(*wanted.labels[0])
             rows = [row for row in rows if row[0][-3] % one_in == 0 or label in row[1]]
         if family == keys.JOBS:
@@ -139,7 +140,7 @@ class JobScanner:
         return [(sort_key, None) for sort_key in sort_keys if not (only_queued and self._active_jobs.is_active(sort_key))]
 
     def _scan_batches(self, where: _Range, span: Span, descending: bool) -> Iterator[Rows]:
-        """Few rows at first; more where a range turns out to matter."""
+        """Yield the rows of one range in batches that start small and grow, since most ranges contribute few rows."""
         family, prefix, start, end = where
         size = _BATCH_ROWS_MIN
         while (low := prefix + max(start, span.start)) < (high := prefix + min(end, span.end)):
@@ -150,7 +151,8 @@ class JobScanner:
                 yield rows
                 return
             if descending:
-                # Only now: a scan back that finds too few rows runs on over all that was deleted before the range.
+                # Scan backwards only once the range is known to fill a batch. Otherwise the scan would continue through all the tombstones
+                # before the range.
                 rows = self._store.scan_back(family, low, high, size)
                 end = rows[-1][0][len(prefix) :]
             else:
@@ -176,8 +178,10 @@ class JobScanner:
             await asyncio.sleep(0)  # each range may begin with thousands of deleted rows
 
     async def _is_cheaper_by_time(self, wanted: JobFilter, queues: Sequence[QueueState]) -> bool:
-        """`jobs` has two ranges a group, and the labels, but the jobs of all queues and tenants: whether passing over all of those would
-        cost less than the seeks that it saves."""
+        """Return whether scanning the `jobs` column family is cheaper than seeking in each queue's index.
+
+        `jobs` has only two ranges per group and includes the labels, but the scan must skip the jobs of all other queues and tenants.
+        """
         if len(queues) <= len(Lane) and not wanted.labels:
             return False
         own = await _count_unfinished(queues)
@@ -186,7 +190,8 @@ class JobScanner:
 
     async def _finished(self, wanted: JobFilter, groups: Sequence[int], span: Span, finals: list[Status]) -> AsyncIterator[_Range]:
         if all(span.start >= keys.time_prefix(self._watermark_ms(group) + 1) for group in groups):
-            finals = [status for status in finals if status in (Status.CANCELLED, Status.SKIPPED)]  # the others had fired
+            # Jobs with any other final status must have fired.
+            finals = [status for status in finals if status in (Status.CANCELLED, Status.SKIPPED)]
         ranges = [(bytes((status,)), slice(3 * status, 3 * status + 3)) for status in finals]
         queues = await self._holding(wanted, [of_status for _, of_status in ranges])
         for group in groups:
@@ -196,13 +201,13 @@ class JobScanner:
                         yield keys.DONE, prefix + letter, span.start, span.end
 
     async def _holding(self, wanted: JobFilter, cells: Sequence[slice]) -> list[QueueState]:
-        """The wanted queues that have such jobs at this node."""
+        """Return the filter's queues that have a non-zero count on this node in any of `cells`."""
         known = self._dispatcher.queues
         queues = list(filter(None, [known.get(wanted.tenant, wanted.queue)]) if wanted.queue else known.of_tenant(wanted.tenant))
         return [queue async for some in in_slices(queues, 1_000) for queue in some if any(any(queue.cells[part]) for part in cells)]
 
     async def _counts(self, group: int, queues: Sequence[QueueState]) -> AsyncIterator[tuple[bytes, list[int]]]:
-        """Prefixes of those that hold jobs in a group, each with its counts: they spare the seeks in ranges with nothing in them."""
+        """Yield (index prefix, job counts) for each queue that has jobs in the group. The counts let callers skip empty ranges."""
         for start in range(0, len(queues), _QUEUES_AT_ONCE):
             prefixes = [queue.index_prefix(group) for queue in queues[start : start + _QUEUES_AT_ONCE]]
             for prefix, row in zip(prefixes, self._store.multiget(keys.COUNTS, prefixes), strict=True):

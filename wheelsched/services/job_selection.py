@@ -1,7 +1,7 @@
-"""The jobs of a filter, for a change of many that takes several calls: those that matched when it began, and still do.
+"""Selects the jobs for a bulk change that spans several requests: those that matched the filter when it began, and still do.
 
-When it began is a `Mark` in each group's log. A clock would not do: clocks differ, a virtual one stands still, and a job that dies again at
-once would be redriven for ever.
+The beginning is recorded as a `Mark`, a position in each group's log. Without it, a job that dies again at once would be redriven
+forever. A timestamp would not work, because the nodes' clocks differ and a virtual clock stands still.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from wheelsched.services.views import JobFilter
 from wheelsched.store import Store
 
 COUNT_MAX: Final = 100_000
-# A few seconds of reading each: of one group for a count, and for the jobs of one call.
+# These limit the scan of one group for a count, and the scan for one request's jobs, to a few seconds each.
 _SCANNED_MAX: Final = 120_000
 _PAGES_MAX: Final = 10
 _JOBS_AT_ONCE: Final = 50
 _TRANSITIONS_MAX: Final = 16
 
 Mark = tuple[int, int, int, int]  # `order`, `event_count`, `watermark_ms` and `fencing` of a `GroupState`
-_Page = tuple[list[bytes], bytes | None]  # places, and the one to go on after
+_Page = tuple[list[bytes], bytes | None]  # (sort keys, cursor of the next page)
 _Named = dict[bytes, tuple[str, Status]]
 
 MARKS: Final[Rpc[dict[int, Mark]]] = Rpc("bulk_marks", tuple[list[int]], dict[int, Mark], is_safe=True)
@@ -40,6 +40,8 @@ LOOK_UP: Final[Rpc[_Named]] = Rpc("bulk_look_up", tuple[str, list[int], list[byt
 
 
 class JobSelector:
+    """Finds and counts the jobs of a bulk change across all groups."""
+
     def __init__(self, store: Store, replicas: MultiRaft, jobs: JobService, leaders: LeaderRouter) -> None:
         self._store = store
         self._replicas = replicas
@@ -52,12 +54,15 @@ class JobSelector:
         leaders.serve(LOOK_UP, self._look_up_here)
 
     async def marks(self) -> list[Mark]:
-        """Now, by group."""
+        """Return the current mark of every group, indexed by group."""
         parts = await self._leaders.ask_all(MARKS, lambda groups: (groups,))
         return [mark for _, mark in sorted(item for part in parts for item in part.items())]
 
     async def choose(self, wanted: JobFilter, marks: list[Mark], cursor: bytes | None, limit: int) -> tuple[list[bytes], bytes | None]:
-        """Ids of the next jobs by `fire_at`, fewer where they lie far apart; the place to go on after, None at the end."""
+        """Return the ids of the next selected jobs in `fire_at` order, and the next cursor (None at the end).
+
+        Fewer than `limit` ids are returned if matches are sparse.
+        """
         sort_keys: list[bytes] = []
 
         def arguments(groups: list[int]) -> tuple[object, ...]:
@@ -71,7 +76,7 @@ class JobSelector:
         return [keys.parse_place(sort_key)[2] for sort_key in sort_keys], cursor
 
     async def count(self, wanted: JobFilter, marks: list[Mark], cursor: bytes | None) -> tuple[int, bool]:
-        """How many there are, to `COUNT_MAX`; and whether that is all."""
+        """Return the number of selected jobs, up to `COUNT_MAX`, and whether that number is exact."""
         total, is_exact = 0, True
         for group, mark in enumerate(marks):
             count, is_all = await self._leaders.ask(group, COUNT, wanted, group, mark, cursor, COUNT_MAX - total)
@@ -81,7 +86,7 @@ class JobSelector:
         return total, is_exact
 
     async def look_up(self, tenant: str, job_ids: list[bytes]) -> _Named:
-        """Queue and status of those that there are."""
+        """Return the queue and status of each of these jobs, omitting those that do not exist."""
         parts = await self._leaders.ask_all(LOOK_UP, lambda groups: (tenant, groups, job_ids))
         return {job_id: found for part in parts for job_id, found in part.items()}
 
@@ -111,7 +116,7 @@ class JobSelector:
         return count, True
 
     def _matched_at(self, mark: Mark, state: JobState, wanted: JobFilter) -> bool:
-        """Of a job that matches now: whether it was there at the mark, in a wanted status, and nobody has changed it since."""
+        """Return whether a job that matches now also existed at the mark, had a wanted status then, and has not been edited since."""
         order, event_count, watermark_ms, fencing = mark
         if order_of(state.serial) > order or not _could_be(wanted.statuses, state, watermark_ms, fencing):
             return False
@@ -134,9 +139,12 @@ class JobSelector:
 
 
 def _could_be(statuses: frozenset[Status], state: JobState, watermark_ms: int, fencing: int) -> bool:
-    """Whether a job may have had one of these at a mark, as far as becoming due and being claimed go: neither leaves a record."""
+    """Return whether a job may have had one of `statuses` at a mark.
+
+    Becoming due and being claimed write no history row, so they are inferred from the mark's watermark and fencing token.
+    """
     if state.status == Status.SUCCEEDED and state.fencing > fencing:
-        return False  # a success leaves no record either, and this one was claimed after the mark
+        return False  # a success writes no history row either, and this job was claimed after the mark
     if state.status in FINAL or state.held:
         return True
     if state.fire_at_ms > watermark_ms:

@@ -1,4 +1,4 @@
-"""What is told of jobs, from their rows: one by one at the leader of their group, in pages from all leaders."""
+"""Reads, lists and changes jobs. A single job is read at its group's leader; a listing merges pages from all leaders."""
 
 from __future__ import annotations
 
@@ -44,12 +44,12 @@ from wheelsched.services.views import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
 from wheelsched.store.scan_bounds import ScanBounds
 
-# Jobs looked at for one page at most: what has no index (labels) is filtered on the way, and a page may then be short.
+# The most jobs scanned for one page. Labels have no index and are filtered during the scan, so a page may come back short.
 SCANNED_MAX: Final = 5_000
 # A job's history shows its newest transitions and errors up to these bounds, so that the response fits a message between nodes.
 TRANSITIONS_MAX: Final = 10_000
 HISTORY_ERROR_BYTES_MAX: Final = 2 * 1024 * 1024
-# A command whose schedule changed under it is computed again; each time somebody else got on.
+# How often a command is recomputed if its schedule changes concurrently. Each retry means that another change succeeded.
 TRIES_MAX: Final = 50
 _JOBS_AT_ONCE: Final = 50
 
@@ -57,6 +57,8 @@ LIST_JOBS: Rpc[JobPage] = Rpc("list_jobs", tuple[JobFilter, list[int], bytes | N
 
 
 class JobService:
+    """Builds `JobRecord`s from stored rows, and cancels, updates or runs single jobs."""
+
     def __init__(
         self, store: Store, heads: ScanBounds, replicas: MultiRaft, dispatcher: Dispatcher, leaders: LeaderRouter, clock: Clock
     ) -> None:
@@ -69,21 +71,24 @@ class JobService:
         self.listing = JobScanner(store, heads, dispatcher, replicas.watermark_ms, leaders.group_count)
         leaders.serve(LIST_JOBS, self.page_here)
 
-    # At the leader.
+    # Reading one job.
 
     async def read(self, tenant: str, job_id: bytes) -> JobRecord | None:
-        """None: no such job, another tenant's, or discarded. Raises `NotLeader`."""
+        """Return a job after a read barrier, or None if it is missing, discarded or another tenant's.
+
+        Raises `NotLeader` if this node does not lead the job's group.
+        """
         await self._replicas.read_barrier(group_of(job_id, self._group_count))
         return self.read_here(tenant, job_id)
 
     def read_here(self, tenant: str, job_id: bytes) -> JobRecord | None:
-        """The same of a group that is known to be led here."""
+        """Return a job as `read` does, but without a read barrier. The caller must know that this node leads the job's group."""
         state = self.state_here(tenant, job_id)
         record = None if state is None else self.record_of(state)
         return replace(record, tasks=self._tasks(record)) if record is not None and record.spec.graph else record
 
     def state_here(self, tenant: str, job_id: bytes) -> JobState | None:
-        """As this node's rows have it, leading or not."""
+        """Return a job's state from this node's rows, or None if the tenant has no such job. On a follower it may be stale."""
         row = self._store.get(keys.STATE, keys.state_key(group_of(job_id, self._group_count), job_id))
         state = None if row is None else decode_state(row)
         return None if state is None or state.tenant != tenant or state.status == Status.DISCARDED else state
@@ -100,18 +105,18 @@ class JobService:
     def _started_task(self, group: int, job_id: bytes) -> TaskState:
         row = self._store.get(keys.STATE, keys.state_key(group, job_id))
         if row is None:
-            return TaskState(Status.CANCELLED, job_id)  # it went with its tenant, and the flow is about to
+            return TaskState(Status.CANCELLED, job_id)  # the task was deleted with its tenant, and the flow will be next
         job = decode_state(row)
         return TaskState(status_of(job, self._replicas.watermark_ms(group)), job_id, job.first_started_at_ms)
 
     async def attempts(self, tenant: str, job_id: bytes) -> tuple[JobRecord, list[tuple[int, AttemptRow]]] | None:
-        """The job and its recorded transitions as (version they led to, row), oldest first."""
+        """Return a job and its recorded transitions, oldest first, as (resulting version, row). Return None if there is no such job."""
         record = await self.read(tenant, job_id)
         if record is None:
             return None
         lease = self._dispatcher.find_lease(job_id)
         if lease is not None and record.state.status in LEASED:
-            # Heartbeats moved it in memory only.
+            # Heartbeats extend a lease in memory only, so the stored expiry is out of date.
             expires_at_ms = self._clock.wall_ms() + lease.deadline_ms - self._clock.mono_ms()
             record = replace(record, state=replace(record.state, lease_expires_at_ms=expires_at_ms))
         return record, _without_old_errors(self.transitions(job_id))
@@ -122,7 +127,7 @@ class JobService:
         return [(keys.attempt_version(key), decode_attempt(row)) for key, row in rows]
 
     def record_of(self, state: JobState) -> JobRecord | None:
-        """The whole job of a state row."""
+        """Load the rest of a job (spec, payload, error, result) for its state row. Return None if the job was discarded."""
         group = group_of(state.job_id, self._group_count)
         if state.status in FINAL:
             row = self._row(keys.DONE, done_key_of(group, state), state)
@@ -165,12 +170,12 @@ class JobService:
         spec, payload = split_job(done.job)
         error = done.error
         if not error and state.status in (Status.DEAD, Status.CANCELLED):
-            # The last attempt told none, or none was under way: what is known is what failed before.
+            # The last attempt reported no error, or none was running, so fall back to the most recent earlier failure.
             error = self._last_error(group_of(state.job_id, self._group_count), state)
         return JobRecord(state, Status(state.status), decode_spec(spec), payload, error, done.result)
 
     def _last_error(self, group: int, state: JobState) -> bytes:
-        """Of the last attempt that failed."""
+        """Return the error of the job's most recent failed attempt, or empty bytes if there is none."""
         if state.attempt == 0 or (state.attempt == 1 and state.status in LEASED):
             return b""
         prefix = keys.state_key(group, state.job_id)
@@ -184,10 +189,14 @@ class JobService:
                 break
         return b""
 
-    # Commands on a job that may be a schedule's next occurrence.
+    # Changing one job.
 
     async def change(self, command: Cancel | RunNow | Update) -> Reply:
-        """Propose it with the successor of the occurrence it takes away, where it does."""
+        """Cancel, update or immediately run a job, and return the state machine's reply.
+
+        If that removes a schedule's next occurrence, the state machine rejects the command as `OUTDATED` unless it carries the
+        occurrence that follows. This method then computes that successor and proposes again. This node must lead the job's group.
+        """
         group = group_of(command.job_id, self._group_count)
         reply = await self._leaders.propose_led(group, command)
         for _ in range(TRIES_MAX):
@@ -198,6 +207,7 @@ class JobService:
         raise schedule_busy()
 
     def _successor(self, group: int, state: JobState | None) -> Successor | None:
+        """Compute the occurrence that follows the pending one of the job's schedule, or return None if there is none."""
         if state is None or state.run is None:
             return None
         timetable = self._dispatcher.timetable
@@ -207,9 +217,10 @@ class JobService:
         definition, course = found
         return Successor(definition.version, course.next_at_ms, timetable.next_run(definition, course.next_at_ms))
 
-    # Of all groups.
+    # Listing across all groups.
 
     async def page(self, wanted: JobFilter, *, cursor: bytes | None, limit: int) -> JobPage:
+        """Return the next page of matching jobs after `cursor`, merged from the leaders of all groups."""
         if wanted.job_key:
             group = group_of(key_digest(wanted.tenant, wanted.queue, wanted.job_key), self._group_count)
             return await self._leaders.ask(group, LIST_JOBS, wanted, [group], cursor, limit)
@@ -217,14 +228,15 @@ class JobService:
         parts = [(page.jobs, page.cursor) for page in pages]
         return JobPage(*merged(parts, lambda record: place_of(record.state), limit, descending=wanted.descending))
 
-    # Of groups that are led here. They raise `NotLeader`, also on the way: the rows of a group that was lost may be being replaced.
+    # Listing the groups that this node leads. These methods also raise `NotLeader` in mid-scan, because a snapshot may be replacing the
+    # rows of a group that was lost.
 
     async def page_here(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, limit: int) -> JobPage:
-        """The next `limit` matching jobs after `cursor`, or as many as one answer holds."""
+        """Return the next `limit` matching jobs after `cursor`, or fewer if they would not fit in one response."""
         self._leaders.require(*groups)
         jobs: list[JobRecord] = []
         budget = PageBudget()
-        # One more, to know whether it is the last page; and far more where that was not enough.
+        # First fetch slightly more than `limit`, to learn whether this is the last page. If too few of those match, fetch far more.
         for count in (limit + limit // 8 + 1, SCANNED_MAX):
             sort_keys = await self.listing.first(wanted, groups, cursor, count)
             self._leaders.require(*groups)
@@ -243,7 +255,9 @@ class JobService:
         return JobPage(jobs, cursor)
 
     async def each(self, wanted: JobFilter, groups: Sequence[int], span: Span) -> AsyncIterator[JobRecord | None]:
-        """All that match, in no order; and None for each that was looked at in vain."""
+        """Yield every matching job in no particular order, and None for each candidate that did not match, so callers can bound their
+        work.
+        """
         index = 0
         async for rows in self.listing.walk(wanted, groups, span):
             for place, row in rows:
@@ -263,7 +277,10 @@ class JobService:
         return replace(record, payload=b"", result=b"", progress=b"") if wanted.is_basic else record
 
     def _at(self, wanted: JobFilter, place: bytes) -> JobRecord | None:
-        """The job at a place, unless its state rules it out. It may have ended since the place was read: then it is shown so."""
+        """Return the job with this sort key, or None if its state does not match the filter.
+
+        A job that finished after its key was scanned is returned in its finished state.
+        """
         job_id = keys.parse_place(place)[2]
         self._leaders.require(group_of(job_id, self._group_count))
         state = self.state_here(wanted.tenant, job_id)
@@ -275,6 +292,7 @@ class JobService:
 
 
 def schedule_busy() -> Unavailable:
+    """Return the error for a command that lost `TRIES_MAX` races against other changes of its schedule."""
     return Unavailable("the schedule is being changed concurrently; retry shortly", retry_after_s=1)
 
 

@@ -1,4 +1,4 @@
-"""Queues as clients know them: remembered from their first job or claim on, shown as all leaders see them, paused and set."""
+"""Registers, lists, configures and pauses queues. A queue exists from the first time that a job, claim, schedule or setting names it."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ from wheelsched.store import Store
 
 Result = TypeVar("Result")
 
-# A queue costs memory from its first name on, and names are the clients' to choose.
+# Every queue costs memory and clients choose the names, so the number of queues is limited.
 QUEUES_MAX: Final = 100_000
 QUEUES_OF_TENANT_MAX: Final = 10_000
-# A millisecond or so of each, where all are busy.
+# Each slice takes about 1 ms if all its queues are busy.
 _VIEWS_AT_ONCE, _LOADS_AT_ONCE = 15, 40
-# The first starts after a quiet minute are not taken for a rate.
+# Average the start rate over at least this long, so that a few starts after a quiet minute do not look like a high rate.
 _RATE_SPAN_MS_MIN: Final = 10_000
-# A call whose answer is only good to have.
+# The timeout of RPCs whose responses are optional.
 BEST_EFFORT_TIMEOUT_MS: Final = 500
 
 QUEUE_VIEWS: Rpc[list[QueueView]] = Rpc("queue_views", tuple[str, list[str]], list[QueueView], is_safe=True)
@@ -47,6 +47,8 @@ QUEUE_NAMES: Rpc[list[str]] = Rpc("queue_names", tuple[str, str, str, int], list
 
 
 class QueueService:
+    """The operations on queues. Each leader holds part of a queue's jobs, so statistics are summed over the nodes."""
+
     def __init__(self, store: Store, dispatcher: Dispatcher, jobs: JobService, leaders: LeaderRouter, clock: Clock) -> None:
         self._store = store
         self._dispatcher = dispatcher
@@ -55,22 +57,25 @@ class QueueService:
         self._clock = clock
         self._group_count = leaders.group_count
         self._recorded: defaultdict[str, set[str]] = defaultdict(set)  # names by tenant
-        # By tenant: grows when a queue is made private or goes with its tenant. An answer kept from before may show too much.
+        # By tenant, a counter that grows when a queue is made private or deleted. A response cached earlier may reveal private data.
         self.privacy_epochs: Counter[str] = Counter()
         leaders.serve(QUEUE_VIEWS, self._views_here)
         leaders.serve(QUEUE_LOADS, self.loads_here)
         leaders.serve(QUEUE_NAMES, self._names_here)
 
-    # Remembering them.
+    # Registering queues.
 
     def load(self) -> None:
-        """At the start. One that is known by its jobs alone lost its record with an unsynced tail; it is recorded with its next job."""
+        """Find the queues that are registered in the meta group. Call this at start-up.
+
+        A queue that has jobs but no row lost that row in a crash before the log was synced. Its next job registers it again.
+        """
         for queue in self._dispatcher.queues:
             if self._store.get(keys.META, keys.queue_row_key(queue.tenant, queue.name)) is not None:
                 self._recorded[queue.tenant].add(queue.name)
 
     def on_effects(self, effects: Sequence[Effect]) -> None:
-        """Of the meta group: what other nodes recorded, and queues that went with their tenant."""
+        """Apply the meta group's effects: queues that other nodes registered, and queues that were deleted with their tenant."""
         for effect in effects:
             if isinstance(effect, QueueChanged):
                 queue = self._dispatcher.queues.get(effect.tenant, effect.queue)
@@ -82,7 +87,7 @@ class QueueService:
                     self._recorded[effect.tenant].add(effect.queue)
 
     def note(self, tenant: str, name: str) -> None:
-        """A queue is named by a job, a schedule or a setting: remember it in the meta group."""
+        """Register a queue in the meta group if it is new. Raise `QuotaExceeded` if there are too many queues."""
         names = self._recorded[tenant]
         if name not in names:
             if len(names) >= QUEUES_OF_TENANT_MAX:
@@ -97,7 +102,7 @@ class QueueService:
             self._dispatcher.queues.ensure(tenant, name)
 
     def note_all(self, commands: Sequence[AnyCommand]) -> None:
-        """The queues of new jobs."""
+        """Register the queues of the jobs and flows that these commands create."""
         recorded = self._recorded
         for command in commands:
             if type(command) is Create and command.queue not in recorded[command.tenant]:
@@ -107,7 +112,7 @@ class QueueService:
                     self.note(command.tenant, name)
 
     def claimed_from(self, tenant: str, names: Iterable[str]) -> list[QueueState]:
-        """The queues of a claim, from which they exist as well."""
+        """Record a claim on the named queues, registering any that are new, and return their states."""
         found = []
         for name in dict.fromkeys(names):
             self.note(tenant, name)
@@ -116,23 +121,26 @@ class QueueService:
         return found
 
     def settings(self, tenant: str, name: str) -> QueueSettings:
-        """As this node knows them."""
+        """Return this node's copy of a queue's settings, or the defaults if the queue is unknown."""
         queue = self._dispatcher.queues.get(tenant, name)
         return QueueSettings() if queue is None else queue.settings
 
     def is_private(self, tenant: str, name: str, spec: JobSpec | None = None) -> bool:
-        """A flow is private where one of its tasks is: it gives them its payload, and quotes their errors."""
+        """Return whether a job of this queue is private.
+
+        A flow is also private if any of its tasks is, because it passes its payload to them and quotes their errors.
+        """
         tasks = decode_graph(spec.graph).tasks if spec is not None and spec.graph else ()
         return self.settings(tenant, name).private or any(self.settings(tenant, task.queue).private for task in tasks)
 
     # Trouble.
 
     async def trouble(self, tenant: str) -> list[Trouble]:
-        """What is wrong with a tenant's queues, the worst first. Raises `Unavailable` where some group has no leader."""
+        """Return the trouble of a tenant's queues, worst first. Raise `Unavailable` if any group has no leader."""
         return sorted(await self.find_trouble(tenant, await self._ask_all(QUEUE_LOADS, tenant)), key=Trouble.rank)
 
     async def find_trouble(self, tenant: str, parts: Sequence[list[Load]]) -> list[Trouble]:
-        """The same, in no order, of what each node said by `loads_here`."""
+        """Sum the loads that the nodes returned from `loads_here`, and return the resulting trouble in no particular order."""
         by_name = {load.name: load for load in parts[0]}
         async for loads in in_slices([load for part in parts[1:] for load in part], 10 * _LOADS_AT_ONCE):
             for load in loads:
@@ -157,7 +165,7 @@ class QueueService:
         if queue.settings.rate_per_s >= 0:
             load.starts_peak = activity.starts.peak(now_ms - LIMIT_GRACE_MS)
         if load.ready and queue.settings.strict_burst:
-            load.last_start_at_ms = max(load.last_start_at_ms, queue.last_start_ms(queue))  # it may have been before a restart
+            load.last_start_at_ms = max(load.last_start_at_ms, queue.last_start_ms(queue))  # the last start may predate a restart
         if load.ready:
             load.no_capacity_at_ms = activity.no_capacity_at_ms
             load.is_at_tenant_cap = queue.tenant_cap is not None and queue in queue.tenant_cap.held_back
@@ -170,7 +178,10 @@ class QueueService:
         return load
 
     def _last_error(self, queue: QueueState) -> str:
-        """What the last job died of; read once, when somebody asks. Not of a flow, which quotes a task's, whose queue may be private."""
+        """Return the error pattern of the queue's most recent dead job, reading it on first use.
+
+        A flow's error is omitted, because it quotes the error of a task whose queue may be private.
+        """
         activity = queue.activity
         job_id, activity.last_dead_id = activity.last_dead_id, b""
         if group_of(job_id, self._group_count) in self._dispatcher.led:
@@ -179,7 +190,7 @@ class QueueService:
         return activity.last_error
 
     async def _ask_all(self, call: Rpc[Result], *arguments: Any) -> list[Result]:
-        """Every leader, for the jobs; and whoever else answers at once, for workers may wait there."""
+        """Send an RPC to every leader, which must respond, and best-effort to the other nodes, where workers may be polling."""
         found = await self._leaders.ask_all(call, lambda _: arguments)
         leading = set(map(self._leaders.leader_of, range(self._group_count)))
         return [*found, *(await self._leaders.ask_everyone(call, *arguments, but=leading, timeout_ms=BEST_EFFORT_TIMEOUT_MS)).values()]
@@ -191,23 +202,23 @@ class QueueService:
         return views[0] if views else None
 
     async def view_best_effort(self, tenant: str, queue: str) -> QueueView | None:
-        """The same of the nodes that answer at once: it never fails, and may lack jobs."""
+        """Return a queue's view from the nodes that respond promptly. This never fails, but the counts may be too low."""
         found = await self._leaders.ask_everyone(QUEUE_VIEWS, tenant, [queue], timeout_ms=BEST_EFFORT_TIMEOUT_MS)
         views = [view for views in found.values() for view in views]
         return _summed(views) if views else None
 
     async def names(self, tenant: str, *, prefix: str = "", after: str = "", limit: int = QUEUES_OF_TENANT_MAX) -> list[str]:
-        """In order from the first after `after`, of those that begin with `prefix`."""
+        """Return up to `limit` sorted queue names that start with `prefix` and sort after `after`."""
         found = await self._leaders.ask_all(QUEUE_NAMES, lambda _: (tenant, prefix, after, limit))
         return sorted(dict.fromkeys(name for names in found for name in names))[:limit]
 
     async def page(self, tenant: str, *, prefix: str = "", after: str, limit: int) -> tuple[list[QueueView], str | None]:
-        """Views of `names`; the name to go on after, None at the end."""
+        """Return the views of one page of queues, and the name to continue after (None on the last page)."""
         names = await self.names(tenant, prefix=prefix, after=after, limit=limit + 1)
         return await self.views(tenant, names[:limit]), names[limit - 1] if len(names) > limit else None
 
     async def views(self, tenant: str, names: list[str]) -> list[QueueView]:
-        """Of those that there are."""
+        """Return the views of the named queues, omitting those that do not exist."""
         by_name: dict[str, list[QueueView]] = {}
         for views in await self._ask_all(QUEUE_VIEWS, tenant, names):
             for view in views:
@@ -247,11 +258,11 @@ class QueueService:
         self.note(tenant, queue)
         await self._leaders.propose([(keys.META_GROUP, command)])
         row = self._store.get(keys.META, keys.queue_row_key(tenant, queue))
-        # The change is made, and is not refused because somebody cannot say how many jobs there are: they are counted where that is known.
+        # The change has already been applied, so do not fail the request just because some node cannot report its counts.
         view = await self.view_best_effort(tenant, queue)
         if row is None or view is None:
             raise NotFound(f"queue {queue} not found")
-        # The other nodes learn it by their replica of the meta group, within a moment; the caller sees it now.
+        # Other nodes may not have applied the change yet, so take the settings from this node's row.
         return replace(view, settings=decode_queue(row))
 
 
@@ -261,7 +272,7 @@ def worst_quantiles(parts: Iterable[Quantiles | None]) -> Quantiles | None:
 
 
 def _summed(views: Sequence[QueueView]) -> QueueView:
-    """One queue as all leaders see their part of it. The quantiles of lateness are those of the worst part."""
+    """Merge several nodes' views of one queue. Counts are summed, and the lateness quantiles are the worst of any node."""
     if len(views) == 1:
         return views[0]
     depth: dict[Status, tuple[int, int, int]] = {}

@@ -1,6 +1,7 @@
-"""Schedules: definitions in, occurrences computed beside them, runs and records out.
+"""Creates, changes and lists schedules, starts manual runs and backfills, and reads run history.
 
-All but `page` and `preview` is done by the node that leads the schedule's group; elsewhere it raises `NotLeader`, and nothing has happened.
+The state machine has no time-zone data, so this service computes occurrences and puts them in its commands. Everything except `page` and
+`preview` must run on the leader of the schedule's group; elsewhere it raises `NotLeader` and has no effect.
 """
 
 from __future__ import annotations
@@ -41,19 +42,19 @@ from wheelsched.services.views import BackfillCounts, JobRecord, Preview, Recent
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 
-# The year 9998 ends here: a zone's clock may be a day ahead, and after 9999 there is no way to write an instant (RFC 3339).
+# The end of the year 9998. RFC 3339 cannot express times after 9999, and local time may be up to a day ahead of UTC.
 RENDERABLE_MS_MAX: Final = 253_370_764_799_999
-# Fewer jobs in a minute than this are no crowd; rows looked at to tell.
+# A preview warns of a spike from this many jobs in one minute. The estimate may scan at least the second number of rows.
 SPIKE_JOBS_MIN: Final = 10_000
 SPIKE_SCAN_ROWS_MIN: Final = 2_000
-# Thousands of schedules are made for the same minute: it is looked at once in a while.
+# Thousands of schedules may be created for the same minute, so the count for a minute is cached.
 SPIKE_CACHE_TTL_MS: Final = 10_000
 SPIKE_CACHE_SIZE: Final = 10_000
-# One backfill call: an hour of a schedule that runs every second is 3,600.
+# The most occurrences in one backfill request. For scale, a schedule that runs every second has 3,600 an hour.
 BACKFILL_MAX: Final = 100_000
 _BACKFILL_SLICE: Final = 50
 _SCAN: Final = 200
-# With its recent runs, and words that are not known yet, a schedule takes a millisecond.
+# Building a record takes about 1 ms if it includes recent runs and its description is not cached.
 _RECORDS_AT_ONCE: Final = 4
 
 Complete = Callable[[JobState], JobRecord | None]
@@ -67,7 +68,11 @@ LIST_SCHEDULES: Rpc[tuple[list[ScheduleRecord], str | None]] = Rpc(
 
 
 class ScheduleService:
-    """A definition is checked by `preview`, which raises `InvalidSchedule` (pointers from /cron, /time_zone … on); `put` relies on it."""
+    """The operations on schedules.
+
+    Validate a definition with `preview` before passing it to `put`. `preview` raises `InvalidSchedule`, with JSON pointers such as /cron
+    or /time_zone.
+    """
 
     def __init__(
         self,
@@ -81,7 +86,12 @@ class ScheduleService:
         record_queue: Callable[[str, str], None],
         complete: Callable[[JobState], JobRecord | None],
     ) -> None:
-        """`complete` makes the whole job of a state row."""
+        """Create the service and register its RPC.
+
+        Args:
+            record_queue: Registers a (tenant, queue) that a schedule refers to.
+            complete: Loads the full job for a state row.
+        """
         self._store = store
         self._replicas = replicas
         self._leaders = leaders
@@ -94,7 +104,7 @@ class ScheduleService:
         self._record_queue = record_queue
         self._complete = complete
         self._spike_scan_rows = max(SPIKE_SCAN_ROWS_MIN, SPIKE_JOBS_MIN // leaders.group_count)
-        self._spike_cache: dict[tuple[int, int], tuple[int, int]] = {}  # (group, minute) -> (looked at, mono ms; jobs due)
+        self._spike_cache: dict[tuple[int, int], tuple[int, int]] = {}  # (group, minute) -> (monotonic ms of the count, jobs due)
         leaders.serve(LIST_SCHEDULES, self._page_here)
 
     # Definitions.
@@ -117,7 +127,7 @@ class ScheduleService:
 
     def _preview(self, definition: Definition, *, after_ms: int, count: int) -> Preview:
         zone = self._timetable.zone(definition)
-        # What cannot be written is not shown.
+        # Omit times that RFC 3339 cannot express.
         runs = [at_ms for at_ms in self._timetable.timing(definition).upcoming(after_ms, count) if at_ms <= RENDERABLE_MS_MAX]
         advice = self._timetable.advice(definition, self._clock.wall_ms())
         if runs:
@@ -126,7 +136,10 @@ class ScheduleService:
         return Preview(tuple(runs), local, advice)
 
     def _spike_warning(self, definition: Definition, at_ms: int) -> tuple[str, ...]:
-        """A warning where the next run joins many others; estimated from one group, which has its part of all, give or take an entry."""
+        """Return a warning if many jobs are due in the same minute as the run at `at_ms`.
+
+        The total is extrapolated from one group, which holds an even share of all jobs, give or take one log entry.
+        """
         at_ms += definition.offset_ms
         group = self._group(definition.tenant, definition.name)
         place = (group, at_ms // MINUTE_MS)
@@ -146,8 +159,16 @@ class ScheduleService:
     async def put(
         self, definition: Definition, *, create: bool = False, if_version: int = 0, paused: bool | None = None, author: Author = NOBODY
     ) -> tuple[ScheduleRecord, bool]:
-        """Create or replace; True where it was created. `paused` None: as it is. `schedule_id`, `version`, times and `paused` of the
-        definition are the node's. Raises NameTaken (`create`), VersionMismatch, IdempotencyKeyReused; NotFound with `if_version`."""
+        """Create or replace a schedule. Return its record, and True if it was created.
+
+        The definition's `schedule_id`, `version`, timestamps and `paused` are ignored, because the node sets them. Reusing an
+        idempotency key for a different request raises `IdempotencyKeyReused`.
+
+        Args:
+            create: Raise `NameTaken` if the schedule exists.
+            if_version: If not 0, raise `VersionMismatch` unless the schedule has this version, or `NotFound` if it does not exist.
+            paused: Pause or resume the schedule. None leaves that unchanged.
+        """
         tenant, name = definition.tenant, definition.name
         for queue in (definition.queue, *task_queues(definition.spec)):
             self._record_queue(tenant, queue)
@@ -165,7 +186,7 @@ class ScheduleService:
         return self._required(tenant, name), reply.count == 1
 
     def _first_run(self, definition: Definition, found: tuple[Definition, Course] | None) -> NextRun:
-        """The occurrence that a definition begins with, or goes on with where it replaces one."""
+        """Compute the first occurrence of a new definition. `found` is the schedule that it replaces, if any."""
         now_ms = self._clock.wall_ms()
         if found is None:
             return self._with_interval_start(definition, self._timetable.next_run(definition, now_ms, check=False))
@@ -175,8 +196,8 @@ class ScheduleService:
         if same_timing(existing, definition):
             after_ms = self._timetable.last_started(definition, now_ms + 1)
             if course.next_at_ms != -1:
-                after_ms = min(after_ms, course.next_at_ms - 1)  # it may have come, and be yet to start
-            # What was run or cancelled ahead of its time stays so, whatever else changes.
+                after_ms = min(after_ms, course.next_at_ms - 1)  # the pending occurrence may be due but not started yet
+            # Never recreate an occurrence that was already run or cancelled ahead of its time.
             after_ms = max(after_ms, course.decided_ms)
         return self._with_interval_start(definition, self._timetable.next_run(definition, after_ms, besides=course.next_job))
 
@@ -184,11 +205,11 @@ class ScheduleService:
         return first if first.at_ms == -1 else replace(first, before_ms=self._timetable.timing(definition).stretch_from(first.at_ms))
 
     def _skipped_by_pause(self, existing: Definition, course: Course, wanted: Definition) -> tuple[int, int, int] | None:
-        """(first, last, count) of what was to start since a schedule stands still; None where it does not, or there was nothing."""
+        """Return (first, last, count) of the occurrences missed during a pause, or None if the schedule is not paused or missed none."""
         if not existing.paused:
             return None
         if same_timing(existing, wanted):
-            # What is yet to start by the new jitter or window is what it goes on with.
+            # Use the new jitter and window: an occurrence whose start is still ahead under them is not missed, and runs next.
             existing = replace(wanted, schedule_id=existing.schedule_id)
         over_ms = self._timetable.last_started(existing, self._clock.wall_ms() + 1)
         if over_ms <= course.decided_ms:
@@ -227,18 +248,21 @@ class ScheduleService:
         return ScheduleRecord(definition, course, preview, last_run, in_words(timing), runs)
 
     def _from_next(self, definition: Definition, course: Course, preview: Preview) -> Preview:
-        """The next runs begin with the occurrence that waits: one before it was taken away, or it is due this very moment."""
+        """Return a preview that starts with the schedule's pending occurrence.
+
+        That differs from the next time on the calendar if an earlier occurrence was removed, or if the pending one is due right now.
+        """
         rest = self._preview(definition, after_ms=course.next_at_ms, count=limits.NEXT_RUNS - 1)
         zone = self._timetable.zone(definition)
         local = () if zone is None else (zone.local_text(course.next_at_ms), *rest.local)
         return Preview((course.next_at_ms, *rest.next_runs), local, preview.warnings)
 
     async def drop(self, tenant: str, name: str, *, author: Author = NOBODY) -> None:
-        """Raises NotFound."""
+        """Delete a schedule. Raise `NotFound` if it does not exist."""
         await self._propose_with_retry(tenant, name, lambda: DropSchedule(tenant, name, author))
 
     async def pause(self, tenant: str, name: str, paused: bool, *, note: str = "", author: Author = NOBODY) -> ScheduleRecord:
-        """Raises NotFound."""
+        """Pause or resume a schedule and return its record. Raise `NotFound` if it does not exist."""
         group = self._group(tenant, name)
 
         def command() -> PauseSchedule:
@@ -254,15 +278,20 @@ class ScheduleService:
     async def page(
         self, tenant: str, *, queue: str = "", prefix: str = "", after: str, limit: int, recent: int = 0
     ) -> tuple[list[ScheduleRecord], str | None]:
-        """By name from the first after `after`, of one queue and with one beginning where these are not empty; the name to go on after,
-        None at the end. Each has its last `recent` runs."""
+        """Return the schedules whose names sort after `after`, and the name to continue after (None on the last page).
+
+        Args:
+            queue: If not empty, list only the schedules of this queue.
+            prefix: List only the names that start with this.
+            recent: How many recent runs to include with each schedule.
+        """
         pages = await self._leaders.ask_all(LIST_SCHEDULES, lambda groups: (tenant, groups, queue, prefix, after, limit, recent))
         return merged(pages, lambda record: record.definition.name, limit)
 
     async def _page_here(
         self, tenant: str, groups: Sequence[int], queue: str, prefix: str, after: str, limit: int, recent: int
     ) -> tuple[list[ScheduleRecord], str | None]:
-        """The same of groups that are led here: at most `limit`, or as many as one answer holds."""
+        """Return this node's part of `page`: up to `limit` schedules of `groups`, or fewer if they would not fit in one response."""
         self._leaders.require(*groups)
         sources = [self._definitions(group, tenant, prefix, after) for group in groups]
         records: list[ScheduleRecord] = []
@@ -306,8 +335,10 @@ class ScheduleService:
         traceparent: str = "",
         minute_max: int = 0,
     ) -> Reply:
-        """A run by hand (`run_at_ms` -1: after the delay). Refusals: not-found, concurrency-limit, idempotency-key-reused,
-        quota-exceeded."""
+        """Start a manual run of a schedule at `run_at_ms`, or after `delay_ms` if `run_at_ms` is -1.
+
+        The reply may be a rejection: not-found, concurrency-limit, idempotency-key-reused or quota-exceeded.
+        """
         job_id = keyed_run_id(tenant, name, key) if key else new_run_id(tenant, name, self._clock.wall_ms(), self._rng)
         command = StartRun(
             job_id, tenant, name, run_at_ms, delay_ms, payload, fingerprint if key else b"", actor, interval, payload_ref, traceparent
@@ -317,7 +348,10 @@ class ScheduleService:
     async def backfill(
         self, tenant: str, name: str, *, from_ms: int, to_ms: int, dry_run: bool = False, author: Author = NOBODY
     ) -> BackfillCounts:
-        """A run for each occurrence in [from, to) without a job. Raises NotFound, or InvalidRequest for a range too large."""
+        """Create a run for each past occurrence in [from_ms, to_ms) that has no job, and return the counts.
+
+        Raises `NotFound` if the schedule does not exist, and `InvalidRequest` if the range has too many occurrences.
+        """
         group = self._group(tenant, name)
         totals = [0, 0, 0]
         done_ms = from_ms - 1
@@ -342,7 +376,7 @@ class ScheduleService:
             except Unavailable as error:
                 if not totals[0]:
                     raise
-                # 503 would say that nothing happened.
+                # `Unavailable` (503) would promise that nothing happened, but some runs already exist.
                 raise OutcomeUnknown(f"the backfill stopped after {totals[0]} runs; repeat it: {error.detail}") from error
             if reply.refusal == OUTDATED and tries < TRIES_MAX:
                 tries += 1
@@ -351,7 +385,7 @@ class ScheduleService:
                 raise refusal(reply)
             totals = [total + part for total, part in zip(totals, reply.counts, strict=True)]
             if totals[0]:
-                author = NOBODY  # it is on record
+                author = NOBODY  # the audit record is written; do not write one per slice
             done_ms = instants[-1][0]
 
     async def _count_backfill(self, definition: Definition, course: Course, from_ms: int, until_ms: int) -> BackfillCounts:
@@ -367,7 +401,10 @@ class ScheduleService:
 
     @staticmethod
     def _slice(timing: Timing, from_ms: int, done_ms: int, until_ms: int) -> list[tuple[int, int, str]]:
-        """The next instants with the intervals they cover, each from the occurrence before."""
+        """Return the next batch of occurrences after `done_ms` as (time, start of its interval, nominal time).
+
+        An occurrence's interval starts at the previous occurrence.
+        """
         runs = [at_ms for at_ms in timing.upcoming(done_ms, _BACKFILL_SLICE) if at_ms < until_ms]
         if not runs:
             return []
@@ -375,7 +412,7 @@ class ScheduleService:
         return [(at_ms, start_ms, timing.nominal(at_ms)) for at_ms, start_ms in zip(runs, [before_ms, *runs], strict=False)]
 
     async def runs(self, tenant: str, name: str, *, cursor: bytes | None, limit: int) -> RunPage | None:
-        """None: no such schedule."""
+        """Return a page of a schedule's runs, newest first, or None if the schedule does not exist."""
         group = self._group(tenant, name)
         found = self._timetable.read(group, tenant, name)
         if found is None:
@@ -401,17 +438,17 @@ class ScheduleService:
         return RunPage(jobs, self._skips(group, schedule_id, from_ms, to_ms), None if is_last else rows[-1][0][len(prefix) :])
 
     def _skips(self, group: int, schedule_id: bytes, from_ms: int, to_ms: int) -> list[SkipRow]:
-        """Records that begin in [from, to), newest first; there are at most some thousand."""
+        """Return the skip records that begin in [from_ms, to_ms), newest first. A schedule keeps only a bounded number of them."""
         start, end = keys.skip_key(group, schedule_id, from_ms), keys.skip_key(group, schedule_id, to_ms)
         return [decode_skip(row) for _, row in reversed(self._store.scan(keys.SCHEDULES, start, end, 2_000))]
 
-    # Shared.
+    # Helpers.
 
     def _group(self, tenant: str, name: str) -> int:
         return self._dispatcher.group_of_schedule(tenant, name)
 
     async def _propose_with_retry(self, tenant: str, name: str, command: Callable[[], AnyCommand]) -> Reply:
-        """Propose what `command` computes, again and again while the schedule moves on under it."""
+        """Propose the result of `command()`, and recompute and retry it if the schedule changed in the meantime."""
         group = self._group(tenant, name)
         for _ in range(TRIES_MAX):
             reply = await self._propose(group, command())
@@ -427,7 +464,7 @@ class ScheduleService:
 def _recent_runs(
     store: Store, complete: Complete, group: int, schedule_id: bytes, timing: Timing, *, now_ms: int, count: int
 ) -> list[RecentRun]:
-    """The last `count` whose time has come, newest first. O(count)."""
+    """Return the last `count` runs whose time has come, newest first, including occurrences skipped without a job. Takes O(count)."""
     runs = [
         *_runs_with_job(store, complete, group, schedule_id, now_ms, count),
         *islice(_skipped_runs(store, group, schedule_id, timing, count), count),
@@ -437,7 +474,7 @@ def _recent_runs(
 
 def _runs_with_job(store: Store, complete: Complete, group: int, schedule_id: bytes, now_ms: int, count: int) -> Iterator[RecentRun]:
     start, end = keys.runs_prefix(group, schedule_id), keys.run_key(group, schedule_id, now_ms + 1, 0, b"")
-    # One more: the waiting occurrence may be due and not decided yet.
+    # Read one extra row, because the pending occurrence may be due but not yet started or skipped.
     for key, _ in store.scan_back(keys.SCHEDULES, start, end, count + 1):
         row = store.get(keys.STATE, keys.state_key(group, keys.parse_run_key(key)[1]))
         record = None if row is None else complete(decode_state(row))
@@ -451,7 +488,7 @@ def _skipped_runs(store: Store, group: int, schedule_id: bytes, timing: Timing, 
     prefix = keys.skips_prefix(group, schedule_id)
     for _, row in store.scan_back(keys.SCHEDULES, prefix, keys.prefix_end(prefix), count):
         skip = decode_skip(row)
-        # A record names its first and its last occurrence. Those between are known as long as the pattern is the same.
+        # A skip record stores only its first and last occurrence. Those in between can be recomputed if the timing has not changed.
         is_same = timing.count(skip.from_ms, skip.to_ms + 1) == skip.count
         between = timing.last_few(skip.to_ms, count, skip.from_ms) if is_same else []
         for at_ms in sorted({skip.from_ms, *between, skip.to_ms}, reverse=True):

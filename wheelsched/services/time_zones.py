@@ -1,7 +1,7 @@
-"""The time-zone data a node computes by, and the occurrences that wait: they follow it.
+"""Reloads time-zone data and moves the pending occurrences of schedules whose zone rules changed.
 
-Each node reads the data for itself and moves what waits in the groups it leads. Whoever comes to lead a group looks through it once, for
-the node before may have had older data. So nodes can be given new data one by one or all at once.
+Each node loads its own data and updates the groups that it leads. A new leader checks its group once, because the previous leader may
+have had older data. Nodes can therefore be updated one by one or all at once.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from wheelsched.services.views import ZonesReloaded
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_slices
 
-# An installer writes file by file: data that is the same after this long is complete.
+# An installer writes one file at a time, so new data is used only after it has been unchanged for this long.
 SETTLE_S: Final = 2.0
-# A command whose schedule changed under it is computed again; each time somebody else got on.
+# How often a command is recomputed if its schedule changes concurrently. Each retry means that another change succeeded.
 _TRIES_MAX: Final = 50
 _SCAN: Final = 200
 
@@ -37,12 +37,12 @@ log = structlog.get_logger()
 
 
 class TimeZoneService:
-    """Keeps a node's timetable and the waiting occurrences of its groups by the newest data."""
+    """Keeps this node's timetable, and the pending occurrences of the groups that it leads, in line with the installed data."""
 
     def __init__(
         self, store: Store, dispatcher: Dispatcher, leaders: LeaderRouter, read: Callable[[], ZoneData], *, interval_s: float
     ) -> None:
-        """`read` gives the data as it is installed now."""
+        """Create the service. `read` loads the installed time-zone data, and `interval_s` is how often to check for an update."""
         self._store = store
         self._timetable = dispatcher.timetable
         self._led = dispatcher.led
@@ -51,7 +51,7 @@ class TimeZoneService:
         self._read = read
         self._interval_s = interval_s
         self._lock = asyncio.Lock()
-        # Led groups to be looked through, and whether other rules count there whatever their version says.
+        # Led groups that still need checking. True means that changed rules apply even if their version is not newer.
         self._unseen: dict[int, bool] = {}
         leaders.serve(RELOAD_ZONES, self.reload)
 
@@ -61,18 +61,18 @@ class TimeZoneService:
 
     @property
     def is_followed(self) -> bool:
-        """Every group that is led here was looked through."""
+        """Return whether every group that this node leads has been checked against the current data."""
         return not self._unseen and not self._lock.locked()
 
     def on_lead(self, group: int) -> None:
-        # Only a newer version recomputes then, so that nodes with different ones do not take turns.
+        # After an election only newer data applies, so that nodes with different versions do not move occurrences back and forth.
         self._unseen[group] = False
 
     def on_follow(self, group: int) -> None:
         self._unseen.pop(group, None)
 
     async def run(self) -> None:
-        """Look for newer data, and through groups that were won since, until cancelled."""
+        """Check periodically for updated data and for newly led groups, until cancelled."""
         while True:
             async with self._lock:
                 await self._follow()
@@ -90,7 +90,7 @@ class TimeZoneService:
         return ZonesReloaded(found[0].version, tuple(zones), sum(each.moved for each in found))
 
     async def reload(self) -> ZonesReloaded:
-        """Use the data as it is installed now, be it an older version or a patched one. Raises `Unavailable` where it cannot be read."""
+        """Switch to the installed data, even if it is older or has the same version. Raise `Unavailable` if it cannot be read."""
         try:
             fresh = await asyncio.to_thread(self._read)
         except (OSError, ValueError) as error:
@@ -115,19 +115,19 @@ class TimeZoneService:
         log.info("zones_loaded", version=zones.version)
 
     async def _follow(self) -> ZonesReloaded:
-        """Move what waits by other rules in the groups not yet looked through."""
+        """Scan the unchecked groups, and move each pending occurrence that was computed with different zone rules."""
         changed: dict[str, None] = {}
         moved = 0
         for group, forced in list(self._unseen.items()):
             if self._unseen.pop(group, None) is None:
-                continue  # lost meanwhile
+                continue  # leadership was lost in the meantime
             try:
                 async for tenant, name, course in self._courses(group):
                     if self._is_affected(course, forced=forced):
                         changed[course.zone] = None
                         moved += await self._rezone(group, tenant, name)
             except (Unavailable, OutcomeUnknown, OSError, ValueError) as error:
-                # Led elsewhere by now: then that node looks. Else again with the next look; what was moved stays so.
+                # If another node leads the group now, it does the check. Otherwise retry on the next pass; completed moves remain.
                 if group in self._led:
                     self._unseen.setdefault(group, forced)
                     log.warning("zones_not_followed", group=group, error=str(error), remedy="none; it is retried automatically")
@@ -153,7 +153,7 @@ class TimeZoneService:
         return self._timetable.zone_named(course.zone).digest != course.zone_digest
 
     async def _rezone(self, group: int, tenant: str, name: str) -> bool:
-        """Move a schedule's waiting occurrence to its instant by the data now in use; whether it moved."""
+        """Recompute a schedule's pending occurrence with the current data, and return whether it moved."""
         for _ in range(_TRIES_MAX):
             found = self._timetable.read(group, tenant, name)
             if found is None or found[0].paused or found[1].next_at_ms == -1:
@@ -161,10 +161,10 @@ class TimeZoneService:
             definition, course = found
             try:
                 following = self._timetable.next_run(definition, course.decided_ms, besides=course.next_job)
-            except InvalidSchedule as error:  # accepted once, by a release whose grammar this one lacks
+            except InvalidSchedule as error:  # the expression was accepted by a release with a grammar that this one lacks
                 log.error("occurrence_not_moved", schedule=name, error=str(error), remedy="run the newest release on all nodes")
                 return False
             reply = await self._propose(group, Rezone(tenant, name, definition.version, course.next_at_ms, following))
-            if not reply.refusal:  # else it has moved on
+            if not reply.refusal:  # a rejection means that the schedule changed, so retry
                 return not reply.replayed
         raise Unavailable(f"schedule {name} kept changing while its next run was being recomputed; retry the reload", retry_after_s=1)

@@ -1,6 +1,6 @@
-"""What can be wrong with a queue: one list of words, for the queue's answer, the overview and events.
+"""Diagnoses what is wrong with a queue. Queue responses, the overview and events all use these rules and codes.
 
-Trouble is not kept anywhere. It follows from a queue's `Load`, the sum of what all nodes know of it, so each node tells the same.
+The diagnosis is not stored. It is derived from the queue's `Load`, summed over all nodes, so every node reports the same.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from wheelsched.model.rows import QueueSettings
 
 NEVER: Final = 1 << 62
 AT_CAP_MS: Final = 10_000
-# A limit counts as reached for this long after it was: between one job's end and the next claim there is always room.
+# A limit still counts as reached for this long, because a slot is always briefly free between a completion and the next claim.
 LIMIT_GRACE_MS: Final = 2_000
-# Somebody meant it, or jobs start on time all the same.
+# These codes are only warnings: the condition is intentional, or jobs still start on time.
 _WARNINGS: Final = frozenset({"paused", "at-cap", "dying", "clock-off"})
 
 
 class Trouble(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """`queue` empty: of the cluster. `count`: jobs; of the cluster, nodes or groups."""
+    """One problem of a queue, or of the cluster if `queue` is empty. `count` is the number of jobs, nodes or groups affected."""
 
     code: TroubleCode
     queue: str
@@ -34,12 +34,12 @@ class Trouble(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return "warning" if self.code in _WARNINGS else "error"
 
     def rank(self) -> tuple[bool, int, str]:
-        """Errors first, then the oldest."""
+        """Return a sort key that puts errors before warnings, and older trouble first."""
         return self.code in _WARNINGS, self.since_ms, self.queue
 
 
 class Load(msgspec.Struct, array_like=True, gc=False):
-    """What waits in a queue, and who works on it; see `dispatch.activity.Activity`."""
+    """A queue's backlog and worker activity, on one node or summed over several. The figures come from `scheduler/queue_stats.py`."""
 
     name: str
     ready: int
@@ -49,13 +49,13 @@ class Load(msgspec.Struct, array_like=True, gc=False):
     last_start_at_ms: int
     no_capacity_at_ms: int = 0
     is_at_tenant_cap: bool = False
-    starts_peak: int = 0  # in one second, lately; of a queue with a rate
-    due_at_ms: int = NEVER  # of the job that has waited longest,
-    task_due_at_ms: int = NEVER  # of those that wait for a worker,
-    precise_due_at_ms: int = NEVER  # and of the precise ones
+    starts_peak: int = 0  # the recent peak of starts per second; only for a queue with a rate limit
+    due_at_ms: int = NEVER  # due time of the oldest ready job
+    task_due_at_ms: int = NEVER  # due time of the oldest ready job that needs a worker
+    precise_due_at_ms: int = NEVER  # due time of the oldest ready job with precise timing
     deaths: int = 0
     first_death_at_ms: int = NEVER
-    last_death: tuple[int, str] = (0, "")  # when, and of what
+    last_death: tuple[int, str] = (0, "")  # (time, error pattern)
 
     def note_due(self, at_ms: int, *, is_task: bool, is_precise: bool) -> None:
         self.due_at_ms = min(self.due_at_ms, at_ms)
@@ -65,7 +65,7 @@ class Load(msgspec.Struct, array_like=True, gc=False):
             self.precise_due_at_ms = at_ms
 
     def add(self, part: Load) -> None:
-        """What another node knows of the same queue."""
+        """Merge in another node's load of the same queue."""
         self.ready += part.ready
         self.running += part.running
         self.waiting_workers += part.waiting_workers
@@ -87,7 +87,10 @@ class Load(msgspec.Struct, array_like=True, gc=False):
         )
 
     def is_at_rate(self, settings: QueueSettings, now_ms: int) -> bool:
-        """Judged by what started, for in a cluster a node has no tokens until it asks for some."""
+        """Return whether the queue is at its rate limit.
+
+        This uses recent starts instead of the token bucket, because a cluster node holds no tokens until it requests some.
+        """
         rate = settings.rate_per_s
         if rate < 1:
             return rate > 0 and now_ms - self.last_start_at_ms < 1000 / rate + LIMIT_GRACE_MS
@@ -98,7 +101,7 @@ class Load(msgspec.Struct, array_like=True, gc=False):
 
 
 def trouble_of(load: Load, settings: QueueSettings, now_ms: int) -> list[Trouble]:
-    """Why its jobs wait, if that is worth a look; and whether they die."""
+    """Return a queue's trouble: why its jobs are waiting, if that needs attention, and whether jobs are dying."""
     found = []
     if load.ready and (cause := _cause(load, settings, now_ms)) is not None:
         code, since_ms, why = cause

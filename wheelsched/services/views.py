@@ -1,4 +1,4 @@
-"""What a node shows of its jobs, queues and schedules, in milliseconds and bytes: RFC 3339, seconds and JSON envelopes stay in `api/`."""
+"""The result types of the services. They use milliseconds and bytes; `api/` converts them to RFC 3339, seconds and JSON."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from wheelsched.services.trouble import Load, age_s
 
 
 class JobRecord(msgspec.Struct, frozen=True, gc=False):
-    """A job as seen now. `payload` is the client's JSON bytes, `error`, `result`, `progress` JSON bytes; empty: none."""
+    """A job with its current status. `payload`, `error`, `result` and `progress` are JSON bytes, empty if absent."""
 
     state: JobState
     status: Status
@@ -24,12 +24,12 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     error: bytes = b""
     result: bytes = b""
     progress: bytes = b""
-    tasks: tuple[TaskState, ...] = ()  # of a flow that was read by itself, each with the status that is seen
+    tasks: tuple[TaskState, ...] = ()  # a flow's tasks with their current statuses; not filled in listings
 
 
 @dataclass(frozen=True, slots=True)
 class JobFilter:
-    """Which jobs a listing gives. Empty `queue` or `statuses`: any. Instants bound `fire_at`: from <= fire_at < to."""
+    """The criteria of a job listing. An empty field matches any job, and the times select from_ms <= fire_at < to_ms."""
 
     tenant: str
     queue: str = ""
@@ -46,7 +46,7 @@ class JobFilter:
 
 @dataclass(frozen=True, slots=True)
 class JobPage:
-    """`cursor` is the position after the last job looked at (24 bytes: fire_at, id), None on the last page."""
+    """One page of a job listing. `cursor` is the 24-byte sort key (fire_at, id) of the last job scanned, or None on the last page."""
 
     jobs: list[JobRecord]
     cursor: bytes | None
@@ -54,7 +54,7 @@ class JobPage:
 
 @dataclass(frozen=True, slots=True)
 class QueueView:
-    """Depth by seen status and priority (critical, default, bulk)."""
+    """A queue's settings and statistics. `depth` counts its jobs by status and then by priority (critical, default, bulk)."""
 
     name: str
     now_ms: int
@@ -75,7 +75,7 @@ class QueueView:
 
 @dataclass(frozen=True, slots=True)
 class Preview:
-    """The next instants of a schedule (UTC ms), each as its zone's clock shows it (RFC 3339 with offset), and what may surprise."""
+    """A schedule's upcoming runs, in UTC milliseconds and in local time (RFC 3339 with offset), with warnings about its definition."""
 
     next_runs: tuple[int, ...]
     local: tuple[str, ...]
@@ -84,7 +84,10 @@ class Preview:
 
 @dataclass(frozen=True, slots=True)
 class RecentRun:
-    """What became of an occurrence, or of a run by hand (`scheduled_for_ms` -1). `reason`: why it was skipped. `job_id` may be empty."""
+    """The outcome of one occurrence or manual run of a schedule.
+
+    `scheduled_for_ms` is -1 for a manual run. `reason` says why a run was skipped. `job_id` is empty if no job was created.
+    """
 
     fire_at_ms: int
     scheduled_for_ms: int
@@ -96,7 +99,10 @@ class RecentRun:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleRecord:
-    """A schedule as it is now. `last_run`: the job of its last run, None before the first or once that is purged."""
+    """A schedule's definition and current state.
+
+    `last_run` is None before the first run and after that job is purged. `words` describes the timing in English.
+    """
 
     definition: Definition
     course: Course
@@ -108,7 +114,10 @@ class ScheduleRecord:
 
 @dataclass(frozen=True, slots=True)
 class RunPage:
-    """Runs of a schedule, newest first, and what that stretch left out without a job. `cursor`: opaque bytes, None on the last page."""
+    """One page of a schedule's runs, newest first.
+
+    `skipped` lists the occurrences of the same period that got no job. `cursor` is opaque, and None on the last page.
+    """
 
     jobs: list[JobRecord]
     skipped: list[SkipRow]
@@ -117,7 +126,7 @@ class RunPage:
 
 @dataclass(frozen=True, slots=True)
 class BackfillCounts:
-    """Occurrences of the range: runs made, left out by the overlap policy, and those that had a job already."""
+    """The result of a backfill: how many occurrences got a run, were skipped by the overlap policy, or already had a job."""
 
     created: int
     skipped: int
@@ -125,7 +134,7 @@ class BackfillCounts:
 
 
 class MinuteForecast(msgspec.Struct, frozen=True, gc=False):
-    """One minute to come. `queues`: jobs due by queue, the most first; `other_jobs`: those of queues that are left out."""
+    """The jobs due in one future minute. `queues` has the counts of the busiest queues, and `other_jobs` the total of the rest."""
 
     at_ms: int
     queues: tuple[tuple[str, int], ...]
@@ -134,7 +143,7 @@ class MinuteForecast(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True, slots=True)
 class ZonesReloaded:
-    """Time-zone data after a reload: its version, the zones that changed, how many waiting occurrences moved."""
+    """The result of reloading time-zone data: its version, the zones that changed, and how many pending occurrences moved."""
 
     version: str
     zones: tuple[str, ...]
@@ -143,7 +152,7 @@ class ZonesReloaded:
 
 @dataclass(frozen=True, slots=True)
 class Readiness:
-    """`ready` False: `reasons` say what is missing, in words."""
+    """Whether a node is ready to serve requests and, if not, the reasons in plain English."""
 
     ready: bool
     reasons: tuple[str, ...]

@@ -1,4 +1,6 @@
-"""The named workers that were seen lately. Each node remembers the claims that it received and knows the leases of the groups it leads."""
+"""Lists the named workers that were seen recently. Each node knows the claims that it received and the leases of the groups that it
+leads.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ _ITEMS_AT_ONCE: Final = 1_000
 
 
 class SeenWorker(msgspec.Struct, array_like=True):
-    """What one node, or the whole cluster, knows of a worker."""
+    """A worker's queues, running jobs and last activity, as known to one node or merged over the cluster."""
 
     name: str
     queues: set[str] = set()
@@ -39,7 +41,7 @@ LIST_WORKERS: Final[Rpc[list[SeenWorker]]] = Rpc(
 
 
 class WorkerRegistry:
-    """Keeps nothing on disk: after a restart, a worker appears again with its next claim, or at once if it holds a lease."""
+    """Tracks workers in memory only. After a restart, a worker reappears with its next claim, or at once if it holds a lease."""
 
     def __init__(self, store: Store, leases: Leases, leaders: LeaderRouter, clock: Clock) -> None:
         self._store = store

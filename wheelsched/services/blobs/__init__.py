@@ -1,4 +1,5 @@
-"""What a node keeps in object storage: payloads too large for the log (`blobs.py`), and jobs whose retention is over (`archive.py`).
+"""Data that a node keeps in object storage: payloads too large for the log (`service.py`) and expired jobs (`archive.py`).
 
-A store that is down ends no node, and no job is purged before the archive has it. `store/objects.py` is the way there.
+An outage of the object store never stops a node. A job is purged only after it has been archived, unless the disk runs low during an
+outage. Read `service.py` first; the storage client is `store/objects.py`.
 """

@@ -1,7 +1,7 @@
-"""The purge of a node with `archive.url`: what is over is collected, written to object storage, and only then removed.
+"""Archives jobs whose retention has expired: they are collected, written to `archive.url`, and only then purged.
 
-A purge names the very jobs and versions that were written, so a job is in the archive or here at every instant. Nothing of this is kept
-on disk: after a crash or an election the same jobs are found again, and are in the archive twice.
+Each purge names the exact jobs and versions that were written, so a job is always in the store or in the archive. Progress is not
+persisted: after a crash or an election the same jobs may be archived twice.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from wheelsched.store.objects import ObjectStore
 
 EVERY_S: Final = 3_600
 AGAIN_MS: Final = 60_000
-# Of all lines that wait to be written, and so of a file before it is compressed.
+# Limits the total size of the buffered lines, and therefore the size of a file before compression.
 FILE_BYTES_MAX = 32 * 1024 * 1024
 _LINES_AT_ONCE: Final = 16
 
@@ -44,9 +44,12 @@ log = structlog.get_logger()
 
 
 class Archive(JobPurger):
-    """`line_of(state)`: a job as the API shows it, empty where it has changed since. Without it, nothing is purged."""
+    """A job purger that writes each job to object storage before removing it.
 
-    # The next sweep is an hour away: this one goes to the end.
+    `line_of(state)` renders a job as the API does, or returns empty bytes if the job has changed since. Without it, nothing is purged.
+    """
+
+    # The next sweep is an hour away, so each sweep runs to completion.
     is_thorough = True
 
     def __init__(
@@ -67,20 +70,21 @@ class Archive(JobPurger):
         self._node_id = settings.node.id
         self._rng = rng
         self._files: dict[str, bytearray] = defaultdict(bytearray)  # by day
-        self._purges: dict[tuple[int, Purge], list[tuple[bytes, int]]] = defaultdict(list)  # what they hold, by group and slice
+        # (job id, version) of the buffered jobs, by group and purge.
+        self._purges: dict[tuple[int, Purge], list[tuple[bytes, int]]] = defaultdict(list)
         self._collected: set[bytes] = set()
-        self._over_since_ms = 0  # of the job that has waited longest
+        self._over_since_ms = 0  # when the longest-waiting job's retention expired
         self._is_failing = False
         self._is_dropping = False
         self._is_unfinished = False
 
     @property
     def lag_s(self) -> float:
-        """For how long jobs have been waiting for a store that does not take them."""
+        """Return how long expired jobs have been waiting while archiving fails, or 0 if it is not failing."""
         return max(self._clock.wall_ms() - self._over_since_ms, 0) / 1000 if self._is_failing else 0.0
 
     def _is_time(self, now_ms: int) -> bool:
-        # Groups that change hands often would never see the full hour, and a disk that is low cannot wait for it.
+        # Sweep sooner if work is left or the disk is low. A group whose leader changes often would never reach the full hour.
         is_urgent = self._is_unfinished or bool(self._begun) or not self._store.writable
         return self.line_of is not None and super()._is_time(now_ms + (self._interval_ms - AGAIN_MS if is_urgent else 0))
 
@@ -112,19 +116,19 @@ class Archive(JobPurger):
         if command.status == Status.DISCARDED or command.tenant == SYSTEM:
             return await self._propose(group, command)
         for number, state in enumerate(over, 1):
-            # A range may be read again from its beginning, where the rows still are.
+            # A range may be scanned again from its start, and collected rows are still there until they are purged.
             if state.job_id not in self._collected:
                 await self._collect(group, command, state)
             if number % _LINES_AT_ONCE == 0:
                 await asyncio.sleep(0)
         if self._is_failing:
-            await self._write_and_purge()  # a few lines tell as well as 32 MiB whether the store is back
+            await self._write_and_purge()  # a small write tests whether the object store is back as well as a full file does
         return len(over)
 
     async def _collect(self, group: int, command: Purge, state: JobState) -> None:
         assert self.line_of is not None
         line = b""
-        with Contained("archive line", job_id=format_job_id(state.job_id)):  # such a job is neither archived nor purged
+        with Contained("archive line", job_id=format_job_id(state.job_id)):  # a job that fails to render is neither archived nor purged
             line = self.line_of(state) if group in self._led else b""
         if not line:
             return
@@ -137,7 +141,10 @@ class Archive(JobPurger):
         self._over_since_ms = min(self._over_since_ms, max(state.finished_at_ms + retention_ms, kept_until_ms(state)))
 
     async def _write_and_purge(self) -> None:
-        """Raises `Unavailable` where the store is out of reach and the disk has room to wait for it."""
+        """Write the buffered jobs to the archive, then purge them.
+
+        If the object store is unreachable, raise `Unavailable`. If the disk is also low, purge the jobs without archiving them instead.
+        """
         if not self._is_dropping or self._store.writable:
             try:
                 await self._write()

@@ -1,4 +1,4 @@
-"""Payloads by reference: into the object store, out of it, and away once nobody names them (`model/blobs.py` says why that is safe)."""
+"""Uploads and downloads blobs (payloads stored by reference), and deletes unreferenced ones. `model/blobs.py` explains why that is safe."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from wheelsched.runtime.containment import Contained
 from wheelsched.store import Store
 from wheelsched.store.objects import MEMORY_URL, PIECE_BYTES, ObjectStore
 
-# As many again are kept for tenants that have no upload under way: the slow ones of another must not shut them out.
+# Concurrent uploads. The same number is reserved for tenants with no upload in progress, so another's slow uploads cannot block them.
 UPLOADS_MAX: Final = 8
-# Of all uploads to a node together: receiving is work of the loop that fires jobs.
+# The combined rate of all uploads to a node. It is limited because the event loop that receives them also fires jobs.
 UPLOAD_BYTES_PER_S: Final = 32 * 1024 * 1024
-# Less than a node waits for a call that it has passed on.
+# This is shorter than the timeout of a forwarded request.
 LOOK_UP_S: Final = 5.0
 SWEEP_EVERY_MS: Final = 86_400_000
 SWEEP_RETRY_MS: Final = 600_000
@@ -42,14 +42,17 @@ log = structlog.get_logger()
 
 
 class Download(NamedTuple):
-    """`pieces` raises `Unavailable` where the store fails on the way."""
+    """A blob's size and content. Iterating over `pieces` raises `Unavailable` if the object store fails midway."""
 
     size: int
     pieces: AsyncIterator[bytes]
 
 
 class BlobService:
-    """Calls raise `NotFound` where there is no store, `Unavailable` where it is out of reach."""
+    """Stores blobs in the object store and garbage-collects them.
+
+    Uploads and downloads raise `NotFound` if no object store is configured, and `Unavailable` if it is unreachable.
+    """
 
     def __init__(
         self,
@@ -72,7 +75,7 @@ class BlobService:
         if not url and not settings.cluster.nodes:
             url = MEMORY_URL if self._folder is None else (self._folder / "blobs").as_uri()
         self.objects = ObjectStore(url, "blobs.url", is_patient=False) if url else None
-        self._uploading: list[str] = []  # a tenant for each upload
+        self._uploading: list[str] = []  # the tenant of each upload in progress
         self._writing = asyncio.Lock()
         self._sweep_at_ms = 0
         self._sweep_lock = asyncio.Lock()
@@ -83,10 +86,10 @@ class BlobService:
             raise NotFound("blob storage is not configured; set blobs.url to a bucket or directory that all nodes can reach")
         return self.objects
 
-    # In and out.
+    # Upload and download.
 
     async def put(self, tenant: str, body: AsyncIterator[bytes], *, by_content: bool = False) -> tuple[str, int]:
-        """(reference, size) of a new blob. `by_content`: the reference ends in a digest of the bytes instead of chance."""
+        """Store a blob and return (reference, size). With `by_content`, the reference ends in a content digest instead of random bytes."""
         objects = self._required()
         if len(self._uploading) >= (UPLOADS_MAX if tenant in self._uploading else 2 * UPLOADS_MAX):
             raise Unavailable(
@@ -95,7 +98,7 @@ class BlobService:
         self._uploading.append(tenant)
         file: IO[bytes] = io.BytesIO()
         try:
-            # Named as a blob of now, so that the sweep takes what a crash leaves.
+            # Name the temporary file like a new blob, so that the sweep removes it if the node crashes.
             began_ms = self._clock.wall_ms()
             file = await objects.new_file(f"{_day(began_ms)}/{tenant}/{make_ref(began_ms, bytes(10))}", self._folder)
             size = await _receive(body, file, self._writing)
@@ -112,7 +115,9 @@ class BlobService:
         return ref, size
 
     async def open(self, tenant: str, ref: str) -> Download | None:
-        """None: the tenant has no such blob. Nothing is read, or has to be closed, unless pieces are asked for."""
+        """Return a blob for download, or None if the tenant has no such blob. Nothing is read or needs closing until `pieces` is
+        iterated.
+        """
         objects = self._required()
         at_ms = uploaded_at_ms(ref)
         if at_ms is None or at_ms > INSTANT_MS_MAX:
@@ -125,7 +130,7 @@ class BlobService:
             raise Unavailable(f"the object store in blobs.url did not respond within {LOOK_UP_S:g} s", retry_after_s=1) from None
         return None if size is None else Download(size, objects.pieces(name, size))
 
-    # Away.
+    # Garbage collection.
 
     async def run(self) -> None:
         while True:
@@ -133,7 +138,7 @@ class BlobService:
             await self.run_once()
 
     async def run_once(self) -> None:
-        """Where the meta group is led: sweep, if it is time."""
+        """Sweep unreferenced blobs if a sweep is due and this node leads the meta group."""
         async with self._sweep_lock:
             now_ms = self._clock.mono_ms()
             if now_ms >= self._sweep_at_ms and self._replicas.leads(keys.META_GROUP) and not self._is_held():
@@ -141,8 +146,10 @@ class BlobService:
                 self._sweep_at_ms = now_ms + (SWEEP_EVERY_MS if is_done else SWEEP_RETRY_MS)
 
     async def sweep(self, tenant: str, before_ms: int) -> bool:
-        """Delete a tenant's blobs (empty: everybody's) that were uploaded before an instant and that nobody names. False where the store
-        or a group did not answer."""
+        """Delete the unreferenced blobs uploaded before `before_ms`, for one tenant or, if `tenant` is empty, for all.
+
+        Return False if the sweep did not finish, for example because the object store or a group did not respond.
+        """
         with Contained("blob sweep"):
             return self.objects is None or await self._sweep(self.objects, tenant, before_ms)
         return False
@@ -164,14 +171,14 @@ class BlobService:
         return True
 
     async def _unreferenced(self, names: list[str], before_ms: int) -> list[str]:
-        # With what a crash left half written, and without whatever else lies there.
+        # Include partial files left by a crash, and ignore objects that are not blobs.
         refs = {name: name.rpartition("/")[2].partition(".")[0] for name in names if name.count("/") == 2}
         old = {ref for ref in refs.values() if (at_ms := uploaded_at_ms(ref)) is not None and at_ms < before_ms}
         free = old and old.difference(*await self._leaders.ask_all(REFERENCED, lambda groups: (groups, sorted(old))))
         return [name for name, ref in refs.items() if ref in free]
 
     async def _referenced_here(self, groups: list[int], refs: list[str]) -> set[str]:
-        """Those of the sorted references that have a row in one of the groups."""
+        """Return those of the sorted `refs` that are referenced in any of `groups`."""
         referenced = set()
         for group in groups:
             await self._replicas.read_barrier(group)
@@ -184,7 +191,7 @@ class BlobService:
                     referenced.add(refs[index])
                     index += 1
                 await asyncio.sleep(0)
-            self._leaders.require(group)  # else its rows may have left this node meanwhile
+            self._leaders.require(group)  # if leadership was lost, the group's rows may have been removed during the scan
         return referenced
 
 
@@ -194,7 +201,7 @@ def _day(at_ms: int) -> str:
 
 async def _receive(body: AsyncIterator[bytes], file: IO[bytes], writing: asyncio.Lock) -> int:
     async for piece in body:
-        async with writing:  # one piece of all uploads at a time: they take one core at most, and little of each turn of the loop
+        async with writing:  # write one piece at a time across all uploads, to limit their CPU and event loop time
             await asyncio.gather(asyncio.to_thread(file.write, piece), asyncio.sleep(len(piece) / UPLOAD_BYTES_PER_S))
     if not file.tell():
         raise InvalidRequest("the body is empty; a blob must be 1 byte to 64 MiB")

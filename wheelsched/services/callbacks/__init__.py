@@ -1,6 +1,7 @@
-"""The node's side of HTTP callbacks. Whose turn it is, `scheduler/callback_queue.py` says; the calls are made by
-`executor/`, in its own process.
+"""The node's side of HTTP callbacks. `scheduler/callback_queue.py` decides which is next, and `executor/` sends it from a child process.
 
-`callbacks.py` is what that process is given and what it reports, `process.py` keeps it running. `signing.py` has what calls are signed
-with, and `targets.py` shows the breakers of all nodes as one.
+If an executor dies, its attempts end as if their leases had expired, and it is restarted.
+
+Read `service.py` first: it hands callbacks to an executor and records the results. `supervisor.py` keeps the process running,
+`signing.py` manages the signing keys, and `targets.py` merges the circuit breakers of all nodes into one view.
 """

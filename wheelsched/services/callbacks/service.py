@@ -1,4 +1,4 @@
-"""What the executor is given and what becomes of its reports, whatever brings them: the calls of the groups that this node leads."""
+"""Hands an executor the callbacks of the groups that this node leads, and records its results. It is independent of the transport."""
 
 from __future__ import annotations
 
@@ -18,30 +18,30 @@ from wheelsched.scheduler.callback_queue import CallbackQueue
 from wheelsched.scheduler.circuit_breaker import TargetHealth
 from wheelsched.scheduler.leases import Beat, HeartbeatReply
 
-# An executor keeps the lease of each call alive every 15 s, or more often.
+# A callback without a heartbeat for this long is forgotten. An executor sends one at least every 15 s.
 SILENT_S_MAX: Final = 60.0
 CHECK_INTERVAL_S: Final = 1.0
-ADDRESS_REFUSED: Final = "address-refused"  # of an error
+ADDRESS_REFUSED: Final = "address-refused"  # an error type
 _PROBE_MESSAGE_LENGTH_MAX: Final = 100
 
 
 class CallbackResult(msgspec.Struct, frozen=True, gc=False):
-    """How a call ended. `endpoint`: what that says about its target."""
+    """The result of one callback request. `endpoint` is what the result implies about the target's health."""
 
     job_id: bytes
     attempt: int
     fencing: int
     outcome: int
-    error: bytes  # JSON, as of `Complete`
+    error: bytes  # JSON, as in `Complete`
     result: bytes
     retry_after_ms: int
     endpoint: TargetHealth
     kind: str = ""  # `type` of the error
-    message: str = ""  # of the error: what an operator is shown of the target
+    message: str = ""  # the error's message, which operators see as the target's last error
 
 
 class CommandProposer(Protocol):
-    """The node's way to the log, wherever the groups of its commands are led."""
+    """The part of `Node` that this service needs: it sends commands and heartbeats to the leaders of their groups."""
 
     rng: Rng
 
@@ -53,25 +53,25 @@ class CommandProposer(Protocol):
 
 
 class CallbackService:
-    """Callbacks for one executor, and its reports."""
+    """Serves one executor's claims, heartbeats and results, and tracks the callbacks that it has in flight."""
 
     def __init__(
         self, proposer: CommandProposer, callbacks: CallbackQueue, metrics: Metrics, propose_later: Callable[[Expire], None]
     ) -> None:
-        """`propose_later`: until it is applied."""
+        """Create the service. `propose_later` proposes a command in the background and retries until it is applied."""
         self._give_back = proposer.give_back
         self._proposer = proposer
         self._callbacks = callbacks
         self._metrics = metrics
         self._propose_later = propose_later
-        # Handed out and not over, by job and fencing token: (attempt, when the executor was last heard to make this call).
+        # Callbacks in flight: (job id, fencing token) -> (attempt, when the executor last claimed or renewed it).
         self._held: dict[tuple[bytes, int], tuple[int, float]] = {}
         self._checked_at_s = 0.0
-        self._uncounted: set[tuple[bytes, int]] = set()  # probes that failed, and whose release is not in the log yet
+        self._uncounted: set[tuple[bytes, int]] = set()  # failed probes whose release is not in the log yet
         self.request_count = 0  # grows while the executor is responsive
 
     async def claim(self, *, jobs_max: int, wait_ms: int, worker: str) -> list[ClaimedJob]:
-        """See `CallbackQueue.claim`."""
+        """Lease callback jobs for the executor (see `CallbackQueue.claim`) and track them as in flight."""
         self._end_forgotten()
         jobs = await self._callbacks.claim(jobs_max=jobs_max, wait_ms=wait_ms, worker=worker)
         now_s = time.monotonic()
@@ -80,7 +80,10 @@ class CallbackService:
         return jobs
 
     async def heartbeat_many(self, tokens: Sequence[tuple[bytes, int, int]]) -> list[HeartbeatReply]:
-        """As of `Node.heartbeat_many`. Where an attempt is over for its group the call is too: the executor breaks it off."""
+        """Renew the leases of callbacks, each given as (job id, attempt, fencing token).
+
+        A callback whose lease is stale is no longer tracked, because the executor aborts its request.
+        """
         replies = await self._proposer.heartbeat_many([(*token, None, None) for token in tokens])
         now_s = time.monotonic()
         for (job_id, attempt, fencing), reply in zip(tokens, replies, strict=True):
@@ -91,7 +94,7 @@ class CallbackService:
         return replies
 
     def _end_forgotten(self) -> None:
-        """A report may have been given up, for nobody could take it: what is not kept alive is no call, and holds no place."""
+        """Free the slots of callbacks whose heartbeats have stopped. The executor may have given up on delivering their results."""
         now_s = time.monotonic()
         if now_s - self._checked_at_s >= CHECK_INTERVAL_S:
             self._checked_at_s = now_s
@@ -99,9 +102,12 @@ class CallbackService:
                 self._finish_request(job_id, fencing)
 
     async def complete_many(self, ends: Sequence[CallbackResult]) -> list[Reply]:
-        """Replies in order, as of `Node.complete_many`. A probe that failed is no attempt: its job goes back."""
+        """Record the results of callbacks and return the replies in order.
+
+        A failed circuit breaker probe does not count as an attempt, so its job is released instead.
+        """
         if all(end.endpoint is TargetHealth.FAILURE for end in ends):
-            await self._callbacks.yield_to_due_jobs()  # they come by the thousand, and what follows is a backoff
+            await self._callbacks.yield_to_due_jobs()  # failures come in thousands and only lead to a backoff, so they can wait
         commands: list[AnyCommand] = []
         for end in ends:
             counts = self._end(end)
@@ -122,13 +128,13 @@ class CallbackService:
                 commands.append(Release(end.job_id, end.attempt, end.fencing, error=_probe_error(end)))
         replies = await self._proposer.propose_many(commands)
         for end, reply in zip(ends, replies, strict=True):
-            if reply.refusal in ("", StaleLease.code, NotFound.code):  # else the executor says it again
+            if reply.refusal in ("", StaleLease.code, NotFound.code):  # otherwise the executor reports the result again
                 self._uncounted.discard((end.job_id, end.fencing))
         self._metrics.stale_completions += sum(reply.refusal == StaleLease.code for reply in replies)
         return replies
 
     def _end(self, end: CallbackResult) -> bool:
-        """Whether the attempt counts."""
+        """Update the circuit breaker and metrics with a result, and return whether it counts as an attempt."""
         self._metrics.callback_addresses_refused += end.kind == ADDRESS_REFUSED
         key = (end.job_id, end.fencing)
         counts = (
@@ -148,20 +154,20 @@ class CallbackService:
         return counts
 
     async def release(self, job_id: bytes, attempt: int, fencing: int) -> Reply:
-        """A call that was broken off, or not made: uncounted."""
+        """Release a job whose request was aborted or never sent, without using up an attempt."""
         self._finish_request(job_id, fencing)
         self._metrics.callbacks[Outcome.RELEASED] += 1
         (reply,) = await self._proposer.propose_many((Release(job_id, attempt, fencing),))
         return reply
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
-        """The answer with these jobs did not arrive: release them, uncounted, in the background."""
+        """Release claimed jobs whose response never reached the executor. This runs in the background and uses up no attempt."""
         for job in jobs:
             self._held.pop((job.state.job_id, job.state.fencing), None)
         self._give_back(jobs)
 
     def end_all(self) -> int:
-        """The executor is gone, and with it all its calls: their attempts end as though their leases had; how many those were."""
+        """End all attempts of an executor that has exited, as if their leases had expired. Return how many there were."""
         held, self._held = self._held, {}
         self._uncounted.clear()
         for (job_id, fencing), (attempt, _) in held.items():

@@ -1,4 +1,4 @@
-"""What callbacks are signed with, from the rows of the meta group, which every node has."""
+"""The keys that sign callbacks. They are stored in the meta group, which every node replicates."""
 
 from __future__ import annotations
 
@@ -15,7 +15,12 @@ from wheelsched.store import Store
 
 
 class SigningKeys:
-    """`propose_meta`: a command of the meta group, through its log; `catch_up`: return when its rows are here."""
+    """Reads, creates and rotates the tenants' signing keys.
+
+    Args:
+        propose_meta: Proposes a command to the meta group.
+        catch_up: Waits until this node has applied all acknowledged changes of the meta group.
+    """
 
     def __init__(
         self, store: Store, clock: Clock, propose_meta: Callable[[AnyCommand], Awaitable[Reply]], catch_up: Callable[[], Awaitable[None]]
@@ -26,22 +31,24 @@ class SigningKeys:
         self._catch_up = catch_up
 
     async def live(self, tenant: str) -> tuple[SigningKey, ...]:
-        """The keys that a tenant's callbacks are signed with now, newest first; it gets its first one when somebody asks. Raises
-        `NotFound` where it was deleted before."""
+        """Return a tenant's current signing keys, newest first, creating one on first use.
+
+        Raises `NotFound` if a key has to be created and the tenant has been deleted.
+        """
         if not (found := self.known(tenant)):
             await self._put(PutSigningKey(tenant, secrets.token_bytes(KEY_BYTES)))
-            await self._catch_up()  # or the first callbacks would have no signature
+            await self._catch_up()  # otherwise the first callbacks would be unsigned
             found = self.known(tenant)
         return found
 
     def known(self, tenant: str) -> tuple[SigningKey, ...]:
-        """The same; none where nobody has asked yet."""
+        """Return a tenant's current signing keys from this node's rows, without creating one."""
         row = self._store.get(keys.META, signing_row_key(tenant))
         return () if row is None else live_keys(decode_signing(row), self._clock.wall_ms())
 
     async def rotate(self, tenant: str, *, overlap_ms: int, author: Author = NOBODY) -> int:
-        """Sign with a new key from now on, with the old one too for the overlap; when the new one was made."""
-        await self.live(tenant)  # or there is nothing that could overlap
+        """Create a new signing key and return its creation time. Callbacks are also signed with the old key for `overlap_ms`."""
+        await self.live(tenant)  # make sure that an old key exists for the overlap
         return await self._put(PutSigningKey(tenant, secrets.token_bytes(KEY_BYTES), overlap_ms, author))
 
     async def _put(self, command: PutSigningKey) -> int:

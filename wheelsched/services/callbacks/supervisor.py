@@ -1,4 +1,4 @@
-"""The child process that makes HTTP callbacks: started, watched, and started again when it ends or freezes."""
+"""Supervises the child process that sends HTTP callbacks, and restarts it if it exits or freezes."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from typing import Any, Final
 import msgspec
 import structlog
 
-# Between two starts: at first, and at most. One that ran for so long has shown that it works.
+# The first and the longest delay before a restart. The delay is reset once a process has run for `STABLE_AFTER_S`.
 RESTART_DELAY_S: Final = (0.1, 5.0)
 STABLE_AFTER_S: Final = 30.0
-# Beyond the time that calls under way are given: reports, and jobs that are given back.
+# Extra time at shutdown, after the drain period, for the executor to report results and release jobs.
 END_S: Final = 6.0
 # A working executor polls for batches every five seconds. It is killed after this many checks in a row without a request. Checks are
 # counted instead of time, so that a stall of the node itself is not blamed on the executor.
@@ -26,8 +26,14 @@ log = structlog.get_logger()
 
 
 class ExecutorProcess:
-    """`settings`: what the process reads as its first line. `on_end()` is told of each end, before the next start.
-    `request_count()` returns how many requests the node has received from the executor."""
+    """Keeps one executor process running.
+
+    Args:
+        settings: Sent to the process as the first line of its standard input.
+        on_end: Called after every exit, before the next start.
+        request_count: Returns how many requests the node has received from the executor, which reveals a freeze.
+        on_restart: Called after every unexpected exit.
+    """
 
     def __init__(
         self,
@@ -46,18 +52,18 @@ class ExecutorProcess:
 
     @property
     def pid(self) -> int | None:
-        """Of the process, while there is one."""
+        """Return the process id, or None while no process is running."""
         return None if self._process is None else self._process.pid
 
     async def run(self) -> None:
-        """Keep one running until `stop`; cancelled, it is killed."""
+        """Keep a process running until `stop` is called. If this task is cancelled, the process is killed."""
         pause_s, most_s = RESTART_DELAY_S
         loop = asyncio.get_running_loop()
         while not self._stopping.is_set():
             began_s = loop.time()
             try:
                 code: int | str = await self._run_once()
-            except OSError as error:  # no memory, no process to be had: as good as one that ended at once
+            except OSError as error:  # out of memory or processes; treat it like an immediate exit
                 code = str(error)
             self._on_end()
             if self._stopping.is_set():
@@ -73,12 +79,12 @@ class ExecutorProcess:
             pause_s = min(2 * pause_s, most_s)
 
     async def _run_once(self) -> int:
-        # It ends when its standard input does, so that it never outlives this process, however that ends.
+        # The executor exits when its standard input closes, so it never outlives this process, even after a crash.
         self._process = process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "wheelsched.executor", stdin=asyncio.subprocess.PIPE
         )
         try:
-            if self._stopping.is_set():  # meanwhile, when there was nobody to be asked
+            if self._stopping.is_set():  # `stop` was called while the process was being created
                 process.terminate()
             assert process.stdin is not None
             with suppress(ConnectionError):
@@ -106,13 +112,13 @@ class ExecutorProcess:
         return await process.wait()
 
     def reload(self) -> None:
-        """Let it look at its files again."""
+        """Send SIGHUP to the process, so that it rereads its files."""
         if self._process is not None:
             with suppress(ProcessLookupError):
                 self._process.send_signal(signal.SIGHUP)
 
     def stop(self) -> None:
-        """Ask it to end: it claims no more, and gives calls under way their time."""
+        """Ask the process to exit. It stops claiming and lets requests in flight finish within the drain period."""
         self._stopping.set()
         if self._process is not None:
             with suppress(ProcessLookupError):

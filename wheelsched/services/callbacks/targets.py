@@ -1,4 +1,4 @@
-"""Targets of callbacks as all nodes see them together: each has a breaker of its own for every one that it calls."""
+"""A cluster-wide view of callback targets. Each node has its own circuit breaker for every target that it calls."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from wheelsched.scheduler.circuit_breaker import BreakerState
 
 
 class TargetView(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """`target`: `scheme://host:port`; `failures`: in a row; `next_probe_at_ms`: -1 unless it is open."""
+    """The state of one callback target.
+
+    `target` is `scheme://host:port`, and `failures` counts consecutive failures. `next_probe_at_ms` is -1 unless the breaker is open.
+    """
 
     target: str
     state: int
@@ -32,6 +35,8 @@ RESET_TARGET: Final[Rpc[TargetView | None]] = Rpc("reset_target", tuple[str, str
 
 
 class TargetAdmin:
+    """Lists callback targets and resets their circuit breakers on all nodes."""
+
     def __init__(self, callbacks: CallbackQueue, leaders: LeaderRouter, clock: Clock) -> None:
         self._callbacks = callbacks
         self._leaders = leaders
@@ -40,7 +45,7 @@ class TargetAdmin:
         leaders.serve(RESET_TARGET, self._reset_here)
 
     async def all(self, tenant: str) -> Sequence[TargetView]:
-        """Those that were called lately or are not well, by name."""
+        """Return a tenant's targets that were called recently or are unhealthy, sorted by name."""
         by_name: dict[str, list[TargetView]] = {}
         for views in (await self._leaders.ask_everyone(TARGET_VIEWS, tenant)).values():
             for view in views:
@@ -48,7 +53,7 @@ class TargetAdmin:
         return [_merge_views(by_name[name]) for name in sorted(by_name)]
 
     async def reset(self, tenant: str, target: str) -> TargetView | None:
-        """Close its breaker on all nodes; None where none knows it."""
+        """Close a target's circuit breaker on all nodes and return its view, or None if no node knows the target."""
         views = [view for view in (await self._leaders.ask_everyone(RESET_TARGET, tenant, target)).values() if view is not None]
         return _merge_views(views) if views else None
 
@@ -69,7 +74,7 @@ class TargetAdmin:
 
 
 def _merge_views(views: Sequence[TargetView]) -> TargetView:
-    """One target as several nodes see it: how it is where it is worst."""
+    """Merge several nodes' views of one target. Counts are summed, and the breaker state is the worst of any node."""
     worst = max(views, key=lambda view: (view.state, view.failures))
     return msgspec.structs.replace(
         worst,

@@ -1,5 +1,5 @@
-"""What operators ask, at the console or the command line. It is read off what `services/` knows, and nothing that runs a job depends on it.
+"""Read-only explanations for operators, shown in the console and the CLI. Running a job never depends on this package.
 
-`overview.py`: what needs a look. `waiting.py`: why a job does not run. `dead_letters.py`: what jobs died of. `bulk.py`: which jobs a
-change of many is meant for.
+Read `overview.py` first: it reports what needs attention. `wait_reasons.py` explains why a job is not running, and `dead_letters.py`
+groups dead jobs by their error.
 """

@@ -1,4 +1,4 @@
-"""Dead letters grouped by what they died of."""
+"""Groups dead letters by queue and error pattern."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from wheelsched.services.queues import QueueService
 from wheelsched.services.views import JobFilter
 
 JOBS_MAX: Final = 20_000
-# Errors that hold names are a group each. This many fit a message between nodes, and more than anybody reads.
+# Errors that contain names form one group each. This many groups fit in an RPC response, and are more than anyone reads.
 GROUPS_MAX: Final = 5_000
 
 
 class ErrorGroup(msgspec.Struct, array_like=True, gc=False):
-    """Instants are those of their deaths; `job_id` is of the last."""
+    """The dead jobs of one queue that share an error pattern. The times are of the first and last death; `job_id` died last."""
 
     queue: str
     pattern: str
@@ -39,7 +39,7 @@ class ErrorGroup(msgspec.Struct, array_like=True, gc=False):
 
 
 _Groups = dict[tuple[str, str], ErrorGroup]
-_Part = tuple[list[ErrorGroup], int]  # and how many jobs were looked at
+_Part = tuple[list[ErrorGroup], int]  # (groups, number of jobs scanned)
 
 DEAD_COUNT: Final[Rpc[int]] = Rpc("dead_count", tuple[JobFilter], int, is_safe=True)
 DEAD_SORT_KEYS: Final[Rpc[list[bytes]]] = Rpc("dead_places", tuple[JobFilter, list[int], None, int], list[bytes], is_safe=True)
@@ -47,6 +47,8 @@ DEAD_GROUPS: Final[Rpc[_Part]] = Rpc("dead_groups", tuple[JobFilter, list[int], 
 
 
 class DeadLetterGroups:
+    """Collects and merges the error groups from all leaders."""
+
     def __init__(self, dispatcher: Dispatcher, jobs: JobService, queues: QueueService, leaders: LeaderRouter) -> None:
         self._dispatcher = dispatcher
         self._jobs = jobs
@@ -57,7 +59,9 @@ class DeadLetterGroups:
         leaders.serve(DEAD_GROUPS, self._groups_here)
 
     async def read(self, tenant: str, queue: str) -> tuple[list[ErrorGroup], bool]:
-        """Of the newest `JOBS_MAX` by `fire_at`, the largest group first; and whether these are all."""
+        """Group the newest `JOBS_MAX` dead letters by `fire_at`. Return the groups, largest first, and whether they cover all dead
+        letters.
+        """
         wanted = JobFilter(tenant, queue, frozenset({Status.DEAD}))
         span = Span.of(wanted)
         is_all = sum(await self._leaders.ask_all(DEAD_COUNT, lambda _: (wanted,))) <= JOBS_MAX

@@ -1,6 +1,6 @@
-"""A tenant's jobs at a glance, and what is wrong with the cluster.
+"""A summary of a tenant's jobs and of the cluster's trouble.
 
-Made of what the nodes say that answer within a second: it is needed most when some do not.
+It uses whichever nodes respond within a second, because it is needed most when some are down.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ DISPATCH_LATE_MS: Final = 1_000
 HELD: Final = (
     "the restored cluster is held, so no jobs start; check the data, then run `wheelsched cluster release` (POST /v1/hold:release)"
 )
-# Also while nobody asks, or nobody could say since when a node is down.
+# Check the cluster even without requests, so that the overview can say since when a node has been down.
 _WATCH_S: Final = 10.0
 
 
 class _NodeOverview(msgspec.Struct, array_like=True, frozen=True):
-    """What one node knows of a tenant. `history`: as far back as the node runs."""
+    """One node's part of a tenant's overview. `history` goes back no further than the node's start."""
 
     jobs: list[int]
     lateness: list[Quantiles | None]
@@ -55,7 +55,11 @@ CONDITION: Final[Rpc[_Condition]] = Rpc("condition", tuple[()], _Condition, is_s
 
 @dataclass(frozen=True, slots=True)
 class OverviewView:
-    """`jobs` as of `QueueState.sums`; `lateness` by lane; `history`: each of `activity.SERIES`, None before any node ran."""
+    """A tenant's overview, merged from all nodes.
+
+    `jobs` is ordered like `QueueState.sums`, and `lateness` is indexed by lane. `history` has one list for each of `queue_stats.SERIES`,
+    with None for the steps before any node was running.
+    """
 
     now_ms: int
     oldest_due_at_ms: int
@@ -67,6 +71,8 @@ class OverviewView:
 
 
 class OverviewService:
+    """Builds overviews on request. In the background it records job history and watches the cluster's condition."""
+
     def __init__(
         self,
         store: Store,
@@ -133,7 +139,10 @@ class OverviewService:
                 await asyncio.sleep(0)
 
     async def _record_totals(self, tenant: str, from_step: int) -> list[int]:
-        """The tenant's sums; they go into its history from a step on. A virtual clock leaps over many steps, in which nothing happened."""
+        """Return a tenant's job totals, and record them in its history for every step since `from_step`.
+
+        Several steps are filled at once if a virtual clock jumped over them; nothing happened during those steps.
+        """
         sums = [0] * 5
         async for queues in in_slices(list(self._dispatcher.queues.of_tenant(tenant)), 200):
             sums = [sum(counts) for counts in zip(sums, *(queue.sums() for queue in queues), strict=True)]
@@ -150,14 +159,14 @@ class OverviewService:
         return _Condition(list(self._dispatcher.led), not self._store.writable, self._is_clock_off(), lag_ms)
 
     async def _cluster_trouble(self) -> list[Trouble]:
-        """Each since this node first saw it."""
+        """Return the cluster's current trouble, each item dated from when this node first saw it."""
         now_ms = self._clock.wall_ms()
         found = list(self._faults(await self._leaders.ask_everyone(CONDITION)))
         self._since_ms = {(code, node): self._since_ms.get((code, node), now_ms) for code, node, _, _ in found}
         return [Trouble(code, "", count, self._since_ms[code, node], detail) for code, node, count, detail in found]
 
     def _faults(self, conditions: dict[int, _Condition]) -> Iterator[tuple[TroubleCode, int, int, str]]:
-        """(code, node or 0, count, detail)."""
+        """Yield (code, node id or 0, count, detail) for each problem that the nodes' conditions reveal."""
         for node in self._leaders.peers():
             if node not in conditions:
                 yield "node-down", node, 1, f"node {self._name_of(node)} is not responding"
@@ -180,7 +189,7 @@ class OverviewService:
 
 
 def _summed(parts: tuple[list[int], ...]) -> list[int | None]:
-    """Series that end together, and begin each where its node did."""
+    """Sum the nodes' series. They all end at the current step, but each begins when its node started."""
     known = max(map(len, parts))
     padded = [[0] * (known - len(part)) + part for part in parts]
     return [*[None] * (STEP_COUNT - known), *map(sum, zip(*padded, strict=True))]

@@ -1,4 +1,4 @@
-"""Why a job does not run: asked of the leader of its group, who asks the others about its queue."""
+"""Explains why a job is not running. The leader of the job's group works this out, and asks the other nodes about the job's queue."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from wheelsched.services.trouble import format_concurrency_limit, format_pause, 
 from wheelsched.services.views import JobRecord, QueueView
 
 AHEAD_MAX: Final = 1_000
-# Longer than an election, and than the leader waits for the others.
+# This is longer than an election, and longer than the leader waits for the other nodes.
 _TIMEOUT_S: Final = 3.0
 # A worker that claimed this recently is taken to be between two claims.
 _BETWEEN_CLAIMS_MS: Final = 5_000
@@ -38,7 +38,7 @@ _Reason = tuple[WaitCode, str]
 
 
 class JobWait(msgspec.Struct, array_like=True, frozen=True):
-    """`until_ms`: the instant that it waits for, if it is one."""
+    """Why a job is waiting, and since when. `until_ms` is set if it waits for a known time; `ahead` counts the jobs before it."""
 
     queue: str
     status: Status
@@ -49,11 +49,13 @@ class JobWait(msgspec.Struct, array_like=True, frozen=True):
 
 
 WAITING: Final[Rpc[JobWait | None]] = Rpc("waiting", tuple[str, bytes], JobWait | None, is_safe=True)
-# Jobs that come before it; and those of its tenant that run, where that has a cap.
+# Returns the number of jobs ahead of the given job and, if its tenant has a concurrency limit, the tenant's running jobs.
 AHEAD: Final[Rpc[tuple[int, int]]] = Rpc("ahead", tuple[JobState], tuple[int, int], is_safe=True)
 
 
 class WaitReasons:
+    """Checks a job against everything that can delay it: its timing, pauses, limits, circuit breakers and the backlog."""
+
     def __init__(self, dispatcher: Dispatcher, jobs: JobService, queues: QueueService, leaders: LeaderRouter, clock: Clock) -> None:
         self._dispatcher = dispatcher
         self._jobs = jobs
@@ -65,7 +67,10 @@ class WaitReasons:
         leaders.serve(AHEAD, self._ahead_here)
 
     async def read(self, tenant: str, job_id: bytes) -> JobWait | None:
-        """None: no such job. Where nobody leads, that is the reason, of the job as this node last heard of it."""
+        """Return why a job is waiting, or None if it does not exist.
+
+        If its group has no reachable leader, report that as the reason, using this node's possibly stale copy of the job.
+        """
         try:
             async with asyncio.timeout(_TIMEOUT_S if self._leaders.peers() else None):
                 return await self._leaders.ask(group_of(job_id, self._group_count), WAITING, tenant, job_id)
@@ -88,10 +93,10 @@ class WaitReasons:
             reasons.append(("queue-paused", format_pause(settings)))
         if status is not Status.QUEUED:
             return _wait(state, status, reasons)
-        view = await self._queues.view_best_effort(tenant, state.queue)  # first, for it clears stale records away
+        view = await self._queues.view_best_effort(tenant, state.queue)  # first, because it drops stale entries
         counts = await self._leaders.ask_everyone(AHEAD, state)
         if view is None:
-            return None  # it went with its tenant
+            return None  # the queue was deleted with its tenant
         ahead = min(sum(ahead for ahead, _ in counts.values()), AHEAD_MAX)
         reasons += self._limit_reasons(record, view, sum(running for _, running in counts.values()))
         return _wait(state, status, reasons or list(_backlog_reasons(state, view, ahead)), ahead)
@@ -156,7 +161,7 @@ class WaitReasons:
 
 
 def _backlog_reasons(state: JobState, view: QueueView, ahead: int) -> Iterator[_Reason]:
-    """Of a job that nothing holds back."""
+    """Yield the reasons why a queued job waits although no limit blocks it: there is no worker, or other jobs are ahead."""
     load = view.load
     is_unasked = not ahead and view.now_ms - load.last_claim_at_ms >= _BETWEEN_CLAIMS_MS
     if not state.callback and not load.waiting_workers and (is_unasked or load.has_no_workers(view.settings, view.now_ms)):

@@ -1,8 +1,9 @@
-"""What goes out of a cluster: every transition of every job, in order per job, at least once.
+"""The event feed: delivers every transition of every job at least once, in order per job.
 
-No reader and no receiver can stop the scheduler. Events are kept for `feed.keep_s` whoever has read them; who comes later is told so.
+A slow reader or sink cannot hold up the scheduler. Events are kept for `feed.keep_s` whether or not they were read, and a reader that
+falls further behind is told that it missed some.
 
-`engine/events.py` writes the rows. `events.py` makes events of them, `reading.py` gathers those from the leaders of all groups, `sinks.py`
-knows who wants them pushed, `sending.py` does so through the executor (`outbox.py`). `alerts.py` adds what is wrong with queues, when
-`upkeep.py` says that it is time.
+`engine/events.py` writes the rows. Read `reader.py` first: it collects events from the leaders of all groups, and `cloudevents.py`
+renders them. `sinks.py` tracks the push subscriptions, and `sender.py` delivers to them through the executor (`outbox.py`). `alerts.py`
+adds events for queue trouble, and `retention.py` runs those checks and deletes old events.
 """

@@ -1,6 +1,7 @@
-"""Events of trouble, for tenants that have a sink for them. A queue is judged by the leader of the group that its name leads to.
+"""Emits an event when a queue's trouble begins or ends, for tenants that have a sink for such events.
 
-What was told to have begun is a row of that group, so a new leader repeats nothing.
+A queue's name maps to a group, whose leader reports its trouble. Open trouble is stored in that group, so a new leader does not report
+it again.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from wheelsched.services.trouble import Trouble
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_slices
 
-# Looks in a row. A queue at the edge would else begin and end all day.
+# Trouble ends only after it is absent in this many consecutive checks. Otherwise a borderline queue would flap all day.
 _OVER_AFTER: Final = 4
 _AT_ONCE: Final = 200
 
@@ -30,7 +31,7 @@ _Name = tuple[str, str, str]  # tenant, queue, code
 
 
 class TroubleMonitor:
-    """`trouble(tenant)`: what is wrong with its queues now."""
+    """Compares current queue trouble with what has been reported. `trouble(tenant)` returns a tenant's current trouble."""
 
     def __init__(
         self,
@@ -47,14 +48,14 @@ class TroubleMonitor:
         self._sinks = sinks
         self._clock = clock
         self._trouble = trouble
-        self._unseen: dict[_Name, tuple[int, int]] = {}  # of what has begun: at how many looks in a row, and since when
+        self._unseen: dict[_Name, tuple[int, int]] = {}  # open trouble that is now absent: (consecutive checks, since when)
 
     @property
     def tenants(self) -> list[str]:
         return self._sinks.tenants_wanting("trouble")
 
     async def check(self) -> None:
-        """Tell what has begun, and what is over. Raises `WheelschedError` where some group has no leader."""
+        """Report the trouble that has begun or ended since the last check. Raise `WheelschedError` if any group has no leader."""
         tenants = dict.fromkeys(self.tenants)
         seen: dict[_Name, Trouble] = {}
         for tenant in tenants:
@@ -81,7 +82,7 @@ class TroubleMonitor:
         return found
 
     async def _propose_own(self, commands: list[TellTrouble]) -> None:
-        """Those of the groups that are led here. A queue's name leads to a group as a schedule's does."""
+        """Propose the commands that belong to groups led by this node. A queue's name maps to a group as a schedule's name does."""
         pairs = [(self._dispatcher.group_of_schedule(command.tenant, command.trouble.queue), command) for command in commands]
         own = [(group, command) for group, command in pairs if group in self._dispatcher.led]
         await (self._leaders.propose(own) if own else asyncio.sleep(0))

@@ -1,4 +1,4 @@
-"""From a row of the feed to CloudEvents."""
+"""Turns the feed's stored rows into events, and renders them as CloudEvents."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from wheelsched.model.rows import AttemptRow, JobState
 from wheelsched.model.schedules import Run
 from wheelsched.model.states import Status
 
-# By `Status`; a job that is DISCARDED is gone.
+# Both tuples are indexed by `Status`. DISCARDED has no status name, because such a job no longer exists.
 _STATUS_NAMES: Final = (*get_args(StatusName), None)
 _TYPE_BY_STATUS: Final = (
     "created",
@@ -32,7 +32,7 @@ _TYPE_BY_STATUS: Final = (
     "removed",
 )
 _TYPE_BY_CAUSE: Final = {"update": "changed", "run": "changed", "redrive": "redriven", "release": "released"}
-# (from, detail) of the types that may have no record.
+# (previous status, detail) for the event types that may have no history row.
 _PLAIN: Final[dict[str, tuple[StatusName | None, str | None]]] = {
     "created": (None, None),
     "running": ("QUEUED", "claim"),
@@ -41,7 +41,7 @@ _PLAIN: Final[dict[str, tuple[StatusName | None, str | None]]] = {
 
 
 class FeedEvent(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Of a job (`state`, perhaps `record`) or of `trouble`."""
+    """One event: either a job's transition (`state`, and its history row `record` if it has one) or a queue's `trouble`."""
 
     at_ms: int
     group: int
@@ -58,12 +58,12 @@ class FeedEvent(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def position_before(self) -> Position:
-        """From where a reader gets this event first."""
+        """Return the position from which a read returns this event first."""
         return self.at_ms, self.number - 1
 
 
 def events_in(row: FeedRow, group: int, end: Position, after: Position, wanted: EventFilter) -> Iterator[FeedEvent]:
-    """Those that are wanted and lie behind `after`, of the row at `end`."""
+    """Yield the events of a row that match `wanted` and come after the position `after`. `end` is the position of the row's last event."""
     (at_ms, last), types, queues = end, wanted.types, wanted.queues
     if row.trouble is not None and (not types or "trouble" in types) and (not queues or row.trouble.queue in queues):
         yield FeedEvent(at_ms, group, last, "trouble", row.trouble.queue, trouble=row.trouble)
@@ -76,7 +76,7 @@ def events_in(row: FeedRow, group: int, end: Position, after: Position, wanted: 
 
 
 def render(event: FeedEvent, cluster: str, *, with_error: bool = True) -> bytes:
-    """The JSON of a `CloudEvent`."""
+    """Return an event as CloudEvents JSON. If `with_error` is False, error texts are omitted."""
     data: JobEventData | TroubleEventData
     if event.trouble is not None:
         data = _trouble_data(event.trouble, with_error=with_error)
@@ -104,7 +104,7 @@ def _job_data(event: FeedEvent, *, with_error: bool) -> JobEventData:
         from_=before,
         to=_STATUS_NAMES[after],
         attempt=attempt,
-        version=state.version + (event.type == "removed"),  # of which the state is the last there was
+        version=state.version + (event.type == "removed"),  # a removal carries the job's last state
         actor=actor or None,
         detail=detail,
         fire_at=format_instant(state.fire_at_ms),
@@ -137,6 +137,6 @@ def _trouble_data(trouble: TroubleRow, *, with_error: bool) -> TroubleEventData:
         count=trouble.count,
         since=format_instant(trouble.since_ms),
         until=format_instant(trouble.until_ms) if trouble.until_ms else None,
-        # That of `dying` quotes an error, where the queue was made private only later.
+        # The detail of `dying` quotes an error if the queue was made private only later, so cut that off.
         detail=trouble.detail if with_error or trouble.code != "dying" else trouble.detail.partition(";")[0],
     )

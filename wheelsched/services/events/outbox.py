@@ -1,4 +1,4 @@
-"""Batches between whoever sends them and the executors, which take them from here, make the calls and report."""
+"""The queue of event batches between the sink sender and the executors, which send the HTTP requests and report the results."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from wheelsched.core.schemas.callbacks import OutgoingCall
 
-# Beyond the call's own time: for an executor to start, and for its report.
+# Added to a request's own timeout, to allow for an executor's start-up and for its report.
 _SLACK_S: Final = 10.0
 _TAKEN_MAX: Final = 16
 
@@ -23,7 +23,7 @@ class SendResult(NamedTuple):
 
 
 class Outbox:
-    """Bounded by the places for calls: each sender holds one."""
+    """Holds batches until an executor reports their result. Its size is bounded because each sender holds a callback slot."""
 
     def __init__(self) -> None:
         self._numbers = count()
@@ -48,7 +48,7 @@ class Outbox:
                 table.pop(number, None)
 
     async def take(self, taker: object, wait_s: float) -> dict[int, OutgoingCall]:
-        """Calls by their numbers; waits so long for the first."""
+        """Return waiting requests by number and assign them to the executor `taker`. If there are none, wait up to `wait_s`."""
         if not self._waiting:
             self._has_waiting.clear()
             with suppress(TimeoutError):
@@ -64,7 +64,7 @@ class Outbox:
             end.set_result(SendResult(error, http_status, retry_after_s))
 
     def on_gone(self, taker: object) -> None:
-        """An executor has ended, and its calls with it."""
+        """Fail all requests that were assigned to an executor that has exited."""
         for number, whose in self._takers.items():
             if whose is taker:
                 self.report(number, "connection: the executor exited during the request")

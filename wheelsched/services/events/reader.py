@@ -1,4 +1,7 @@
-"""Reading the feed. Each group is read at its leader, which has applied whatever was answered; one without a leader is left out."""
+"""Reads the event feed.
+
+Each group is read at its leader, which has applied every acknowledged change. A group without a leader is skipped.
+"""
 
 from __future__ import annotations
 
@@ -25,22 +28,25 @@ from wheelsched.store import Store
 
 T = TypeVar("T")
 
-# One read holds the loop for 2 or 3 ms: so many events are found and made JSON, or so many passed over. A row costs as much as four.
+# These limit one read to 2 or 3 ms: the events found and rendered, and the events scanned. A row costs as much as four events.
 SLICE_EVENTS: Final = 200
 _SCANNED_MAX, _ROW_COST = 1_500, 4
-# As the number of a position: reading has not begun, so nothing can have been lost.
+# As a position's event number, this means that reading has not begun, so no events can have been missed.
 UNBEGUN: Final = -1
 BEGIN_AGAIN: Final = "start again with from=now, list jobs to find what you missed, then continue from the new cursor"
-# A leader that has not answered by then is being replaced.
+# A leader that does not respond within this time is assumed to be failing over.
 _RPC_TIMEOUT_MS: Final = 2_000
-# A group without a leader is waited for so long: in a healthy cluster it is only being handed over.
+# How long to wait for a group without a leader. In a healthy cluster that is only a brief leadership transfer.
 _HAND_OVER_S: Final = 0.2
-# More than the clocks of two nodes differ by.
+# An upper bound on the clock skew between nodes.
 _SKEW_MS: Final = 1_000
 
 
 class FeedSlice(msgspec.Struct, array_like=True):
-    """Events, oldest first, and for each group that was read the position to go on from. `has_more`: at once."""
+    """The result of one read: events, oldest first, and the next position of each group that was read.
+
+    `has_more` is true if more events can be read immediately.
+    """
 
     events: list[FeedEvent]
     reached: dict[int, Position]
@@ -52,6 +58,8 @@ HEADS: Final[Rpc[dict[int, Position]]] = Rpc("feed_heads", tuple[list[int]], dic
 
 
 class FeedReader:
+    """Reads a tenant's events from given positions, either across all groups or from this node's rows."""
+
     def __init__(self, store: Store, replicas: MultiRaft, leaders: LeaderRouter, clock: Clock) -> None:
         self._store = store
         self._replicas = replicas
@@ -64,14 +72,14 @@ class FeedReader:
     # All groups.
 
     async def identity(self) -> bytes:
-        """What tells this feed from that of another cluster, and from the one before a restore; drawn for the first reader."""
+        """Return the feed's random id, creating it on first use. It differs between clusters, and changes after a restore."""
         while (found := self._store.get(keys.META, events.FEED_ID_KEY)) is None:
             await self._leaders.propose([(keys.META_GROUP, NameFeed(secrets.token_bytes(8)))])
             await self._leaders.catch_up()
         return found
 
     async def heads(self) -> list[Position]:
-        """By group, the position behind all that has happened."""
+        """Return the position after the newest event of each group, indexed by group."""
         known: dict[int, Position] = {}
         for pause_s in (_HAND_OVER_S, 0):
             for heads in await self.ask_leaders(HEADS, lambda groups: (groups,)):
@@ -82,7 +90,10 @@ class FeedReader:
         return [known.get(group, (self._clock.wall_ms() - _SKEW_MS, 0)) for group in self._groups]
 
     async def read(self, tenant: str, positions: Mapping[int, Position], wanted: EventFilter, limit: int) -> FeedSlice:
-        """The next events, at most `limit` and `SLICE_EVENTS`. Raises `CursorExpired`; `Unavailable` where no group is led at all."""
+        """Return the events after `positions`, at most `limit` and at most `SLICE_EVENTS`.
+
+        Raises `CursorExpired` if events after a position have been deleted, and `Unavailable` if no leader is reachable.
+        """
         limit, loop = min(limit, SLICE_EVENTS), asyncio.get_running_loop()
         until_s, has_waited = loop.time() + PATIENCE_S, False
         while True:
@@ -96,7 +107,7 @@ class FeedReader:
             has_waited = True
 
     async def ask_leaders(self, call: Rpc[T], arguments: Callable[[list[int]], tuple[Any, ...]]) -> list[T]:
-        """As `LeaderRouter.ask_all`, but of those that answer now."""
+        """Send an RPC to every leader, as `LeaderRouter.ask_all` does, but skip those that do not respond promptly."""
         by_leader: dict[int, list[int]] = {}
         for group in self._groups:
             if (leader := self._leaders.leader_of(group)) is not None:
@@ -130,12 +141,15 @@ class FeedReader:
         return after
 
     def trimmed(self, group: int, tenant: str) -> Position:
-        """Of the last event that is kept no longer."""
+        """Return the position of the tenant's newest deleted event in a group, or (0, 0) if none was deleted."""
         row = self._store.get(keys.META, key_of(group, TRIMMED, tenant))
         return (0, 0) if row is None else events.position_in(row)
 
     def read_here(self, tenant: str, positions: Mapping[int, Position], wanted: EventFilter, limit: int) -> FeedSlice:
-        """From positions that are not below `trimmed`. It does not wait, so nothing is trimmed meanwhile."""
+        """Read events from this node's rows. No position may be before `trimmed`.
+
+        This method never awaits, so no event can be deleted during the read.
+        """
         found, budget = FeedSlice([], dict(positions)), _SCANNED_MAX
         for at_ms, group, number, data in heapq.merge(*(self.rows(group, tenant, after) for group, after in positions.items())):
             if len(found.events) >= limit or budget <= 0:
@@ -150,11 +164,11 @@ class FeedReader:
         return _merged([found], limit)
 
     def rows(self, group: int, tenant: str, after: Position) -> Iterator[tuple[int, int, int, bytes]]:
-        """(time, group, number, row) of the rows that end behind a position."""
+        """Yield (time, group, number, row) for each of the tenant's feed rows that ends after the position `after`."""
         if after[1] == self._replicas.feed_head(group)[1]:
             return
         prefix = key_of(group, EVENTS, tenant)
-        last, count = prefix + POSITION.pack(*after), 1  # of most groups a slice needs few
+        last, count = prefix + POSITION.pack(*after), 1  # start small: a read needs few rows from most groups
         while rows := self._store.scan(keys.META, last + b"\0", keys.prefix_end(prefix), count):
             for key, data in rows:
                 at_ms, number = events.position_in(key)
@@ -165,7 +179,7 @@ class FeedReader:
 
 
 def _merged(parts: Sequence[FeedSlice], limit: int) -> FeedSlice:
-    """The oldest `limit` events; a group goes on before the first of its own that was left out."""
+    """Merge slices and keep the oldest `limit` events. Each group's position is moved back to before its first dropped event."""
     ordered = sorted((event for part in parts for event in part.events), key=lambda event: (event.at_ms, event.group, event.number))
     reached = {group: position for part in parts for group, position in part.reached.items()}
     for event in reversed(ordered[limit:]):

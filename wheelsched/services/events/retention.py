@@ -1,4 +1,4 @@
-"""What a leader does for the feed by the clock: it looks for trouble, and removes events that are older than `feed.keep_s`."""
+"""A leader's periodic work for the feed: it checks for queue trouble, and deletes events older than `feed.keep_s`."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from wheelsched.store import Store
 _CHECK_EVERY_MS, _TRIM_EVERY_MS = 15_000, 60_000
 _POLL_S: Final = 0.5
 _TRIMMED_AT_ONCE: Final = 50  # tenants
-# A virtual clock stops for the looks of one hour, and then at its goal: a year is to take seconds.
+# A virtual clock stops only for the first hour's checks and then at its target, so that advancing by a year takes seconds.
 _STOPS_MAX: Final = 240
 
 
 class FeedRetention:
-    """`run` on a real clock; a virtual one calls `turn` at each of the `stops`."""
+    """Runs the trouble checks and trims the feed. With a real clock use `run`; a virtual clock calls `run_once` at each of `stops`."""
 
     def __init__(
         self, store: Store, dispatcher: Dispatcher, leaders: LeaderRouter, alerts: TroubleMonitor, clock: Clock, *, keep_s: int
@@ -48,25 +48,25 @@ class FeedRetention:
         return range(first_ms, to_ms, _CHECK_EVERY_MS)[:_STOPS_MAX] if self._alerts.tenants else ()
 
     async def run_once(self) -> None:
-        """Do what it is time for."""
+        """Check for trouble and trim the feed, each only if it is due."""
         now_ms = self._clock.mono_ms()
         if self._dispatcher.on_hold or not self._dispatcher.led:
             return
         if now_ms >= self._check_at_ms:
-            with suppress(WheelschedError):  # again at the next turn
+            with suppress(WheelschedError):  # retried on the next pass
                 await self._alerts.check()
                 self._check_at_ms = now_ms + _CHECK_EVERY_MS
         if now_ms >= self._trim_at_ms:
             self._trim_at_ms = now_ms + _TRIM_EVERY_MS
             for group in list(self._dispatcher.led):
-                with suppress(WheelschedError):  # its next leader will
+                with suppress(WheelschedError):  # left to the next trim or the group's next leader
                     await self._trim(group, self._clock.wall_ms() - self._keep_ms)
 
     async def _trim(self, group: int, before_ms: int) -> None:
         start = key_of(group, EVENTS)
         end = keys.prefix_end(start)
         while True:
-            oldest: dict[str, int] = {}  # by tenant, a seek each
+            oldest: dict[str, int] = {}  # time of each tenant's oldest event; one seek per tenant
             while len(oldest) < _TRIMMED_AT_ONCE and (rows := self._store.scan(keys.META, start, end, 1)):
                 tenant = events.name_in(rows[0][0], 0)
                 oldest[tenant] = events.position_in(rows[0][0])[0]

@@ -1,6 +1,6 @@
-"""One sink and one group, at its leader: batch after batch, each until it is answered 2xx.
+"""Delivers one group's events to one sink, from the group's leader. Each batch is retried until it gets a 2xx response.
 
-A batch that failed is read again rather than kept, so a sink that is down costs no memory however much waits for it.
+A failed batch is read again rather than kept, so a sink that is down costs no memory however much waits for it.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from wheelsched.services.events.reader import SLICE_EVENTS, FeedReader
 log = structlog.get_logger()
 
 TIMEOUT_S: Final = 30.0
-# A sink that keeps up gets what happened in this time as one batch for each group.
+# Events are collected for this long, so a sink that keeps up gets one batch per group per interval.
 GATHER_S: Final = 0.2
 BACKOFF_S_FIRST, BACKOFF_S_MAX = 1.0, 300.0
-# All sinks that fail share 100 calls a second: a hundred dead ones have a batch for each group, and would make 6,000 at first.
+# All failing sinks share 100 requests a second. A hundred dead sinks, with a batch per group, would otherwise start at 6,000.
 _FAILING_GAP_S: Final = 0.01
-# Before that, those of one tenant that are down take turns: the more they are the slower, down to ten calls a second for a hundred.
+# A tenant's sinks that are down first queue behind each other. The gap grows with their number, to ten requests a second for a hundred.
 _DOWN_GAP_S, _DOWN_GAP_S_MAX = 0.001, 0.1
-_DOWN_AFTER_S: Final = 60.0  # without a success
+_DOWN_AFTER_S: Final = 60.0  # a sink counts as down after this long without a success
 # The largest body of a batch. A single event is sent whatever its size.
 _BATCH_BYTES: Final = 1024 * 1024
 # After a 413 a sink's batches stay smaller for this long. Then a full one is tried again, in case the receiver's limit has been raised.
@@ -48,7 +48,7 @@ _MEDIA_TYPE: Final = "application/cloudevents-batch+json"
 
 
 class ProbeQueue:
-    """Where the sinks of a tenant that are down wait for their next call."""
+    """Spaces out the retries of one tenant's sinks that are down."""
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
@@ -67,8 +67,11 @@ class ProbeQueue:
 
 @dataclass(slots=True, eq=False)
 class Sink:
-    """As this node knows it. `places` counts its calls under way; `doubted` those of all its tenant's sinks that are not known to answer.
-    `answers`: whether its last call succeeded, None before the first."""
+    """This node's in-memory state of one sink.
+
+    `slots` counts the sink's requests in flight. `unproven_slots` is shared by all of the tenant's sinks, and counts requests to those
+    not known to be healthy. `is_healthy` says whether the last request succeeded, and is None before the first.
+    """
 
     tenant: str
     name: str
@@ -94,8 +97,11 @@ class Sink:
 
 @dataclass(slots=True, eq=False)
 class Stream:
-    """`error`, `failed_count`: why the last batch failed, and how many events it had, until it is delivered. `task`: while there is
-    something to send."""
+    """The delivery state of one group's events to one sink.
+
+    After a failure, `error` and `failed_count` hold the batch's error and number of events until it is delivered. `task` is set while
+    there is something to send.
+    """
 
     sink: Sink
     group: int
@@ -113,7 +119,7 @@ class _Batch:
 
 
 class SinkSender:
-    """`on_moved(stream, has_sent)`: its progress has changed."""
+    """Reads, signs and sends the batches of all streams. It calls `on_moved(stream, has_sent)` when a stream's progress changes."""
 
     def __init__(
         self,
@@ -135,7 +141,7 @@ class SinkSender:
         self.outbox = Outbox()
 
     async def catch_up(self, stream: Stream) -> None:
-        """Return when nothing waits any more."""
+        """Send batches, retrying with backoff, until the stream has no undelivered events."""
         sink, bound_s = stream.sink, BACKOFF_S_FIRST
         while stream.error or self.oldest_waiting_ms(stream) is not None:
             changed = sink.changed
@@ -147,11 +153,11 @@ class SinkSender:
             wait_s, bound_s = self._jitter() * bound_s, min(2 * bound_s, BACKOFF_S_MAX)
             with suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
-                    await changed.wait()  # whoever mends the URL is not to wait five minutes
+                    await changed.wait()  # a settings change, such as a corrected URL, ends the backoff
                 bound_s, stream.failed_count = BACKOFF_S_FIRST, 0
 
     def oldest_waiting_ms(self, stream: Stream) -> int | None:
-        """When the first event happened that the stream has not passed."""
+        """Return the time of the oldest event that the stream has not processed, or None if it has caught up."""
         self._skip_trimmed(stream)
         return next((row[0] for row in self._feed.rows(stream.group, stream.sink.tenant, stream.progress.position)), None)
 
@@ -162,10 +168,10 @@ class SinkSender:
             self._on_moved(stream, True)
 
     async def _send_next(self, stream: Stream) -> bool:
-        """Whether the batch was as large as it could be."""
+        """Send the stream's next batch, and return whether it was full, in which case more can be sent at once."""
         sink = stream.sink
         if sink.row.wanted != EventFilter() and not stream.error:
-            # Most of what a sink for alerts looks at is not for it, and needs no place.
+            # A sink with a filter skips most events, so look for a match before taking a slot.
             first = await self._read(stream, 1)
             if not first.events:
                 self._move(stream, first.end, has_sent=False)
@@ -184,8 +190,11 @@ class SinkSender:
 
     @asynccontextmanager
     async def _slot(self, sink: Sink) -> AsyncIterator[None]:
-        """One of the places that callbacks have too. Sinks that may hang count as one target, but for a call each that finds out."""
-        async with sink.slot_lock:  # so that sinks take turns, not their groups
+        """Hold one of the request slots that sinks share with callbacks.
+
+        A tenant's sinks that might hang share one target's limit, except for one request each that tests whether the sink responds.
+        """
+        async with sink.slot_lock:  # be fair between sinks, however many groups each has waiting
             await _wait_while_paused(sink)
             if sink.is_healthy is False or (sink.is_healthy is None and sink.slots.in_flight):
                 is_down = sink.is_healthy is False and asyncio.get_running_loop().time() >= sink.down_from_s
@@ -207,7 +216,7 @@ class SinkSender:
         batch, size = _Batch(stream.progress.position), 1
         bytes_max = sink.smaller_bytes if asyncio.get_running_loop().time() < sink.smaller_until_s else _BATCH_BYTES
         while True:
-            async with self._reading:  # one slice in a turn of the loop, however many streams there are
+            async with self._reading:  # read one slice per event loop iteration, however many streams there are
                 await asyncio.sleep(0)
             self._skip_trimmed(stream)
             after = max(batch.end, stream.progress.position)
@@ -236,7 +245,7 @@ class SinkSender:
             tenant=sink.tenant,
             target=msgspec.structs.replace(target, headers={"Content-Type": _MEDIA_TYPE} | target.headers),
             timeout_s=TIMEOUT_S,
-            # Of all events: receivers drop what they had under this key, and the next leader may cut a longer batch.
+            # Hash the whole body: receivers drop a repeated key, and the next leader may build a longer batch from the same position.
             idempotency_key="batch_" + sha256(sink.name.encode() + body).hexdigest()[:32],
             signing_secrets=tuple(host_secret(key.key, origin_of(target.url).host) for key in keys),
             payload=msgspec.Raw(body),

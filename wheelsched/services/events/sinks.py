@@ -1,4 +1,4 @@
-"""The sinks of all tenants. Every node knows them from the meta group, and sends the events of the groups that it leads."""
+"""Manages the sinks of all tenants. Every node learns them from the meta group, and sends the events of the groups that it leads."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from wheelsched.store.scanning import scan_slices
 
 log = structlog.get_logger()
 
-# Progress goes into the log so long after a batch; where events were only passed over, nothing would come twice.
+# Delays before progress is saved to the log: after a batch, and after only filtered events, which cannot cause duplicates.
 _SAVE_S, _SAVE_FILTERED_S = 1.0, 60.0
-# A millisecond or two each.
+# Each of these slices takes 1 or 2 ms.
 _STARTED_AT_ONCE, _SAVED_AT_ONCE, _SCAN = 50, 250, 1_000
 
 
 class SinkHealth(msgspec.Struct, array_like=True):
-    """Instants are 0 where there is none."""
+    """A sink's backlog, missed events and current error. A time is 0 if it does not apply."""
 
     oldest_waiting_ms: int = 0
     missed_until_ms: int = 0
@@ -50,6 +50,8 @@ HEALTH: Final[Rpc[dict[str, SinkHealth]]] = Rpc("sink_health", tuple[str, list[s
 
 
 class SinkService:
+    """Keeps one delivery stream for each sink and led group, starts it when there are events, and saves its progress."""
+
     def __init__(
         self, store: Store, feed: FeedReader, dispatcher: Dispatcher, leaders: LeaderRouter, signing: SigningKeys, rng: Rng, *, cluster: str
     ) -> None:
@@ -61,17 +63,17 @@ class SinkService:
         self.outbox = self._sender.outbox
         self._sinks: dict[str, dict[str, Sink]] = {}  # by tenant and name
         self._pending: dict[tuple[str, int], None] = {}  # (tenant, group) that may have events to send
-        self._unsaved: dict[Stream, float] = {}  # when their progress is to go into the log
+        self._unsaved: dict[Stream, float] = {}  # when each stream's progress is due to be saved
         self._are_there = asyncio.Event()
         leaders.serve(HEALTH, self._health_here)
 
-    # What there is.
+    # Reading sinks.
 
     def of(self, tenant: str) -> dict[str, SinkRow]:
         return {name: sink.row for name, sink in self._sinks.get(tenant, {}).items()}
 
     def tenants_wanting(self, kind: str) -> list[str]:
-        """Those with a sink for this type of event."""
+        """Return the tenants that have a sink for this type of event."""
         return [
             tenant for tenant, sinks in self._sinks.items() if any(kind in (sink.row.wanted.types or (kind,)) for sink in sinks.values())
         ]
@@ -81,7 +83,7 @@ class SinkService:
         yield "sinks_failing", (), sum(any(stream.error for stream in sink.streams.values()) for sink in sinks)
 
     async def health(self, tenant: str, names: list[str]) -> dict[str, SinkHealth]:
-        """Over all groups that have a leader."""
+        """Return the health of the named sinks, merged over all groups that have a reachable leader."""
         found = {name: SinkHealth() for name in names}
         for response in await self._feed.ask_leaders(HEALTH, lambda _groups: (tenant, names)):
             for name, health in response.items():
@@ -99,7 +101,7 @@ class SinkService:
         return found
 
     def read(self) -> None:
-        """All from the rows, at the start and after a snapshot."""
+        """Reload all sinks from the store. Call this at start-up and after a snapshot."""
         names = [(tenant, name) for tenant, sinks in self._sinks.items() for name in sinks]
         for rows in scan_slices(self._store, keys.META, key_of(keys.META_GROUP, SINKS), size=_SCAN):
             names += [(events.name_in(key, 0), events.name_in(key, 1)) for key, _ in rows]
@@ -134,9 +136,9 @@ class SinkService:
             del self._sinks[sink.tenant]
         for stream in list(sink.streams.values()):
             self._close(stream)
-            self._on_moved(stream, True)  # its row is to go
+            self._on_moved(stream, True)  # schedules the deletion of its progress row
 
-    # What the replicas tell.
+    # Callbacks from the Raft groups.
 
     def on_effects(self, group: int, effects: Sequence[Effect]) -> None:
         if not self._sinks and group != keys.META_GROUP:
@@ -168,7 +170,7 @@ class SinkService:
     # Streams.
 
     async def run(self) -> None:
-        """Send, until cancelled."""
+        """Start streams and save their progress, until cancelled."""
         await self._are_there.wait()
         async with asyncio.TaskGroup() as tasks:
             while True:
@@ -192,7 +194,7 @@ class SinkService:
         try:
             await self._sender.catch_up(stream)
         except Exception:
-            # Ours. It holds up this stream, which keeps its task, and not the node.
+            # This is a bug in the node. Stop only this stream: it keeps its finished task, so it is not started again.
             log.exception("sink_stopped", tenant=stream.sink.tenant, sink=stream.sink.name, group=stream.group)
             stream.error = "internal: the node failed unexpectedly; see its log for the reason"
         else:
@@ -203,7 +205,7 @@ class SinkService:
             start = SinkProgress(sink.row.starts[group])
             row = self._store.get(keys.META, key_of(group, PROGRESS, sink.tenant, sink.name))
             saved = start if row is None else events.decode_progress(row)
-            # What lies before the start is of an earlier sink of this name.
+            # Progress before the sink's start position belongs to an earlier sink with the same name.
             sink.streams[group] = Stream(sink, group, saved if saved.position > start.position else start)
         return sink.streams[group]
 

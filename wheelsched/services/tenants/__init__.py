@@ -1,7 +1,7 @@
-"""Who calls, what they may, how much of it, and who changed what.
+"""Multi-tenancy: authentication, authorisation, quotas and the audit log.
 
-Tokens and tenants are rows of the meta group, which every node has: a call is measured where it comes in.
+Tokens and tenants are stored in the meta group, which every node replicates, so a request is checked by the node that receives it.
 
-Read `access.py` first. `tenants.py` makes tenants and tokens and takes them away, `quotas.py` keeps a tenant's limits by what `usage.py`
-counts, and `audit.py` reads the records of changes.
+Read `auth.py` first. `service.py` creates and deletes tenants and tokens, `quotas.py` enforces limits using the counts from `usage.py`,
+and `audit.py` reads the audit log.
 """

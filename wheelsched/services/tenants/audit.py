@@ -1,4 +1,4 @@
-"""Who changed what, newest first, from the groups of all leaders."""
+"""The audit log: who changed what, merged from all groups, newest first."""
 
 from __future__ import annotations
 
@@ -18,13 +18,16 @@ from wheelsched.model.commands import RecordChange
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 
-# A page ends after so many, found or not: the next one goes on from there.
+# A page ends after scanning this many rows, even if few matched. The next page continues from there.
 SCANNED_MAX: Final = 20_000
 _SCAN: Final = 200
 
 
 class AuditFilter(msgspec.Struct, array_like=True, frozen=True):
-    """Empty: any. `tenant` None: all, and what concerned the cluster. `actor`: a token's name or id. Instants in [from, to)."""
+    """The criteria of an audit listing. An empty `actor` or `action` matches any row, and times are in [from_ms, to_ms).
+
+    `actor` is a token's name or id. If `tenant` is None, the rows of all tenants and of the cluster itself match.
+    """
 
     tenant: str | None
     actor: str = ""
@@ -42,17 +45,19 @@ LIST_AUDIT: Final[Rpc[AuditPage]] = Rpc("list_audit", tuple[AuditFilter, list[in
 
 
 class AuditLog:
+    """Lists audit records, and writes those that no single command writes."""
+
     def __init__(self, store: Store, leaders: LeaderRouter) -> None:
         self._store = store
         self._leaders = leaders
         leaders.serve(LIST_AUDIT, self._page_here)
 
     async def note(self, author: Author, tenant: str, thing: str) -> None:
-        """For what is changed by many commands, or by none."""
+        """Write an audit record for an action that takes many commands, or none."""
         await self._leaders.propose_meta(RecordChange(author, tenant, thing))
 
     async def page(self, wanted: AuditFilter, *, after: bytes, limit: int) -> AuditPage:
-        """Newest first, from the first after a place on; the place to go on after, None at the end."""
+        """Return the records after the cursor `after`, newest first, and the next cursor (None on the last page)."""
         if wanted.to_ms <= wanted.from_ms:
             return [], None
         pages = await self._leaders.ask_all(LIST_AUDIT, lambda groups: (wanted, groups, after, limit), also=(keys.META_GROUP,))
@@ -77,7 +82,7 @@ class AuditLog:
         return found, None
 
     def _rows(self, group: int, wanted: AuditFilter, after: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """(place, row) in order."""
+        """Yield (sort key, row) for a group's records in the filter's time range, newest first."""
         prefix = audit.audit_prefix(group)
         start = prefix + (after + b"\0" if after else audit.place(wanted.to_ms - 1))
         end = prefix + audit.place(wanted.from_ms - 1) if wanted.from_ms else keys.prefix_end(prefix)

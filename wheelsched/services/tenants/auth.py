@@ -1,8 +1,8 @@
-"""Who calls, and what they may: every call is measured here before anything of it is done.
+"""Authenticates and authorises every request before it is handled.
 
-Tokens and tenants are rows of the meta group, which every node has; what is kept here in memory follows them by effects, so that a check is
-one hash and one look into a table. A node that has not heard of a token or a tenant asks the others before it says no: whoever was told
-that one was made may call any node the next moment.
+Tokens and tenants are stored in the meta group, which every node replicates. An in-memory copy follows the log's effects, so a check
+costs one hash and one lookup. A node catches up with the meta group before it rejects an unknown token or tenant, because a client may
+use one on any node right after creating it.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ from wheelsched.services.tenants.ttl_cache import TtlCache
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 
-# How long a poll may outlive a token that expired, or left the file; one that is revoked ends it at once.
+# How long a long poll may outlive a token that expired or was removed from the file. A revocation ends the poll at once.
 CHECK_INTERVAL_S: Final = 1.0
 REPORT_USES_S: Final = 30.0
-USES_MAX: Final = 1_000  # at once
+USES_MAX: Final = 1_000  # token uses reported at a time
 HOUR_MS: Final = 3_600_000
 _SCAN: Final = 1_000
 _ALL: Final = sum(Scope)
 
-# Looked up in every call; a plain `str` takes twice as long.
+# These headers are looked up in every request, which takes twice as long with a plain `str`.
 _AUTHORIZATION: Final = istr("Authorization")
 _TENANT: Final = istr("Wheelsched-Tenant")
 
@@ -50,25 +50,28 @@ _TENANT: Final = istr("Wheelsched-Tenant")
 SECURE_COOKIE: Final = "__Host-wheelsched"
 _LOOPBACK_COOKIE: Final = "wheelsched"
 
-# One text for all: nobody is to learn whether a token ever was one.
+# All failures share one message, so that it does not reveal whether a token ever existed.
 _NO_TOKEN: Final = "the token is missing or invalid; send a valid one as `Authorization: Bearer TOKEN`"
 
 
 class Level(Enum):
-    """What a call concerns."""
+    """Whether a route acts on one tenant or on the cluster, which decides the kind of token that it needs."""
 
     TENANT = 0
-    CLUSTER = 1  # cluster tokens alone
-    EITHER = 2  # a tenant's token its own tenant; a cluster token all, or the one it names
-    NODE = 3  # as CLUSTER, but for settings that leave it open to anybody (http.open_metrics)
+    CLUSTER = 1  # needs a cluster token
+    EITHER = 2  # a tenant's token covers its tenant; a cluster token covers all tenants, or the one named in the request
+    NODE = 3  # like CLUSTER, unless http.open_metrics opens it to everyone
 
 
 _OF_CLUSTER: Final = (Level.CLUSTER, Level.NODE)
 
 
 class AccessRequirement(Protocol):
-    """What a route asks of whoever calls. `scope` None: nothing at all. `heeds_queues`: its handler keeps a token that has queues to them;
-    any other call is closed to such a token."""
+    """What a route requires of its caller.
+
+    If `scope` is None, no token is needed. `heeds_queues` means that the handler enforces a token's list of queues; all other routes
+    reject tokens that have such a list.
+    """
 
     @property
     def method(self) -> str: ...
@@ -84,8 +87,11 @@ class AccessRequirement(Protocol):
 
 @dataclass(slots=True)
 class Principal:
-    """Whoever has a token, as this node knows it. `tenant` empty: a cluster token. `scopes`: with what they include. `admitted`: what
-    `AccessControl.admit` answered for a route, by its id, where the call named no tenant."""
+    """An authenticated caller: this node's cached view of one token.
+
+    `tenant` is empty for a cluster token, and `scopes` includes implied scopes. `admitted` caches the result of `AccessControl.admit` by
+    `id(route)`, for requests that name no tenant.
+    """
 
     name: str
     tenant: str
@@ -93,17 +99,20 @@ class Principal:
     queues: tuple[str, ...] | None = None
     digest: bytes = b""
     expires_at_ms: int = 0  # 0: never
-    used_until_ms: int = 0  # uses before this instant need not be told
-    token_id: str = ""  # empty: of a file, and in no list
+    used_until_ms: int = 0  # uses before this time need not be reported
+    token_id: str = ""  # empty for a token from the admin file, which is never listed
     admitted: dict[int, tuple[Principal, str]] = field(default_factory=dict, repr=False, compare=False)
 
 
-# Who calls where nobody has to say who they are.
+# The caller of every request that needs no authentication.
 ANYBODY: Final = Principal("", "", _ALL)
 
 
 class AccessControl:
-    """`polls`: claims that wait, with who waits. They end as soon as their token does."""
+    """Checks requests against an in-memory copy of the tokens and tenants.
+
+    `polls` maps each waiting claim to its caller, so that the claim can be ended when the token becomes invalid.
+    """
 
     def __init__(
         self,
@@ -115,14 +124,18 @@ class AccessControl:
         catch_up: Callable[[], Awaitable[None]],
         propose_later: Callable[[AnyCommand], None],
     ) -> None:
-        """`catch_up()` returns when the meta group's rows here hold all that was acknowledged before; `tell(command)` lets the group have
-        it, sooner or later, or raises `Unavailable`. Raises OSError or ValueError for a file of tokens that cannot be used."""
+        """Load the admin token file. Raise `OSError` or `ValueError` if it is unusable.
+
+        Args:
+            catch_up: Waits until this node has applied all acknowledged changes of the meta group.
+            propose_later: Proposes a command to the meta group in the background, or raises `Unavailable`.
+        """
         self._store = store
         self._clock = clock
         self._catch_up = catch_up
         self._catching_up = asyncio.Lock()
         self._begun = self._ended_round = 0  # rounds of catching up
-        self._failed: WheelschedError | None = None  # the last one
+        self._failed: WheelschedError | None = None  # the error of the last round
         self._propose_later = propose_later
         self.is_open = settings.auth.mode == "none"
         http = settings.http
@@ -130,27 +143,28 @@ class AccessControl:
         self._takes_cookies = http.console
         self.cookie_name = SECURE_COOKIE if http.tls.cert_file or http.behind_proxy or not is_loopback(http.host) else _LOOPBACK_COOKIE
         self._callers: dict[bytes, Principal] = {}  # by the token's digest
-        self._seen: TtlCache[tuple[Principal, int]] = TtlCache()  # by the header; until when it needs no other look
+        self._seen: TtlCache[tuple[Principal, int]] = TtlCache()  # Authorization header -> (caller, valid until)
         self._tenants: dict[str, TenantRow] = {}  # those that have a row
         path = settings.auth.admin_token_file
         self._admins = None if self.is_open else files.follow([path], lambda: _admins(Path(path).read_bytes()))
-        self._used: dict[tuple[str, bytes], int] = {}  # hour of the last use, yet to be told
+        self._used: dict[tuple[str, bytes], int] = {}  # hour of each token's last unreported use
         self.polls: dict[asyncio.Timeout, Principal] = {}
-        self._ended = asyncio.Event()  # a token did
+        self._ended = asyncio.Event()  # set when a token may have become invalid
 
     # Checks.
 
     async def admit(self, route: AccessRequirement, headers: Mapping[str, str]) -> tuple[Principal, str]:
-        """(who calls, the tenant they act in; for `Level.EITHER` empty where it is all).
+        """Authorise a request, and return the caller and the tenant that it acts on.
 
-        Raises `Unauthenticated`, `Forbidden`, `NotFound`, or `Unavailable` where nobody can say whether a token is one.
+        For a `Level.EITHER` route, an empty tenant means all tenants. Raises `Unauthenticated`, `Forbidden` or `NotFound`, or
+        `Unavailable` if an unknown token cannot be checked because the meta group is unreachable.
         """
         caller = ANYBODY
         if not self.is_open and route.scope is not None and not (self._has_open_metrics and route.level is Level.NODE):
             seen = self._seen.get(headers.get(_AUTHORIZATION, ""))
             caller = seen[0] if seen is not None and self._clock.wall_ms() < seen[1] else await self._identify(headers)
         named = headers.get(_TENANT)
-        # The same call by the same caller, as nearly all are: what was found right then is.
+        # Nearly all requests repeat an earlier caller and route, so reuse that decision.
         admitted = caller.admitted.get(id(route)) if named is None else None
         if admitted is None:
             _check(route, caller)
@@ -161,7 +175,7 @@ class AccessControl:
 
     async def _identify(self, headers: Mapping[str, str]) -> Principal:
         caller = await self.log_in(self._token(headers))
-        if caller.token_id and (text := headers.get(_AUTHORIZATION)):  # nobody says when the file changes
+        if caller.token_id and (text := headers.get(_AUTHORIZATION)):  # do not cache admin file tokens: no effect announces their changes
             self._seen.keep(text, (caller, min(caller.used_until_ms, caller.expires_at_ms or caller.used_until_ms)))
         return caller
 
@@ -177,7 +191,7 @@ class AccessControl:
         raise Unauthenticated(_NO_TOKEN)
 
     async def log_in(self, token: str) -> Principal:
-        """Whose token it is. Raises as `admit` does."""
+        """Return the caller that a token identifies. Raise `Unauthenticated` if it is invalid, or `Unavailable` if it cannot be checked."""
         digest = sha256(token.encode("utf-8", "surrogateescape")).digest()
         now_ms = self._clock.wall_ms()
         caller = self._find(digest, now_ms)
@@ -218,9 +232,10 @@ class AccessControl:
                 raise no_tenant(tenant)
 
     async def catch_up(self) -> None:
-        """Return when what is known here holds all that was acknowledged before the call. Raises `Unavailable` where nobody can tell.
+        """Wait until this node has applied every change to the meta group that was acknowledged before this call.
 
-        Whoever asks while a round is under way shares the next one: anybody may send tokens that are none, and many of them.
+        Raises `Unavailable` if that cannot be confirmed. Callers that arrive during a round share the next one, because anyone can
+        trigger this by sending many invalid tokens.
         """
         wanted = self._begun + 1
         async with self._catching_up:
@@ -231,7 +246,7 @@ class AccessControl:
                     await self._catch_up()
                 except WheelschedError as error:
                     self._failed = error
-                # Not where whoever did it for the others hung up: the next one begins another.
+                # This is skipped if the caller running the round is cancelled, so the next waiter starts a new round.
                 self._ended_round = self._begun
             if self._failed is not None:
                 raise self._failed
@@ -241,7 +256,7 @@ class AccessControl:
         return tenant in (DEFAULT, SYSTEM) if row is None else not row.deleted_at_ms
 
     def check_valid(self, caller: Principal, tenant: str = "") -> None:
-        """Raise `Unauthenticated` where whoever was let in would not be so now, `NotFound` where the tenant was deleted since."""
+        """Recheck an admitted caller. Raise `Unauthenticated` if its token is no longer valid, or `NotFound` if the tenant was deleted."""
         if not self._is_valid(caller):
             raise Unauthenticated(_NO_TOKEN)
         if tenant and not self._has(tenant):
@@ -251,27 +266,27 @@ class AccessControl:
         return caller is ANYBODY or self._find(caller.digest, self._clock.wall_ms()) is not None
 
     def find_token(self, token_id: str) -> Principal | None:
-        """O(tokens)."""
+        """Return the token with this id, or None. This scans all tokens."""
         start = tenants.parse_token_id(token_id)
         return None if start is None else next((caller for caller in self._callers.values() if caller.digest.startswith(start)), None)
 
     def settings_of(self, tenant: str) -> TenantRow | None:
-        """None: the defaults."""
+        """Return a tenant's settings, or None if it has no row and so uses the defaults."""
         return self._tenants.get(tenant)
 
     def weight_of(self, tenant: str) -> int:
-        """A tenant's part of what tenants share."""
+        """Return a tenant's weight in the fair sharing of capacity between tenants."""
         row = self._tenants.get(tenant)
         return 1 if row is None else row.weight
 
     def tenants(self) -> dict[str, TenantRow]:
-        """All, by name; those that are being deleted, too."""
+        """Return all tenants by name, including those that are being deleted."""
         return {DEFAULT: TenantRow(), **self._tenants}
 
-    # What there is.
+    # Keeping the in-memory copy current.
 
     def read(self) -> None:
-        """All tokens and tenants from the rows, at the start and after a snapshot."""
+        """Reload all tokens and tenants from the store. Call this at start-up and after a snapshot."""
         self._tenants = {tenants.parse_tenant_key(key): tenants.decode_tenant(row) for key, row in self._rows(tenants.TENANTS_PREFIX)}
         self._callers = {}
         self._seen.clear()
@@ -283,7 +298,7 @@ class AccessControl:
         return scan_rows(self._store, keys.META, prefix, size=_SCAN)
 
     def on_effects(self, effects: Sequence[Effect]) -> None:
-        """Of the meta group."""
+        """Apply the meta group's token and tenant changes to the in-memory copy."""
         self._seen.clear()
         for effect in effects:
             if isinstance(effect, TokenChanged):
@@ -308,17 +323,17 @@ class AccessControl:
 
     def _cache_token(self, tenant: str, digest: bytes, row: TokenRow) -> None:
         if tenant and not self._has(tenant):
-            return  # it is being deleted, and its tokens with it
+            return  # the tenant is being deleted, along with its tokens
         scopes = _ALL if row.scopes & Scope.ADMIN else row.scopes
         used_until_ms = row.used_at_ms + HOUR_MS if row.used_at_ms else 0
         self._callers[digest] = Principal(
             row.name, tenant, scopes, row.queues, digest, row.expires_at_ms, used_until_ms, tenants.format_token_id(digest)
         )
 
-    # What goes on.
+    # Background work.
 
     async def run(self) -> None:
-        """End the polls of tokens that ended, and tell when tokens were used, until cancelled."""
+        """End the long polls of invalid tokens, and periodically record when tokens were last used, until cancelled."""
         reported_at_ms = self._clock.mono_ms()
         while not self.is_open:
             with suppress(TimeoutError):
@@ -331,7 +346,11 @@ class AccessControl:
                 self.report_uses()
 
     def end_polls(self, scopes: Iterable[asyncio.Timeout]) -> None:
-        """Let these claims wait no longer. Each is told once: it may take some turns to give back what was on its way."""
+        """Make these waiting claims time out now.
+
+        Each is removed from `polls` so that it is interrupted only once, since releasing its undelivered jobs may take several loop
+        iterations.
+        """
         now_s = asyncio.get_running_loop().time()
         for scope in tuple(scopes):
             del self.polls[scope]
@@ -340,14 +359,14 @@ class AccessControl:
     def _note_use(self, caller: Principal, now_ms: int) -> None:
         hour_ms = now_ms - now_ms % HOUR_MS
         caller.used_until_ms = hour_ms + HOUR_MS
-        if caller.digest in self._callers:  # those of the file are in no list
+        if caller.digest in self._callers:  # admin file tokens have no row to update
             self._used[caller.tenant, caller.digest] = hour_ms
 
     def report_uses(self) -> None:
         by_hour: dict[int, list[tuple[str, bytes]]] = {}
         for token, hour_ms in islice(self._used.items(), USES_MAX):
             by_hour.setdefault(hour_ms, []).append(token)
-        with suppress(Unavailable):  # what is not taken now is told the next time
+        with suppress(Unavailable):  # uses that are not accepted now are reported next time
             for hour_ms, tokens in by_hour.items():
                 self._propose_later(NoteTokensUsed(tokens, hour_ms))
                 for token in tokens:
@@ -355,7 +374,7 @@ class AccessControl:
 
 
 def _check(route: AccessRequirement, caller: Principal) -> None:
-    """Raise `Forbidden` for what the token is not good for, whatever the tenant."""
+    """Raise `Forbidden` if the token's kind, scopes or queue restriction rule out this route, for any tenant."""
     if caller.tenant and route.level in _OF_CLUSTER:
         raise Forbidden(f"this request needs a cluster token, but the token belongs to tenant {caller.tenant}")
     if route.scope and not caller.scopes & route.lesser_scope:
@@ -379,6 +398,6 @@ def _names(scopes: int) -> list[str]:
 
 
 def _admins(content: bytes) -> dict[bytes, Principal]:
-    """Those whose tokens are in the file, by digest."""
+    """Parse the admin token file and return its callers by token digest."""
     digests = [sha256(token.encode()).digest() for token in tokens_of(content)]
     return {digest: Principal("admin-file", "", _ALL, digest=digest) for digest in digests}

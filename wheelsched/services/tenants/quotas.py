@@ -1,12 +1,12 @@
-"""A tenant's limits, and who keeps each. A tenant without any costs a look into a table.
+"""Enforces tenants' quotas. For a tenant without any, a check is one dictionary lookup.
 
-- `creates_per_s`: one bucket at whoever leads the meta group. Nodes ask it for what came in since they asked last, so a call waits for a
-  round trip and there are never more of those than fit behind each other.
-- `max_pending`, `max_stored_bytes`: a node where the tenant creates asks all leaders for their sums, once a second.
-- `max_due_per_minute`: each group counts for itself (`engine/quotas.py`), and is told its part with every create.
-- `max_concurrency`: the dispatcher, as a queue's (`dispatch.queues.TenantCap`).
+- `creates_per_s`: one token bucket on the meta group's leader. Each node keeps one RPC to it in flight and batches the requests that
+  arrive meanwhile, so a request waits for a round trip but RPCs never pile up.
+- `max_pending` and `max_stored_bytes`: a node that receives the tenant's creates fetches the totals from all leaders once a second.
+- `max_due_per_minute`: each group counts for itself (`engine/quotas.py`), and every create command carries the group's share.
+- `max_concurrency`: the dispatcher enforces it like a queue's limit (`scheduler/queues.py`).
 
-Nobody is refused because nobody could be asked: then this node's share of the rate decides, and the last count.
+A request is never rejected because another node is unreachable. This node's share of the rate and the last known totals apply instead.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ from wheelsched.services.tenants.usage import JobTotals, Usage
 RPC_TIMEOUT_MS: Final = 100
 # The wait for the bucket grows with the round trip to its node, up to twice the longest round trip that a cluster supports.
 RPC_TIMEOUT_MS_MAX: Final = 700
-COUNT_S: Final = 1.0  # how old a count may be
-RETRY_AFTER_S: Final = 60  # where no time can be told
+COUNT_S: Final = 1.0  # how long a tenant's totals are cached
+RETRY_AFTER_S: Final = 60  # used if the real wait cannot be predicted
 
 TAKE_CREATES: Final[Rpc[list[float]]] = Rpc("take_creates", tuple[list[tuple[str, int]]], list[float], is_safe=True)
 
 
 class _Bucket:
-    """Never more than a second's worth; below 0 what is owed."""
+    """A token bucket that holds at most one second's worth of tokens. A negative level is a debt."""
 
     __slots__ = ("filled_at_s", "level")
 
@@ -50,7 +50,10 @@ class _Bucket:
         self.filled_at_s = now_s
 
     def take(self, rate: int, count: int, now_s: float) -> float:
-        """0, or how many seconds to wait. Whoever finds one left may take many, and the next waits for as long."""
+        """Take `count` tokens and return 0, or return the seconds to wait if the bucket is empty.
+
+        One token is enough to admit a batch of any size; later callers wait until the debt is repaid.
+        """
         self.level = min(float(rate), self.level + rate * (now_s - self.filled_at_s))
         self.filled_at_s = now_s
         if self.level < 1:
@@ -60,7 +63,7 @@ class _Bucket:
 
 
 class _TokenRequest:
-    """Creates that wait to be let in. `wait_s` None: nobody said yet."""
+    """A batch of creates waiting for tokens from the leader's bucket. `wait_s` is None until the response arrives."""
 
     __slots__ = ("count", "tenant", "wait_s")
 
@@ -71,7 +74,7 @@ class _TokenRequest:
 
 
 class _CachedTotals:
-    """What a tenant had when it was counted last. `asking`: for the next count, since `asked_at_s`."""
+    """A tenant's last known job totals. `asking` is the refresh in progress, if any, which started at `asked_at_s`."""
 
     __slots__ = ("asked_at_s", "asking", "totals")
 
@@ -82,6 +85,8 @@ class _CachedTotals:
 
 
 class Quotas:
+    """Checks new jobs, schedules and stored data against their tenant's limits."""
+
     def __init__(self, leaders: LeaderRouter, access: AccessControl, dispatcher: Dispatcher) -> None:
         self.usage = Usage(dispatcher.queues, leaders)
         self._leaders = leaders
@@ -90,9 +95,8 @@ class Quotas:
         self._dispatcher = dispatcher
         self._group_count = leaders.group_count
         self._buckets: dict[str, _Bucket] = {}
-        self._recently_admitted: TtlCache[_Bucket | None] = (
-            TtlCache()
-        )  # buckets kept here, of tenants that were just found under their other limits
+        # The local buckets of tenants that have just passed their other limits.
+        self._recently_admitted: TtlCache[_Bucket | None] = TtlCache()
         self._counts: dict[str, _CachedTotals] = {}
         self._asked: list[_TokenRequest] = []
         self._asking = asyncio.Lock()
@@ -101,14 +105,14 @@ class Quotas:
         leaders.serve(TAKE_CREATES, self._take_here)
 
     async def run(self) -> None:
-        """Own the counts that are under way, until cancelled: they outlast the calls that began them."""
+        """Own the tasks that refresh totals, until cancelled. Those tasks can outlive the requests that start them."""
         async with asyncio.TaskGroup() as self._tasks:
             try:
                 await asyncio.Event().wait()
             finally:
                 self._tasks = None
 
-    # Settings, after `AccessControl` has taken them.
+    # Following tenant settings. `AccessControl` must be updated first, because they are read from it.
 
     def read(self) -> None:
         for tenant in self._access.tenants():
@@ -129,14 +133,14 @@ class Quotas:
             self._dispatcher.claims.serve(queue)
 
     async def forget_counts(self) -> None:
-        """A virtual clock has moved: they are older than real time tells."""
+        """Drop the cached totals. They expire in real time, so they are stale after a virtual clock has advanced."""
         self._counts.clear()
         self._recently_admitted.clear()
 
     # New jobs.
 
     async def admit(self, tenant: str, count: int) -> None:
-        """Let so many new jobs in, all or none. Raises `QuotaExceeded`."""
+        """Admit `count` new jobs of a tenant, or raise `QuotaExceeded` and admit none."""
         bucket = self._recently_admitted.get(tenant)
         if bucket is not None and bucket.level >= 1:
             bucket.level -= count
@@ -159,7 +163,7 @@ class Quotas:
             raise QuotaExceeded(detail, quota="creates_per_s", retry_after_s=wait_s)
 
     async def check_stored(self, tenant: str) -> None:
-        """For what stores more and is no new job. Raises `QuotaExceeded` where `max_stored_bytes` is reached."""
+        """Raise `QuotaExceeded` if the tenant has reached `max_stored_bytes`. Use this for requests that store data but create no job."""
         if (row := self._limits_of(tenant)) is not None and row.max_stored_bytes >= 0:
             _check_totals(tenant, replace(row, max_pending=-1), await self._totals(tenant))
 
@@ -172,7 +176,10 @@ class Quotas:
         await self.check_stored(tenant)
 
     def minute_max(self, tenant: str) -> int:
-        """A group's part of `max_due_per_minute`, 0 for no limit: a tenth more than an even one, for chance is uneven."""
+        """Return one group's share of `max_due_per_minute`, or 0 if there is no limit.
+
+        The share is 10% above an even split, because jobs are spread over the groups at random.
+        """
         row = self._limits_of(tenant)
         return 0 if row is None or row.max_due_per_minute < 0 else math.ceil(row.max_due_per_minute * 11 / (10 * self._group_count))
 
@@ -181,7 +188,9 @@ class Quotas:
         return [replace(create, minute_max=part) for create in creates] if part else creates
 
     def minute_is_full(self, tenant: str, minute: str) -> QuotaExceeded:
-        """What a group's refusal stands for. Waiting does not help."""
+        """Return the error for a create that a group rejected under `max_due_per_minute`. It has no retry time, as waiting does not
+        help.
+        """
         most = (self._limits_of(tenant) or TenantRow()).max_due_per_minute
         return QuotaExceeded(
             f"tenant {tenant} has reached its limit of about {most} jobs due in the minute starting {minute} (max_due_per_minute); "
@@ -196,7 +205,7 @@ class Quotas:
         now_s = _now_s()
         if count.asking is None and now_s >= count.asked_at_s + COUNT_S and self._tasks is not None:
             count.asked_at_s, count.asking = now_s, self._tasks.create_task(self._count(tenant, count), name="count a tenant's jobs")
-        # An answer that comes later is still taken: under a flood, when the limit matters, all of them may be slow.
+        # Wait only briefly, but still store a late response: under heavy load, when the limit matters, every response may be slow.
         if count.asking is not None and (left_s := count.asked_at_s + RPC_TIMEOUT_MS / 1_000 - now_s) > 0:
             await asyncio.wait({count.asking}, timeout=left_s)
         return count.totals
@@ -218,7 +227,7 @@ class Quotas:
         self._asked.append(asked)
         async with self._asking:
             if asked.wait_s is None:
-                # For all that came meanwhile, too. Were this call given up now, the next one would ask for them again.
+                # Include every request that queued up meanwhile. If this call is cancelled, the next waiter sends them again.
                 together = list(self._asked)
                 for each, wait_s in zip(together, await self._take_at(leader, together), strict=True):
                     each.wait_s = wait_s
@@ -247,7 +256,7 @@ class Quotas:
     def _take_from(self, tenant: str, count: int) -> float:
         row = self._limits_of(tenant)
         if row is None or row.creates_per_s <= 0:
-            return 0.0  # a setting that came to the other node first, or leaves it last
+            return 0.0  # the requesting node and this one have not applied the same settings yet
         bucket = self._buckets.get(tenant)
         if bucket is None:
             bucket = self._buckets[tenant] = _Bucket(row.creates_per_s, _now_s())
@@ -268,5 +277,5 @@ def _check_totals(tenant: str, row: TenantRow, totals: JobTotals) -> None:
 
 
 def _now_s() -> float:
-    """Real time, also where a node's clock is virtual: these limits are about calls."""
+    """Return real monotonic time, even if the node's clock is virtual, because these limits apply to real requests."""
     return asyncio.get_running_loop().time()

@@ -1,4 +1,4 @@
-"""Tenants and their tokens, made, listed and taken away. Whether a call may do so was checked before (`access.py`)."""
+"""Creates, lists and deletes tenants and their tokens. `auth.py` has already authorised the request."""
 
 from __future__ import annotations
 
@@ -22,17 +22,20 @@ from wheelsched.services.tenants.auth import AccessControl
 from wheelsched.store import Store
 
 CHECK_INTERVAL_S: Final = 1.0
-WIPED_AT_ONCE: Final = 100  # in one group: some milliseconds of its log
-UNDER_WAY_MS: Final = 15_000  # longer than a call of one node to another may take
+WIPED_AT_ONCE: Final = 100  # per command and group; occupies the log for a few milliseconds
+UNDER_WAY_MS: Final = 15_000  # longer than any request between nodes may take
 PASSES_ALONE: Final = 6
 
 CATCH_UP: Final[Rpc[None]] = Rpc("catch_up", tuple[()], None, is_safe=True)
 
-Token = tuple[str, bytes, TokenRow]  # tenant, empty of a cluster token; digest
+Token = tuple[str, bytes, TokenRow]  # (tenant or "" for a cluster token, digest, row)
 
 
 class TenantService:
-    """Who was told of a change finds it in the next answer of any node. `tenant` empty: of all tenants, and of none."""
+    """The operations on tenants and tokens. Once a change is acknowledged, every node's next response reflects it.
+
+    In the token methods, an empty `tenant` means cluster scope: it creates a cluster token, and finds the tokens of any tenant.
+    """
 
     def __init__(
         self, store: Store, access: AccessControl, leaders: LeaderRouter, sweep_blobs: Callable[[str, int], Awaitable[object]], clock: Clock
@@ -43,13 +46,16 @@ class TenantService:
         self._sweep_blobs = sweep_blobs
         self._clock = clock
         self._group_count = leaders.group_count
-        self._passes: dict[tuple[str, int], int] = {}  # by deleted tenant, and when that was
+        self._passes: dict[tuple[str, int], int] = {}  # wipe passes so far, by (tenant, deletion time)
         leaders.serve(CATCH_UP, access.catch_up)
 
     # Tokens.
 
     async def tokens(self, tenant: str, *, after: bytes, limit: int) -> tuple[list[Token], bytes | None]:
-        """From the first after a position on; the position to go on after, None at the end. Raises `NotFound` for a tenant there is not."""
+        """Return a page of unexpired tokens after the cursor `after`, and the next cursor (None on the last page).
+
+        Raises `NotFound` if the tenant does not exist.
+        """
         await self._access.catch_up()
         if tenant:
             await self._access.require_tenant(tenant)
@@ -64,14 +70,17 @@ class TenantService:
     async def create_token(
         self, tenant: str, name: str, scopes: int, queues: tuple[str, ...] | None, expires_at_ms: int, *, author: Author = NOBODY
     ) -> tuple[str, Token]:
-        """(the token itself, what is known of it). `expires_at_ms` 0: never."""
+        """Create a token and return its secret and its stored record. If `expires_at_ms` is 0, it never expires."""
         text, digest = _new_token()
         return text, await self._propose_token(CreateToken(tenant, digest, name, scopes, queues, expires_at_ms, author))
 
     async def rotate_token(
         self, tenant: str, token_id: str, overlap_ms: int, expires_at_ms: int | None, *, author: Author = NOBODY
     ) -> tuple[str, Token]:
-        """`expires_at_ms` None: it lives as long as the old one was meant to."""
+        """Replace a token and return the new secret and record. The old token stays valid for `overlap_ms`.
+
+        If `expires_at_ms` is None, the new token gets the old one's lifetime.
+        """
         tenant, old = await self._find(tenant, token_id)
         text, digest = _new_token()
         return text, await self._propose_token(
@@ -90,7 +99,7 @@ class TenantService:
         await self._propose(RevokeToken(*await self._find(tenant, token_id), author))
 
     async def _find(self, tenant: str, token_id: str) -> tuple[str, bytes]:
-        """(tenant, digest)."""
+        """Return (tenant, digest) for a token id. Raise `NotFound` if it is unknown or belongs to another tenant."""
         await self._access.catch_up()
         found = self._access.find_token(token_id)
         if found is None or tenant not in ("", found.tenant):
@@ -108,56 +117,57 @@ class TenantService:
     # Tenants.
 
     async def put(self, tenant: str, settings: TenantRow, *, author: Author = NOBODY) -> bool:
-        """Whether it was made now."""
+        """Create or update a tenant, and return True if it was created."""
         reply = await self._propose(PutTenant(tenant, author, settings))
         await self.wait_known()
         return reply.count == 1
 
     async def delete(self, tenant: str, *, author: Author = NOBODY) -> None:
-        """From now on nobody knows it; `run` takes away what it has."""
+        """Mark a tenant as deleted, which takes effect at once. `run` removes its data in the background."""
         await self._propose(DropTenant(tenant, author))
         await self.wait_known()
 
     async def wait_known(self) -> None:
-        """Return when every node that answers has what was changed so far: the next call may come to any."""
+        """Wait until every reachable node has applied the changes so far, since the client's next request may go to any of them."""
         await self._leaders.ask_everyone(CATCH_UP)
 
     async def get(self, tenant: str) -> TenantRow | None:
-        """Also of one that is being deleted."""
+        """Return a tenant's row, even while it is being deleted, or None if there is no such tenant."""
         await self._access.catch_up()
         return TenantRow() if tenant == tenants.SYSTEM else self._access.tenants().get(tenant)
 
     async def page(self, *, after: str, limit: int) -> tuple[list[tuple[str, TenantRow]], str | None]:
-        """By name, from the first after `after`; the name to go on after, None at the end."""
+        """Return the tenants whose names sort after `after`, and the name to continue after (None on the last page)."""
         await self._access.catch_up()
         found = sorted((name, row) for name, row in self._access.tenants().items() if name > after)
         return found[:limit], found[limit - 1][0] if len(found) > limit else None
 
-    # The end of one.
+    # Removing the data of deleted tenants.
 
     async def run(self) -> None:
-        """Where the meta group is led: take away what deleted tenants have, until cancelled."""
+        """Remove the data of deleted tenants whenever this node leads the meta group, until cancelled."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
-            with suppress(WheelschedError):  # what is left is found the next time
+            with suppress(WheelschedError):  # the next pass finds what is left
                 if self._leaders.leader_of(keys.META_GROUP) == self._leaders.own_id:
                     await self.wipe()
 
     async def wipe(self) -> None:
-        """One pass over all groups for each deleted tenant."""
+        """Make one removal pass over all groups for each deleted tenant."""
         deleted = [(tenant, row.deleted_at_ms) for tenant, row in self._access.tenants().items() if row.deleted_at_ms]
         self._passes = {each: self._passes.get(each, 0) + 1 for each in deleted}
         for (tenant, at_ms), passes in list(self._passes.items()):
-            # A call that was let in before may bring it one more job. A node that is alone passes none on, and its clock may stand still.
+            # A request admitted before the deletion may still add a job, so wait before the last pass. A single node counts passes as well,
+            # because it forwards no requests and its clock may stand still.
             is_last = self._clock.wall_ms() >= at_ms + UNDER_WAY_MS or (passes >= PASSES_ALONE and not self._leaders.peers())
             if not await self._wipe(tenant, range(self._group_count)) and is_last:
-                # With the store out of reach they are left to the daily sweep.
+                # If the object store is unreachable, the daily sweep deletes the blobs later.
                 await self._sweep_blobs(tenant, at_ms + UNDER_WAY_MS)
                 await self._wipe(tenant, (keys.META_GROUP,))
                 self._passes.pop((tenant, at_ms), None)
 
     async def _wipe(self, tenant: str, groups: Sequence[int]) -> int:
-        """How much there was."""
+        """Remove a tenant's data from these groups, and return how many items were removed."""
         count = 0
         while groups:
             replies = await self._leaders.propose([(group, WipeTenant(tenant, WIPED_AT_ONCE)) for group in groups])
@@ -167,6 +177,6 @@ class TenantService:
 
 
 def _new_token() -> tuple[str, bytes]:
-    """A token, and its digest: all that is ever kept of it."""
+    """Return a new token and its digest. Only the digest is ever stored."""
     text = new_token()
     return text, sha256(text.encode()).digest()

@@ -1,4 +1,7 @@
-"""A busy node takes a hundred calls of one caller in a moment. Checking each of them anew cost a tenth of the rate."""
+"""A 10 ms cache for the results of token and quota checks.
+
+A busy node gets bursts of a hundred requests from one caller, and checking each from scratch costs a tenth of its throughput.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +10,12 @@ from typing import Final, TypeVar
 
 Value = TypeVar("Value")
 
-# A hundredth of the second that a revocation, or a count of a tenant's jobs, may be late by.
+# This is 1% of the one second by which a revocation or a tenant's job count may be out of date.
 TTL_S: Final = 0.01
 
 
 class TtlCache(dict[str, Value]):
-    """What was found out a moment ago."""
+    """A dictionary that clears itself `TTL_S` after its first entry is added with `keep`."""
 
     def keep(self, key: str, value: Value) -> None:
         if not self:

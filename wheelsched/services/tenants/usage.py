@@ -1,4 +1,4 @@
-"""What tenants use, on all nodes together: jobs and their bytes as the leaders count them, and creates where they were let in."""
+"""Measures tenants' usage across the cluster. Leaders count jobs and bytes, and the node that admits new jobs counts the create rate."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import PRIORITY_COUNT
 
 _UNFINISHED_CELLS: Final = Status.SUCCEEDED * PRIORITY_COUNT
-_QUEUES_AT_ONCE: Final = 2_000  # some 2 ms
+_QUEUES_AT_ONCE: Final = 2_000  # about 2 ms
 
 
 class JobTotals(NamedTuple):
-    """Jobs of a tenant: leased ones, unfinished ones, and the bytes of all that are not purged."""
+    """A tenant's running jobs, unfinished jobs, and stored bytes of all jobs that have not been purged."""
 
     running: int = 0
     pending: int = 0
@@ -31,6 +31,8 @@ CREATE_RATES: Final[Rpc[list[float]]] = Rpc("create_rates", tuple[list[str]], li
 
 
 class Usage:
+    """Counts this node's share of each tenant's usage, and sums the shares of all nodes on request."""
+
     def __init__(self, queues: QueueRegistry, leaders: LeaderRouter) -> None:
         self._queues = queues
         self._leaders = leaders
@@ -42,7 +44,7 @@ class Usage:
         leaders.serve(CREATE_RATES, self._rates_here)
 
     async def stocks(self, tenants: Sequence[str]) -> list[JobTotals]:
-        """Raises `Unavailable` while a group has no leader."""
+        """Return the cluster-wide job totals of each tenant. Raise `Unavailable` if any group has no leader."""
         found = await self._leaders.ask_all(STOCKS, lambda _: (tenants,))
         return [JobTotals(*map(sum, zip(*parts, strict=True))) for parts in zip(*found, strict=True)]
 
@@ -65,17 +67,17 @@ class Usage:
         self._created[tenant] += count
 
     async def create_rates(self, tenants: Sequence[str]) -> list[int]:
-        """Jobs of each that were let in during the last second, by the nodes that answer."""
+        """Return how many jobs each tenant created in the last second, summed over the nodes that respond."""
         found = await self._leaders.ask_everyone(CREATE_RATES, tenants)
         return [math.ceil(sum(parts)) for parts in zip(*found.values(), strict=True)]
 
     async def _rates_here(self, tenants: Sequence[str]) -> list[float]:
-        """A sliding window: this second so far, and as much of the one before as makes it whole."""
+        """Estimate this node's create rates over a sliding second: the current second so far, plus a share of the previous one."""
         missing = 1 - self._move_on()
         return [self._created[tenant] + self._created_before[tenant] * missing for tenant in tenants]
 
     def _move_on(self) -> float:
-        """How much of the current second is over. Real time, also where the node's clock is virtual."""
+        """Rotate the counters if a new second has begun, and return the elapsed fraction of it. This always uses real time."""
         now_s = self._loop.time()
         if (second := int(now_s)) != self._second:
             self._created_before = self._created if second == self._second + 1 else Counter()
