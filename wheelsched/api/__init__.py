@@ -1,18 +1,21 @@
-"""HTTP in, problem+json out: the contract (docs/api.md) over a `Node`, and nothing below it.
+"""The HTTP API: serves the contract in docs/api.md on top of a `Node`.
 
-Seconds and RFC 3339 become integer milliseconds here and nowhere deeper; a client's JSON values (payload, result, error, progress)
-pass through as the bytes they came in.
+Seconds and RFC 3339 times become integer milliseconds in this package, and nowhere deeper. A client's own JSON values (payload, result,
+error, progress) pass through byte for byte. Errors are returned as problem+json.
 
-Read `routes.py` first: every call is one row there, and `/openapi.json` is made of the same rows and models. Then `app.py` (what happens
-to any request), `sites.py` (whom a browser may call for), and one of `creating.py`, `jobs.py`, `queues.py`, `claims.py`: a
-handler gets the node and the request. What a body may hold and what JSON is stands in `core/schemas/`; `answers.py` makes the contract's
-answers of what the node knows. `connection.py` speaks HTTP/1.1 with aiohttp's parser and hides it from all the others; `hangup.py` says
-when the answer to a claim did not reach its worker. HTTP callbacks have a side door:
-`executor.py` is what it answers, `calling.py` starts who uses it.
+Read `routes.py` first. Each endpoint is one row there, and `/openapi.json` is generated from the same rows. Then read:
 
-Decided: aiohttp's parser and stream, but neither its Application nor its Response. Paths with colons (`/v1/jobs/{id}:run`) do not fit
-its router, and a request costs a third of what it does through Application, task, Response and CIMultiDict. What leaves a node is one
-`transport.write` of joined bytes.
+- `app.py`: the steps that every request goes through. It uses `origins.py` (cross-site checks) and `forwarding.py` (reaching a leader).
+- `handlers/`: one module per resource.
+- `codec/`: parses requests and renders responses. The body schemas themselves are in `core/schemas/`.
+- `context/`: `Request`, `Response` and the state that requests share.
+- `server.py` and `connection.py`: the socket and HTTP/1.1. `disconnects.py` detects claim responses that never reached their worker.
+- `executor_api.py` and `executor_pool.py`: the private API of the processes that send HTTP callbacks, and their supervision.
+
+Imports run one way: from the modules at this level to `handlers/`, then `codec/`, then `context/`.
+
+We use aiohttp's parser and stream, but not its `Application` or `Response`. Paths with colons (`/v1/jobs/{id}:run`) do not fit its
+router, and without those layers a request costs a third as much. A response is sent with a single `transport.write`.
 """
 
 from wheelsched.api.app import Api

@@ -1,4 +1,4 @@
-"""What happens to any request, whatever carried it: routing, checks of headers and query, the handler, errors, counting."""
+"""The steps that every request goes through: routing, authentication, header and query checks, the handler, errors and metrics."""
 
 from __future__ import annotations
 
@@ -38,38 +38,38 @@ from wheelsched.node import Node
 log = structlog.get_logger(__name__)
 
 _ACCEPT_CACHE_MAX: Final = 1_000
-# A token may be revoked while a body arrives, and counts no more a second later.
+# Revoking a token must take effect within a second, so the token is checked again if the body took longer than this to arrive.
 _ARRIVED_SOON_S: Final = 0.5
 # W3C Trace Context, 3.2: version, trace, parent, flags. Later versions may append fields after a dash.
 _TRACEPARENT: Final = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?:\Z|-)")
 _TRACEPARENT_LENGTH: Final = 55
-# Looked up in many requests; a plain `str` takes twice as long.
+# These headers are looked up in many requests, and a lookup by plain `str` takes twice as long.
 _IF_MATCH: Final = istr(preconditions.IF_MATCH)
 _IF_NONE_MATCH: Final = istr(preconditions.IF_NONE_MATCH)
 _FORWARDED_PREFIX: Final = istr("X-Forwarded-Prefix")
-# Only a plain path: anything else could lead a client to another host.
+# Only a plain path is accepted as a prefix, because anything else could redirect a client to another host.
 _PREFIX: Final = re.compile(r"(?:/[A-Za-z0-9._~-]{1,64}){1,8}/?")
 _ID: Final = re.compile(r"[!-~]{1,128}\Z")
 
 
 class Body(Protocol):
-    """A request's body, wherever it comes from."""
+    """The source of a request's body: a network connection, or an in-process caller."""
 
     async def read(self, bytes_max: int, tenant: str = "") -> bytes:
-        """All of it; raises `PayloadTooLarge` above `bytes_max`, `InvalidRequest` where it does not arrive whole."""
+        """Return the whole body. Raise `PayloadTooLarge` if it exceeds `bytes_max`, or `InvalidRequest` if it is incomplete."""
         ...
 
     def pieces(self, bytes_max: int) -> AsyncIterator[bytes]:
-        """The same as it arrives."""
+        """Yield the body in chunks as it arrives. Raise the same errors as `read`."""
         ...
 
     def on_route(self, route: Route) -> None:
-        """The route is known, before anything is read."""
+        """Note which route the request matched. This is called before the body is read."""
         ...
 
 
 class Api:
-    """The calls of the contract over one node. One loop."""
+    """The client-facing API of one node, independent of the transport. Use it from a single event loop."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -84,10 +84,10 @@ class Api:
         self._accepts: dict[str, bool] = {}
         self._request_ids = map(f"req_{node.rng.getrandbits(40):010x}{{:06x}}".format, count())
         if node.settings.http.console:
-            console.files()  # read now, so that no call waits for the disk
+            console.files()  # load the files now, so that no request waits for the disk
 
     async def handle(self, method: str, target: str, headers: MultiMapping[str], body: Body) -> tuple[Response, str]:
-        """(the answer, its request id). Never raises but to be cancelled."""
+        """Handle one request, and return the response and the request id. Errors become responses, so only cancellation is raised."""
         began_s = time.perf_counter()
         request_id = self._request_id(headers)
         route_index = -1
@@ -129,7 +129,7 @@ class Api:
                 body.on_route(replace(route, is_poll=True))
                 response = await route.long_poll(self.node, request, partial(self._dispatch_fairly, route))
             else:
-                # A claim takes its turn by itself, and does not hold it while it waits for work.
+                # Polls and long requests must not hold a fair-queue slot while they wait. A claim takes its own slot.
                 response = await (self._forwarder.dispatch if route.is_poll or route.is_long else self._dispatch_fairly)(route, request)
             if response.payload_ref:
                 response = await blobs.with_blob(self.node, tenant, response.payload_ref, response.headers)
@@ -155,11 +155,13 @@ class Api:
         return response, request_id
 
     async def _pieces(self, request: Request, pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        """Yield the chunks of a streamed body, checking for each that the caller's token is still valid."""
         async for piece in pieces:
             self.node.access.check_valid(request.caller, request.tenant)
             yield piece
 
     async def _dispatch_fairly(self, route: Route, request: Request) -> Response:
+        """Wait for a slot in the route's fair queue, and dispatch the request while holding it."""
         size = route.item_count(request.body)
         queue, tenant = self.shared.lanes[route.lane], request.tenant
         if route.lane is RequestLane.WORK and b'"payload_ref"' in request.body:
@@ -167,17 +169,18 @@ class Api:
         slot = queue.try_take(tenant, size)
         with slot or await queue.take(tenant, size):
             if slot is None:
-                self.node.access.check_valid(request.caller, request.tenant)  # it may have been long
+                self.node.access.check_valid(request.caller, request.tenant)  # the token may have been revoked during the wait
             return await self._forwarder.dispatch(route, request)
 
     def unreadable(self, error: WheelschedError) -> tuple[Response, str]:
-        """The answer to lines that are no request."""
+        """Return the error response and a new request id for input that was rejected before routing, such as malformed HTTP."""
         request_id = next(self._request_ids)
         response = self.error_response(error, request_id)
         self.counters.unrouted.add(response.status, 0.0)
         return response, request_id
 
     def error_response(self, error: WheelschedError, request_id: str) -> Response:
+        """Return the problem+json response for an error."""
         return Response(error.status, encode(problem.problem_of(error, request_id)), PROBLEM, problem.headers(error))
 
     def _request_id(self, headers: Mapping[str, str]) -> str:
@@ -194,7 +197,7 @@ class Api:
                 request.query = _query(query, route)
         traceparent = headers.get("traceparent")
         if traceparent is not None and _TRACEPARENT.match(traceparent) is not None:
-            # Anything else is ignored, neither stored nor echoed (W3C Trace Context, 4.3).
+            # An invalid traceparent is neither stored nor echoed (W3C Trace Context, 4.3).
             if not traceparent.startswith("00"):
                 request.traceparent = "00" + traceparent[2:_TRACEPARENT_LENGTH]
             elif len(traceparent) == _TRACEPARENT_LENGTH:
@@ -242,12 +245,14 @@ def _with_prefix(lines: tuple[bytes, ...], prefix: str) -> tuple[bytes, ...]:
 
 
 def _origin_form(path: str) -> str:
-    """Return the path alone of a target that may be in absolute form (RFC 9112, 3.2.2), which a server has to accept."""
+    """Return the path of a request target, which may be in absolute form. A server must accept that form (RFC 9112, 3.2.2)."""
     return path if path.startswith("/") else "/" + path.partition("://")[2].partition("/")[2]
 
 
 def _route(method: str, path: str) -> tuple[int, Route, str]:
-    """(index, route, the encoded name in the path)."""
+    """Return the matching route's index, the route, and the still percent-encoded name from the path. Raise a 404 or 405 error if none
+    matches.
+    """
     path = _origin_form(path)
     if method == "POST" and "%3" in path and ":" not in path:
         # Some clients escape the colon before a verb. No name holds a colon, so it cannot mean anything else.
@@ -272,7 +277,7 @@ def _decoded(name: str) -> str:
 
 
 def _query(text: str, route: Route) -> dict[str, list[str]]:
-    """Parameters by name; one that the call does not have, or has twice where it may not, is refused."""
+    """Parse a query string. Raise `InvalidRequest` for a parameter that is unknown, badly encoded or wrongly repeated."""
     allowed = {param.name: param for param in route.query}
     query: dict[str, list[str]] = {}
     for pair in text.partition("#")[0].split("&"):
@@ -311,7 +316,7 @@ def _check_content_encoding(headers: MultiMapping[str]) -> None:
 
 
 def _allows_json(accept: str) -> bool:
-    """Whether JSON is among what the client takes: the most specific range that covers it decides (RFC 9110, 12.5.1)."""
+    """Return whether an `Accept` header allows JSON. The most specific matching media range decides (RFC 9110, 12.5.1)."""
     best, allows = -1, False
     for text in accept.lower().split(","):
         media_range, *parameters = (part.strip() for part in text.split(";"))

@@ -1,12 +1,13 @@
-"""One client connection: HTTP/1.1 by aiohttp's parser, requests answered in order, every wait bounded.
+"""One client connection: parses HTTP/1.1 with aiohttp's parser, responds to requests in order, and puts a limit on every wait.
 
-All that is known of aiohttp's internals stands here: `BaseProtocol` (flow control that its parser and `StreamReader` call),
-`HttpRequestParser` (llhttp) and its protocol of `message_consumed` and `max_msg_queue_size`. A patch release may move them, so a node
-runs `check_aiohttp` at its start. What its `RequestHandler` would add (a
-task, a request, a writer, a response and a multidict per call) is what costs most of its 100 us a request.
+This is the only module that uses aiohttp's internals: `BaseProtocol` (the flow control that its parser and `StreamReader` call), and
+`HttpRequestParser` (llhttp) with `message_consumed` and `max_msg_queue_size`. A patch release may change them, so a node runs
+`check_aiohttp` at startup. We avoid aiohttp's `RequestHandler`, because the task, request, writer, response and multidict that it
+creates account for most of its 100 us per request.
 
-A plain POST that arrives whole while nothing else goes on passes the parser by (`native/heads.pyx`). That needs to know where a request
-begins, which the parser does not tell: after anything but plain POSTs, one at a time, all that a connection brings is the parser's.
+A plain POST that arrives in one piece on an idle connection bypasses the parser (`native/heads.pyx`). This requires knowing where a
+request begins, which the parser does not report. So once a connection has carried anything other than plain POSTs, one at a time, all
+its later input goes to the parser.
 """
 
 from __future__ import annotations
@@ -42,34 +43,35 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger(__name__)
 
-# A connection without a request is closed after this. Longer than a load balancer's usual 60 s, so that it does not send into it.
+# An idle connection is closed after this. It exceeds a load balancer's usual 60 s, so that the balancer never sends a request on a
+# connection that we are closing.
 IDLE_S: Final = 75.0
 # Google Cloud's load balancers keep a connection to a backend for 600 s, and cannot be told otherwise.
 IDLE_BEHIND_PROXY_S: Final = 620.0
-# How long a client may take to read an answer that did not fit into the socket's buffer.
+# How long a client may take to read a response that did not fit into the socket's buffer.
 READ_S: Final = 30.0
-# After an answer that ends the connection: how long to wait for the client to close, so that the answer is not lost in a reset.
+# How long to wait for the client to close after the last response, so that a reset does not destroy that response.
 LINGER_S: Final = 2.0
-# What goes on its way meanwhile is the end of an answer.
+# How long a closing TLS connection may take to send the rest of its response before it is aborted.
 TLS_CLOSE_S: Final = 0.25
-# A connection beyond the bound is kept until its first request is answered: with 503, unless it is urgent.
+# How long a connection beyond the limit may take to send its one request. That request gets 503 unless it is urgent.
 REFUSED_S: Final = 2.0
 
-# Of all bodies together that do not fit into a connection's buffer, from their arrival to their answer. Sixty importers at once
-# would else need 2 GB, and the node that is killed for it takes everybody's jobs with it. What is only announced holds no room, and a
-# tenant leaves as much free as it holds: so clients that stall keep no other tenant out.
+# The total memory for bodies that exceed a connection's buffer, from arrival until response. Without a limit, sixty concurrent imports
+# would need 2 GB and could get the node killed. Only received bytes count, and a tenant must leave as much free as it holds, so stalled
+# clients cannot lock other tenants out.
 BODIES_BYTES_MAX: Final = 512 * 1024 * 1024
 
 _READ_BUFFER_BYTES: Final = 256 * 1024
-# A body that is not kept in memory has `http.arrive_s` once more for so much of it that came: 1 Mbit/s will do.
+# A streamed body gets another `http.arrive_s` for each such amount received, so 1 Mbit/s is fast enough.
 _PACE_BYTES: Final = 4 * 1024 * 1024
 _PIPELINED_MAX: Final = 32
 _HEADERS_MAX: Final = 200
-# Room for the request line and for one header that is all of the 16 KiB, and a little: what is over is counted exactly below.
+# Slightly more than the 16 KiB header limit, which a single line may use up. `_fault_of_headers` enforces the exact limit.
 _LINE_BYTES_MAX: Final = limits.HEADER_BYTES_MAX + 64
-# Of a head, or trailers, without an end. The parser alone would keep 200 such lines, 7 MiB, for whoever can connect.
+# The limit for unfinished headers or trailers. The parser alone would buffer 200 full lines (7 MiB) for anyone who can connect.
 _UNFINISHED_BYTES_MAX: Final = 2 * _LINE_BYTES_MAX
-# A proxy that adds its own must not be overruled by its client's.
+# These headers must not be repeated, or a client could override the value that a proxy adds.
 _SENT_ONCE: Final = ("Authorization", "Wheelsched-Tenant")
 
 # The lower bound in pyproject.toml, which `.ci/lowest-aiohttp` tests.
@@ -87,7 +89,7 @@ _PRIVATE_NAMES: Final = (
 )
 
 _STATUS_LINES: Final = {int(status): f"HTTP/1.1 {int(status)} {status.phrase}\r\n".encode() for status in HTTPStatus}
-# Answers are data: never sniffed, never cached.
+# Browsers must neither sniff nor cache responses.
 _COMMON: Final = b"\r\nX-Content-Type-Options: nosniff\r\nCache-Control: no-store\r\nX-Request-Id: "
 _COMMON_OF_FILES: Final = _COMMON.replace(b"no-store", b"no-cache")
 _WITHOUT_CONTENT: Final = frozenset({204, 304})
@@ -98,18 +100,18 @@ _HEADS: Final = compiled("heads")
 
 
 class _Message(msgspec.Struct, gc=False):
-    """A request. Its body is there, or comes by `payload`."""
+    """A received request. Its body is either complete in `body` or streamed through `payload`."""
 
     method: str
     target: str
     headers: MultiMapping[str]
     body: bytes = b""
     payload: StreamReader = EMPTY_PAYLOAD
-    parsed: RawRequestMessage | None = None  # None: it passed the parser by
+    parsed: RawRequestMessage | None = None  # None if the request bypassed the parser
 
 
 class BodyError(Exception):
-    """What the parser gives to a reader of a body that is malformed."""
+    """Raised to the reader of a body that is malformed or incomplete."""
 
 
 class UnsupportedAiohttp(RuntimeError):
@@ -183,8 +185,13 @@ class ConnectionOwner(Protocol):
 
 
 class Connection(BaseProtocol):
-    """`deadline_s` (the loop's time; 0: none) is when `expire` is due; the server's sweep looks at it. `refusal`: the only answer there is,
-    whatever is asked. `is_over_limit`: it was opened beyond `http.connections_max`, and gets one response."""
+    """The asyncio protocol for one client connection. It also implements `app.Body` for the request being handled.
+
+    Attributes:
+        deadline_s: The loop time at which the server's sweep calls `expire`, or 0 for no deadline.
+        refusal: If set, the first request gets this error and the connection closes.
+        is_over_limit: The connection was opened beyond `http.connections_max`, and gets only one response.
+    """
 
     __slots__ = (
         "_api",
@@ -224,21 +231,21 @@ class Connection(BaseProtocol):
         self._waiter: asyncio.Future[None] | None = None
         self._gone: asyncio.Future[None] | None = None
         self._unconfirmed = UnconfirmedClaims(server)
-        self._closing = False  # no request after the one being answered
+        self._closing = False  # the current request is the last one
         self._ended = False  # the client sends no more
         self._error_queued = False
         self._discarding = False
         self._is_poll = False
         self._has_keepalive = False
         self._is_tls = False
-        self._rest_bytes = 0  # of the request that the parser is reading; below 0: nobody knows
-        self._unfinished_bytes = 0  # since the parser last gave a request or some of a body
-        # The parser drops whatever arrives in one piece behind a request that offers an upgrade, such as h2c. This is how much of that
-        # request is still to come. Below 0 something may have been dropped, so its response ends the connection.
+        self._rest_bytes = 0  # bytes left of the request that the parser is reading; negative if unknown
+        self._unfinished_bytes = 0  # bytes received since the parser last produced a request or body data
+        # The bytes still to come of a request that offers an upgrade, such as h2c. The parser drops any data that follows such a request in
+        # the same read. A negative value means that data may have been dropped, so the response closes the connection.
         self._upgrade_rest_bytes = 0
-        self._waiting_bytes = 0  # that came behind a request which waits for its turn
-        self._reserved_bytes = 0  # taken of BODIES_BYTES_MAX by the request being answered
-        self._tenant = ""  # whose that is
+        self._waiting_bytes = 0  # bytes received behind a pipelined request that is still waiting
+        self._reserved_bytes = 0  # the current request's share of BODIES_BYTES_MAX
+        self._tenant = ""  # the tenant that this share is charged to
         self.refusal = refusal
         self.is_over_limit = False
         self.deadline_s = 0.0
@@ -273,7 +280,7 @@ class Connection(BaseProtocol):
         if messages:
             self._messages.extend([_Message(head.method, head.path, head.headers, b"", payload, head) for head, payload in messages])
             if upgraded:
-                # To nothing we speak: answered as the plain request that it also is (RFC 9110, 7.8), then closed.
+                # We support no upgrades, so respond as to a plain request (RFC 9110, 7.8) and then close.
                 self._closing = True
             elif messages[-1][0].upgrade and self._upgrade_rest_bytes >= 0:
                 self._upgrade_rest_bytes = _bytes_to_come(messages[-1][0], data)
@@ -281,24 +288,27 @@ class Connection(BaseProtocol):
             if not self._buffer_paused and len(self._messages) >= _PIPELINED_MAX:
                 self._pause_reading_for_buffer()
         elif self._waiter is not None and data:
-            # The first bytes of a request: from now on it has to arrive.
+            # A request has begun, so start the time limit for receiving it.
             self.deadline_s = min(self.deadline_s, self._loop.time() + self._server.arrive_s)
 
     def _bound_unread(self, size: int, *, has_moved: bool) -> None:
-        """So many bytes went to the parser: what is held for a client stays small, whatever it sends."""
+        """Account for `size` bytes fed to the parser. Pause reading or reject the request if too much is buffered."""
         if has_moved:
             self._unfinished_bytes = 0
         if self._messages:
             self._waiting_bytes += size
             if self._waiting_bytes > _READ_BUFFER_BYTES:
                 self._pause_reading_for_buffer()
-        elif not (has_moved or self._reading_paused):  # a parser that is paused keeps a body back, too
+        elif not (has_moved or self._reading_paused):  # a paused parser also holds back body data
             self._unfinished_bytes += size
             if self._unfinished_bytes > _UNFINISHED_BYTES_MAX:
                 self._on_unreadable(PayloadTooLarge(f"the headers exceed the limit of {limits.HEADER_BYTES_MAX} bytes"))
 
     def _take_plain(self, data: bytes) -> bool:
-        """A request begins here: take it if that is all of a plain one."""
+        """Queue `data` as a request without the parser if it is exactly one plain POST, and return whether it was.
+
+        `data` must start at the beginning of a request.
+        """
         if _HEADS is None or self._messages or self._message is not None or (found := _HEADS.read_post(data)) is None:
             return False
         path, headers, start, end = found
@@ -310,21 +320,21 @@ class Connection(BaseProtocol):
         return True
 
     def eof_received(self) -> bool | None:
-        """True keeps the writing half open."""
+        """Handle the client's end of file. Return True to keep the connection open for writing."""
         self._ended = True
         self._fail_bodies("the connection closed before the whole body arrived")
         if self._gone is not None and not self._gone.done():
             self._gone.set_result(None)
         if self._is_tls:
-            # Has no writing half to keep open. `connection_lost` comes next, and says whether it was a reset.
+            # TLS has no half-close. `connection_lost` follows, and reports whether this was a reset.
             return None
         if self._unconfirmed:
-            # Read, or too late to be read? See hangup.py, 4.
+            # It is not yet known whether the client read the claim response. See case 4 in `disconnects.py`.
             self._loop.call_later(JUDGE_AFTER_S, self._judge)
             return True
         if self._waiter is not None or self._is_poll:
             return None
-        # Half closed: what was asked is answered.
+        # The client half-closed the connection. Still respond to the requests that it sent.
         return not self._discarding
 
     def connection_lost(self, exc: BaseException | None) -> None:
@@ -346,7 +356,7 @@ class Connection(BaseProtocol):
         self._server.on_lost(self)
 
     def resume_reading(self, resume_parser: bool = True) -> None:
-        # The stream calls this after every read; only a pause leaves anything to do, and the parser need not be asked.
+        # The stream calls this after every read, but there is work to do only after a pause.
         if self._reading_paused:
             super().resume_reading(resume_parser)
 
@@ -357,19 +367,19 @@ class Connection(BaseProtocol):
         return self._waiter is not None
 
     def expire(self) -> None:
-        """The deadline passed: end it."""
+        """Close the connection because its deadline has passed."""
         self.deadline_s = 0.0
         self.close_now()
 
     def close_now(self) -> None:
-        """End the connection, whatever goes on; what was not sent is lost."""
+        """Close the connection even if a request is in progress. Unsent data may be lost."""
         if self.transport is not None:
             if self._paused:
                 self.transport.abort()
                 return
             self.transport.close()
             if self._is_tls:
-                # Which waits for the client's farewell, and one that keeps its connections for later ones has none to say.
+                # Closing waits for the client's close_notify, which a client with an idle pooled connection never sends.
                 self._loop.call_later(TLS_CLOSE_S, self.transport.abort)
 
     # --- the loop over requests -------------------------------------------------------------------------------------------------
@@ -385,7 +395,7 @@ class Connection(BaseProtocol):
                 self.transport.close()
 
     async def _next(self) -> bool:
-        """Answer one request; whether there may be another."""
+        """Handle one request, and return whether another may follow."""
         if not self._messages and not await self._wait():
             return False
         item = self._messages.popleft()
@@ -424,14 +434,14 @@ class Connection(BaseProtocol):
         await self._write(response, request_id, is_last=is_last)
         self._message, self._payload = None, EMPTY_PAYLOAD
         if is_last:
-            # Asked of the request's own body: one still on its way has to be taken in, or its reset overtakes the answer.
+            # If the request's body is still arriving, it must be drained. Otherwise closing sends a reset that can destroy the response.
             await self._linger(is_read=payload.is_eof() and not self._error_queued)
             return False
         self.deadline_s = self._loop.time() + self._server.idle_s
         return True
 
     async def _wait(self) -> bool:
-        """Until a request is there; False where none will come."""
+        """Wait for a request. Return False if none will come."""
         if self._ended or self._error_queued or self._server.draining:
             return False
         self._waiter = self._loop.create_future()
@@ -453,22 +463,22 @@ class Connection(BaseProtocol):
         self._closing |= message.should_close or (_is_http_1_0(message) and "Transfer-Encoding" in message.headers)
 
     def _read_on(self) -> None:
-        """If few enough requests wait."""
+        """Resume reading if few enough pipelined requests are waiting."""
         if len(self._messages) <= _PIPELINED_MAX // 2:
-            # Parse what the parser kept back before it reads on.
+            # Parse the data that the parser has buffered before reading more.
             self.data_received(b"")
             if len(self._messages) < _PIPELINED_MAX and self._waiting_bytes <= _READ_BUFFER_BYTES:
                 self._resume_reading_for_buffer()
 
     def _on_unreadable(self, refusal: WheelschedError) -> None:
-        """Lines that are no request, or a body that is none: refuse and close, after what came before."""
+        """Queue an error for malformed input. It is sent after the responses to earlier requests, and closes the connection."""
         self._fail_bodies(refusal.detail)
         self._error_queued = True
         self._messages.append(refusal)
         self._wake()
 
     def _fail_bodies(self, why: str) -> None:
-        """No more will arrive of the body that was on its way, if one was."""
+        """Fail the readers of all incomplete bodies, because no more data will arrive."""
         for payload in (self._payload, *(item.payload for item in self._messages if not isinstance(item, WheelschedError))):
             if not payload.is_eof():
                 payload.set_exception(BodyError(why))
@@ -509,6 +519,7 @@ class Connection(BaseProtocol):
             yield piece
 
     def _announced(self, bytes_max: int) -> int:
+        """Return the request's `Content-Length`. Raise `PayloadTooLarge` if it exceeds `bytes_max`."""
         assert self._message is not None
         announced = int(self._message.headers.get("Content-Length", 0))
         if announced > bytes_max:
@@ -516,14 +527,17 @@ class Connection(BaseProtocol):
         return announced
 
     def _ask_for_body(self) -> None:
+        """Send `100 Continue` if the client is waiting for it."""
         assert self._message is not None
         if _is_http_1_0(self._message.parsed):
-            return  # it has no interim responses (RFC 9110, 10.1.1)
+            return  # HTTP/1.0 has no interim responses (RFC 9110, 10.1.1)
         if self._message.headers.get("Expect", "").lower() == "100-continue" and self.transport is not None:
             self.transport.write(_CONTINUE)
 
     def _check_capacity(self, size: int) -> None:
-        """Raise `Unavailable` unless the body may grow to this size. Small ones pass: a heartbeat does not wait for somebody's import."""
+        """Raise `Unavailable` unless there is memory for a body of `size` bytes. Small bodies always pass, so imports cannot block
+        heartbeats.
+        """
         held, more = self._server.body_bytes, size - self._reserved_bytes
         if size > _READ_BUFFER_BYTES and held[self._tenant] + more > BODIES_BYTES_MAX - held.total() - more:
             raise Unavailable("too many large requests are in progress; nothing was accepted, so retry shortly", retry_after_s=1)
@@ -546,7 +560,7 @@ class Connection(BaseProtocol):
         return b"".join(chunks)
 
     async def _next_piece(self, began_s: float, within_s: float) -> bytes:
-        """Empty at the end of the body."""
+        """Return the next chunk of the body, or empty bytes at its end."""
         if self._message is not None and (body := self._message.body):
             self._message.body = b""
             return body
@@ -562,7 +576,7 @@ class Connection(BaseProtocol):
             self._closing = True
             raise InvalidRequest(f"the body is malformed or incomplete: {error}") from None
 
-    # --- answers ----------------------------------------------------------------------------------------------------------------
+    # --- responses --------------------------------------------------------------------------------------------------------------
 
     async def _write(self, response: Response, request_id: str, *, is_last: bool) -> None:
         transport = self.transport
@@ -581,7 +595,7 @@ class Connection(BaseProtocol):
             ending = b"Connection: keep-alive\r\n\r\n" if is_old else b"\r\n"
         common = _COMMON_OF_FILES if response.may_be_stored else _COMMON
         if response.status in _WITHOUT_CONTENT:
-            # Has neither (RFC 9110, 8.6), and so not their end of line either.
+            # These responses have no Content-Type or Content-Length (RFC 9110, 8.6), so the line break after those headers goes too.
             content, common = b"", common.removeprefix(b"\r\n")
         else:
             content = b"Content-Type: %b\r\nContent-Length: %d" % (response.content_type, size)
@@ -605,7 +619,7 @@ class Connection(BaseProtocol):
         if self._paused:
             await self._drained()
         if jobs and (self._server.is_behind_proxy or (message is not None and came_through_proxy(message.headers))):
-            self._unconfirmed.arrived()  # hangup.py, 6
+            self._unconfirmed.arrived()  # see case 6 in `disconnects.py`
         if pieces is not None:
             await self._write_pieces(transport, pieces)
 
@@ -618,10 +632,10 @@ class Connection(BaseProtocol):
                 if self._paused:
                     await self._drained()
         except Unavailable:
-            transport.abort()  # the status is sent: only the missing bytes can tell
+            transport.abort()  # the status is already sent, so only a truncated body can signal the failure
 
     async def _drained(self) -> None:
-        """Wait until the client has read most of the answer."""
+        """Wait until the client has read most of the response."""
         self.deadline_s = self._loop.time() + READ_S
         try:
             await self._drain_helper()
@@ -634,8 +648,10 @@ class Connection(BaseProtocol):
             self.deadline_s = 0.0
 
     async def _linger(self, *, is_read: bool) -> None:
-        """After the last answer: give the client time to read it, and to show by a reset that it did not. `is_read`: it has nothing
-        more to send, so that a close is no reset."""
+        """Give the client time to read the last response, or to show with a reset that it did not.
+
+        `is_read` means that the whole request has been read, so closing the socket will not cause a reset.
+        """
         transport = self.transport
         if transport is None or transport.is_closing() or self._ended:
             return
@@ -644,7 +660,7 @@ class Connection(BaseProtocol):
                 return
             with contextlib.suppress(OSError, NotImplementedError):
                 transport.write_eof()
-        # Else no end of file from here: after one, the socket's state would not tell a reset from a clean close.
+        # With unconfirmed claims we send no end of file, because the socket's state could then not distinguish a reset from a clean close.
         self._discarding = True
         self._gone = self._loop.create_future()
         if self._reading_paused or self._buffer_paused:
@@ -656,7 +672,7 @@ class Connection(BaseProtocol):
             self._unconfirmed.arrived()
 
     def _judge(self) -> None:
-        """Some time after the end of file on a connection that was handed jobs."""
+        """Decide whether the client read its claim response. This runs `JUDGE_AFTER_S` after the client's end of file."""
         if self.transport is None:
             return
         if was_reset(self.transport):
@@ -672,7 +688,9 @@ def _is_http_1_0(message: RawRequestMessage | None) -> bool:
 
 
 def _bytes_to_come(message: RawRequestMessage, data: bytes) -> int:
-    """Return how much of a request whose head ended in `data` has not arrived yet; below 0 if more may have come behind it."""
+    """Return how many bytes are still to come of a request whose headers end in `data`. The result is negative if other data may follow
+    it.
+    """
     head_end = data.find(b"\r\n\r\n")
     if head_end < 0 or message.chunked or data.startswith((b"\r", b"\n")):
         return -1
@@ -687,6 +705,7 @@ def _unreadable(error: HttpProcessingError) -> WheelschedError:
 
 
 def _fault_of_headers(message: RawRequestMessage) -> WheelschedError | None:
+    """Return the error for headers that are wrongly repeated, unsupported or too large, or None if they are acceptable."""
     for name in _SENT_ONCE:
         if len(message.headers.getall(name, ())) > 1:
             return InvalidRequest(f"the header {name} is given more than once; give it once")
@@ -706,5 +725,5 @@ def _body_too_large(size: str, bytes_max: int) -> PayloadTooLarge:
 
 
 def http_date(now_s: int) -> bytes:
-    """The header line `Date` (RFC 9110, 6.6.1)."""
+    """Return the `Date` header line for a Unix time (RFC 9110, 6.6.1)."""
     return b"Date: %b\r\n" % formatdate(now_s, usegmt=True).encode()

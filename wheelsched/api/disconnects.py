@@ -1,27 +1,27 @@
-"""Whether the answer to a claim reached its worker: what docs/api.md calls hung up, in terms of TCP.
+"""Detects that a claim's response did not reach its worker, so that the jobs can be released before their leases expire.
 
-Jobs that were claimed for a client belong to it unless it closed before the answer was sent, or reset before it read it. What a
-server sees of that:
+Claimed jobs belong to the client unless it closed the connection before the response was sent, or reset it before reading the response.
+docs/api.md calls this hanging up. The server sees these cases:
 
-1. While the claim waits: end of file or a reset. The connection cancels the handler, and `Attempts.claim` gives back.
-2. When the answer is written: a transport that is closing or gone, or that loses the connection while the answer still waits to be
-   sent. Given back by the connection.
-3. After the write, a reset: `connection_lost` with an exception. The kernel of a client that died or closed with the answer unread
-   sends one (RFC 1122, 4.2.2.13), and so does SO_LINGER 0.
-4. After the write, end of file. Either the client read the answer and closed, and has its jobs; or it had closed already when the
-   answer arrived, and its kernel answers that with a reset a moment later. So the end of file is not believed at once: the connection
-   stays open for `JUDGE_AFTER_S`, and then the state of the socket tells the two apart: CLOSE_WAIT, or CLOSE after a reset.
-5. Over TLS an end of file ends the whole connection, so nobody is left to see that reset. An answer that met a client which had closed
-   cleanly counts as read, and its jobs come back when their lease ends. Clients that give up a claim had better reset, as the SDK does.
-6. Behind a proxy, 3 and 4 prove nothing: HAProxy ends every connection with a reset, also after it has read the response and passed it on.
-   Once the response has left the node, the lease decides. A proxy is known by `http.behind_proxy` or by the headers that it adds.
-7. A proxy that is not known as one would have a job run and given back for ever. So after a response was written, a job is only given
-   back `GIVE_BACKS_MAX` times. From then on the lease decides, and the attempt counts.
-8. A host that vanishes while its claim waits sends nothing at all. TCP keepalive finds that out, and then 1 applies.
+1. An end of file or a reset while the claim waits. The connection cancels the handler, and `AttemptService.claim` releases the jobs.
+2. The transport is closing or gone when the response is written, or is lost while the response is still buffered. The connection
+   releases the jobs.
+3. A reset after the write, seen as `connection_lost` with an exception. The client's kernel sends one if the client died or closed with
+   unread data (RFC 1122, 4.2.2.13), or used SO_LINGER 0.
+4. An end of file after the write. Either the client read the response and closed, or it had already closed and its kernel is about to
+   send a reset. So the connection stays open for `JUDGE_AFTER_S`, and then the socket's state decides: CLOSE_WAIT after a clean close,
+   or CLOSE after a reset.
+5. With TLS, an end of file closes the whole connection, so the reset of case 4 is never seen. The response counts as read, and the jobs
+   return when their leases expire. A client that abandons a claim should therefore reset the connection, as the SDK does.
+6. Behind a proxy, cases 3 and 4 prove nothing: HAProxy resets every connection, even after it has forwarded the response. Once the
+   response has left the node, only the lease applies. We recognise a proxy by `http.behind_proxy` or by the headers that it adds.
+7. An unrecognised proxy would make a job run and be released for ever. So a job is released at most `GIVE_BACKS_MAX` times after a
+   response was written. After that only the lease applies, and the attempt counts.
+8. A host that vanishes while its claim waits sends nothing. TCP keepalive detects this, and then case 1 applies.
 
-A reset long after the write says nothing about the answer (a gateway that forgot an idle connection, a worker that died at work):
-within `READ_WITHIN_S` it does. Giving back a job that somebody works on is safe, for its token is fenced off, but wasteful; keeping
-one that nobody has costs a lease. The next request on the connection ends the watch.
+Only a reset within `READ_WITHIN_S` of the write counts. A later one may come from a gateway that dropped an idle connection, or from a
+worker that died during the job. Releasing a job that is still running wastes work but is safe, because its lease token is fenced off.
+Keeping a job that nobody received delays it by one lease. The next request on the connection confirms delivery.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ log = structlog.get_logger(__name__)
 
 READ_WITHIN_S: Final = 5.0
 GIVE_BACKS_MAX: Final = 3
-# A silent host is given up after 4 + 4 * 1 s. That is longer than `READ_WITHIN_S`, so a broken link takes no job from a worker that has it.
+# A silent host is dropped after 4 + 4 * 1 s. That exceeds `READ_WITHIN_S`, so a broken link takes no job from a worker that received it.
 KEEPALIVE_IDLE_S: Final = 4
 KEEPALIVE_INTERVAL_S: Final = 1
 KEEPALIVE_PROBE_COUNT: Final = 4
-# A reset answers within a round trip; this is one to the other side of the world.
+# A reset arrives within one round trip, and this allows for a round trip across the world.
 JUDGE_AFTER_S: Final = 0.25
 
 # State of a TCP connection after a reset, the first byte of `struct tcp_info` (Linux, include/net/tcp_states.h).
@@ -56,15 +56,19 @@ _TCP_KEEPIDLE: Final[int] = getattr(socket, "TCP_KEEPIDLE", 0) or getattr(socket
 
 
 class ReleaseOnDisconnect(Protocol):
+    """Takes back claimed jobs whose response was not delivered."""
+
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None: ...
 
 
 class ReleaseUnread(Protocol):
+    """Takes back claimed jobs whose response was written but apparently not read."""
+
     def give_back_unread(self, jobs: Sequence[ClaimedJob]) -> None: ...
 
 
 class UnconfirmedClaims:
-    """The jobs of the last answer on one connection, until it is known that they arrived. Give back at most once."""
+    """Holds the jobs of a connection's last claim response until delivery is confirmed. It releases them at most once."""
 
     __slots__ = ("_at_s", "_jobs", "_node")
 
@@ -77,21 +81,21 @@ class UnconfirmedClaims:
         return bool(self._jobs)
 
     def written(self, jobs: Sequence[ClaimedJob], now_s: float) -> None:
-        """Their answer was handed to the transport at `now_s` (the loop's time)."""
+        """Record that the response with these jobs was passed to the transport at loop time `now_s`."""
         self._jobs, self._at_s = jobs, now_s
 
     def arrived(self) -> None:
-        """The client went on: it has them."""
+        """Forget the jobs, because the client is taken to have received them."""
         self._jobs = ()
 
     def lost(self) -> None:
-        """The answer was written, but not read."""
+        """Release the jobs, because their response was written but not read."""
         jobs, self._jobs = self._jobs, ()
         if jobs:
             self._node.give_back_unread(jobs)
 
     def on_reset(self, now_s: float) -> None:
-        """The connection was reset."""
+        """Release the jobs if the connection was reset soon after the write, and otherwise forget them."""
         if now_s - self._at_s <= READ_WITHIN_S:
             self.lost()
         self._jobs = ()
@@ -136,7 +140,7 @@ def probe_while_silent(transport: asyncio.Transport) -> None:
 
 
 def was_reset(transport: asyncio.Transport | None) -> bool:
-    """Whether a reset came in after the end of file, where nobody reads any more. False where the system does not tell."""
+    """Return whether the socket received a reset after its end of file. Return False if the operating system cannot tell."""
     sock = transport.get_extra_info("socket") if transport is not None else None
     if sock is None:
         return False

@@ -1,6 +1,7 @@
-"""The executor's side door: a Unix socket in the data directory, with the calls of a worker and the callbacks of all tenants.
+"""The private API through which an executor process claims and completes the HTTP callbacks of all tenants.
 
-Whoever can open it is the node's own child, so there is no token; nothing of it is on the port for clients.
+It is served on a Unix socket, normally in the data directory, and never on the client port. It needs no token, because only the node's
+own user can open the socket.
 """
 
 from __future__ import annotations
@@ -47,11 +48,11 @@ from wheelsched.services.callbacks.service import CallbackResult, CallbackServic
 
 log = structlog.get_logger(__name__)
 
-# Several times what it takes to make the first signing key of a tenant.
+# How long a claim waits for a tenant's first signing key. This is several times what creating one takes.
 _FIRST_KEY_S: Final = 0.25
 
 _BATCHES_WAIT_S: Final = 5.0
-# The calls for sinks have no route of their own. They are served as this one: who hangs up waits no longer.
+# Requests for sink batches have no route of their own. They borrow this one, so that a disconnect cancels their wait.
 _CLAIMS: Final = next(route for route in ROUTES if route.path == "/v1/claims")
 
 T = TypeVar("T", bound=msgspec.Struct)
@@ -65,14 +66,14 @@ _ENDPOINTS: Final = {
 
 
 class _Message(msgspec.Struct):
-    """Of an error."""
+    """The type and message of a callback's error."""
 
     type: str = ""
     message: str = ""
 
 
 class ExecutorApi:
-    """In the place of `Api` on that socket. One executor has one."""
+    """Handles the requests of one executor process. It takes the place of `Api` on that executor's socket."""
 
     def __init__(self, node: Node, service: CallbackService) -> None:
         self._node = node
@@ -89,7 +90,7 @@ class ExecutorApi:
         }
 
     async def handle(self, method: str, target: str, headers: MultiMapping[str], body: Body) -> tuple[Response, str]:
-        """See `Api.handle`."""
+        """Handle one request from the executor, and return the response and the request id."""
         request_id = next(self._request_ids)
         self._service.request_count += 1
         try:
@@ -112,7 +113,7 @@ class ExecutorApi:
             return self._error_response(WheelschedError("an error of the node, recorded in its log"), request_id), request_id
 
     def unreadable(self, error: WheelschedError) -> tuple[Response, str]:
-        """See `Api.unreadable`."""
+        """Return the error response and a new request id for input that was rejected before routing."""
         request_id = next(self._request_ids)
         return self._error_response(error, request_id), request_id
 
@@ -141,7 +142,11 @@ class ExecutorApi:
         return Response(200, b'{"jobs":[%b]}' % b",".join(encoded), claimed_jobs=handed_out or None)
 
     async def _signing_keys(self, tenants: set[str]) -> dict[str, Sequence[SigningKey]]:
-        """Of those that have some. One that is to get its first while nobody leads the meta group does not keep the others waiting."""
+        """Return the signing keys of these tenants, leaving out any tenant whose keys are not available in time.
+
+        Creating a tenant's first key needs a leader for the meta group. The wait for that is short, so that it cannot hold up other
+        tenants.
+        """
         signing = self._node.signing
         found: dict[str, Sequence[SigningKey]] = {tenant: keys for tenant in tenants if (keys := signing.known(tenant))}
         with suppress(TimeoutError, WheelschedError):

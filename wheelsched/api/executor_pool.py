@@ -1,4 +1,4 @@
-"""The processes that make a node's HTTP callbacks, each with a socket of its own. There are none before there is a callback or sink."""
+"""Starts and supervises the processes that send a node's HTTP callbacks. None is started until a callback or sink exists."""
 
 from __future__ import annotations
 
@@ -18,14 +18,17 @@ from wheelsched.node import Node
 from wheelsched.services.callbacks.service import CallbackService
 from wheelsched.services.callbacks.supervisor import END_S, ExecutorProcess
 
-# Of a Unix socket's address, with the byte that ends it (unix(7)).
-_PATH_BYTES_MAX: Final = 103  # of macOS; Linux has 107
+# The longest path that a Unix socket may have, not counting the terminating NUL (unix(7)).
+_PATH_BYTES_MAX: Final = 103  # the limit on macOS; Linux allows 107
 
 log = structlog.get_logger(__name__)
 
 
 class ExecutorPool:
-    """`run` beside the node, then `drain`. Cancelled, it leaves no process behind."""
+    """A node's executor processes, each with its own Unix socket.
+
+    Start `run` alongside the node, and call `drain` to stop. Cancelling `run` also leaves no process behind.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -34,7 +37,7 @@ class ExecutorPool:
         self._running: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
-        """Wait for the first callback; then keep the processes running."""
+        """Wait for the first callback, then start the processes and keep them running."""
         self._running = asyncio.current_task()
         await self._node.dispatcher.callbacks.any_seen.wait()
         with ExitStack() as folders:
@@ -55,7 +58,7 @@ class ExecutorPool:
         path = self._path(name) or _spare_path(name, folders)
         try:
             server = await serve_executor(node, service, path)
-        except OSError:  # a file system that has no sockets
+        except OSError:  # the file system does not support sockets
             path = _spare_path(name, folders)
             server = await serve_executor(node, service, path)
         self._servers.append(server)
@@ -72,7 +75,7 @@ class ExecutorPool:
         return process
 
     def _path(self, name: str) -> str:
-        """In the data directory; empty where there is none, or its name is longer than a socket's may be."""
+        """Return the socket's path in the data directory, or an empty string if there is no such directory or the path is too long."""
         settings = self._node.settings
         if settings.store.kind == "rocksdb":
             path = str(Path(settings.node.data_dir.replace("{id}", settings.node.id)).absolute() / name)
@@ -81,7 +84,7 @@ class ExecutorPool:
         return ""
 
     def _settings(self, path: str) -> dict[str, Any]:
-        """See `executor.protocol.ExecutorSettings`."""
+        """Return the fields of `executor.protocol.ExecutorSettings` for the process that uses the socket at `path`."""
         settings = self._node.settings
         executor = settings.executor
         return {
@@ -101,12 +104,12 @@ class ExecutorPool:
         self._node.leaders.propose_later(group_of(command.job_id, self._node.settings.cluster.group_count), command)
 
     def reload(self) -> None:
-        """Let them look at their files again."""
+        """Tell each executor to reload its files."""
         for process in self._processes:
             process.reload()
 
     async def drain(self) -> None:
-        """Call nobody any more. Calls under way have `http.drain_s`; the rest is broken off and given back."""
+        """Stop starting callbacks, and give those in flight `http.drain_s` to finish. The rest are aborted and their jobs released."""
         self._node.dispatcher.callbacks.drain()
         if self._running is None:
             return
@@ -119,5 +122,7 @@ class ExecutorPool:
 
 
 def _spare_path(name: str, folders: ExitStack) -> str:
-    """Only where it is needed: in a container nothing may be writable but the data directory."""
+    """Return a socket path in a new temporary directory. This is only a fallback, since a container may have nothing writable but the
+    data directory.
+    """
     return str(Path(folders.enter_context(tempfile.TemporaryDirectory(prefix="wheelsched-"))) / name)

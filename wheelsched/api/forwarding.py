@@ -1,4 +1,4 @@
-"""What concerns one job or schedule is done by the node that leads its group: the request is passed on to it as the request that it is."""
+"""Forwards a request about one job or schedule to the node that leads its Raft group, which then runs the normal handler."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ from wheelsched.services.tenants.auth import Principal
 
 
 class ForwardedRequest(msgspec.Struct, array_like=True, frozen=True):
-    """A request that was routed and let in by another node. `path`: its route's, with `{…}` for the name; `headers`: those it reads."""
+    """A request that another node has already routed and authorised.
+
+    `path` is the route's template, with `{…}` in place of the name. `headers` has only the headers that the route declares.
+    """
 
     method: str
     path: str
@@ -39,6 +42,8 @@ class ForwardedRequest(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ForwardedResponse(msgspec.Struct, array_like=True, frozen=True):
+    """The leader's response to a `ForwardedRequest`."""
+
     status: int
     body: bytes
     content_type: bytes
@@ -51,7 +56,7 @@ REQUEST: Rpc[ForwardedResponse] = Rpc("request", tuple[ForwardedRequest], Forwar
 
 
 class Forwarder:
-    """Answers requests, here or by the leader of what they name. Raises `WheelschedError`."""
+    """Runs each request's handler on the right node: this one, or the leader of the group that the request concerns."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -61,6 +66,7 @@ class Forwarder:
         self._node.leaders.serve(REQUEST, partial(self._on_forwarded, shared))
 
     def dispatch(self, route: Route, request: Request) -> Awaitable[Response]:
+        """Run the route's handler here or at its group's leader. Errors from either are raised as `WheelschedError`."""
         if route.group is not None:
             return self._at_leader(route.group(self._node, request), route, request)
         return route.handler(self._node, request) if request.caller.queues is None else self._run_handler(route, request)
@@ -83,7 +89,7 @@ class Forwarder:
         return await self._at_leader(group, route, msgspec.structs.replace(request, body=body))
 
     def _new_dedup_id(self) -> int:
-        """By which a change is known that was sent again because its answer was lost."""
+        """Return a random id that lets the state machine recognise a change that is sent again after a lost response."""
         return self._node.rng.getrandbits(63)
 
     async def _run_handler(self, route: Route, request: Request) -> Response:
@@ -92,7 +98,7 @@ class Forwarder:
         return await route.handler(self._node, request)
 
     async def subrequest(self, request: Request, method: str, path: str, body: bytes = b"") -> Response:
-        """Another request on behalf of this one."""
+        """Make an internal request with the identity of `request`, and return its response."""
         methods, name = find(path)
         assert methods is not None
         _, route = methods[method]
@@ -102,7 +108,7 @@ class Forwarder:
         return await self.dispatch(route, inner)
 
     async def _on_forwarded(self, shared: SharedState, forwarded: ForwardedRequest) -> ForwardedResponse:
-        """What another node passes on to this one as the leader."""
+        """Handle a request that another node forwarded to this one as the group's leader."""
         route = _ROUTES.get((forwarded.method, forwarded.path))
         if route is None or route.group is None:
             raise InvalidRequest(f"the leader does not support {forwarded.method} {forwarded.path}; upgrade all nodes to the same release")

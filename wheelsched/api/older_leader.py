@@ -29,7 +29,7 @@ _NEW_FIELDS: Final[dict[type | None, frozenset[str]]] = {
 
 
 async def body_to_resend(node: Node, request: Request, kind: type | None) -> bytes | None:
-    """Return the body of a request that its leader found invalid, without its unused new fields. Return None if it has none.
+    """Return the body of a request that the leader rejected, without its unused format 2 fields. Return None if it has no such fields.
 
     Raises `Unavailable` if the request uses a feature of format 2, and `InvalidRequest` if this release finds it invalid too.
     """

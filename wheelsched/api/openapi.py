@@ -1,4 +1,4 @@
-"""`/openapi.json`: OpenAPI 3.1, from the same rows that route and the same models that validate."""
+"""Generates `/openapi.json` (OpenAPI 3.1) from the route table and the schemas that validate requests."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ _REF: Final = "#/components/schemas/{name}"
 _JOB_ID: Final = "job_01h455vb4pex5vsknk084sn02q"
 _TOKEN_ID: Final = "tok_" + "0123456789" * 2
 _TOKEN: Final = "att_" + "0" * 20 + "1h455vb4pex5vsknk084sn02qv"
-# What any call may answer: malformed; for another site; unacceptable; a bug; not now; unknown.
+# The errors that any route can return: malformed, cross-site, not acceptable, internal error, unavailable and outcome unknown.
 _ANY_ERRORS: Final = (400, 403, 406, 500, 503, 504)
-# And one that needs a token: there is none; it is good for less; nobody can tell.
+# The errors of a route that needs a token: the token is missing, lacks the scope, or cannot be verified right now.
 _TOKEN_ERRORS: Final = (401, 403, 503)
 
 _EXAMPLES: Final[dict[str, Any]] = {
@@ -113,11 +113,12 @@ _PATH_NAMES: Final[dict[str, dict[str, Any]]] = {
 
 @cache
 def document() -> bytes:
-    """The bytes of `/openapi.json`."""
+    """Return the body of `/openapi.json`."""
     return msgspec.json.format(encode(as_dict()), indent=2)
 
 
 def as_dict() -> dict[str, Any]:
+    """Build the OpenAPI document as a dictionary."""
     paths: dict[str, dict[str, Any]] = {}
     for route in ROUTES:
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(route)
@@ -162,7 +163,7 @@ def _schemas() -> dict[str, Any]:
 
 
 def _plain(schema: Any) -> None:
-    """A union told apart by a member is `oneOf`, as OpenAPI's discriminator wants it."""
+    """Rewrite `anyOf` as `oneOf` in every tagged union, in place, as OpenAPI's discriminator requires."""
     if isinstance(schema, dict):
         if "discriminator" in schema and "anyOf" in schema:
             schema["oneOf"] = schema.pop("anyOf")
@@ -262,7 +263,7 @@ def _ref(model: type) -> dict[str, str]:
 
 
 def _responses() -> dict[str, Any]:
-    """One response for each status that problems have, with the codes it may carry."""
+    """Return a shared response definition for each error status, listing the problem codes that it can carry."""
     codes: dict[int, list[str]] = {500: ["internal"]}
     for code, error in BY_CODE.items():
         codes.setdefault(error.status, []).append(code)

@@ -1,15 +1,16 @@
-"""Who may knock: a browser carries calls for every page it shows, so it matters which page a call is for.
+"""Protects the API from requests that a browser makes on behalf of another site, and implements CORS for allowed origins.
 
-A page of another site gets in by two ways (docs/api.md, "Cross-site requests"):
+A hostile page has two ways in (docs/api.md, "Cross-site requests"):
 
-- It sends a POST that asks nobody first (`fetch` with `mode: "no-cors"`). Browsers say for whom they call, in `Sec-Fetch-Site` or at least
-  in `Origin`, and no page can change either.
-- It lets its own name point to this machine (DNS rebinding). Then it is the same site to the browser, and only `Host` tells the name.
+- It can send a POST without a preflight (`fetch` with `mode: "no-cors"`). Browsers reveal the calling site in `Sec-Fetch-Site`, or at
+  least in `Origin`, and a page cannot change either header.
+- It can point its own host name at this machine (DNS rebinding). The browser then treats the API as the same site, and only the `Host`
+  header gives it away.
 
-Where calls need a token the second way leads nowhere: the page does not have one, and its browser keeps none for that name.
+DNS rebinding achieves nothing if requests need a token: the page has none, and the browser has no cookie for that host name.
 
-Who is no browser sends neither `Sec-Fetch-Site` nor `Origin`, and calls a node by its address, by a name without a dot, or by one that the
-settings know.
+Other clients are unaffected. They send neither `Sec-Fetch-Site` nor `Origin`, and address a node by IP address, by a name without a dot,
+or by a name in `http.host_names`.
 """
 
 from __future__ import annotations
@@ -25,35 +26,35 @@ from wheelsched.core.errors import Forbidden
 from wheelsched.core.schemas.strict_json import shown
 from wheelsched.core.settings import HttpSettings
 
-# Looked up in every call; a plain `str` takes twice as long.
+# These headers are looked up in every request, and a lookup by plain `str` takes twice as long.
 _HOST: Final = istr("Host")
 _ORIGIN: Final = istr("Origin")
 _FETCH_SITE: Final = istr("Sec-Fetch-Site")
 
 _PORTS: Final = {"http": "80", "https": "443"}
 _HOST_CACHE_MAX: Final = 1_000
-# What a page of an allowed origin may send, and may read, beyond the headers that any page may.
+# The headers that a page from an allowed origin may send and read, in addition to the CORS defaults.
 _SENT: Final = b"Authorization, Content-Type, Idempotency-Key, If-Match, traceparent, Wheelsched-Tenant, X-Request-Id"
 _READ: Final = b"ETag, Idempotent-Replayed, Location, Retry-After, X-Request-Id"
 _PREFLIGHT_KEPT_S: Final = 600
 
 
 class OriginPolicy:
-    """The rules as one node's settings have them."""
+    """The cross-site and host name rules of one node, built from its HTTP settings."""
 
     def __init__(self, settings: HttpSettings, *, checks_host: bool = True) -> None:
-        """`knows_names` False: this node may be called by any name."""
+        """Build the policy. If `checks_host` is False, any `Host` header is accepted."""
         self._checks_host = checks_host
         self._names = {_name(_split(text)[0]) for text in settings.host_names}
         self._origins = {_origin(text) for text in settings.allowed_origins}
-        # As received: nearly every call names one that was looked at before.
+        # Caches accepted `Host` values, since nearly every request repeats one.
         self._good_hosts: set[str] = set()
 
     def check(self, method: str, target: str, headers: MultiMapping[str]) -> None:
-        """Raise `Forbidden` where a page of another site may be behind the call."""
+        """Raise `Forbidden` if the request may come from a page on another site."""
         host = headers.get(_HOST, "")
         if target[:1] != "/":
-            # The absolute form: the host in it counts, whatever `Host` says (RFC 9112, 3.2.2).
+            # In an absolute-form target, the host overrides the `Host` header (RFC 9112, 3.2.2).
             host = target.partition("://")[2].partition("/")[0]
         if self._checks_host and host not in self._good_hosts:
             self._check_host(host)
@@ -73,7 +74,7 @@ class OriginPolicy:
         origin = _origin(text)
         if origin is not None and origin in self._origins:
             return
-        # Older browsers say less, and so do all of them to a plain http address other than loopback.
+        # Fall back to `Origin`. Older browsers omit `Sec-Fetch-Site`, and all browsers do for plain HTTP other than to loopback.
         is_own = site in ("same-origin", "none") if site else origin is not None and origin == _origin(f"{origin[0]}://{host}")
         if not is_own:
             raise Forbidden(
@@ -82,7 +83,7 @@ class OriginPolicy:
             )
 
     def preflight(self, headers: MultiMapping[str], methods: Sequence[str]) -> Response | None:
-        """The answer to a browser that asks whether a page may call a path which has these methods. None: it may not, or nobody asks."""
+        """Return the response to a CORS preflight for a path with these methods, or None if this is no preflight from an allowed origin."""
         if "Access-Control-Request-Method" not in headers or not self.headers(headers):
             return None
         lines = (
@@ -93,35 +94,35 @@ class OriginPolicy:
         return Response(204, b"", headers=lines)
 
     def headers(self, headers: MultiMapping[str]) -> tuple[bytes, ...]:
-        """The lines by which a browser lets the page that asked read an answer, where its origin is allowed."""
+        """Return the CORS header lines for a response. There are none unless the request's origin is allowed."""
         if _ORIGIN not in headers:
             return ()
         text = _joined(headers, _ORIGIN)
         origin = _origin(text)
         if origin is None or origin not in self._origins:
             return ()
-        # No `Vary`: answers are never cached.
+        # `Vary` is unnecessary, because responses are never cached.
         return b"Access-Control-Allow-Origin: %b\r\n" % text.encode(), b"Access-Control-Expose-Headers: %b\r\n" % _READ
 
 
 def _joined(headers: MultiMapping[str], name: str) -> str:
-    """Several lines are one list (RFC 9110, 5.3), and a list is nothing that a browser sends here: no rule lets it pass."""
+    """Join the values of a repeated header (RFC 9110, 5.3). Browsers never repeat these headers, and the joined value matches no rule."""
     return ", ".join(headers.getall(name, ()))
 
 
 def _split(host: str) -> tuple[str, str]:
-    """(name, port) of a `Host`, in lower case; the port is "" where there is none."""
+    """Split a `Host` value into its lower-case name and its port. The port is empty if there is none."""
     name, _, port = host.lower().rpartition(":")
     return (name, port) if port.isdigit() and name else (host.lower(), "")
 
 
 def _name(host: str) -> str:
-    """Brackets of IPv6 fall, and so does a dot at the end, which only says that the name is whole."""
+    """Normalise a host name by removing IPv6 brackets and a trailing dot."""
     return host.strip("[]").removesuffix(".")
 
 
 def _is_address(name: str) -> bool:
-    """Nobody can let an address point elsewhere."""
+    """Return whether `name` is an IP address, which DNS rebinding cannot redirect."""
     try:
         ipaddress.ip_address(name)
     except ValueError:
@@ -130,8 +131,7 @@ def _is_address(name: str) -> bool:
 
 
 def _origin(text: str) -> tuple[str, str, str] | None:
-    """(scheme, host, port), the port of the scheme written out. None for `null`, which is any page without an origin, and for whatever
-    else is none."""
+    """Parse an origin into scheme, host and port, filling in the default port. Return None for `null` and for invalid input."""
     scheme, _, host = text.lower().partition("://")
     if not host or "/" in host:
         return None

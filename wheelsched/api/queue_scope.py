@@ -1,6 +1,6 @@
-"""A token that has queues is kept to them: what a route does about it before its handler (`Route.keeps`).
+"""Checks that confine a queue-restricted token to its queues. Each route names one in `Route.check_queue_scope`.
 
-What is named and not the token's is refused, 403; what would have to be looked up is not there, 404.
+A request that names a forbidden queue gets 403. A job or schedule that turns out to be in such a queue gets 404.
 """
 
 from __future__ import annotations
@@ -13,31 +13,34 @@ from wheelsched.node import Node
 
 
 async def check_queue_in_path(node: Node, request: Request) -> None:
-    """The path names it."""
+    """Raise `Forbidden` unless the token may access the queue named in the path."""
     request.check_queue(request.name)
 
 
 async def check_queue_parameter(node: Node, request: Request) -> None:
-    """The query has to."""
+    """Raise `Forbidden` unless `?queue=` names a queue that the token may access."""
     if "queue" not in request.query:
         raise Forbidden(f"the token is restricted to some queues ({', '.join(request.caller.queues or ())}); select one with ?queue=")
     request.check_queue(request.query["queue"][0])
 
 
 async def check_job(node: Node, request: Request) -> None:
-    """Of one job, where its group is led."""
+    """Raise `NotFound` unless the token may access the job's queue. This must run on the leader of the job's group."""
     job_id = jobs.job_id_of(request)
     if not request.may_name((await jobs.record_of(node, request, job_id)).state.queue):
         raise NotFound(f"job {format_job_id(job_id)} not found")
 
 
 async def check_job_at_leader(node: Node, request: Request) -> None:
-    """The same, wherever that is."""
+    """Raise `NotFound` unless the token may access the job's queue. This asks the group's leader, so it can run on any node."""
     await request.shared.subrequest(request, "GET", f"/v1/jobs/{format_job_id(jobs.job_id_of(request))}")
 
 
 async def check_schedule(node: Node, request: Request) -> None:
-    """Of one schedule, where its group is led. Its name cannot be given to another one, and whoever tries has to be told why."""
+    """Raise unless the schedule is absent or the token may access its queue. This must run on the leader of the schedule's group.
+
+    A PUT gets 403 rather than 404, because the caller needs to know that the name is taken.
+    """
     name = schedules.name_of(request)
     found = await node.schedules.read(request.tenant, name)
     if found is None or request.may_name(found.definition.queue):
@@ -48,12 +51,12 @@ async def check_schedule(node: Node, request: Request) -> None:
 
 
 async def by_handler(node: Node, request: Request) -> None:
-    """The body names queues, or the answer does: the handler goes by `Request.check_queue` or `may_name`."""
+    """Allow the request. The handler itself checks the queues in the body or response, with `Request.check_queue` or `may_name`."""
 
 
 async def no_queue(node: Node, request: Request) -> None:
-    """A blob belongs to none."""
+    """Allow the request, because it concerns a blob, which belongs to no queue."""
 
 
 async def by_lease(node: Node, request: Request) -> None:
-    """A lease token is the right to its job."""
+    """Allow the request, because holding a lease token grants access to its job."""

@@ -1,4 +1,4 @@
-"""Every call: one row each, for the dispatcher and for the document."""
+"""The route table. Each endpoint is one row, which drives both request dispatch and the OpenAPI document."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ Handler = Callable[[Node, Request], Awaitable[Response]]
 
 @dataclass(frozen=True, slots=True)
 class Param:
-    """A query parameter. `repeats`: may be given more than once."""
+    """A query parameter or request header of a route. If `repeats` is set, a request may give it more than once."""
 
     name: str
     schema: dict[str, Any]
@@ -134,10 +134,16 @@ class Param:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Route:
-    """`answers` maps statuses to models, `errors` are the statuses of problems beyond those any call may have. `bytes` as a model:
-    anything, not JSON.
+    """One endpoint: its path and handler, who may call it, how it is scheduled, and how it is documented.
 
-    `strict` False: a probe, which answers whatever it is asked with, query and Accept unread.
+    Attributes:
+        operation_id: The OpenAPI `operationId`. It is also stored in audit rows, so it must never change.
+        body: The schema of the request body. `bytes` means a stream of any content, and None means no body.
+        responses: The schema of the response for each status. `bytes` means any content.
+        errors: The error statuses that this route adds to those that any route can return.
+        strict: Whether to validate the query and the `Accept` header. Probes ignore both.
+        plain: Whether the response is plain text.
+        patience_s: How long to wait for the leader's response to a forwarded request.
     """
 
     method: str
@@ -149,36 +155,40 @@ class Route:
     body: type | None = None
     body_optional: bool = False
     responses: dict[int, type | None]
-    # Who may call: a token of this scope, None: anybody, with or without one. `level`: what the call concerns.
+    # The scope that the caller's token needs, or None if the route is open to anyone. `level` says whether the route concerns a tenant, a
+    # node or the cluster.
     scope: Scope | None
     lesser_scope: Scope = Scope.ANY  # a token with this scope reaches the handler too, which allows it some requests
     level: Level = Level.TENANT
-    # Keeps a token that has queues to them, before the handler; None: such a token is no good here.
+    # Runs before the handler if the token is restricted to some queues. If None, such tokens are rejected.
     check_queue_scope: Callable[[Node, Request], Awaitable[None]] | None = None
     errors: tuple[int, ...] = ()
     query: tuple[Param, ...] = ()
     headers: tuple[Param, ...] = ()
     body_bytes_max: int = limits.REQUEST_BYTES_MAX
     strict: bool = True
-    # End of file while it is answered means that the client hung up, and cancels it.
+    # The route is a long poll: if the client closes its side of the connection, the handler is cancelled.
     is_poll: bool = False
-    # Turns a request that has a query into a long poll. It gets a function that answers the request at once, and calls that as needed.
+    # Handles requests that have a query string, as a long poll. Its last argument is a function that runs the normal handler.
     long_poll: Callable[[Node, Request, Callable[[Request], Awaitable[Response]]], Awaitable[Response]] | None = None
-    # It may take long, little of it on the loop at a time. It takes no turn: a full batch would wait for its end, and all behind that.
+    # The handler may run for long but uses the event loop only briefly. It takes no fair-queue slot, because a full batch would have to
+    # wait for that slot, and so would everything behind the batch.
     is_long: bool = False
-    # Probes, heartbeats and completions have lanes of their own, so that they never wait behind other work (turns.py).
+    # Probes, heartbeats and completions have their own lanes, so that they never wait behind other work (`context/fair_queue.py`).
     lane: RequestLane = RequestLane.WORK
     plain: bool = False
-    # What each of many items has, and a body besides them seldom: they are counted by it.
+    # For a batch, bytes that occur once in each item and rarely elsewhere. They are counted to estimate the number of items.
     item: bytes = b""
-    # It makes new jobs: refused where there is no room for any.
+    # The route creates jobs, so it is rejected while the node cannot accept new ones.
     creates: bool = False
-    # The group whose leader answers it; None: any node does. `is_safe`: repeating it does no harm.
+    # Returns the Raft group whose leader must handle the request. If None, any node can. `is_safe` says whether a forwarded request may be
+    # sent again after its response was lost.
     group: Callable[[Node, Request], int] | None = None
     is_safe: bool = True
     patience_s: float = 10.0
 
-    # What the record calls it; empty of a call that leaves none: those that only read, and of single jobs, whose events tell it.
+    # The action to record in the audit log. It is empty for routes that are not audited: reads, and the changes that producers and workers
+    # make, which show in each job's events.
     action: str = field(init=False, default="")
 
     def __post_init__(self) -> None:
@@ -197,13 +207,14 @@ class Route:
 
     @property
     def heeds_queues(self) -> bool:
+        """Whether a token that is restricted to some queues may use this route."""
         return self.check_queue_scope is not None
 
     def item_count(self, body: bytes) -> int:
-        """About how much work a request is: its items."""
+        """Estimate the number of items in a request body, without parsing it. This is the request's cost in the fair queue."""
         if not self.item:
             return 1
-        # Nobody escapes a small letter but to hide the member that is counted, and have a thousand items pass as one.
+        # Count escaped lower-case letters too. Otherwise a client could escape the counted field name and pass off a thousand items as one.
         hidden = body.count(rb"\u006") + body.count(rb"\u007") if b"\\" in body else 0
         return min(max(body.count(self.item) + hidden, 1), limits.BATCH_ITEMS_MAX)
 
@@ -645,7 +656,7 @@ ROUTES: Final = (
 
 
 def _key(path: str) -> str:
-    """The path with `*` for what varies."""
+    """Return the path with `*` in place of its `{parameter}`."""
     start = path.find("{")
     return path if start < 0 else path[:start] + "*" + path[path.index("}") + 1 :]
 
@@ -659,13 +670,16 @@ _ESCAPED_UNRESERVED: Final = re.compile(r"%(?:2[DE]|3[0-9]|[46][1-9A-F]|[57][0-9
 
 
 def find(path: str) -> tuple[dict[str, tuple[int, Route]] | None, str]:
-    """(routes of the path by method, the still encoded name in it). A verb follows the last colon, so a name may hold none."""
+    """Return the routes of a path by method (None if there are none), and the still percent-encoded name in the path.
+
+    The text after the last colon is a verb such as `:run`, so names cannot contain colons.
+    """
     methods = _FIXED.get(path)
     if methods is not None:
         return methods, ""
     parts = path.split("/")
     if parts[1] == "ui":
-        # The name of a file counts as it is written: none needs encoding.
+        # No console file name needs encoding, so the path is taken literally.
         return _BY_PATH["/ui/"], path.removeprefix("/ui").replace("%", "%25")
     if "%" in path:
         path = _ESCAPED_UNRESERVED.sub(lambda escape: unquote(escape[0]), path)

@@ -1,4 +1,4 @@
-"""The listening socket: how many connections, how long each, and how they end."""
+"""The listening socket: connection limits, timeouts and graceful shutdown."""
 
 from __future__ import annotations
 
@@ -28,18 +28,25 @@ log = structlog.get_logger(__name__)
 
 _SWEEP_S: Final = 1.0
 _BACKLOG: Final = 4_096
-# Connections beyond the bound that wait for their one response. Past this many, the oldest idle one is dropped unanswered.
+# The most connections beyond the limit that may wait for their single response. Past this, the oldest idle one is dropped.
 _REFUSED_MAX: Final = 512
-# Open files that are not for clients: RocksDB's tables and logs, peers, and the connections beyond the bound.
+# File descriptors to reserve for RocksDB's tables and logs, for peers, and for connections beyond the limit.
 _OTHER_FILES: Final = 2_000
 _CLOSE_S: Final = 5.0
-# A call may be on its way on a connection that looks idle. Closed under it, its client could not tell whether it was done.
+# How long to keep idle connections open when draining. A request may already be on its way, and if the connection closed under it, the
+# client could not tell whether it took effect.
 _LAST_REQUESTS_S: Final = 0.25
 
 
 async def serve(node: Node, *, host: str, port: int, open_files_max: int | None = None) -> Server:
-    """Listen; `port` 0 picks a free one. The caller ends it: `drain`, then `close`. Raises OSError, ValueError for files of `http.tls`
-    that cannot be used, and `UnsupportedAiohttp`. `open_files_max` is the limit of the process, which connections have to fit into."""
+    """Start serving the node's API. To stop, call `drain` and then `close` on the result.
+
+    Args:
+        port: The TCP port, or 0 to pick a free one.
+        open_files_max: The process's limit on open files. The connection limit is lowered to fit it.
+
+    Raises `OSError`, `UnsupportedAiohttp`, or `ValueError` if the files of `http.tls` are unusable.
+    """
     check_aiohttp(asyncio.get_running_loop())
     server = Server(node, Api(node), node)
     if open_files_max is not None:
@@ -49,31 +56,31 @@ async def serve(node: Node, *, host: str, port: int, open_files_max: int | None 
 
 
 async def serve_executor(node: Node, service: CallbackService, path: str) -> Server:
-    """Listen for one executor on a Unix socket that nobody else may open. The caller ends it: `close`. Raises OSError."""
+    """Start serving one executor on a Unix socket that only this user can open. The caller must `close` the result. Raises `OSError`."""
     server = Server(node, ExecutorApi(node, service), service)
     await server._listen_unix(path)
     return server
 
 
 class Server:
-    """Serves one node's API on one socket. `host`, `port`: where it listens."""
+    """Serves one node's API on one socket, and owns its connections. `host` and `port` give the address that it listens on."""
 
     def __init__(self, node: Node, api: Api | ExecutorApi, releaser: ReleaseOnDisconnect) -> None:
-        """`handed_out` is told of jobs whose answer did not arrive."""
+        """Create a server that is not yet listening. `releaser` takes back claimed jobs whose response was not delivered."""
         self.node = node
         self.api = api
         self._releaser = releaser
         self.connections_max = node.settings.http.connections_max
         self._refused_max = _REFUSED_MAX
-        # A request has to arrive within this, its headers from their first byte on, its body from the end of the headers: a client that
-        # sends a byte a second holds a connection no longer. 32 MiB in 30 s are 9 Mbit/s.
+        # The time limit for receiving the headers, and then again for the body, so that a client that sends a byte per second cannot hold a
+        # connection. 32 MiB in 30 s is 9 Mbit/s.
         self.arrive_s = node.settings.http.arrive_s
-        self._has_clients = isinstance(api, Api)  # and not an executor, which has no proxy before it
+        self._has_clients = isinstance(api, Api)  # False for an executor, which is never behind a proxy
         self.is_behind_proxy = self._has_clients and node.settings.http.behind_proxy
         idle_s = node.settings.http.idle_s if self._has_clients else 0
         self.idle_s = idle_s or (IDLE_BEHIND_PROXY_S if self.is_behind_proxy else IDLE_S)
         self.draining = False
-        self.body_bytes: Counter[str] = Counter()  # of large bodies by tenant, kept by the connections they come in on
+        self.body_bytes: Counter[str] = Counter()  # memory held by large bodies, per tenant; updated by the connections
         self.host, self.port = "", 0
         self._loop = asyncio.get_running_loop()
         self._listener: asyncio.Server | None = None
@@ -87,9 +94,9 @@ class Server:
         self._date_line = b""
 
     def _fit_into(self, open_files_max: int) -> None:
-        """Lower the bounds on connections so that clients cannot take the files that the store needs."""
+        """Lower the connection limits so that clients cannot use up the file descriptors that the store needs."""
         other_files = min(_OTHER_FILES, open_files_max // 2)
-        # As many again may be in a TLS handshake, which leaves the store three quarters of the other files.
+        # The same number of connections may be in a TLS handshake. That leaves the store three quarters of the reserved descriptors.
         self._refused_max = min(_REFUSED_MAX, max(other_files // 8, (open_files_max - other_files - self.connections_max) // 2, 1))
         if self.connections_max > open_files_max - other_files:
             self.connections_max = open_files_max - other_files
@@ -120,7 +127,7 @@ class Server:
 
     async def _listen_unix(self, path: str) -> None:
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(path)  # of a process that was killed
+            os.unlink(path)  # left behind by a process that was killed
         sock = socket.socket(socket.AF_UNIX)
         before = os.umask(0o177)
         try:
@@ -134,8 +141,10 @@ class Server:
         return self.api.counters.statistics()
 
     async def drain(self, timeout_s: float) -> None:
-        """Take no new connection, let waiting claims answer empty-handed and calls under way end, for at most `timeout_s`. Whoever calls
-        on an open connection within a quarter of a second is still answered, and told that it was the last time."""
+        """Stop accepting connections, end long polls with empty responses, and wait up to `timeout_s` for requests to finish.
+
+        A request that arrives on an open connection within a quarter of a second is still served, with `Connection: close`.
+        """
         self.draining = True
         if self._listener is not None:
             self._listener.close()
@@ -156,7 +165,7 @@ class Server:
         await self._no_connections.wait()
 
     async def close(self) -> None:
-        """End everything now. Calls under way are cancelled."""
+        """Close all connections now, and cancel the requests in progress."""
         self.draining = True
         if self._sweep_handle is not None:
             self._sweep_handle.cancel()
@@ -175,13 +184,13 @@ class Server:
     # --- called by connections --------------------------------------------------------------------------------------------------
 
     def on_made(self, connection: Connection) -> bool:
-        """Whether it is served at all."""
+        """Register a new connection. Return False if it was dropped instead."""
         open_count = len(self._connections)
         counters = self.api.counters
         if open_count - len(self._over_limit) >= self.connections_max:
             counters.refused_connections += 1
             if len(self._over_limit) >= self._refused_max:
-                # The new connection may be a probe, which silent ones must not keep out.
+                # Drop an idle connection if possible. The new one may be a health probe, which silent clients must not lock out.
                 dropped = next((other for other in self._over_limit if other.is_idle), connection)
                 assert dropped.transport is not None
                 dropped.transport.abort()
@@ -198,7 +207,7 @@ class Server:
         return True
 
     def refuse_over_limit(self, method: str, target: str) -> Unavailable | None:
-        """Return the error for a request on a connection beyond the bound, or None for a probe, a heartbeat or a completion."""
+        """Return the error for a request on a connection beyond the limit, or None for a probe, a heartbeat or a completion."""
         if is_urgent(method, target):
             return None
         return Unavailable(
@@ -213,12 +222,13 @@ class Server:
             self.give_back(allowed)
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
-        """The answer with these jobs did not arrive."""
+        """Release claimed jobs whose response was not delivered, so that other workers can claim them."""
         self.api.counters.given_back += len(jobs)
         log.info("claim_given_back", job_count=len(jobs))
         self._releaser.give_back(jobs)
 
     def on_lost(self, connection: Connection) -> None:
+        """Unregister a connection that has closed."""
         self._connections.discard(connection)
         self._over_limit.pop(connection, None)
         self.api.counters.connections = len(self._connections)
@@ -226,14 +236,14 @@ class Server:
             self._no_connections.set()
 
     def date_line(self) -> bytes:
-        """Written anew once a second."""
+        """Return the `Date` header line, which is cached for a second."""
         now_s = self.node.clock.wall_ms() // 1000
         if now_s != self._date_s:
             self._date_s, self._date_line = now_s, http_date(now_s)
         return self._date_line
 
     def _sweep(self) -> None:
-        # Once a second over all: cheaper than a timer handle a request, and no deadline here needs to be kept closer.
+        # One sweep per second is cheaper than a timer per request, and no deadline here needs more precision.
         now_s = self._loop.time()
         for connection in [item for item in self._connections if 0 < item.deadline_s < now_s]:
             connection.expire()

@@ -1,4 +1,4 @@
-"""Calls about many things at once: what is around the items, and the items in turn, so that other connections go on."""
+"""Helpers for batch requests. They decode the envelope and the items separately, so that a large batch does not block the event loop."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _LARGE_ITEM_BYTES: Final = 64 * 1024
 
 
 async def decode_envelope(kind: type[T], body: bytes, opaque: frozenset[str]) -> T:
-    """Decode what is around the items of a batch, which stay `Raw`. A large body is read on a thread, so that other requests go on."""
+    """Decode a batch's outer object, leaving its items as `Raw`. A large body is decoded on a thread, so that other requests can run."""
     if len(body) <= _SMALL_BYTES:
         return decode_part(kind, body, opaque)
     if len(body) <= _LARGE_BYTES:
@@ -32,7 +32,7 @@ async def decode_envelope(kind: type[T], body: bytes, opaque: frozenset[str]) ->
 
 
 async def enumerate_yielding(items: Sequence[Raw], at_once: int) -> AsyncIterator[tuple[int, bytes]]:
-    """The items of a batch, each with its index. Others have their turn after `at_once` of them, and after a large one."""
+    """Yield each item's index and JSON. Let other tasks run after every `at_once` items, and after a large item."""
     for index, raw in enumerate(items):
         body = bytes(raw)
         yield index, body
@@ -41,10 +41,10 @@ async def enumerate_yielding(items: Sequence[Raw], at_once: int) -> AsyncIterato
 
 
 def error_result(result: type[R], error: WheelschedError, request_id: str) -> R:
-    """The result of an item that was not done."""
+    """Return the result for a batch item that failed with `error`."""
     return result(status=error.status, problem=problem_of(error, request_id))
 
 
 def results_json(results: Sequence[bytes | None]) -> bytes:
-    """The answer to a batch from what became of its items; none is missing."""
+    """Join the encoded results of a batch's items into the response body. No result may be None."""
     return b'{"results":[' + b",".join(results) + b"]}"  # type: ignore[arg-type]

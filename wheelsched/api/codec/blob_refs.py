@@ -1,4 +1,4 @@
-"""New."""
+"""Checks that the blobs that a request refers to exist."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ _LOOKED_UP_AT_ONCE: Final = 8
 
 
 async def check(node: Node, tenant: str, spec: bytes) -> None:
-    """Raise unless the tenant has the blobs that a `JobSpec` names. Whether they are young enough is decided in the log."""
+    """Raise `InvalidRequest` unless the tenant has every blob that an encoded `JobSpec` refers to. The state machine checks their age."""
     for ref, pointer in named_by(spec).items():
         await check_ref(node, tenant, ref, pointer)
 
 
 async def check_ref(node: Node, tenant: str, ref: str, pointer: str = "/payload_ref") -> None:
+    """Raise `InvalidRequest` for the field at `pointer` unless the tenant has the blob `ref`."""
     try:
         found = await node.blobs.open(tenant, ref)
     except NotFound as error:
@@ -30,7 +31,10 @@ async def check_ref(node: Node, tenant: str, ref: str, pointer: str = "/payload_
 
 
 async def errors_by_spec(node: Node, tenant: str, specs: Sequence[bytes]) -> dict[bytes, WheelschedError]:
-    """What `check` raises, by spec. A store that has failed is not waited for again."""
+    """Run `check` on several specs concurrently, and return the error of each that fails.
+
+    Once the object store is unavailable, the remaining specs get the same error without another wait.
+    """
     errors: dict[bytes, WheelschedError] = {}
     left = iter(set(specs))
 

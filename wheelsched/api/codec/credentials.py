@@ -52,7 +52,7 @@ def _is_enabled(node: Node, request: Request) -> bool:
 
 
 def needs_check(node: Node, request: Request) -> bool:
-    """Return whether a request must leave the compiled path, which does not look into fields, so that `check` sees it."""
+    """Return whether the body seems to contain a credential that the tenant rejects. Such a request must be fully decoded for `check`."""
     return _is_enabled(node, request) and bool(find_credential(request.body))
 
 

@@ -1,4 +1,4 @@
-"""Cursors: where a listing goes on, opaque, url-safe, and good for the listing that gave them only."""
+"""Pagination: opaque, URL-safe cursors that are valid only for the listing that issued them, and the related query parameters."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ _WaitS = Annotated[float, msgspec.Meta(ge=0, le=WAIT_S_MAX)]
 
 
 class CursorCodec:
-    """Makes and opens the cursors of one listing: a position and a checksum over it, the cluster and the filter.
+    """Encodes and decodes the cursors of one listing. A cursor is a position plus a checksum over it, the cluster name and the filter.
 
-    The checksum tells a mistake from a cursor, not friend from foe: a position names nothing that its tenant may not list, since the
-    tenant is part of the filter on every page. The same on every node, so that any of them can go on.
+    The checksum catches mistakes and is not a security measure. A forged position reveals nothing, because every page is filtered by
+    tenant. Cursors are the same on all nodes, so any node can continue a listing.
     """
 
     __slots__ = ("_key", "_scope")
@@ -39,18 +39,19 @@ class CursorCodec:
             self._scope = repr((listing, wanted)).encode()
 
     def cursor(self, position: bytes | None) -> str | None:
+        """Return the cursor for a position, or None if `position` is None because there are no more pages."""
         if position is None:
             return None
         return urlsafe_b64encode(position + self._check(position)).rstrip(b"=").decode()
 
     def open(self, cursor: str) -> bytes:
-        """The position; raises where the cursor is not one that this listing gave."""
+        """Return the position in a cursor. Raise `InvalidRequest` if this listing did not issue it."""
         try:
             decoded = urlsafe_b64decode(cursor.encode("ascii") + b"=" * (-len(cursor) % 4))
         except ValueError:
             raise _invalid_cursor(cursor) from None
         position, check = decoded[:-_CHECK_BYTES], decoded[-_CHECK_BYTES:]
-        # The text is compared, too: base64 decoders pass over some changes of the last letter.
+        # Compare the string too, because base64 decoders ignore some changes to the last character.
         if check != self._check(position) or self.cursor(position) != cursor:
             raise _invalid_cursor(cursor)
         return position
@@ -64,14 +65,17 @@ def _invalid_cursor(cursor: str) -> InvalidRequest:
 
 
 def position_of(query: Query, codec: CursorCodec) -> bytes | None:
+    """Return the position in the `cursor` parameter, or None if there is no cursor."""
     return codec.open(query["cursor"][0]) if "cursor" in query else None
 
 
 def limit_of(query: Query) -> int:
+    """Return the page size from the `limit` parameter, or the default."""
     return count_of(query, "limit", PAGE_MAX, advice="use next_cursor for more") or PAGE_DEFAULT
 
 
 def count_of(query: Query, name: str, most: int, *, advice: str) -> int | None:
+    """Return an integer parameter from 1 to `most`, or None if it is absent. `advice` ends the error message for an invalid value."""
     if name not in query:
         return None
     text = query[name][0]

@@ -28,6 +28,7 @@ class _Batch(msgspec.Struct):
 
 
 def format_0_fingerprint(body: bytes) -> bytes:
+    """Return the fingerprint that the format 0 release computed for a request body."""
     document = json.loads(body, object_pairs_hook=_sorted_object, parse_int=_number, parse_float=_number)
     fields = tuple(pair for pair in document[1] if pair[0] != "idempotency_key") if type(document) is tuple else document
     return hashlib.blake2b(ascii(fields).encode(), digest_size=16, person=b"ws-body").digest()
@@ -42,6 +43,7 @@ def _number(text: str) -> tuple[str, str]:
 
 
 def has_reused_key(replies: Sequence[Reply]) -> bool:
+    """Return whether any reply rejects an idempotency key as reused."""
     return IdempotencyKeyReused.code in map(_refusal_of, replies)
 
 

@@ -1,4 +1,4 @@
-"""What happened to a job: its attempts, and every transition, told from the rows that there are."""
+"""Renders a job's history from its stored rows: its attempts, its status transitions, and its line in the archive."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ _NULL: Final = Raw(b"null")
 
 
 def attempts(record: JobRecord, rows: Sequence[tuple[int, AttemptRow]]) -> Attempts:
-    """`/attempts`: recorded ends first; the attempt under way and a success are told by the state."""
+    """Return the response for `/attempts`. Ended attempts come from `rows`; a running or successful attempt is derived from the job's
+    state.
+    """
     state = record.state
     ends = [row for _, row in rows if row.outcome != Outcome.NONE]
     rendered = [
@@ -55,7 +57,7 @@ def _attempt(number: int, worker: str, started_ms: int, ended_ms: int, lease_ms:
 
 
 class _CallbackStatus(msgspec.Struct):
-    """What the executor keeps of an answer, in the result or the error."""
+    """The HTTP status that the executor stores in a callback's result or error."""
 
     http_status: int | UnsetType = UNSET
 
@@ -72,16 +74,16 @@ def _instant(ms: int) -> str | None:
 
 
 def events(record: JobRecord, rows: Sequence[tuple[int, AttemptRow]]) -> Events:
-    """`/events`: every transition, also those that have no row because others tell them."""
+    """Return the response for `/events`: every status transition, including those that are not stored and must be inferred."""
     return Events(events=_TransitionBuilder(record, rows).build())
 
 
 class _TransitionBuilder:
-    """Tells a job's transitions in order.
+    """Reconstructs a job's status transitions in order.
 
-    What has a row is read from it. Creation, becoming due, claims and a success have none: a row that sets out from QUEUED
-    or from a running attempt says that they lie before it, and the state says what lies behind the last row. Their versions follow by
-    counting, since each change adds one and becoming due adds none.
+    Creation, becoming due, claims and success are not stored as rows, so they are inferred. A row that starts from QUEUED or from a
+    running attempt implies the transitions before it, and the job's current state implies those after the last row. Their versions are
+    found by counting: each change adds one, except for becoming due.
     """
 
     def __init__(self, record: JobRecord, rows: Sequence[tuple[int, AttemptRow]]) -> None:
@@ -91,7 +93,7 @@ class _TransitionBuilder:
         self._version = 0
         self._attempt = 0
         self._seen = Status.SCHEDULED
-        # When the job is due next: the instant in its idempotency key is that of its first run.
+        # The time at which the job is next due. It starts as the time of the first run, which is part of the job's idempotency key.
         self._due_ms = idempotency_instant_ms(record.state)
         self._events: list[Event] = []
 
@@ -122,7 +124,7 @@ class _TransitionBuilder:
         return self._rows[index].cause == "redrive" and not any(row.cause in ("redrive", "run") for row in self._rows[index + 1 :])
 
     def _lead_to(self, status: Status, index: int) -> None:
-        """Tell what must have happened for the job to be in `status` before the row at `index`."""
+        """Add the transitions that must have happened for the job to be in `status` before the row at `index`."""
         if status is Status.QUEUED or (status in LEASED and self._seen not in LEASED):
             self._fire()
         if status in LEASED and self._seen not in LEASED:
@@ -149,7 +151,7 @@ class _TransitionBuilder:
         self._move(started_ms, self._seen, Status.RUNNING, actor=worker, detail="claim")
 
     def _end(self) -> None:
-        """From the last row to the status of now."""
+        """Add the transitions between the last row and the job's current status."""
         state, now = self._record.state, self._record.status
         if now is Status.QUEUED:
             self._due_ms = state.next_attempt_at_ms or state.fire_at_ms
@@ -178,11 +180,14 @@ class _TransitionBuilder:
 
 
 def archive_line(jobs: JobService, state: JobState) -> bytes:
-    """Empty where the job is no longer in that state."""
+    """Return a job's line in the archive: the job as `GET /v1/jobs/{id}` returns it, plus `tenant` and `attempts`.
+
+    Return empty bytes if the job has changed since `state` was read.
+    """
     record = jobs.read_here(state.tenant, state.job_id)
     if record is None or record.state.version != state.version:
         return b""
     ended = attempts(record, jobs.transitions(state.job_id)).attempts
     line = b'%b,"tenant":%b,"attempts":%b}' % (encode(responses.job(record))[:-1], encode(state.tenant), encode(ended))
-    # A payload is kept as it came, perhaps over several lines. In JSON a line break can only be white space.
+    # Payloads are stored verbatim and may span lines. In JSON a line break can only be white space, so replacing it is safe.
     return line.replace(b"\n", b" ").replace(b"\r", b" ") + b"\n"

@@ -1,4 +1,4 @@
-"""Idempotency keys, and the fingerprints that tell whether a key comes with the body it came with before."""
+"""Idempotency keys, and the body fingerprints that detect a key being reused for a different request."""
 
 from __future__ import annotations
 
@@ -23,12 +23,13 @@ _KEY: Final = re.compile(r"[!-~]{1,255}\Z")
 _is_retry_key: Final = methodcaller("startswith", limits.RETRY_KEY_PREFIX)
 # A string as a structured header writes it (RFC 8941, 3.3.3), which is the form that the IETF draft gives for Idempotency-Key.
 _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])+)"')
-# Without its time, the reference of a blob that was uploaded `by_content` stands for its bytes; any other is still one of a kind.
+# Matches the upload time in a blob reference. Without it, a blob uploaded `by_content` is identified by its bytes alone, and any other
+# reference is still unique.
 _UPLOADED_AT: Final = re.compile(rb'(?<="payload_ref":"blob_)[0-9a-f]{12}')
 
 
 def header_key(request: Request) -> str:
-    """The Idempotency-Key, empty: none."""
+    """Return the validated `Idempotency-Key` header, or an empty string if there is none."""
     key = request.headers.get("Idempotency-Key")
     return "" if key is None else checked_key(key, "", "Idempotency-Key")
 
@@ -50,7 +51,7 @@ def _cluster_format(node: Node) -> int:
 
 
 async def job_exists(request: Request, job_id: bytes) -> bool:
-    """Return whether the caller can read this job, wherever its group is led."""
+    """Return whether the caller can read this job. This asks the group's leader, so it can run on any node."""
     try:
         await request.shared.subrequest(request, "GET", f"/v1/jobs/{format_job_id(job_id)}")
     except NotFound:
@@ -59,6 +60,7 @@ async def job_exists(request: Request, job_id: bytes) -> bool:
 
 
 def checked_key(key: str, pointer: str, what: str) -> str:
+    """Return `key`, or raise `InvalidRequest` if it is not a valid idempotency key. `what` names the field in the error."""
     if _KEY.match(key) is None:
         bad = next((letter for letter in key if not "!" <= letter <= "~"), None)
         fault = f"contains {bad!a} (U+{ord(bad):04X})" if bad else f"has {len(key)} characters"
@@ -67,7 +69,7 @@ def checked_key(key: str, pointer: str, what: str) -> str:
 
 
 def fingerprint(body: bytes) -> bytes:
-    """16 bytes that two bodies share if they say the same: order of members and white space do not count, numbers compare as written."""
+    """Return a 16-byte hash of a JSON body. Field order and white space do not affect it, but numbers are compared as written."""
     return digest(canonical(body))
 
 
@@ -88,16 +90,18 @@ def digest_for_keys(node: Node, keys: Iterable[str]) -> Callable[[bytes], bytes]
 
 
 def digest(form: bytes) -> bytes:
-    """The fingerprint of a body in canonical form."""
-    if form.find(b"blob_") >= 0:  # with `in`, or a longer word, the search costs as much as the hash
+    """Return the fingerprint of a body that is already in canonical form."""
+    if form.find(b"blob_") >= 0:  # with `in`, or a longer pattern, the search would cost as much as the hash
         form = _UPLOADED_AT.sub(b"", form)
-    return hashlib.sha256(form).digest()[:16]  # which processors do by themselves
+    return hashlib.sha256(form).digest()[:16]  # SHA-256 is hardware-accelerated
 
 
 def plain_canonical(body: bytes, /) -> bytes:
-    """What two JSON texts share if they say the same: members in the order of their names, no white space, strings in UTF-8 with a
-    backslash before quotes and backslashes alone, numbers as written. A member `idempotency_key` of the envelope is left out, so that
-    a batch's item and a single create agree. Raises ValueError for no JSON."""
+    """Return the canonical form of a JSON document. Raise `ValueError` if it is not JSON.
+
+    Fields are sorted by name, white space is removed, and numbers stay as written. Strings are UTF-8, with only quotes and backslashes
+    escaped. A top-level `idempotency_key` is dropped, so that a batch item matches the same job sent as a single create.
+    """
     document = json.loads(body, object_pairs_hook=_canonical_fields, parse_int=str.encode, parse_float=str.encode)
     if isinstance(document, _CanonicalFields):
         return _canonical_object(pair for pair in document if pair[0] != b'"idempotency_key"')
@@ -105,7 +109,7 @@ def plain_canonical(body: bytes, /) -> bytes:
 
 
 class _CanonicalFields(list[tuple[bytes, bytes]]):
-    """Names and values of an object, each in canonical form."""
+    """The names and values of a JSON object, each in canonical form."""
 
 
 def _canonical_fields(pairs: list[tuple[str, Any]]) -> _CanonicalFields:
@@ -113,7 +117,7 @@ def _canonical_fields(pairs: list[tuple[str, Any]]) -> _CanonicalFields:
 
 
 def _canonical_object(members: Iterable[tuple[bytes, bytes]]) -> bytes:
-    # Stable: members of one name, which only the client's own values may hold, stay in their order.
+    # The sort is stable, so duplicate names keep their order. Only the client's own values, such as payloads, may have duplicates.
     return b"{" + b",".join([name + b":" + value for name, value in sorted(members, key=lambda pair: pair[0])]) + b"}"
 
 

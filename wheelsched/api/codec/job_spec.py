@@ -1,4 +1,8 @@
-"""What a body says of a job (time, payload, options), checked and turned into rows: for creating, changing, and schedules."""
+"""Validates the job fields of a request (time, payload, options and flow tasks) and converts them to their stored form.
+
+Job creation, job updates and schedule templates all use this module. A function that takes `faults` appends validation errors to that
+list, so that the caller can report them together.
+"""
 
 from __future__ import annotations
 
@@ -29,13 +33,20 @@ from wheelsched.node import Node
 
 PRIORITIES: Final = {"critical": 0, "default": 1, "bulk": 2}
 DELAY_MS_MAX: Final = limits.DELAY_S_MAX * 1000
-# (priority, payload, spec) of a task in the given queue, read as those of any job.
+# Parses a flow task in the given queue as if it were a job, and returns its priority, payload and encoded spec.
 ReadContent = Callable[[flow_schemas.FlowTask, str, list[Fault]], tuple[int, bytes, bytes]]
 _TASK_ONLY_FIELDS: Final = ("target", "retry", "timeout_s", "start_deadline_s")
 
 
 class ParsedSpec(NamedTuple):
-    """What most jobs of a queue share, and how an answer shows it: members `timing`, from `retry` to `labels`, and `target`."""
+    """A job's options in every form that a create needs. Most jobs of a queue have the same options, so instances are cached and shared.
+
+    Attributes:
+        row: The spec encoded for storage.
+        timing: The JSON of the response's `timing` field.
+        tail: The JSON of the response's fields from `retry` to `labels`.
+        target: The JSON of the response's `target` field.
+    """
 
     window_ms: int
     row: bytes
@@ -47,14 +58,14 @@ class ParsedSpec(NamedTuple):
 
 
 def check_queues(request: Request, queue: str, spec: bytes) -> None:
-    """Raise unless the caller may name a job's queue, and those of its tasks."""
+    """Raise `Forbidden` unless the caller may access a job's queue and, for a flow, the queues of its tasks."""
     if request.caller.queues is not None:
         for name in (queue, *task_queues(spec)):
             request.check_queue(name)
 
 
 def content_of(node: Node, tenant: str, model: JobTemplate, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, ParsedSpec]:
-    """(priority, payload, spec): what a job is, apart from its time."""
+    """Validate everything about a job except its time, and return its priority, payload and spec."""
     check_name(model.queue, "/queue", "queue")
     priority, payload, spec = _content(node, model, traceparent, faults)
     if not isinstance(model.tasks, UnsetType):
@@ -90,7 +101,7 @@ def _content(node: Node, model: JobContent, traceparent: str, faults: list[Fault
 
 
 def time_of(node: Node, run_at: str | UnsetType, delay_s: float | UnsetType, faults: list[Fault]) -> tuple[int, int]:
-    """(run_at ms or -1, delay ms or 0)."""
+    """Validate `run_at` and `delay_s`, and return both in milliseconds. An absent `run_at` is -1, and an absent delay is 0."""
     if isinstance(run_at, UnsetType):
         if isinstance(delay_s, UnsetType):
             return -1, 0
@@ -119,7 +130,7 @@ def _too_far(pointer: str, detail: str) -> RunAtTooFar:
 
 
 def payload_of(node: Node, model: JobContent | JobPatch | RunCreate) -> bytes | None:
-    """Empty where the body has a `payload_ref` instead, None where it has neither."""
+    """Return the request's payload. The result is empty if the request has a `payload_ref` instead, and None if it has neither."""
     if not isinstance(model.payload_ref, UnsetType):
         if not isinstance(model.payload, UnsetType):
             raise invalid("/payload_ref", "payload and payload_ref cannot be combined; send only one of them")
@@ -136,6 +147,7 @@ def payload_of(node: Node, model: JobContent | JobPatch | RunCreate) -> bytes | 
 
 
 def too_large(field: str, size: int, most: int) -> PayloadTooLarge:
+    """Return the error for a field of `size` bytes whose limit is `most`."""
     as_blob = "upload it with POST /v1/blobs and send payload_ref (a cluster needs the blobs.url setting for this)"
     way_out = as_blob if field == "payload" else "store it elsewhere and send a reference"
     detail = f"{field} has {size} bytes, but the limit is {most}; {way_out}"
@@ -143,7 +155,7 @@ def too_large(field: str, size: int, most: int) -> PayloadTooLarge:
 
 
 def parsed_spec(spec: JobSpec) -> ParsedSpec:
-    """A spec with its row and its words in an answer."""
+    """Build a `ParsedSpec` by encoding `spec` for storage and for responses."""
     return ParsedSpec(spec.window_ms, encode_spec(spec), spec, *responses.spec_fragments(spec))
 
 
@@ -179,7 +191,7 @@ def with_default_retry(spec: ParsedSpec, default: RetryDefault | None) -> Parsed
 
 
 def spec_fields(model: JobContent | JobPatch, faults: list[Fault]) -> dict[str, Any]:
-    """Members of `JobSpec` that a body gives, its window apart."""
+    """Return the `JobSpec` fields that a request body sets, except for the timing window."""
     retry = given(model.retry, Retry())
     labels = given(model.labels, None)
     if labels:
@@ -200,7 +212,7 @@ def spec_fields(model: JobContent | JobPatch, faults: list[Fault]) -> dict[str, 
 
 
 def task_only_faults(model: JobTemplate | JobPatch) -> list[Fault]:
-    """What is wrong with a body if its job is a flow."""
+    """Return a validation error for each field of the body that is allowed on a flow's tasks but not on the flow itself."""
     return [
         {"pointer": f"/{name}", "detail": f"{name} does not apply to a job that has tasks; set it on each task that needs it"}
         for name in _TASK_ONLY_FIELDS
@@ -209,7 +221,7 @@ def task_only_faults(model: JobTemplate | JobPatch) -> list[Fault]:
 
 
 def _parse_graph(tasks: bytes, read_content: ReadContent) -> bytes:
-    """`JobSpec.graph` from the JSON of `tasks`."""
+    """Validate the JSON of a flow's `tasks`, and return the encoded graph for `JobSpec.graph`."""
     by_name = strict_json.decode_part(flow_schemas.FlowTasks, b'{"tasks":%b}' % tasks).tasks
     places = {name: index for index, name in enumerate(by_name)}
     graph = []
@@ -249,7 +261,7 @@ def _parse_task(name: str, model: flow_schemas.FlowTask, places: Mapping[str, in
 
 
 class PendingCreate(msgspec.Struct, gc=False):
-    """A create on its way to the log, and what its answer needs."""
+    """A validated create command that has yet to be proposed, with the spec that is needed to render its response."""
 
     command: Create
     spec: ParsedSpec

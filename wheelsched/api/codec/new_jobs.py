@@ -1,4 +1,7 @@
-"""New."""
+"""Parses the body of a single or batch create into `PendingCreate` commands.
+
+A body is first offered to the scanner in `fast_path.py`. Whatever that declines is decoded item by item, with the same result.
+"""
 
 from __future__ import annotations
 
@@ -28,10 +31,10 @@ from wheelsched.model.commands import Create, CreateFlow
 from wheelsched.model.flows import decode_graph
 from wheelsched.node import Node
 
-# So many items are decoded before other connections get their turn: about a millisecond.
+# The number of items to process before yielding to the event loop. They take about a millisecond.
 ITEMS_AT_ONCE: Final = 100
 _BATCH_OPAQUE: Final = frozenset({"jobs"})
-# Specs of jobs seen lately, by the bytes of the members they come from, so that each is decoded and encoded once.
+# Caches recent specs by the JSON of the fields that they came from, so that each is decoded and encoded only once.
 _specs: dict[bytes, ParsedSpec] = {b"": PLAIN}
 _SPECS_MAX: Final = 4_096
 # A scanned item with an idempotency key has eight fields. These run in C, so they add no instructions per job.
@@ -39,7 +42,7 @@ _has_key, _key_of_item = (8).__eq__, itemgetter(6)
 
 
 async def parse_job(node: Node, request: Request) -> PendingCreate:
-    """Read in one pass as an item of a batch is, where nothing about it is unusual."""
+    """Parse and validate the body of a single create."""
     body, order, item, key = request.body, request.shared.orders.take(), None, header_key(request)
     if key.startswith('"'):
         key = await unquoted_key(node, key, lambda quoted: job_exists(request, ids.keyed_job_id(request.tenant, quoted)))
@@ -61,7 +64,7 @@ async def parse_batch(node: Node, request: Request) -> list[PendingCreate | Whee
 
 
 async def _scan_batch(node: Node, request: Request) -> list[PendingCreate | WheelschedError] | None:
-    """The items of a body in which nothing is unusual but single items; None for another body."""
+    """Parse a batch with the scanner, decoding only unusual items in Python. Return None if the whole body must be decoded instead."""
     if request.caller.queues is not None or credentials.needs_check(node, request):
         return None
     now_ms = node.clock.wall_ms()
@@ -80,7 +83,7 @@ async def _scan_batch(node: Node, request: Request) -> list[PendingCreate | Whee
             await asyncio.sleep(0)
         draft = items[index] = _parse_item(node, request, body, spread_ms, order + index)
         if b'"tasks"' in body:
-            await asyncio.sleep(0)  # as much work as many jobs
+            await asyncio.sleep(0)  # parsing a flow costs as much as many jobs
         elif key and isinstance(draft, PendingCreate) and not request.traceparent:
             _cache_spec(key, draft.spec)
     await _check_blobs(node, request, items, [index for index, _ in unparsed])
@@ -92,7 +95,7 @@ async def _scan_batch(node: Node, request: Request) -> list[PendingCreate | Whee
 
 def _cache_spec(cache_key: bytes, spec: ParsedSpec) -> None:
     if has_body(spec.spec.target):
-        return  # the compiled path would not reject a payload beside it
+        return  # the scanner would not reject a payload that comes with a target body
     if len(_specs) >= _SPECS_MAX:
         _specs.clear()
         _specs[b""] = PLAIN
@@ -100,7 +103,7 @@ def _cache_spec(cache_key: bytes, spec: ParsedSpec) -> None:
 
 
 def _add_trace(items: list[Any], traceparent: str) -> None:
-    """Give every job that was read its request's trace."""
+    """Set the request's `traceparent` on every scanned item, in place."""
     traced: dict[tuple[bytes, bool], ParsedSpec] = {}
     for index, item in enumerate(items):
         if len(item) != 2:
@@ -111,7 +114,7 @@ def _add_trace(items: list[Any], traceparent: str) -> None:
 
 
 async def _decode_batch(node: Node, request: Request) -> list[PendingCreate | WheelschedError]:
-    """The items of any body, decoded one by one."""
+    """Parse a batch by decoding its items one at a time. This works for any body."""
     batch = await decode_envelope(JobBatch, request.body, _BATCH_OPAQUE)
     check_item_count(batch.jobs, "jobs")
     spread_ms = ms_of(batch.spread_s, 0)
@@ -125,7 +128,7 @@ async def _decode_batch(node: Node, request: Request) -> list[PendingCreate | Wh
 
 
 async def _check_blobs(node: Node, request: Request, items: list[PendingCreate | WheelschedError], indexes: Iterable[int]) -> None:
-    """Refuse those of these items that name a blob which is not there."""
+    """Replace each item at `indexes` with an error if it refers to a blob that is missing or cannot be checked."""
     specs = {index: item.spec.row for index in indexes if isinstance(item := items[index], PendingCreate) and named_by(item.spec.row)}
     if specs:
         errors = await blob_refs.errors_by_spec(node, request.tenant, list(specs.values()))
@@ -134,10 +137,11 @@ async def _check_blobs(node: Node, request: Request, items: list[PendingCreate |
 
 
 def _parse_item(node: Node, request: Request, body: bytes, spread_ms: int, order: int) -> PendingCreate | WheelschedError:
+    """Parse one item of a batch, and return its pending create or its error."""
     if len(body) > limits.REQUEST_BYTES_MAX:
-        # As where it is sent alone: nothing of it is looked at.
+        # Reject the item unread, as it would be if it were sent alone.
         return PayloadTooLarge(f"the job has {len(body)} bytes, but the limit is {limits.REQUEST_BYTES_MAX}; store its payload elsewhere")
-    # Too deep is a fault of the request, as it is with a body that the parser gave up on; all else is the item's own.
+    # Excessive nesting fails the whole request, as it does when the parser gives up. Any other error fails only this item.
     strict_json.check_depth(body, around=2)
     try:
         model = strict_json.decode_part(BatchJob, body)
@@ -152,7 +156,7 @@ def _parse_item(node: Node, request: Request, body: bytes, spread_ms: int, order
 
 
 def _from_model(node: Node, request: Request, model: JobCreate, body: bytes, key: str, *, spread_ms: int, order: int) -> PendingCreate:
-    """The command of one job, everything checked that can be without its group."""
+    """Build the create command for a decoded job, after every check that does not need the state of its Raft group."""
     faults: list[Fault] = []
     priority, payload, spec = content_of(node, request.tenant, model, request.traceparent, faults)
     credentials.check(node, request, model)
@@ -167,6 +171,7 @@ def _from_model(node: Node, request: Request, model: JobCreate, body: bytes, key
 def _from_fields(
     node: Node, request: Request, item: tuple[str, int, int, int, bytes, ParsedSpec], body: bytes, key: str, spread_ms: int, order: int
 ) -> PendingCreate:
+    """Build the create command from a job's parsed fields, and assign the job's id."""
     queue, priority, run_at_ms, delay_ms, payload, spec = item
     check_queues(request, queue, spec.row)
     tenant = request.tenant

@@ -1,7 +1,7 @@
 """`If-Match` and `If-None-Match` (RFC 9110, 13.1): a request whose precondition is false changes nothing and gets 412.
 
-Where a route declares one of these headers, its handler has the log compare the version, so the check and the change are one step. On every
-other route that names a resource, `check_first` reads the resource and evaluates the headers just before the handler runs.
+If a route declares one of these headers, the state machine compares the version, so the check and the change are atomic. On every other
+route that names a resource, `check_first` reads the resource and evaluates the headers just before the handler runs.
 """
 
 from __future__ import annotations

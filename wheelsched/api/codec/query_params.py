@@ -1,4 +1,4 @@
-"""New."""
+"""Parses the query parameters that several listings share: names, choices and times. Pagination is in `cursors.py`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from wheelsched.core.schemas.problem import invalid
 
 
 def name_in(request: Request, parameter: str) -> str:
-    """A name, or the beginning of one, that the query gives; empty where it gives none."""
+    """Return the validated name or name prefix in a query parameter, or an empty string if the parameter is absent."""
     if parameter not in request.query:
         return ""
     (name,) = request.query[parameter]
@@ -19,7 +19,7 @@ def name_in(request: Request, parameter: str) -> str:
 
 
 def choice_in(request: Request, parameter: str, *choices: str) -> str:
-    """Which of these the query gives; the first where it gives none."""
+    """Return the value of a query parameter that must be one of `choices`. The first choice is the default."""
     (text,) = request.query.get(parameter, choices[:1])
     if text not in choices:
         raise invalid(f"?{parameter}", f"unknown {parameter} {strict_json.shown(text)}; expected {' or '.join(choices)}")
@@ -27,6 +27,7 @@ def choice_in(request: Request, parameter: str, *choices: str) -> str:
 
 
 def bound_of(query: dict[str, list[str]], name: str, default: int) -> int:
+    """Return an RFC 3339 query parameter as Unix milliseconds, or `default` if it is absent."""
     if name not in query:
         return default
     text = query[name][0]

@@ -1,6 +1,6 @@
-"""A private queue shows payload, callback body, result, progress and errors to scope `operate` alone.
+"""Hides the content of private queues (payload, callback body, result, progress and errors) from callers without the `operate` scope.
 
-A worker still gets the payload of what it claims, and whoever creates a job is answered with what was sent.
+A worker still gets the payload of a job that it claims, and the response to a create still echoes what was sent.
 """
 
 from __future__ import annotations
@@ -25,40 +25,47 @@ _OPERATE = int(Scope.OPERATE)
 
 
 def sees_all(request: Request) -> bool:
+    """Return whether the caller has the `operate` scope, which may read private queues."""
     return bool(request.caller.scopes & _OPERATE)
 
 
 def hides(node: Node, request: Request, queue: str, spec: JobSpec | None = None) -> bool:
-    """Whether what a job of this queue holds is left out for the caller."""
+    """Return whether the content of a job in `queue` must be hidden from the caller."""
     return not sees_all(request) and node.queues.is_private(request.tenant, queue, spec)
 
 
 async def cached(node: Node, request: Request, key: Hashable, ttl_s: float, make: Callable[[], Awaitable[bytes]]) -> Response:
-    """An answer that is kept for the caller's tenant, until what it may show changes."""
+    """Return a response from the tenant's cache, calling `make` on a miss. A change to the privacy of the tenant's queues invalidates
+    it.
+    """
     tenant = request.tenant
     return Response(200, await request.shared.cache.get((tenant, node.queues.privacy_epochs[tenant], key), ttl_s, make))
 
 
 def hides_inherited_payload(node: Node, request: Request, record: JobRecord) -> bool:
-    """A task's payload that is its flow's is as private as it is there."""
+    """Return whether the job is a flow task that inherited a payload which the caller may not see on the flow."""
     run = record.state.run
     if run is None or not run.payload_queue or sees_all(request):
         return False
     spec = node.jobs.flow_spec_here(record.state)
-    if spec is None:  # any private queue could be that of another task
+    if spec is None:  # the flow is unavailable, so assume that any private queue may belong to one of its tasks
         return any(queue.settings.private for queue in node.dispatcher.queues.of_tenant(request.tenant))
     return hides(node, request, run.payload_queue, spec)
 
 
 def error_visibility(node: Node, request: Request) -> Callable[[FeedEvent], bool]:
-    """Of events, which do not know a flow's tasks: its error is left out if any queue is private. The task's own event has it, too."""
+    """Return a function that says whether the caller may see a feed event's error.
+
+    An event does not list a flow's tasks, so a flow's error is hidden if any of the tenant's queues is private. The failed task's own
+    event carries the same error.
+    """
     queues = () if sees_all(request) else node.dispatcher.queues.of_tenant(request.tenant)
     private = {queue.name for queue in queues if queue.settings.private}
     return lambda event: not private or not (event.queue in private or (event.state is not None and is_flow(event.state)))
 
 
 def job(node: Node, request: Request, record: JobRecord, *, is_basic: bool = False) -> Job:
-    """A job as the caller may see it."""
+    """Render a job without the fields that the caller may not see. `is_basic` omits the large fields for any caller."""
     rendered = responses.job(record)
     is_hidden = hides(node, request, record.state.queue, record.spec)
     if is_hidden or is_basic:
@@ -75,6 +82,6 @@ def job(node: Node, request: Request, record: JobRecord, *, is_basic: bool = Fal
 
 
 def schedule(node: Node, request: Request, record: ScheduleRecord) -> Schedule:
-    """A template's payload is that of its runs."""
+    """Render a schedule, hiding its template's content if the caller may not see that of its runs."""
     definition = record.definition
     return responses.schedule(record, has_content=not hides(node, request, definition.queue, decode_spec(definition.spec)))

@@ -1,7 +1,7 @@
-"""What the node knows of jobs, queues and schedules, as the answers of the contract.
+"""Renders jobs, claims, queues and schedules as the API's response schemas.
 
-msgspec writes them, in 3 us a job. Only what is answered by the hundred is put together by hand (`batches.py`): jobs that are created,
-claimed and ended in one call. The pieces that such jobs share are made here, of the same members.
+msgspec encodes a job in about 3 us. The responses to batches of creates, claims and completions are assembled from bytes instead
+(`fast_path.py`). The JSON fragments that those jobs share are built here, from the same fields.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _TASK: Final = Raw(b'{"type":"task"}')
 
 
 def job(record: JobRecord) -> Job:
-    """One job, as every call that answers with a job shows it."""
+    """Render a job as every endpoint returns it. Handlers use `redaction.job`, which also hides private content."""
     rendered = job_of(record.state, STATUS_NAMES[record.status], record.spec, record.payload)
     if record.error:
         rendered.last_error = Raw(record.error)
@@ -65,7 +65,7 @@ def job(record: JobRecord) -> Job:
 
 
 def job_of(state: JobState, status: StatusName, spec: JobSpec, payload: bytes) -> Job:
-    """The same from its parts, without what its attempts left."""
+    """Render a job from its state, spec and payload, without its error, result, progress or tasks."""
     return Job(
         job_id=format_job_id(state.job_id),
         queue=state.queue,
@@ -87,7 +87,7 @@ def job_of(state: JobState, status: StatusName, spec: JobSpec, payload: bytes) -
 
 
 def tasks(spec: JobSpec, states: Sequence[TaskState]) -> dict[str, FlowTaskInfo]:
-    """How far the tasks of a flow are."""
+    """Render the status of each task of a flow, by task name."""
     graph = decode_graph(spec.graph)
     return {
         task.name: FlowTaskInfo(
@@ -102,6 +102,7 @@ def tasks(spec: JobSpec, states: Sequence[TaskState]) -> dict[str, FlowTaskInfo]
 
 
 def _in_graph(graph: Graph, task: FlowTask) -> dict[str, Any]:
+    """Return the response fields for a task's dependencies and queue."""
     after = [graph.tasks[index].name for index in task.after]
     return {"after": after, "when": "failed" if task.when_failed else "ended" if task.when_ended else "succeeded", "queue": task.queue}
 
@@ -115,7 +116,7 @@ def _content(spec: JobSpec, payload: bytes) -> dict[str, Any]:
 
 
 def _option_fields(spec: JobSpec, has_content: bool = True) -> dict[str, Any]:
-    """The members that say how a job is to run, the same for most jobs of a queue."""
+    """Return the response fields for a job's options: timing, target, retry policy, timeouts and labels."""
     fields: dict[str, Any] = {
         "timing": _timing(spec.window_ms),
         "target": target_of(spec, has_content=has_content) if spec.target else _TASK,
@@ -124,7 +125,7 @@ def _option_fields(spec: JobSpec, has_content: bool = True) -> dict[str, Any]:
     }
     if spec.start_deadline_ms >= 0:
         fields["start_deadline_s"] = to_seconds(spec.start_deadline_ms)
-    fields["labels"] = spec.labels  # in the order of the contract's model, for those that are written by hand
+    fields["labels"] = spec.labels  # last, as in the schema, because `spec_fragments` relies on this order
     return fields
 
 
@@ -135,7 +136,7 @@ def target_of(spec: JobSpec, *, has_content: bool) -> Raw:
 
 
 def _target(row: bytes, timeout_ms: int, has_content: bool) -> Raw:
-    """An HTTP target with the job's timeout, which both of them show."""
+    """Render a stored HTTP target. Its `timeout_s` repeats the job's timeout."""
     target = decode_target(row)
     return Raw(
         encode(
@@ -166,7 +167,7 @@ def _retry(max_attempts: int, initial_ms: int, max_ms: int) -> RetryInfo:
 
 
 def _origin_fields(state: JobState) -> dict[str, Any]:
-    """What ties a job to its schedule, its flow and its key."""
+    """Return the response fields that link a job to its schedule, its flow and its job key."""
     run = state.run
     if run is None:
         return {}
@@ -177,7 +178,7 @@ def _origin_fields(state: JobState) -> dict[str, Any]:
         fields |= {"flow_run": format_job_id(run.flow_run), "flow_task": run.flow_task}
     if run.scheduled_for_ms >= 0:
         fields["scheduled_for"] = format_instant(run.scheduled_for_ms)
-    # The next run covers an occurrence that was skipped, or cancelled ahead of its time.
+    # An occurrence that was skipped or cancelled early has no data interval, because the next run covers it.
     was_no_run = state.status == Status.SKIPPED or (state.status == Status.CANCELLED and run.phase == Phase.NEXT)
     if run.from_ms >= 0 and (run.flow_run or not was_no_run):
         to_ms = run.scheduled_for_ms if run.to_ms == -1 else run.to_ms
@@ -188,13 +189,14 @@ def _origin_fields(state: JobState) -> dict[str, Any]:
 
 
 def spec_fragments(spec: JobSpec) -> tuple[bytes, bytes, bytes]:
-    """(`timing`, the members from `retry` on, each with a comma before it, `target`), for jobs that are written by hand."""
+    """Return three JSON fragments for a job's response: `timing`, the fields from `retry` on (with a leading comma), and `target`."""
     fields = _option_fields(spec)
     timing, target = fields.pop("timing"), fields.pop("target")
     return encode(timing), b"," + encode(fields)[1:-1], encode(target)
 
 
 def etag(version: int) -> bytes:
+    """Return the `ETag` header line for a resource version."""
     return b'ETag: "v%d"\r\n' % version
 
 
@@ -202,7 +204,7 @@ def etag(version: int) -> bytes:
 
 
 def claim_fragments(spec: JobSpec) -> tuple[bytes, bytes]:
-    """(what stands in the index of the payload, if anything; the members from `timeout_s` on): the same for most jobs."""
+    """Return two JSON fragments for a claimed job: its `payload_ref` field (empty if it has none), and the fields from `timeout_s` on."""
     head = b'"payload_ref":' + encode(spec.payload_ref) if spec.payload_ref else b""
     return head, encode(_claim_fields(spec))[1:]
 
@@ -213,11 +215,12 @@ def _claim_fields(spec: JobSpec) -> dict[str, Any]:
 
 
 def claimed_job_json(item: ClaimedJob) -> bytes:
+    """Encode one job of a claim response."""
     return encode(ClaimedJobInfo(**claimed_fields(item)))
 
 
 def claimed_fields(item: ClaimedJob) -> dict[str, Any]:
-    """Of `ClaimedJobInfo`."""
+    """Return the fields of `ClaimedJobInfo` for a claimed job."""
     state, spec = item.state, item.spec
     job_id = format_job_id(state.job_id)
     return {
@@ -248,6 +251,7 @@ def _default_retry(max_attempts: int, initial_backoff_ms: int, max_backoff_ms: i
 
 
 def queue(view: QueueView) -> Queue:
+    """Render a queue with its counts and settings."""
     zeros = (0, 0, 0)
     settings, load = view.settings, view.load
     critical, default, bulk = settings.weights
@@ -288,6 +292,7 @@ def lateness(quantiles: Quantiles | None) -> LatenessInfo:
 
 
 def schedule(record: ScheduleRecord, *, has_content: bool = True) -> schedule_schemas.Schedule:
+    """Render a schedule. If `has_content` is False, omit the payload and callback body of its template."""
     definition, course = record.definition, record.course
     deadline_ms = definition.starting_deadline_ms
     rendered = schedule_schemas.Schedule(

@@ -1,4 +1,7 @@
-"""New."""
+"""Validates the body of a schedule request and converts it to a `Definition`.
+
+A function that takes `faults` appends validation errors to that list, so that they can be reported together.
+"""
 
 from __future__ import annotations
 
@@ -27,12 +30,15 @@ ScheduleBody = ScheduleCreate | SchedulePut | SchedulePatch | SchedulePreview
 
 
 def empty_definition(tenant: str, name: str) -> Definition:
-    """All defaults."""
+    """Return a definition in which every setting has its default."""
     return Definition(b"", tenant, name, "")
 
 
 def parse_definition(node: Node, request: Request, model: ScheduleBody, base: Definition) -> Definition:
-    """`base` with what the body gives; null is the default. The anchor of a new interval is left out: see `_anchored`."""
+    """Return `base` updated with the fields of the request body. A null field resets its setting to the default.
+
+    A new interval without `anchor_at` is left without an anchor, for `with_anchor` to fill in.
+    """
     faults: list[Fault] = []
     changes = _timing(model, base, faults)
     changes |= _bounds(model, base, faults)
@@ -41,7 +47,7 @@ def parse_definition(node: Node, request: Request, model: ScheduleBody, base: De
     if not isinstance(model.job_template, UnsetType):
         template_faults: list[Fault] = []
         with inside("/job_template"):
-            # No trace: a request's would differ each time and make every replacement a new version.
+            # Omit the traceparent. It differs for each request, so it would make every identical PUT a new version.
             priority, payload, spec = job_spec.content_of(node, request.tenant, model.job_template, "", template_faults)
             spec = job_spec.with_default_retry(spec, node.queues.settings(request.tenant, model.job_template.queue).retry)
             credentials.check(node, request, model.job_template)
@@ -63,7 +69,7 @@ def parse_definition(node: Node, request: Request, model: ScheduleBody, base: De
 
 
 def _timing(model: ScheduleBody, base: Definition, faults: list[Fault]) -> dict[str, object]:
-    """Cron in a zone, or elapsed time from an anchor, or neither: one of them given takes the other's place."""
+    """Return the timing fields: a cron expression with its zone, an interval with its anchor, or neither. Setting one clears the other."""
     gives_cron, gives_every = _is_given(model.cron), _is_given(model.every_s)
     if model.cron == "":
         detail = "cron is empty; write five fields (minute hour day-of-month month day-of-week), or omit it"
@@ -152,11 +158,12 @@ def _policies(model: ScheduleBody, base: Definition, faults: list[Fault]) -> dic
 
 
 def paused_of(model: ScheduleBody) -> bool | None:
-    """None: as it is."""
+    """Return the request's `paused` flag, or None to leave it unchanged."""
     return None if isinstance(model.paused, UnsetType) else bool(model.paused)
 
 
 def parse_instant_field(text: str, field: str, faults: list[Fault], *, latest_ms: int = instants.INSTANT_MS_MAX) -> int:
+    """Parse an RFC 3339 field into Unix milliseconds. If it is invalid, append to `faults` and return -1."""
     try:
         at_ms = instants.parse_instant(text)
         if at_ms > latest_ms:
@@ -168,22 +175,24 @@ def parse_instant_field(text: str, field: str, faults: list[Fault], *, latest_ms
 
 
 def lacks_anchor(definition: Definition) -> bool:
+    """Return whether the schedule has an interval but no time to count it from."""
     return definition.every_ms > 0 and definition.anchor_ms < 0
 
 
 def keep_anchor(wanted: Definition, existing: Definition) -> Definition:
-    """Replaced by the same interval it runs on at its instants, so that an identical PUT changes nothing."""
+    """Carry over the existing anchor if the interval is unchanged and no anchor is given, so that an identical PUT changes nothing."""
     if lacks_anchor(wanted) and wanted.every_ms == existing.every_ms:
         return replace(wanted, anchor_ms=existing.anchor_ms)
     return wanted
 
 
 def with_anchor(definition: Definition, now_ms: int) -> Definition:
-    """An interval counts from when it was set, unless the client says from when."""
+    """Anchor an interval at `now_ms`, unless it has an anchor already."""
     return replace(definition, anchor_ms=now_ms) if lacks_anchor(definition) else definition
 
 
 def parse_interval(model: Interval) -> tuple[int, int]:
+    """Validate a half-open time range, and return its start and end in Unix milliseconds."""
     faults: list[Fault] = []
     from_ms, to_ms = parse_instant_field(model.from_, "from", faults), parse_instant_field(model.to, "to", faults)
     if not faults and from_ms >= to_ms:

@@ -1,18 +1,19 @@
-"""The web console's files. It is a client of the HTTP API like any other, and can do nothing that the API cannot (docs/monitoring.md).
+"""The web console's static files. The console is an ordinary client of the HTTP API, with no extra privileges (docs/monitoring.md).
 
-What lies in `assets/` is what the browser gets: there is no build step. Read `app.js` first (frame and router), then `api.js` (calls and
-polling), `parts.js`, and any of `pages/`. `tests/release/vendor_web.py` writes `vendor/`.
+The browser gets the files in `assets/` as they are, with no build step. Read `app.js` first (layout and router), then `api.js` (requests
+and polling), `parts.js`, and any of `pages/`. `tests/release/vendor_web.py` writes `vendor/`.
 
-- No path of a request reaches the disk: `files()` is a table, read once.
-- Text of jobs is hostile. It is only ever set as text, no link leads where it says, and the policy below is the second fence.
-- Payloads are never parsed: a browser rounds 9007199254740993.
+- A request's path never reaches the file system: `files()` is a table that is loaded once.
+- Job content is untrusted. It is only ever inserted as text and never used as a link target. The Content Security Policy below is a
+  second line of defence.
+- Payloads are never parsed, because a browser would round a number such as 9007199254740993.
 
-The assets are ES modules on Preact and htm, and load nothing from other hosts. Restart the node to see an edit. Format them with
-`npx prettier --print-width 140 --embedded-language-formatting off`, except for `vendor/` and the style sheet.
+The assets are ES modules on Preact and htm, and load nothing from other hosts. Restart the node to see an edit. Format them with `npx
+prettier --print-width 140 --embedded-language-formatting off`, except for `vendor/` and the style sheet.
 
 `pytest tests/e2e/test_browser.py` drives the console by mouse and keyboard and checks every page with axe-core. It uses the Chromium on
-`PATH` or in `WHEELSCHED_CHROMIUM`, and is skipped without one. `python -m docs.draw_console` retakes the screenshot in the manual. Given a
-folder, it saves every page there: empty and full, light and dark, wide and narrow.
+`PATH` or in `WHEELSCHED_CHROMIUM`, and is skipped without one. `python -m docs.draw_console` retakes the screenshot in the manual. Given
+a folder, it saves every page there: empty and full, light and dark, wide and narrow.
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ _TYPES: Final = {".html": b"text/html; charset=utf-8", ".css": b"text/css; chars
 
 @dataclass(frozen=True, slots=True)
 class Asset:
+    """One static file of the console, held in memory."""
+
     body: bytes
     content_type: bytes
     etag: str
@@ -41,7 +44,7 @@ class Asset:
 
 @cache
 def files() -> dict[str, Asset]:
-    """By their path below `/ui`."""
+    """Return the console's files, keyed by their path below `/ui`."""
     table = {}
     for path in ASSETS.rglob("*"):
         if path.suffix in _TYPES:

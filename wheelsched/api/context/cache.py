@@ -1,4 +1,4 @@
-"""Answers that cost much and that every open console asks for: made once in a while, and only while somebody asks."""
+"""A short-lived cache for expensive responses that every open console polls for. Entries are computed only on demand."""
 
 from __future__ import annotations
 
@@ -7,18 +7,23 @@ from collections.abc import Awaitable, Callable, Hashable
 from typing import Final
 from weakref import WeakValueDictionary
 
-# Queries are the callers' to choose. Beyond this, answers are made each time.
+# Callers choose the queries and thus the keys, so the cache needs limits. Beyond them, responses are not cached.
 _BYTES_MAX: Final = 32 * 1024 * 1024
 _ENTRIES_MAX: Final = 4_096
 
 
 class ResponseCache:
+    """A TTL cache of response bodies. Concurrent requests for the same key wait for one computation."""
+
     def __init__(self) -> None:
         self._bodies: dict[Hashable, bytes] = {}
         self._making: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
 
     async def get(self, key: Hashable, ttl_s: float, make: Callable[[], Awaitable[bytes]]) -> bytes:
-        """What `make` gave within `keep_s` of real time, or gives now. `key` holds all that the answer depends on, the tenant included."""
+        """Return the cached body for `key`, or call `make` and cache its result for `ttl_s` of real time.
+
+        `key` must include everything that the response depends on, including the tenant.
+        """
         if (body := self._bodies.get(key)) is not None:
             return body
         async with self._making.setdefault(key, asyncio.Lock()):
@@ -30,5 +35,5 @@ class ResponseCache:
         return body
 
     def clear(self) -> None:
-        """For tests, which do not wait."""
+        """Drop all entries, so that a test need not wait for them to expire."""
         self._bodies = {}

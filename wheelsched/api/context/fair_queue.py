@@ -1,18 +1,18 @@
-"""Whose call is next where a node has more to do than at once: tenants take turns, by weight and by what their calls cost.
+"""Fair queueing of requests between tenants, by tenant weight and request size.
 
-The loop does one thing at a time. Without turns, a tenant that sends batches over a hundred connections has a hundred of them under way,
-and the one job of somebody else waits behind all. So only so many items are under way in a node at a time. What comes beyond that waits,
-and deficit round robin over the tenants (Shreedhar and Varghese, 1995) says whose call is next. While there is room nobody waits, and it
-costs an addition.
+All requests share one event loop. Without a limit, a tenant that sends batches over a hundred connections would put another tenant's
+single job behind all of them. So a node processes only a limited number of items at once. Further requests wait, and deficit round robin
+over the tenants (Shreedhar and Varghese, 1995) picks the next one. Below the limit, nothing waits and admission is just a counter.
 
-**Probes, heartbeats and completions never wait behind other work.** A late probe gets the node killed, and a late heartbeat or completion
-makes a job run twice. Three things keep the rule, and `tests/integration/http/test_urgent_requests.py` checks them for every route:
+**Probes, heartbeats and completions never wait behind other work.** A late probe gets the node killed, and a late heartbeat or
+completion makes a job run twice. Three measures ensure this, and `tests/integration/http/test_urgent_requests.py` checks them for every
+route:
 
-1. Each `RequestLane` has its own `FairQueue`. Outside `RequestLane.WORK` a small request takes no turn,
-   and a batch waits only for batches of its own kind.
-2. Turns ration the event loop, so a request that only waits gives its turn up: at once if it waits for a group to elect a leader, and
-   after `HOLD_S_MAX` whatever it waits for.
-3. A node that is at `http.connections_max` still answers requests outside `RequestLane.WORK` (`connection.py`).
+1. Each `RequestLane` has its own `FairQueue`. Outside `RequestLane.WORK`, a small request needs no slot, and a batch waits only for
+   batches of its own kind.
+2. Slots ration the event loop, so a request that is only waiting gives up its slot: at once if it waits for a leader election, and
+   otherwise after `HOLD_S_MAX`.
+3. A node that is at `http.connections_max` still serves requests outside `RequestLane.WORK` (`connection.py`).
 """
 
 from __future__ import annotations
@@ -28,22 +28,25 @@ from typing import Final
 
 from wheelsched.cluster.routing.router import ON_WAIT_FOR_LEADER
 
-# Enough that an fsync is shared by many jobs: half as many cost a tenth of the throughput, a quarter up to half.
+# The most items in flight. It must be high enough for many jobs to share an fsync: halving it costs a tenth of the throughput, and a
+# quarter of it costs up to half.
 ITEMS_MAX: Final = 1_000
-# A tenant that has been the only caller for so long may have twice as many: entries are full then, which is an eighth more throughput.
+# A tenant that has been the only caller for this long may have twice as many items in flight. That fills the log entries, and raises
+# throughput by an eighth.
 ALONE_AFTER_S: Final = 1.0
-# Items that a tenant of weight 1 may have done in its turn.
+# The number of items that a tenant of weight 1 is credited in each round.
 QUANTUM: Final = 100
-# A heartbeat or completion request with at most this many items takes no turn.
+# A heartbeat or completion request with at most this many items needs no slot.
 URGENT_ITEMS_MAX: Final = 10
-# A full batch needs a few hundredths of this. A request that takes longer is waiting for something other than the loop.
+# The longest that a slot is held while others wait. A full batch needs a few per cent of this, so a slower request must be waiting for
+# something other than the event loop.
 HOLD_S_MAX: Final = 2.0
 
 _Waiting = tuple[int, asyncio.Future[None]]
 
 
 class RequestLane(IntEnum):
-    """The requests among which a route takes turns."""
+    """A class of requests that has its own fair queue, so that it never waits behind the other classes."""
 
     WORK = 0
     PROBES = 1
@@ -52,7 +55,9 @@ class RequestLane(IntEnum):
 
 
 class FairQueueSlot:
-    """A request's share of the loop. It ends with its `with` block, or earlier if the request only waits."""
+    """A request's share of a fair queue's capacity. It is released at the end of its `with` block, or earlier if the request is only
+    waiting.
+    """
 
     __slots__ = ("_queue", "began_s", "size")
 
@@ -71,7 +76,14 @@ class FairQueueSlot:
 
 
 class FairQueue:
-    """`weight(tenant)`: its part of what the node does while others wait, too. A request of at most `free_items_max` items never waits."""
+    """Limits the number of items in flight, and admits waiting requests by deficit round robin over tenants.
+
+    Args:
+        weight: Returns a tenant's relative share of the capacity while tenants compete.
+        items_max: The most items in flight.
+        free_items_max: Requests with at most this many items never wait.
+        on_waited_s: Called with the time that a request spent waiting.
+    """
 
     def __init__(
         self,
@@ -89,22 +101,22 @@ class FairQueue:
         self._items_max = items_max
         self._in_flight = 0
         self._last_tenant, self._alone_from_s = "", 0.0
-        # In the order of their turns, which the first one has. A tenant is here while a call of it waits.
+        # The tenants that have waiting requests, in round-robin order. The first is being served.
         self._waiting: dict[str, deque[_Waiting]] = {}
-        self._credit: dict[str, int] = {}  # items that may be done before the next tenant's turn
+        self._credit: dict[str, int] = {}  # items that each tenant may still start in this round
 
     @cached_property
     def _loop(self) -> asyncio.AbstractEventLoop:
         return asyncio.get_running_loop()  # a system call before Python 3.12
 
     def try_take(self, tenant: str, size: int) -> FairQueueSlot | None:
-        """Return a turn for `size` items, or None if the request would have to wait for it."""
+        """Return a slot for `size` items, or None if the request would have to wait."""
         if size <= self._free_items_max:
             return FairQueueSlot(self, 0, 0.0)
         return self._hold(size) if self.enter(tenant, size) else None
 
     async def take(self, tenant: str, size: int) -> FairQueueSlot:
-        """Wait for a turn for `size` items."""
+        """Wait for a slot for `size` items, and return it."""
         slot = self.try_take(tenant, size)
         if slot is None:
             await self.wait(tenant, size)
@@ -112,7 +124,7 @@ class FairQueue:
         return slot
 
     def end(self, slot: FairQueueSlot) -> None:
-        """End a turn, unless it has ended already."""
+        """Release a slot, unless it has been released already."""
         if slot in self._held:
             del self._held[slot]
             self.leave(slot.size)
@@ -123,14 +135,14 @@ class FairQueue:
         return slot
 
     def _end_overdue(self) -> None:
-        """End the turns that have lasted `HOLD_S_MAX`, and look again for as long as requests wait."""
+        """Release the slots that have been held for `HOLD_S_MAX`. Repeat on a timer for as long as requests are waiting."""
         latest_s = self._loop.time() - HOLD_S_MAX
         for slot in [*takewhile(lambda held: held.began_s <= latest_s, self._held)]:
             self.end(slot)
         self._overdue_timer = self._loop.call_later(HOLD_S_MAX / 8, self._end_overdue) if self._waiting else None
 
     def enter(self, tenant: str, size: int) -> bool:
-        """Begin a call of `size` items; False where it has to `wait` first. Each call that began is to `leave`."""
+        """Admit a request of `size` items, or return False if it must `wait`. Every admitted request must later call `leave`."""
         if tenant != self._last_tenant:
             self._last_tenant, self._alone_from_s = tenant, self._loop.time() + ALONE_AFTER_S
         if self._waiting or not self._has_capacity(size):
@@ -139,12 +151,13 @@ class FairQueue:
         return True
 
     async def pass_through(self, tenant: str, size: int) -> None:
-        """Return in the call's turn, without holding it: for one that may go on to wait."""
+        """Wait until the request is admitted, then release its capacity at once. This suits a request that may go on to block."""
         if not self.enter(tenant, size):
             await self.wait(tenant, size)
         self.leave(size)
 
     def leave(self, size: int) -> None:
+        """Release the capacity of an admitted request, and admit waiting requests that now fit."""
         self._in_flight -= size
         if self._waiting:
             self._admit_waiting()
@@ -154,14 +167,14 @@ class FairQueue:
         return sum(map(len, self._waiting.values()))
 
     def _has_capacity(self, size: int) -> bool:
-        """One that is larger than all that may be under way goes when it is alone."""
+        """Return whether `size` more items fit. A request that exceeds the whole limit fits when nothing else is in flight."""
         total = self._in_flight + size
         if not self._in_flight or total <= self._items_max:
             return True
         return total <= 2 * self._items_max and len(self._waiting) < 2 and self._loop.time() >= self._alone_from_s
 
     async def wait(self, tenant: str, size: int) -> None:
-        """Return when it is the call's turn, and it has begun."""
+        """Queue a request of `size` items, and return once it has been admitted."""
         slot: asyncio.Future[None] = self._loop.create_future()
         if tenant not in self._waiting:
             self._waiting[tenant] = deque()
@@ -175,12 +188,12 @@ class FairQueue:
             self._on_waited_s(time.monotonic() - since_s)
         except asyncio.CancelledError:
             if slot.done() and not slot.cancelled():
-                self._in_flight -= size  # it was let in, and is gone
+                self._in_flight -= size  # the request was cancelled just after it was admitted
             self._admit_waiting()
             raise
 
     def _admit_waiting(self) -> None:
-        """Let in whose turn it is, while there is room."""
+        """Admit waiting requests in round-robin order while there is capacity."""
         while self._waiting:
             tenant = next(iter(self._waiting))
             requests = self._waiting[tenant]
@@ -191,7 +204,7 @@ class FairQueue:
                 continue
             size, slot = requests[0]
             if size > self._credit[tenant]:
-                # Its turn is over. It comes again with more, until even its largest call has had enough.
+                # Move the tenant to the back and add to its credit. Credit accumulates, so even its largest request is eventually admitted.
                 self._waiting[tenant] = self._waiting.pop(tenant)
                 self._credit[tenant] += QUANTUM * self._weight(tenant)
                 continue

@@ -1,4 +1,4 @@
-"""What the API counts of its calls: plain additions on the way, samples when somebody scrapes."""
+"""The API's metrics. A request only increments counters, and samples are built when Prometheus scrapes them."""
 
 from __future__ import annotations
 
@@ -13,15 +13,17 @@ import structlog
 from wheelsched.core.errors import Forbidden, QuotaExceeded, Unauthenticated, WheelschedError
 from wheelsched.runtime.metrics import Histogram, Samples, by_label
 
-# From one call's share of a loop's turn to the longest poll.
+# Histogram buckets, from a fraction of an event loop iteration up to the longest poll.
 _BOUNDS_S: Final = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1, 5, 10, 60)
 _LINES_A_SECOND: Final = 10
-# Shown from the start, for a rate cannot be taken of a series that begins at 1.
+# These series are exported as 0 from the start, because a rate would miss the first event of a series that begins at 1.
 _QUOTAS: Final = ("creates_per_s", "max_pending", "max_stored_bytes", "max_due_per_minute", "queues", "tokens")
 log = structlog.get_logger(__name__)
 
 
 class RouteCounter:
+    """The number of responses by status, and the latency histogram, of one route."""
+
     __slots__ = ("seconds", "statuses")
 
     def __init__(self) -> None:
@@ -36,7 +38,11 @@ class RouteCounter:
 
 @dataclass(frozen=True, slots=True)
 class ConnectionStatistics:
-    """`connections` open now; the others since the start. `given_back`: jobs whose answer did not arrive."""
+    """A snapshot of a server's counters.
+
+    `connections` is the number open now, and the others are totals since startup. `given_back` counts jobs that were released because
+    their claim response was not delivered.
+    """
 
     connections: int
     requests: int
@@ -45,15 +51,15 @@ class ConnectionStatistics:
 
 
 class RequestMetrics:
-    """Calls by route, and what the server counts of connections."""
+    """Request counters for each route, and the server's connection counters."""
 
     __slots__ = ("_counters", "_routes", "connections", "given_back", "refused_connections", "unrouted")
 
     def __init__(self, routes: Sequence[tuple[str, str]]) -> None:
-        """`routes`: method and path of each."""
+        """Create counters for `routes`, each given as its method and path."""
         self._routes = routes
         self._counters = [RouteCounter() for _ in routes]
-        # Calls of no route: unknown paths, methods a path does not have, lines that could not be read.
+        # Requests that matched no route: an unknown path, an unsupported method or malformed HTTP.
         self.unrouted = RouteCounter()
         self.connections = 0
         self.refused_connections = 0
@@ -78,13 +84,17 @@ class RequestMetrics:
 
 
 class RejectionMetrics:
+    """Counts requests rejected by authentication, authorisation or a quota. It also logs the first two kinds, at a limited rate."""
+
     def __init__(self) -> None:
         self.by_code = Counter({Unauthenticated.code: 0, Forbidden.code: 0})
         self.by_quota = Counter(dict.fromkeys(_QUOTAS, 0))
         self._second = self._lines = 0
 
     def note(self, error: WheelschedError, request_id: str, action: str) -> None:
-        """`action`: the operation's id. Its path is not logged, for a lease token may stand in it."""
+        """Record `error` if it is such a rejection. `action` is the operation id, which is logged because a path may contain a lease
+        token.
+        """
         if isinstance(error, QuotaExceeded):
             self.by_quota[error.quota] += 1
         elif error.code in self.by_code:

@@ -1,4 +1,4 @@
-"""What a handler gets and what it gives: a request already routed, and a response as bytes."""
+"""The `Request` that a handler receives and the `Response` that it returns."""
 
 from __future__ import annotations
 
@@ -21,8 +21,14 @@ PROBLEM: Final = b"application/problem+json"
 
 
 class Request(msgspec.Struct, gc=False):
-    """`name` is the decoded `{…}` of the path, "" where it has none; `query` maps each name to its values in order. `tenant`: whose things
-    it is about; empty, of the few calls that may concern several: all."""
+    """A request that has been routed and authenticated.
+
+    Attributes:
+        shared: The state that all requests to this node share.
+        name: The decoded value of the path's `{…}` parameter, or an empty string if it has none.
+        query: The values of each query parameter, in order.
+        tenant: The tenant whose resources the request concerns. On the few routes that can span tenants, empty means all of them.
+    """
 
     shared: SharedState
     method: str
@@ -35,36 +41,43 @@ class Request(msgspec.Struct, gc=False):
     tenant: str = DEFAULT
     caller: Principal = ANYBODY
     traceparent: str = ""
-    dedup_id: int = 0  # of a change: one that was sent again is known by it
-    author: Author = NOBODY  # of a change that goes on record
-    pieces: AsyncIterator[bytes] | None = None  # instead of `body`, where that is no JSON
+    dedup_id: int = 0  # identifies a change, so that the state machine can recognise a repeat
+    author: Author = NOBODY  # set for a change that is recorded in the audit log
+    pieces: AsyncIterator[bytes] | None = None  # replaces `body` on routes that stream a non-JSON body
 
     @property
     def actor(self) -> str:
-        """Who is told to have done it."""
+        """The caller's name, as recorded in a job's history."""
         return self.caller.name
 
     def may_name(self, queue: str) -> bool:
-        """Whether the caller's token is good for a queue."""
+        """Return whether the caller's token may access `queue`."""
         return covers(self.caller.queues, queue)
 
     def check_queue(self, queue: str) -> None:
+        """Raise `Forbidden` unless the caller's token may access `queue`."""
         if not self.may_name(queue):
             raise Forbidden(f"the token cannot access queue {queue}; it is restricted to {', '.join(self.caller.queues or ())}")
 
 
 class Response(msgspec.Struct, gc=False):
-    """`headers` are whole lines, CRLF included. `claimed_jobs`: jobs that go back if the answer does not arrive."""
+    """A response that is ready to be written.
+
+    Attributes:
+        headers: Complete header lines, each ending in CRLF.
+        claimed_jobs: The jobs to release if the response is not delivered.
+    """
 
     status: int
     body: bytes
     content_type: bytes = JSON
     headers: tuple[bytes, ...] = ()
     claimed_jobs: list[ClaimedJob] | None = None
-    payload_ref: str = ""  # instead of `body`: the node that was called opens this blob, and has it in `download`
+    payload_ref: str = ""  # a blob to send instead of `body`; the node that the client called opens it as `download`
     download: Download | None = None
-    may_be_stored: bool = False  # by a browser, which asks before each use
+    may_be_stored: bool = False  # a browser may cache the response, but must revalidate it before each use
 
 
 def ok(answer: msgspec.Struct) -> Response:
+    """Return a 200 response with `answer` encoded as JSON."""
     return Response(200, encode(answer))

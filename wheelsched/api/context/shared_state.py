@@ -1,4 +1,4 @@
-"""What the calls to one node share beside the node itself."""
+"""The API state that all requests to one node share."""
 
 from __future__ import annotations
 
@@ -15,9 +15,16 @@ from wheelsched.services.tenants.auth import AccessControl
 
 
 class SharedState:
-    """`lanes`: whose call is next, by `RequestLane`; `turns` is that of `RequestLane.WORK`.
-    `orders`: places in the order of creation. `document()`: the bytes of `/openapi.json`.
-    `ask(request, method, path, body)`: the response to another request on behalf of one, wherever it is answered (`passing.py`)."""
+    """The queues, caches and counters that handlers reach through `Request.shared`.
+
+    Attributes:
+        lanes: The fair queue of each `RequestLane`.
+        work_queue: The fair queue of `RequestLane.WORK`.
+        orders: Issues the sequence numbers that record the order in which jobs were created.
+        document: Returns the body of `/openapi.json`.
+        subrequest: Makes an internal request on behalf of a caller, on whichever node must handle it (`Forwarder.subrequest`).
+        draining: The node is shutting down, so long polls must not wait.
+    """
 
     __slots__ = (
         "_access",
@@ -50,7 +57,7 @@ class SharedState:
             self.work_queue if lane is RequestLane.WORK else FairQueue(access.weight_of, free_items_max=URGENT_ITEMS_MAX)
             for lane in RequestLane
         ]
-        # Of calls that may wait for an object store: one that hangs holds up no others.
+        # Requests that may wait for the object store have their own queue, so that a hung store holds up no other request.
         self.blob_queue = FairQueue(access.weight_of)
         self.cache = ResponseCache()
         self.counters = counters
@@ -61,6 +68,6 @@ class SharedState:
         self._access = access
 
     def end_polls(self) -> None:
-        """Let every claim that waits answer empty-handed now, and none wait from now on."""
+        """End every waiting long poll with an empty response, and stop new ones from waiting."""
         self.draining = True
         self._access.end_polls(self._access.polls)

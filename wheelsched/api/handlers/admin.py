@@ -1,4 +1,4 @@
-"""Probes, status, metrics, the document, and time travel."""
+"""Handlers for the node itself: health probes, status, metrics, the OpenAPI document and the virtual clock."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def advance(node: Node, request: Request) -> Response:
 
 
 def require_virtual_clock(node: Node) -> None:
-    """Of both calls on the clock, before anything else is looked at."""
+    """Raise `NotFound` unless the node has a virtual clock. The clock routes check this before authentication."""
     if not node.clock_is_virtual:
         raise NotFound("this node uses the real clock; start it with `wheelsched dev --clock virtual` to control time")
 

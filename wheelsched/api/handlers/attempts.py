@@ -1,4 +1,4 @@
-"""Attempts: heartbeat, complete and release, one by one and in batches."""
+"""Handlers for running attempts: heartbeats and completions, singly or in batches, and releases."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from wheelsched.node import Node
 from wheelsched.scheduler.leases import Beat, HeartbeatReply
 
 Token = tuple[bytes, int, int]
-# (job id, attempt, fencing, outcome, error, result, retry_after ms), or why an item is none.
+# A parsed completion (job id, attempt, fencing token, outcome, error, result, retry delay in ms), or the error that rejected it.
 End = tuple[bytes, int, int, int, bytes, bytes, int] | WheelschedError
 Envelope = TypeVar("Envelope", bound=CompletionBatch | ClaimRequest)
 
@@ -80,7 +80,7 @@ async def heartbeat(node: Node, request: Request) -> Response:
 
 
 def _heartbeat(model: Heartbeat) -> tuple[int | None, bytes | None]:
-    """(lease ms, progress)."""
+    """Validate a heartbeat, and return its lease in milliseconds and its progress. Each is None if absent."""
     lease_ms = ms_of(model.lease_s, None)
     if isinstance(model.progress, UnsetType):
         return lease_ms, None
@@ -112,6 +112,7 @@ async def heartbeat_batch(node: Node, request: Request) -> Response:
 
 
 def beat_result(reply: HeartbeatReply, request_id: str) -> HeartbeatResult:
+    """Render the result of one heartbeat in a batch."""
     if reply.refusal:
         return error_result(HeartbeatResult, refusal(reply), request_id)
     return HeartbeatResult(status=200, lease_expires_at=format_instant(reply.lease_expires_at_ms), cancel_requested=reply.cancel_requested)
@@ -130,7 +131,7 @@ async def complete(node: Node, request: Request) -> Response:
 
 
 def _completion(node: Node, model: Completion) -> tuple[int, bytes, bytes, int]:
-    """(outcome, error, result, retry_after ms)."""
+    """Validate a completion, and return its outcome, error, result and retry delay in milliseconds."""
     error = result = b""
     if not isinstance(model.error, UnsetType):
         error = _cut_error(bytes(model.error))
@@ -145,7 +146,7 @@ def _completion(node: Node, model: Completion) -> tuple[int, bytes, bytes, int]:
 def _ended(reply: Reply) -> CompletionInfo:
     state = reply.state
     assert state is not None
-    # Redriven since: what is repeated is the answer of then.
+    # If the job was redriven after the original completion, repeat the status that the original response had.
     status = Status.DEAD if reply.replayed and state.status == Status.SCHEDULED else state.status
     return CompletionInfo(
         job_id=ids.format_job_id(state.job_id),
@@ -160,7 +161,7 @@ async def complete_batch(node: Node, request: Request) -> Response:
 
 
 async def complete_all(node: Node, request: Request, ends: list[End]) -> bytes:
-    """End the attempts; `{"results": […]}`."""
+    """Complete the valid attempts in `ends`, and return the response body, which has a result for every item."""
     good = [end for end in ends if type(end) is tuple]
     replies: Sequence[Reply | WheelschedError] = await node.complete_many(good, tenant=request.tenant) if good else []
     if len(good) < len(ends):
@@ -170,6 +171,8 @@ async def complete_all(node: Node, request: Request, ends: list[End]) -> bytes:
 
 
 def ended_json(replies: Sequence[Reply | WheelschedError], request_id: str) -> bytes:
+    """Return the response body for a batch of completions, given each item's reply or error."""
+
     def result(reply: Reply | WheelschedError) -> bytes:
         return encode(end_result(reply, request_id) if isinstance(reply, Reply) else error_result(CompletionResult, reply, request_id))
 
@@ -177,6 +180,7 @@ def ended_json(replies: Sequence[Reply | WheelschedError], request_id: str) -> b
 
 
 def end_result(reply: Reply, request_id: str) -> CompletionResult:
+    """Render the result of one completion in a batch."""
     if reply.refusal:
         return error_result(CompletionResult, refusal(reply), request_id)
     ended = _ended(reply)
@@ -184,7 +188,7 @@ def end_result(reply: Reply, request_id: str) -> CompletionResult:
 
 
 async def read_ends(node: Node, body: bytes, kind: type[Envelope]) -> tuple[Envelope, list[End]]:
-    """A body that may have `completions`, and those: each checked, or refused by itself."""
+    """Decode a body that may have `completions`. Return the body and the parsed completions, with an error in place of each invalid one."""
     strict_json.check_utf8(body)
     scanned = fast_path.scan_completions(body, node.settings.limits.payload_bytes, limits.ERROR_BYTES_MAX, _OUTCOME_NUMBERS)
     items: list[Any]
@@ -213,7 +217,7 @@ def _item(node: Node, body: bytes) -> End:
 
 
 def _cut_error(raw: bytes) -> bytes:
-    """Text or an object as it came, or cut to 4 KiB: text at its end, an object at its longest texts, so that it stays JSON."""
+    """Truncate a completion's error to 4 KiB of valid JSON. A string is cut at its end, and an object has its longest strings shortened."""
     first = raw[:1]
     if first not in (b'"', b"{"):
         start = raw[:_QUOTED_BYTES_MAX].decode("utf-8", "ignore") + "…" * (len(raw) > _QUOTED_BYTES_MAX)
@@ -223,9 +227,9 @@ def _cut_error(raw: bytes) -> bytes:
         return raw
     # Numbers stay as they were written: Python cannot read every integer, and would write 1e999 as Infinity.
     value: Any = json.loads(raw, parse_int=Raw, parse_float=Raw)
-    # A member takes six bytes at least: of more than that there is no object left to save.
+    # A field takes at least six bytes, so an object with too many fields cannot fit and is truncated as a string instead.
     if isinstance(value, dict) and 6 * len(value) <= most:
-        # Measured once, each cut subtracted: the whole written anew for each member would hold up everybody else.
+        # Measure the object once and subtract each cut. Encoding it again for every field would block the event loop.
         over = len(_dumped(value)) - most
         for name in sorted((key for key, item in value.items() if isinstance(item, str)), key=lambda key: -len(value[key])):
             if over <= 0:
@@ -244,7 +248,7 @@ def _cut_error(raw: bytes) -> bytes:
 def _dumped(value: object) -> bytes:
     try:
         return encode(value)
-    except UnicodeEncodeError:  # half a surrogate pair, which only the escape can write
+    except UnicodeEncodeError:  # an unpaired surrogate, which can only be written as an escape
         if isinstance(value, dict):
             return b"{%b}" % b",".join(_dumped(name) + b":" + _dumped(item) for name, item in value.items())
         if isinstance(value, list):
@@ -253,7 +257,7 @@ def _dumped(value: object) -> bytes:
 
 
 def _cut_text(text: str, bytes_max: int) -> str:
-    """The longest beginning of `text` whose JSON has at most `bytes_max` bytes; empty where not even that fits."""
+    """Return the longest prefix of `text` whose JSON fits into `bytes_max` bytes, or an empty string if none does."""
     low, high = 0, min(len(text), max(0, bytes_max))
     while low < high:
         middle = (low + high + 1) // 2
@@ -277,6 +281,7 @@ async def release(node: Node, request: Request) -> Response:
 
 
 def released(reply: Reply, *, is_snooze: bool = False) -> Response:
+    """Return the response to a release, or raise the state machine's rejection. `is_snooze` means that the release had a delay."""
     if reply.refusal:
         raise refusal(reply)
     state = reply.state

@@ -1,4 +1,4 @@
-"""Who changed what, over HTTP; and what is kept of a call that changes something."""
+"""The handler that lists the audit log, and the code that describes a request for that log."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ from wheelsched.node import Node
 from wheelsched.services.tenants.audit import AuditFilter
 
 _DETAIL_BYTES_MAX: Final = 2_048
-# A longer body is told by its length: nobody waits for it to be read twice.
+# A larger body is recorded only by its length, to avoid parsing it twice.
 _BODY_BYTES_MAX: Final = 64 * 1_024
 _HIDDEN: Final = frozenset({"payload", "headers", "body"})
 _FILTER_LENGTH_MAX: Final = 255
-# More than clocks of nodes differ by, and less than it takes until the name of a deleted tenant is free.
+# More than the clock skew between nodes, and less than the time until a deleted tenant's name can be reused.
 _SKEW_MS: Final = 2_000
 
 
 def author_of(node: Node, request: Request, action: str) -> Author:
-    """Whoever makes this call, with all that the record is to tell of it."""
+    """Return the audit details of a request: who made it, when, its action and its body without secrets."""
     caller = request.caller
-    # In the order in which they came, and on no other node the same.
+    # The high bits order this node's requests, and the random low bits tell them apart from those of other nodes.
     number = request.shared.orders.take() << 10 | node.rng.getrandbits(10)
     return Author(caller.name, caller.token_id, action, _detail(request.body), node.clock.wall_ms(), number)
 
 
 def _detail(body: bytes) -> str:
-    """A body without what may be secret; of one that will be refused, nothing."""
+    """Return a request body for the audit log, truncated and without fields that may be secret. Return an empty string for invalid JSON."""
     if len(body) > _BODY_BYTES_MAX:
         return f"{len(body)} bytes"
     if not body or body == b"{}":
@@ -69,7 +69,10 @@ async def list_entries(node: Node, request: Request) -> Response:
 
 
 def _own_since_ms(node: Node, request: Request) -> int:
-    """The record outlives a tenant. Whoever gets its name does not see it; a cluster token does."""
+    """Return the earliest time whose audit entries the caller may see.
+
+    The log outlives a deleted tenant, and a new tenant of the same name must not see the old entries. A cluster token sees them all.
+    """
     row = node.access.settings_of(request.caller.tenant)
     return 0 if row is None else max(row.created_at_ms - _SKEW_MS, 0)
 

@@ -1,4 +1,4 @@
-"""Backups over HTTP, and the end of the hold after a restore."""
+"""Handlers that take and list backups, and that release the hold on dispatch after a restore."""
 
 from __future__ import annotations
 

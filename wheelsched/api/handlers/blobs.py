@@ -1,4 +1,4 @@
-"""Blobs over HTTP, and whether those that a job names are there."""
+"""Handlers that upload and download blobs."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def download(node: Node, request: Request) -> Response:
 
 
 async def with_blob(node: Node, tenant: str, ref: str, headers: tuple[bytes, ...] = ()) -> Response:
-    """An answer whose body is a blob."""
+    """Return a response that streams the blob `ref`. Raise `NotFound` if the tenant has no such blob."""
     found = await node.blobs.open(tenant, ref)
     if found is None:
         raise NotFound(f"blob {shown(ref)[1:-1]} not found")

@@ -1,4 +1,4 @@
-"""Many jobs at once: cancel, run, redrive, discard; by their ids or by a filter, a thousand a call."""
+"""Handlers that cancel, run, redrive or discard up to 1,000 jobs per request, selected by id or by a filter."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ from wheelsched.services.views import JobFilter
 
 T = TypeVar("T")
 
-# They are applied in one turn of the loop, on every replica.
+# The number of commands per proposal. Every replica applies them without yielding to its event loop.
 _COMMANDS_AT_ONCE: Final = 50
 
 _Command = Cancel | RunNow | Redrive | Discard
 
 
 class _Action(NamedTuple):
-    """`changes`: statuses that it applies to; `leaves`: those in which a job is as the caller wants it already."""
+    """A bulk action. It applies to jobs whose status is in `changes`. A job whose status is in `leaves` is already as requested."""
 
     name: str
     changes: frozenset[Status]
@@ -93,12 +93,13 @@ async def discard_many(node: Node, request: Request) -> Response:
 
 
 async def _run_action(node: Node, request: Request, action: _Action, model: BulkRequest, spread_ms: int = 0) -> Response:
+    """Select one page of jobs, apply the action to them unless this is a dry run, and return the counts."""
     if (model.job_ids is UNSET) == (model.filter is UNSET):
         raise invalid("/filter", "send exactly one of job_ids and filter")
     job_ids, result = await (_select_by_ids if model.filter is UNSET else _select_by_filter)(node, request, action, model)
     if job_ids and model.dry_run is not True:
         await node.audit.note(request.author, request.tenant, f"{len(job_ids)} jobs")
-        # In even steps, so that `limit` over `spread_s` is a rate.
+        # Space the jobs evenly, so that `limit` divided by `spread_s` is their rate.
         commands = [_command(request, action, job_id, spread_ms * index // len(job_ids)) for index, job_id in enumerate(job_ids)]
         replies = await _apply(node, request, commands)
         if action is _REDRIVE:
@@ -109,7 +110,7 @@ async def _run_action(node: Node, request: Request, action: _Action, model: Bulk
 
 
 def _runs_with_its_flow(reply: Reply) -> bool:
-    """A flow and its task are both dead letters, and the redrive of one is that of the other."""
+    """Return whether a redrive found its job already running again, because redriving a flow also redrives its tasks, and vice versa."""
     state = reply.state
     if state is None or state.run is None or not (state.run.flow or state.run.flow_run):
         return False
@@ -128,7 +129,9 @@ def _command(request: Request, action: _Action, job_id: bytes, delay_ms: int) ->
 
 
 async def _apply(node: Node, request: Request, commands: list[_Command]) -> list[Reply]:
-    """Group by group, for an entry costs as much as several commands."""
+    """Propose the commands in slices and return their replies. They are sorted by group, since a log entry costs as much as several
+    commands.
+    """
     replies: list[Reply] = []
     async for some in in_slices(sorted(commands, key=lambda command: ids.partition_of(command.job_id)), _COMMANDS_AT_ONCE):
         try:
@@ -136,14 +139,14 @@ async def _apply(node: Node, request: Request, commands: list[_Command]) -> list
         except Unavailable as error:
             if not replies:
                 raise
-            slice_replies = [Reply(error.code)] * len(some)  # a 503 would say that nothing was done
+            slice_replies = [Reply(error.code)] * len(some)  # a 503 would wrongly imply that nothing was changed
         for command, reply in zip(some, slice_replies, strict=True):
             replies.append(await _apply_at_leader(request, command) if reply.refusal == OUTDATED else reply)
     return replies
 
 
 async def _apply_at_leader(request: Request, command: _Command) -> Reply:
-    """A schedule's waiting occurrence: only its leader can name the successor."""
+    """Cancel or run a schedule's pending occurrence with a single-job request, because only its leader can compute the next occurrence."""
     method, suffix = ("DELETE", "") if isinstance(command, Cancel) else ("POST", ":run")
     try:
         await request.shared.subrequest(request, method, f"/v1/jobs/{ids.format_job_id(command.job_id)}{suffix}")
@@ -153,6 +156,7 @@ async def _apply_at_leader(request: Request, command: _Command) -> Reply:
 
 
 async def _select_by_ids(node: Node, request: Request, action: _Action, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
+    """Return the jobs in the next page of `job_ids` that the action applies to, and the result so far."""
     names = list(dict.fromkeys(given(model.job_ids, ())))
     codec = cursors.CursorCodec(node.settings.cluster.name, action.name, repr((request.tenant, names)))
     start = _position(codec, model, int) or 0
@@ -167,6 +171,7 @@ async def _select_by_ids(node: Node, request: Request, action: _Action, model: B
 
 
 async def _select_by_filter(node: Node, request: Request, action: _Action, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
+    """Return the next page of jobs that match the filter, and the result so far. A dry run only counts them."""
     wanted = _filter(node, request, action, given(model.filter, BulkFilter()))
     codec = cursors.CursorCodec(node.settings.cluster.name, action.name, wanted)
     marks, after = _position(codec, model, tuple[list[Mark], bytes]) or (await node.selections.marks(), None)

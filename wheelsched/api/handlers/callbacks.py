@@ -1,4 +1,4 @@
-"""HTTP callbacks, as their senders and receivers see them: the state of each target, and what signatures are checked with."""
+"""Handlers for HTTP callbacks: the circuit breaker of each target, and the secrets that receivers use to verify signatures."""
 
 from __future__ import annotations
 

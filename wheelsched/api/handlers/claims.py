@@ -1,4 +1,4 @@
-"""Claims: what a worker calls to get work, and to say in the same call how the last ended."""
+"""Handlers for claims. A worker claims jobs to run, and may complete its previous jobs in the same request."""
 
 from __future__ import annotations
 
@@ -26,10 +26,11 @@ from wheelsched.node import Node
 
 _NO_JOBS: Final = b'{"jobs":[]}'
 _SUCCEEDED: Final = int(Outcome.SUCCEEDED)
-# The place that a claim's own end freed under a cap may have to go to the node that has the next job: a few round trips.
+# The least time that a claim with completions waits under a cluster-wide concurrency limit. The slot that it freed may first have to move
+# to the node that has the next job, which takes a few round trips.
 _SLOT_TRANSFER_MS: Final = 100
 
-Claim = Callable[..., Awaitable[list[ClaimedJob]]]  # `Attempts.claim`, with all but `wait_ms`
+Claim = Callable[..., Awaitable[list[ClaimedJob]]]  # `AttemptService.claim` with every argument bound except `wait_ms`
 
 
 async def claim_queue(node: Node, request: Request) -> Response:
@@ -43,11 +44,12 @@ async def claim_queues(node: Node, request: Request) -> Response:
     for index, queue in enumerate(model.queues):
         check_name(queue, f"/queues/{index}", "queue")
         request.check_queue(queue)
-    # Named twice is preferred where it stands first.
+    # A queue that is listed twice keeps its first position in the order of preference.
     return await _claim(node, request, tuple(dict.fromkeys(model.queues)), model, ends)
 
 
 async def _claim(node: Node, request: Request, queues: Sequence[str], model: ClaimRequest, ends: list[End]) -> Response:
+    """Apply the request's completions, then claim jobs, waiting for up to `wait_s` if none is ready."""
     if not ends and len(request.body) > REQUEST_BYTES_MAX:
         raise PayloadTooLarge(
             f"the body has {len(request.body)} bytes, but the limit is {REQUEST_BYTES_MAX} for a claim without completions"
@@ -62,33 +64,34 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: Cla
     claim = partial(node.claim, request.tenant, queues, jobs_max=jobs_max, lease_ms=ms_of(model.lease_s, None), worker=worker)
     jobs: list[ClaimedJob] = []
     results = b""
-    # It takes what is ready in its turn, and does not keep others from theirs while it waits for work.
+    # Hold a fair-queue slot while taking jobs that are ready, but not while waiting for more.
     work_queue, size = request.shared.work_queue, max(jobs_max, len(ends))
     slot = work_queue.try_take(request.tenant, size)
     if slot is None and ends:
-        # Completions never wait behind other work (turns.py).
+        # Completions must not wait behind other work, so they use their own lane (`context/fair_queue.py`).
         with await request.shared.lanes[RequestLane.COMPLETIONS].take(request.tenant, len(ends)):
             node.access.check_valid(request.caller, request.tenant)
             results, size = await _complete(node, request, ends), jobs_max
     with slot or await work_queue.take(request.tenant, size):
-        node.access.check_valid(request.caller, request.tenant)  # its turn may have been long in coming
+        node.access.check_valid(request.caller, request.tenant)  # the token may have been revoked during the wait
         if ends and not results and _are_independent(node, request.tenant, queues, jobs_max, ends):
             jobs, results = await _claim_while_completing(node, claim, _complete(node, request, ends))
         elif model.completions is not UNSET and not results:
             results = await _complete(node, request, ends)
         if not jobs and any(queue.ready_count and queue.may_take() for queue in node.queues.claimed_from(request.tenant, queues)):
-            with suppress(Unavailable):  # asked again below
+            with suppress(Unavailable):  # the claim is tried again below
                 jobs = await claim(wait_ms=0)
     if ends and not jobs and any(queue.shares_a_cap for queue in node.queues.claimed_from(request.tenant, queues)):
         wait_ms = max(wait_ms, _SLOT_TRANSFER_MS)
     try:
-        # An isolated node may be the only one left to lead some groups, so it hands out what is ready. It cannot know that nothing is.
+        # An isolated node may still lead some groups, so it hands out the jobs that are ready. If it finds none, it returns 503, because
+        # other nodes may have some.
         jobs = jobs or await (_poll(node, request, claim, wait_ms) if wait_ms and not reach.is_cut_off else claim(wait_ms=0))
         if not jobs and reach.is_cut_off:
             raise _cut_off(node)
     except Unavailable:
         if not ends:
-            raise  # with them, 503 would say that nothing was accepted
+            raise  # if there were completions, a 503 would wrongly imply that they were not accepted
     body = fast_path.claimed_json(jobs) if jobs else _NO_JOBS
     return Response(200, b",".join((memoryview(body)[:-1], memoryview(results)[1:])) if results else body, claimed_jobs=jobs or None)
 
@@ -98,7 +101,7 @@ def _cut_off(node: Node) -> Unavailable:
 
 
 async def _complete(node: Node, request: Request, ends: list[End]) -> bytes:
-    """What cannot be ended now is told item by item, and does not take the claim's jobs with it."""
+    """Apply a claim's completions. Report a failure in each item's result, so that it does not fail the claim as well."""
     try:
         return await attempts.complete_all(node, request, ends)
     except WheelschedError as error:
@@ -106,8 +109,11 @@ async def _complete(node: Node, request: Request, ends: list[End]) -> bytes:
 
 
 def _are_independent(node: Node, tenant: str, queues: Sequence[str], jobs_max: int, ends: list[End]) -> bool:
-    """Whether the claim gets the same jobs before these ends as after them: enough are ready here, no cap holds any back, and no end
-    makes one due, as that of a failure, of a schedule's run or of a flow's task may."""
+    """Return whether the claim would get the same jobs before these completions as after them.
+
+    That holds if enough jobs are ready on this node, no limit holds any back, and no completion can make a job due. A failure can, and
+    so can the end of a schedule's run or of a flow's task.
+    """
     ready = 0
     for queue in node.queues.claimed_from(tenant, queues):
         if queue.may_take() < jobs_max:
@@ -123,7 +129,7 @@ def _are_independent(node: Node, tenant: str, queues: Sequence[str], jobs_max: i
 
 
 async def _claim_while_completing(node: Node, claim: Claim, completing: Coroutine[None, None, bytes]) -> tuple[list[ClaimedJob], bytes]:
-    """Both share an fsync, so a busy worker waits for the disk once a job."""
+    """Run the claim and the completions concurrently. They share an fsync, so a busy worker waits for the disk only once per job."""
     results = asyncio.Task(completing)
     jobs: list[ClaimedJob] = []
     try:
@@ -131,22 +137,20 @@ async def _claim_while_completing(node: Node, claim: Claim, completing: Coroutin
             jobs = await claim(wait_ms=0)
         return jobs, await results
     except BaseException:
-        results.cancel()  # what it has proposed stays
+        results.cancel()  # completions that are already proposed still take effect
         node.give_back(jobs)
         raise
 
 
 async def _poll(node: Node, request: Request, claim: Claim, wait_ms: int) -> list[ClaimedJob]:
-    """Wait for work, but neither past the end of this node (`SharedState.end_polls` lets every waiting call answer
-    empty-handed at once) nor past
-    that of the caller's token."""
+    """Wait up to `wait_ms` for jobs. The wait ends early if the node shuts down or the caller's token becomes invalid."""
     polls = node.access.polls
     jobs: list[ClaimedJob] = []
     try:
         async with asyncio.timeout(None) as scope:
             polls[scope] = request.caller
             if request.shared.draining:
-                # Began after the others were ended.
+                # This poll began after `end_polls`, so nothing else would end it.
                 wait_ms = 0
             jobs = await claim(wait_ms=wait_ms)
     except TimeoutError:

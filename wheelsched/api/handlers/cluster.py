@@ -1,4 +1,4 @@
-"""The cluster over HTTP: members, groups, and their changes."""
+"""Handlers that show the cluster, change its membership and transfer leadership."""
 
 from __future__ import annotations
 

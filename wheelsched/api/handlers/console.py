@@ -1,6 +1,7 @@
-"""The web console over HTTP: its files, and who is logged in.
+"""Handlers for the web console: its static files, and logging in and out.
 
-The cookie is the token itself and no session on record: so it holds on every node, works without a quorum, and ends with the token.
+The session cookie holds the token itself, and no session is stored. So a login works on every node, needs no quorum, and ends when the
+token does.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _COOKIE_S: Final = 12 * 3_600
 async def file(node: Node, request: Request) -> Response:
     _require_console(node)
     if not request.name:
-        # Relative, so that it holds below any path of a proxy.
+        # The location is relative, so that it works under any path prefix of a proxy.
         return Response(308, b"", b"text/plain", (b"Location: ui/\r\n",))
     asset = console.files().get(request.name)
     if asset is None:

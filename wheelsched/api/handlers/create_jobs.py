@@ -1,4 +1,7 @@
-"""New jobs, one or a batch: from a body to drafts, through the log, and back as an answer."""
+"""Handlers that create jobs, singly or in batches: they check quotas, propose the commands and render the results.
+
+`codec/new_jobs.py` parses the request bodies.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +40,7 @@ _decode_members: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 async def create(node: Node, request: Request) -> Response:
+    """Create one job, or return the job that its idempotency key or job key already refers to."""
     (draft,) = drafts = [await parse_job(node, request)]
     if node.queues.settings(request.tenant, draft.command.queue).retry is not None:
         _apply_default_retries(node, request.tenant, drafts, [draft.command])
@@ -48,6 +52,7 @@ async def create(node: Node, request: Request) -> Response:
 
 
 async def create_batch(node: Node, request: Request) -> Response:
+    """Create a batch of jobs. Each item succeeds or fails on its own."""
     if "Idempotency-Key" in request.headers:
         raise InvalidRequest("the Idempotency-Key header does not apply to a batch; give each job its own idempotency_key")
     strict_json.check_utf8(request.body)
@@ -74,9 +79,9 @@ async def create_batch(node: Node, request: Request) -> Response:
 
 
 def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[PendingCreate | WheelschedError], commands: list[Create]) -> bool:
-    """Give each draft that names no retry policy the default of its queue. Return False if none of the queues has one.
+    """Give each job that has no retry policy the default of its queue. Return False if none of the queues has a default.
 
-    This comes after decoding, because decoded specs are cached and shared by all queues.
+    This is done after decoding, because decoded specs are cached and shared by all queues.
     """
     defaults = {queue: node.queues.settings(tenant, queue).retry for queue in set(map(_queue_of, commands))}
     if not any(defaults.values()):
@@ -93,6 +98,7 @@ def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[PendingCrea
 
 
 async def _propose(node: Node, request: Request, creates: list[Create], *, in_chunks: bool = False) -> list[Reply]:
+    """Check the tenant's quotas, propose the creates, and return a reply for each."""
     task_count = sum([len(task_queues(create.spec)) for create in creates]) if not _ARE_PLAIN.issuperset(map(type, creates)) else 0
     await admit(node, request, [create.job_id if create.fingerprint else None for create in creates], task_count)
     creates = node.quotas.with_minute_max(request.tenant, creates)
@@ -101,6 +107,7 @@ async def _propose(node: Node, request: Request, creates: list[Create], *, in_ch
 
 
 async def _create_in_chunks(node: Node, request: Request, drafts: list[PendingCreate | WheelschedError], creates: list[Create]) -> Response:
+    """Create a batch that contains flows or job keys, and return the response."""
     replies = iter(await _propose(node, request, creates, in_chunks=True))
     results = []
     for draft in drafts:
@@ -110,8 +117,12 @@ async def _create_in_chunks(node: Node, request: Request, drafts: list[PendingCr
 
 
 async def admit(node: Node, request: Request, keyed_ids: list[bytes | None], task_count: int = 0) -> None:
-    """Let new jobs in, or raise `QuotaExceeded`. What their keys made before is answered whatever the limits say. `keyed_ids`: of each
-    job, None without a key; `task_count`: of the flows among them, each of which will be a job."""
+    """Raise `QuotaExceeded` if the tenant may not create these jobs. A request that only repeats earlier creates is always admitted.
+
+    Args:
+        keyed_ids: For each job, the id derived from its idempotency key, or None if it has no key.
+        task_count: The number of tasks in the request's flows. Each counts as a job.
+    """
     try:
         await node.quotas.admit(request.tenant, len(keyed_ids) + task_count)
     except QuotaExceeded:
@@ -129,7 +140,7 @@ async def admit(node: Node, request: Request, keyed_ids: list[bytes | None], tas
 
 
 async def _result(node: Node, request: Request, draft: PendingCreate | WheelschedError, reply: Reply | None) -> JobResult:
-    """What became of an item: an error, or the job that was made, perhaps by its key before."""
+    """Return the result of one batch item: its error, the new job, or the job that its key already refers to."""
     if isinstance(draft, WheelschedError):
         return error_result(JobResult, draft, request.request_id)
     assert reply is not None
@@ -145,7 +156,7 @@ async def _result(node: Node, request: Request, draft: PendingCreate | Wheelsche
 
 
 async def _created(node: Node, request: Request, draft: PendingCreate, reply: Reply) -> Response:
-    """The job: 201, or 200 where its key made it before. Raises what refused it."""
+    """Return the response to a create: 201 for a new job, or 200 for an existing one. Raise the error if the create was rejected."""
     if reply.refusal == QuotaExceeded.code:
         raise node.quotas.minute_is_full(request.tenant, reply.detail)
     if reply.refusal:
@@ -155,7 +166,7 @@ async def _created(node: Node, request: Request, draft: PendingCreate, reply: Re
         return await _existing_job(request, reply)
     if reply.replayed:
         return await replayed_job(request, state.job_id)
-    # Due at its acceptance: the Fire that follows in the same entry makes it QUEUED before this answer leaves.
+    # A job that is due on creation is reported as QUEUED, because a `Fire` in the same log entry queues it before this response is sent.
     now_ms, spec = state.created_at_ms, draft.spec.spec
     job = responses.job_of(state, responses.STATUS_NAMES[status_of(state, now_ms)], spec, draft.command.payload)
     if spec.graph:
@@ -168,7 +179,7 @@ async def _created(node: Node, request: Request, draft: PendingCreate, reply: Re
 
 
 async def _existing_job(request: Request, reply: Reply) -> Response:
-    """Return the job that already had the key, as it is now."""
+    """Return the current state of the job that already has the request's job key."""
     (job_id,) = reply.others
     if reply.replayed:
         response = await replayed_job(request, job_id)
@@ -184,13 +195,13 @@ async def _existing_job(request: Request, reply: Reply) -> Response:
 
 
 async def replayed_job(request: Request, job_id: bytes) -> Response:
-    """The job that an Idempotency-Key made, as it is now."""
+    """Return the current state of the job that an idempotency key created, with the `Idempotent-Replayed` header last."""
     name = ids.format_job_id(job_id)
     try:
         with after_change(f"{name} was created"):
             response: Response = await request.shared.subrequest(request, "GET", f"/v1/jobs/{name}")
     except NotFound:
-        # It was purged or discarded between the reply and the read; its key is free or refused from now on.
+        # The job was purged or discarded between the reply and this read. From now on its key is either free or rejected.
         raise IdempotencyKeyReused(f"{name} was created with this Idempotency-Key and has since been deleted; use a new key") from None
     response.headers = (_location(name), *response.headers, b"Idempotent-Replayed: true\r\n")
     return response
@@ -201,7 +212,9 @@ def _location(name: str) -> bytes:
 
 
 async def _propose_in_chunks(node: Node, commands: Sequence[Create]) -> list[Reply]:
-    """A batch with flows or job keys in it. Proposed at once, 100 wide flows would keep all other jobs waiting for half a second."""
+    """Propose a batch with flows or job keys one chunk at a time. As one proposal, 100 wide flows would block other jobs for half a
+    second.
+    """
     node.queues.note_all(commands)
     replies: list[Reply] = []
     for chunk in _chunks(commands):
@@ -216,7 +229,9 @@ async def _propose_in_chunks(node: Node, commands: Sequence[Create]) -> list[Rep
 
 
 def _chunks(commands: Sequence[Create]) -> Iterator[Sequence[Create]]:
-    """A turn fits into one message to a leader, so that jobs with the same key are applied in the order given."""
+    """Split a batch into chunks that each fit into one message to a leader, so that jobs with the same key are applied in the given
+    order.
+    """
     start = width = size = 0
     for end, command in enumerate(commands, 1):
         width += command.width if isinstance(command, CreateFlow) else 0

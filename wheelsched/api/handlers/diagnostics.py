@@ -1,4 +1,6 @@
-"""A closer look: what a job holds, byte for byte; why it waits; what jobs died of."""
+"""Handlers that help an operator investigate: raw payloads and results, wait reasons, dead-letter groups, overview, forecast and
+workers.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ from wheelsched.services.views import JobRecord, MinuteForecast
 
 _DEAD_LETTERS_TTL_S: Final = 10.0
 _TTL_S_MIN, _TTL_S_MAX = 2.0, 10.0
-# A look at a queue takes some 30 us: so what looks at all of them again and again costs under half a per cent of a core.
+# Inspecting a queue takes about 30 us, so with this TTL per queue, polling all queues uses under 0.5 % of a core.
 _TTL_S_PER_QUEUE: Final = 0.008
 FORECAST_TOP_MAX: Final = 10_000
 _FORECAST_TTL_S: Final = 60
@@ -50,6 +52,7 @@ async def result(node: Node, request: Request) -> Response:
 
 
 async def _readable_record(node: Node, request: Request) -> JobRecord:
+    """Return the job named in the path. Raise `Forbidden` if its queue is private and the caller may not see its content."""
     record = await jobs.record_of(node, request, jobs.job_id_of(request))
     if redaction.hides(node, request, record.state.queue, record.spec):
         raise Forbidden(f"{request.name} is in a private queue; use a token with the operate scope to read its payload or result")
@@ -102,7 +105,7 @@ def _group(group: ErrorGroup, sees_all: bool) -> diagnostics.DeadLetterGroup:
 
 
 def summary_ttl_s(node: Node, tenant: str) -> float:
-    """How long an answer is kept that is made of all of a tenant's queues."""
+    """Return how long to cache a response that is computed from all of a tenant's queues."""
     return min(max(len(node.dispatcher.queues.of_tenant(tenant)) * _TTL_S_PER_QUEUE, _TTL_S_MIN), _TTL_S_MAX)
 
 
@@ -138,7 +141,7 @@ def _trouble(found: Trouble) -> diagnostics.TroubleInfo:
 
 
 async def forecast(node: Node, request: Request) -> Response:
-    """Whole minutes of [from, to): from now on for a day, unless asked for otherwise."""
+    """Return the number of jobs due in each whole minute of [from, to). The default range is the next 24 hours."""
     now_ms = node.clock.wall_ms()
     from_ms = bound_of(request.query, "from", now_ms)
     to_ms = bound_of(request.query, "to", from_ms + _HOURS_DEFAULT * 3_600_000)
@@ -149,7 +152,7 @@ async def forecast(node: Node, request: Request) -> Response:
     if to_ms - from_ms > limits.FORECAST_S_MAX * 1000:
         raise invalid("?to", f"to is more than {limits.FORECAST_S_MAX // 86400} days after from; request a shorter time range")
     top = cursors.count_of(request.query, "top", FORECAST_TOP_MAX, advice="omit it to get all queues")
-    # A virtual clock may be a year further within that minute.
+    # A virtual clock can jump far ahead while an entry is cached, so its time is part of the key.
     key = ("forecast", repr(sorted(request.query.items())), now_ms if node.clock_is_virtual else 0)
     return await redaction.cached(node, request, key, _FORECAST_TTL_S, lambda: _render_forecast(node, request.tenant, from_ms, to_ms, top))
 

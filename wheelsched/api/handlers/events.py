@@ -1,4 +1,7 @@
-"""The event feed over HTTP."""
+"""Handlers for the event feed and for sinks, the webhooks that receive it.
+
+Sink requests run on the leader of the meta group, so they never see a stale sink.
+"""
 
 from __future__ import annotations
 
@@ -27,24 +30,25 @@ from wheelsched.node import Node
 from wheelsched.services.events.cloudevents import render
 from wheelsched.services.events.reader import BEGIN_AGAIN, SLICE_EVENTS, UNBEGUN
 
-# A reader that waits looks again, less and less often. Nothing has to tell it, so writers pay nothing for it.
+# A waiting reader polls with exponential backoff. It needs no notification, so it adds no cost to writes.
 _POLL_S_FIRST, _POLL_S_MAX = 0.05, 0.4
-# A page ends after so many slices, full or not: some 100,000 events that its filter passed over.
+# A page ends after this many slices even if it is not full. That bounds a request to scanning about 100,000 events.
 _SLICES_MAX: Final = 100
 _Position = tuple[Annotated[int, msgspec.Meta(ge=0)], Annotated[int, msgspec.Meta(ge=UNBEGUN)]]
 _decode_cursor: Final = msgspec.msgpack.Decoder(tuple[bytes, list[_Position]]).decode
 
 
 async def read(node: Node, request: Request) -> Response:
+    """Return the next page of events, waiting for up to `wait_s` if there are none yet."""
     query, loop = request.query, asyncio.get_running_loop()
     wanted, limit, until_s = _filter(query), cursors.limit_of(query), loop.time() + cursors.wait_s_of(query)
-    # Not by the cluster's name: another one's cursor is expired, and no mistake.
+    # The checksum leaves out the cluster name, so that another cluster's cursor is reported as expired rather than invalid.
     codec = cursors.CursorCodec("", "events", request.tenant)
     positions = dict(enumerate(await _start(node, query, codec)))
     pause_s = _POLL_S_FIRST
     while True:
         events, is_cut = await _page(node, request, positions, wanted, limit)
-        left_s = round(until_s - loop.time(), 3)  # a sleep for less than the loop can tell takes no time, and this would spin
+        left_s = round(until_s - loop.time(), 3)  # rounded, because a sleep below the loop's resolution returns at once and this would spin
         if events or is_cut or left_s <= 0 or request.shared.draining:
             break
         await asyncio.sleep(min(pause_s, left_s))
@@ -55,10 +59,10 @@ async def read(node: Node, request: Request) -> Response:
 
 
 async def _page(node: Node, request: Request, positions: dict[int, Position], wanted: EventFilter, limit: int) -> tuple[list[bytes], bool]:
-    """The events there are now, and whether the search was broken off; `positions` are moved behind them."""
+    """Return the events available now, and whether the scan stopped early. Advance `positions` past everything that was scanned."""
     events: list[bytes] = []
     for _ in range(_SLICES_MAX):
-        # In its tenant's turn, which it does not hold while leaders are waited for.
+        # Wait in the fair queue, but hold no slot while waiting for the group leaders.
         await request.shared.work_queue.pass_through(request.tenant, min(limit, SLICE_EVENTS))
         found = await node.feed.read(request.tenant, positions, wanted, limit - len(events))
         node.access.check_valid(request.caller, request.tenant)
@@ -71,6 +75,7 @@ async def _page(node: Node, request: Request, positions: dict[int, Position], wa
 
 
 async def _start(node: Node, query: cursors.Query, codec: cursors.CursorCodec) -> list[Position]:
+    """Return the position in each group's feed at which to start reading, from `cursor` or `from`."""
     group_count = node.settings.cluster.group_count
     if "cursor" not in query:
         if query.get("from") == ["now"]:

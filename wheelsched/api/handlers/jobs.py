@@ -1,4 +1,4 @@
-"""Jobs that are there: read, change, cancel, list, run, redrive, discard."""
+"""Handlers for existing jobs: get, wait for, list, update, cancel, run, redrive, clear and discard."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ from wheelsched.model.states import Status
 from wheelsched.node import Node
 from wheelsched.services.views import JobFilter, JobPage, JobRecord
 
-# So many jobs of a page are written before other connections get their turn.
+# The number of jobs to render before yielding to the event loop.
 _RENDERED_AT_ONCE: Final = 100
-# The pause before the job is read again if its leader could not wait: it was lost, or runs a release that has no such call.
+# The pause before reading the job again if its leader could not wait for it, because the leader was lost or runs an older release.
 _WAIT_RETRY_S: Final = 0.25
 # The event loop may wake a timer this much too early.
 _TIMER_SLACK_S: Final = 0.002
@@ -49,6 +49,7 @@ _TIMER_SLACK_S: Final = 0.002
 
 
 def job_id_of(request: Request) -> bytes:
+    """Return the job id in the request's path. Raise `NotFound` if it is malformed."""
     job_id = ids.parse_job_id(request.name)
     if job_id is None:
         raise NotFound(f"job {strict_json.shown(request.name)[1:-1]} not found")
@@ -56,6 +57,7 @@ def job_id_of(request: Request) -> bytes:
 
 
 async def record_of(node: Node, request: Request, job_id: bytes) -> JobRecord:
+    """Read one of the tenant's jobs. Raise `NotFound` if it does not exist."""
     record = await node.jobs.read(request.tenant, job_id)
     if record is None:
         raise NotFound(f"job {ids.format_job_id(job_id)} not found")
@@ -63,7 +65,7 @@ async def record_of(node: Node, request: Request, job_id: bytes) -> JobRecord:
 
 
 async def _record_after(node: Node, request: Request, job_id: bytes) -> JobRecord:
-    """The same of a job that was just changed: whoever does not hear of that is not to take it for refused."""
+    """Read a job that this request has just changed. Report a failure as 504, because 503 would imply that nothing was changed."""
     try:
         return await record_of(node, request, job_id)
     except Unavailable as error:
@@ -110,6 +112,7 @@ async def list_jobs(node: Node, request: Request) -> Response:
 
 
 async def page_of(node: Node, request: Request, page: JobPage, codec: cursors.CursorCodec, *, is_basic: bool = False) -> Response:
+    """Return the response for one page of a job listing."""
     shown = [redaction.job(node, request, job, is_basic=is_basic) async for some in in_slices(page.jobs, _RENDERED_AT_ONCE) for job in some]
     return ok(job_schemas.JobPage(jobs=shown, next_cursor=codec.cursor(page.cursor)))
 
@@ -169,7 +172,7 @@ async def patch(node: Node, request: Request) -> Response:
 
 
 async def _check_storage_quota(node: Node, request: Request, job_id: bytes, payload: bytes) -> None:
-    """A tenant that stores all it may can still make a payload smaller."""
+    """Raise `QuotaExceeded` if the tenant is at its storage limit and the new payload is larger than the old one."""
     try:
         await node.quotas.check_stored(request.tenant)
     except QuotaExceeded:
@@ -204,7 +207,11 @@ def _update(node: Node, request: Request, job_id: bytes, model: job_schemas.JobP
 
 
 async def _required_version(node: Node, request: Request, job_id: bytes) -> int:
-    """The version that `If-Match` demands of the job, 0: any. One alone is left to the log to compare; of several, the one it has now."""
+    """Return the version that `If-Match` requires of the job, or 0 for any version.
+
+    A single version is left for the state machine to compare. If the header lists several, check the job's current version against them
+    and require that one.
+    """
     versions = preconditions.versions_in(request, preconditions.IF_MATCH)
     if versions is None:
         return 0
@@ -276,7 +283,11 @@ _decode_status: Final = msgspec.json.Decoder(_Status).decode
 
 
 async def wait_for_result(node: Node, request: Request, read: Callable[[Request], Awaitable[Response]]) -> Response:
-    """Return the response of `read` once the job is final, the time is up or this node shuts down."""
+    """Handle `GET /v1/jobs/{id}?wait_s=N`: respond once the job has finished, the time is up or this node shuts down.
+
+    `read` performs a plain GET before and after each wait, so permissions, redaction and forwarding work as usual. Each read takes a
+    fair-queue slot, but the wait holds none.
+    """
     loop, job_id = asyncio.get_running_loop(), job_id_of(request)
     until_s = loop.time() + cursors.wait_s_of(request.query)
     while True:
@@ -290,7 +301,9 @@ async def wait_for_result(node: Node, request: Request, read: Callable[[Request]
 
 
 async def _wait_once(node: Node, request: Request, job_id: bytes, wait_s: float) -> None:
-    """Wait at the leader. `Access.end_polls` ends the wait if the token is revoked, or if this node shuts down or is cut off."""
+    """Wait at the leader for the job to finish. `AccessControl.end_polls` ends the wait if the token is revoked, or this node stops or
+    is cut off.
+    """
     polls = node.access.polls
     with suppress(TimeoutError):
         async with asyncio.timeout(None) as scope:
@@ -307,7 +320,7 @@ async def _wait_once(node: Node, request: Request, job_id: bytes, wait_s: float)
 
 @contextmanager
 def _count_wait(shared: SharedState, tenant: str) -> Iterator[None]:
-    """Count a waiting request, or raise `Unavailable`. A tenant leaves as many places free as it holds, so it cannot lock others out."""
+    """Count a waiting request, or raise `Unavailable`. A tenant must leave as many slots free as it holds, so it cannot lock others out."""
     counts = shared.result_waits
     if counts[tenant] >= limits.RESULT_WAITS_MAX - counts.total():
         raise Unavailable(

@@ -1,4 +1,4 @@
-"""Queues: views, settings, pause and resume, dead letters."""
+"""Handlers for queues: listing, settings, pausing and resuming, and dead letters."""
 
 from __future__ import annotations
 
@@ -44,9 +44,10 @@ from wheelsched.node import Node
 from wheelsched.services.views import JobFilter, JobRecord, QueueView
 
 _DEAD: Final = frozenset({Status.DEAD})
-# Dead letters are read and proposed in slices: one is one wait for the disk, and a client that hangs up stops after it.
+# Dead letters are read and proposed in slices of this size. Each slice costs one wait for the disk, and the work can be cancelled between
+# slices.
 _SLICE: Final = 500
-# Written before others get their turn: about a millisecond.
+# The number of queues to render before yielding to the event loop. They take about a millisecond.
 _VIEWS_AT_ONCE: Final = 25
 _FORMAT_1_RATE_MIN: Final = 0.001
 
@@ -57,7 +58,9 @@ def _queue(request: Request) -> str:
 
 
 def _render(node: Node, view: QueueView) -> Queue:
-    """Leave out the settings of format 2 until the switch, because clients send settings back, possibly to an older node."""
+    """Render a queue. Omit unused format 2 settings until the cluster has upgraded, because a client may send them back to an older
+    node.
+    """
     queue = responses.queue(view)
     if node.upgrade.format < 2 and view.settings.max_concurrency_per_key < 0 and view.settings.rate_burst <= 0:
         queue.settings.max_concurrency_per_key = queue.settings.rate_burst = UNSET
@@ -85,7 +88,10 @@ async def list_queues(node: Node, request: Request) -> Response:
 
 
 async def _sort_keys(node: Node, request: Request, prefix: str, order: str) -> list[str]:
-    """Texts that sort in this order and end in the queues' names. Of the caller's alone, for a cursor can be read."""
+    """Return sorted keys for the queues in the requested order. Each key ends with its queue's name.
+
+    Only queues that the caller may access are included, because a key becomes part of the cursor, which the caller can decode.
+    """
     names = list(filter(request.may_name, await node.queues.names(request.tenant, prefix=prefix)))
     if order == "name":
         return names
@@ -129,7 +135,7 @@ def _with_burst(node: Node, settings: QueueSettings, burst: int) -> QueueSetting
 
 
 def _settings(model: QueuePut) -> QueueSettings:
-    """What is left out has its default."""
+    """Convert a request body to queue settings, using the default for each omitted field."""
     usual = QueueSettings()
     weights = given(model.weights, Weights())
     critical, default, bulk = usual.weights
@@ -210,14 +216,17 @@ async def _change_selected(
     command: Callable[[bytes, int], Redrive | Discard],
     make_result: Callable[[int], msgspec.Struct],
 ) -> Response:
-    """Propose `command(job id, number of the call)` for each job that a selection names, once for one Idempotency-Key: the same call gets
-    the same answer. One that was cut short goes on with what was dead when it began."""
+    """Propose `command(job_id, dedup_id)` for each selected dead letter, and respond with `make_result(count)`.
+
+    With an `Idempotency-Key`, a repeated request gets the original response. If the original was interrupted, the repeat continues with
+    the jobs that were dead when the original began.
+    """
     _check_selection(model)
     key = header_key(request)
     dedup_id, until_ms = 0, 2**62
     call = KeepAnswer(ids.keyed_call_id(request.tenant, request.path, key), request.tenant, queue, b"")
     if key and await node.queues.view(request.tenant, queue) is None:
-        key = ""  # nothing will be done, and what is kept for a queue that nobody knows would never be purged
+        key = ""  # there is nothing to do, and a response stored for an unknown queue would never be purged
     if key:
         call = replace(call, fingerprint=fingerprint(request.body))
         reply = await node.propose(call)
@@ -226,7 +235,7 @@ async def _change_selected(
         if reply.detail:
             return Response(200, reply.detail.encode(), headers=(b"Idempotent-Replayed: true\r\n",))
         assert reply.state is not None
-        # A key can be used again after it has expired, so the call's number also depends on when the call began.
+        # A key can be reused after it expires, so the deduplication id also depends on when the request began.
         dedup_id = (int.from_bytes(call.job_id[:7], "big") ^ reply.state.created_at_ms) + 1
         if reply.replayed:
             until_ms = reply.state.created_at_ms
@@ -258,14 +267,14 @@ def _check_selection(model: DeadSelection) -> None:
 
 
 async def _selected_ids(node: Node, request: Request, queue: str, model: DeadSelection, until_ms: int) -> AsyncIterator[list[bytes]]:
-    """Ids of the dead letters that a selection names, in slices; of all, those that ended by `until_ms`."""
+    """Yield the ids of the selected dead letters in slices. With `all`, include only jobs that died by `until_ms`."""
     if not isinstance(model.job_ids, UnsetType):
-        # Whether they are dead letters, and of this queue, the log decides.
+        # The state machine checks that each job is dead and belongs to this queue.
         yield list(dict.fromkeys(job_id for name in model.job_ids if (job_id := ids.parse_job_id(name)) is not None))
         return
     left = given(model.limit, 2**62)
     text = given(model.error_contains, "")
-    # Those that die while this goes on are not taken, or a job that dies at once would be redriven for ever.
+    # Exclude jobs that fire after this point. Otherwise a job that fails at once would be redriven for ever.
     wanted = JobFilter(request.tenant, queue, _DEAD, to_ms=node.clock.wall_ms() + 1)
     position: bytes | None = None
     while left > 0:
@@ -281,12 +290,12 @@ async def _selected_ids(node: Node, request: Request, queue: str, model: DeadSel
 
 
 def _error_text(record: JobRecord) -> str:
-    """What `error_contains` looks into: text itself, an object as its JSON."""
+    """Return the string that `error_contains` searches: the error itself if it is a string, or else its JSON."""
     if not record.error:
         return ""
     try:
         value = msgspec.json.decode(record.error)
     except msgspec.DecodeError:
         value = None
-    # An object's JSON may hide letters behind escapes: look at it plainly written.
+    # Encode an object again, so that escapes in the stored JSON cannot hide a match.
     return value if isinstance(value, str) else record.error.decode() if value is None else encode(value).decode()

@@ -1,4 +1,4 @@
-"""New."""
+"""Handlers for the runs of a schedule: starting one manually, backfilling a time range, and listing them."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ from wheelsched.services.views import ScheduleRecord
 
 
 async def start_run(node: Node, request: Request) -> Response:
+    """Start a manual run of a schedule, or return the run that its idempotency key already started."""
     name = name_of(request)
     model = strict_json.decode(RunCreate, request.body)
     key = await unquoted_key(node, header_key(request), lambda quoted: job_exists(request, keyed_run_id(request.tenant, name, quoted)))
@@ -80,6 +81,7 @@ def _task_count(found: ScheduleRecord | None) -> int:
 
 
 async def backfill(node: Node, request: Request) -> Response:
+    """Create the missing runs in a time range. A dry run comes first, to count them against the tenant's quota."""
     name = name_of(request)
     model = strict_json.decode(BackfillRequest, request.body)
     from_ms, to_ms = parse_interval(model)

@@ -1,4 +1,7 @@
-"""Schedules: create, replace, change, preview, pause, run by hand, backfill; their runs; and the time-zone data they run by."""
+"""Handlers that create, read, update, delete, pause and preview schedules, and that reload the time zone data.
+
+`codec/schedule_spec.py` parses the request bodies, and `schedule_runs.py` handles a schedule's runs.
+"""
 
 from __future__ import annotations
 
@@ -60,13 +63,13 @@ from wheelsched.services.views import ScheduleRecord
 
 _BATCH_OPAQUE: Final = frozenset({"schedules"})
 
-# A schedule that somebody else changes as often between our read and our write is not for this call to win.
+# How many times to try a read-modify-write that conflicts with concurrent changes, before returning 503.
 _TRIES: Final = 5
-# So many items of a batch are decoded, or checked for their next runs, before other connections get their turn: a millisecond or two.
+# The numbers of batch items to decode, or to check for their next runs, before yielding to the event loop. Each takes 1 to 2 ms.
 _DECODED_AT_ONCE, _CHECKED_AT_ONCE = 100, 10
 _RENDERED_AT_ONCE: Final = 25
 
-Item = tuple[str, bytes]  # name and body of one schedule among many
+Item = tuple[str, bytes]  # the name and JSON of one schedule in a batch
 
 
 # --- create, replace, change ----------------------------------------------------------------------------------------------------
@@ -111,11 +114,11 @@ async def put(node: Node, request: Request) -> Response:
 
 
 async def _put(node: Node, request: Request, name: str, model: SchedulePut | ScheduleCreate) -> tuple[ScheduleRecord, bool]:
-    """Create or replace; True where it was created."""
+    """Create or replace a schedule. Return it, and whether it was created."""
     wanted = parse_definition(node, request, model, empty_definition(request.tenant, name))
     is_conditional = preconditions.IF_MATCH in request.headers or preconditions.IF_NONE_MATCH in request.headers
     if not is_conditional and not lacks_anchor(wanted):
-        # Whatever there is, this takes its place: nothing to read first.
+        # The result does not depend on the existing schedule, so there is no need to read it first.
         await _check(node, wanted)
         return await node.schedules.put(wanted, paused=paused_of(model), author=request.author)
 
@@ -142,7 +145,7 @@ async def patch(node: Node, request: Request) -> Response:
 async def _change(
     node: Node, request: Request, name: str, change: Callable[[Definition | None], Definition], *, paused: bool | None
 ) -> tuple[ScheduleRecord, bool]:
-    """Read, change, write what was read; again where another write came between."""
+    """Read a schedule, apply `change` and write it back, retrying after a concurrent write. Return it, and whether it was created."""
     for _ in range(_TRIES):
         found = await node.schedules.read(request.tenant, name)
         existing = None if found is None else found.definition
@@ -180,7 +183,7 @@ async def put_batch(node: Node, request: Request) -> Response:
 
 
 def _item(body: bytes) -> Item | WheelschedError:
-    # Too deep is a fault of the request, as it is with a body that the parser gave up on; all else is the item's own.
+    # Excessive nesting fails the whole request, as it does when the parser gives up. Any other error fails only this item.
     strict_json.check_depth(body, around=2)
     try:
         model = strict_json.decode_part(ScheduleCreate, body)
@@ -191,7 +194,7 @@ def _item(body: bytes) -> Item | WheelschedError:
 
 
 async def _put_all(request: Request, items: Sequence[Item | WheelschedError]) -> list[ScheduleResult]:
-    """All at once, so that they share the waits for the disk; the items of one name one after the other."""
+    """Put a batch of schedules concurrently, so that they share fsyncs. Items with the same name are applied in order."""
     tasks: list[asyncio.Task[ScheduleResult]] = []
     last: dict[str, asyncio.Task[ScheduleResult]] = {}
     async with asyncio.TaskGroup() as group:
@@ -217,7 +220,7 @@ async def _put_item(request: Request, item: Item | WheelschedError, before: asyn
 
 
 async def _check(node: Node, definition: Definition, existing: Definition | None = None) -> None:
-    """Raise what is wrong with its times or its blobs, or that its tenant has no room for another schedule."""
+    """Raise if the schedule's timing is invalid, if it refers to a missing blob, or if it would exceed the tenant's quota."""
     node.schedules.preview(definition, after_ms=node.clock.wall_ms(), count=1)
     if definition.skip_days:
         node.upgrade.require(2, "skip_dates")
@@ -235,7 +238,7 @@ async def _check(node: Node, definition: Definition, existing: Definition | None
 
 
 def name_of(request: Request) -> str:
-    """Of the schedule that a path names, or the body of one that is to be made."""
+    """Return the validated schedule name from the path or, for a create request, from the body."""
     if request.name or request.path != "/v1/schedules":
         check_name(request.name, "", "schedule")
         return request.name
@@ -252,6 +255,7 @@ def _check_same_name(given: str | UnsetType, name: str) -> None:
 
 
 def missing(name: str) -> NotFound:
+    """Return the error for a schedule that does not exist."""
     return NotFound(f"schedule {name} not found")
 
 
@@ -273,7 +277,7 @@ async def list_schedules(node: Node, request: Request) -> Response:
     queue, prefix = name_in(request, "queue"), name_in(request, "prefix")
     limit = cursors.limit_of(request.query)
     recent = _recent_of(request)
-    # No name holds a blank.
+    # Names cannot contain spaces, so a space is a safe separator.
     codec = cursors.CursorCodec(node.settings.cluster.name, "schedules", f"{request.tenant} {queue} {prefix}")
     position = cursors.position_of(request.query, codec)
     records, after = await node.schedules.page(
@@ -334,7 +338,7 @@ async def preview(node: Node, request: Request) -> Response:
         raise refuse(faults)
     definition = with_anchor(parse_definition(node, request, model, empty_definition(request.tenant, name)), now_ms)
     if not name and definition.cron:
-        # What is hashed from a name is not to be shown as hashed from none.
+        # Parsing without a name rejects hashed fields, whose values depend on the schedule's name.
         parse(definition.cron)
     count = given(model.count, limits.NEXT_RUNS)
     return ok(responses.preview(node.schedules.preview(definition, after_ms=after_ms, count=count)))

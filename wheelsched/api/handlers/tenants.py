@@ -1,4 +1,4 @@
-"""Tenants over HTTP."""
+"""Handlers that create, read, list and delete tenants."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def list_tenants(node: Node, request: Request) -> Response:
 
 
 async def delete(node: Node, request: Request) -> Response:
-    """From now on nobody knows it; what it has goes in the background."""
+    """Delete a tenant. It becomes unusable at once, and its data is removed in the background."""
     name = _name(request)
     if name in (SYSTEM, DEFAULT):
         raise InvalidRequest(f"tenant {name} is built in and cannot be deleted")
@@ -90,7 +90,7 @@ async def _add_usage(node: Node, tenants: list[TenantInfo]) -> None:
 
 
 async def _add_usage_if_known(node: Node, tenants: list[TenantInfo]) -> None:
-    """Tenants are made and listed also while a group of jobs has no leader."""
+    """Add usage figures if they arrive in time, so that tenants can still be managed while a job group has no leader."""
     with suppress(WheelschedError, TimeoutError):
         async with asyncio.timeout(_USAGE_S):
             await _add_usage(node, tenants)

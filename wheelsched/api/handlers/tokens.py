@@ -1,4 +1,4 @@
-"""Tokens over HTTP."""
+"""Handlers that create, list, rotate and revoke API tokens."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def create(node: Node, request: Request) -> Response:
 
 
 def _tenant_of(request: Request, wanted: str | UnsetType | None) -> str:
-    """Empty: a cluster token."""
+    """Return the tenant that a new token will belong to, or an empty string for a cluster token."""
     if isinstance(wanted, UnsetType):
         return request.tenant or DEFAULT
     if wanted is not None:
@@ -70,7 +70,7 @@ def _queues(model: TokenCreate) -> tuple[str, ...] | None:
 
 
 def _expiry(node: Node, text: str | UnsetType | None) -> int | None:
-    """0: never; None: not said."""
+    """Parse `expires_at` into Unix milliseconds. Return 0 for no expiry, or None if the field is absent."""
     if isinstance(text, UnsetType):
         return None
     if text is None:
