@@ -1,8 +1,12 @@
-"""The commands. Each is a thin layer: options in, one call over HTTP or one object from `node/`, a table or JSON out.
+"""The `wheelsched` command line. Each command is a thin layer that parses options, calls the HTTP API or `node/`, and prints the result.
 
-Promises: `--json` gives one JSON document on stdout and nothing else there; exit codes are those of `errors.py`; what goes
-wrong is told in one sentence with the way out. Read `main.py` first (the tree of commands), then `serve.py` (how a node starts
-and stops).
+Guarantees:
+- With `--json`, stdout has exactly one JSON document.
+- Exit codes are those listed in `errors.py`.
+- A failure is reported in one sentence that includes a remedy.
+
+Read `main.py` first (the command tree), then `serve.py` (how a node starts and stops). There is one module per noun, such as `jobs.py`.
+They share `options.py`, `remote.py` (requests), `output.py` (printing) and `many.py` (batches).
 """
 
 from wheelsched.cli.main import main

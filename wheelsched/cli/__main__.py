@@ -1,4 +1,4 @@
-"""`python -m wheelsched.cli`."""
+"""The entry point for `python -m wheelsched.cli`."""
 
 from wheelsched.cli.main import main
 

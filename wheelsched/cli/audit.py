@@ -1,4 +1,4 @@
-"""`wheelsched audit`."""
+"""`wheelsched audit`: list the audit log."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from wheelsched.services.backup import Manifest
 
 _LOOK_S: Final = 0.2
-# The call is answered when the backup is done, and one of terabytes takes as long as it takes.
+# The response comes only when the backup has finished, which can take days for terabytes of data.
 _TAKE_S: Final = 7 * 86_400.0
 
 
@@ -45,7 +45,7 @@ def backup(session: Session, path: str) -> int:
       wheelsched backup /mnt/nfs/nightly --url http://10.0.0.1:8080 --json
       wheelsched backup s3://my-bucket/backups/2026-11-05
     """
-    # As the node's own directory may be another one, a relative path is that of whoever types it.
+    # Resolve a relative path against the user's working directory, because the node's may differ.
     path = path if "://" in path else str(Path(path).absolute())
     taking = _Taking(session.remote.again(timeout_s=_TAKE_S), path)
     taking.start()
@@ -64,7 +64,7 @@ def backup(session: Session, path: str) -> int:
 
 
 class _Taking(threading.Thread):
-    """The call that takes a backup, on a connection of its own."""
+    """A thread that sends the backup request on its own connection, so that the command can poll for progress."""
 
     def __init__(self, remote: Remote, path: str) -> None:
         super().__init__(daemon=True, name="backup")
@@ -76,7 +76,7 @@ class _Taking(threading.Thread):
     def run(self) -> None:
         try:
             self._done = self._remote.post("/v1/backups", {"path": self._path})
-        except Exception as error:  # raised where it is waited for
+        except Exception as error:  # re-raised in the waiting thread
             self._error = error
 
     def wait(self, timeout_s: float) -> bool:
@@ -90,7 +90,7 @@ class _Taking(threading.Thread):
 
 
 def _running(remote: Remote, path: str) -> dict[str, Any] | None:
-    """What the node says of the backup to this path; None where it cannot be told, which is no reason to give up."""
+    """Return the node's status of the backup to `path`, or None if it is unavailable. A failed poll does not end the command."""
     try:
         found: list[dict[str, Any]] = remote.get("/v1/backups")["backups"]
     except (CommandFailed, WheelschedError):
@@ -99,7 +99,7 @@ def _running(remote: Remote, path: str) -> dict[str, Any] | None:
 
 
 def _folder_of(ctx: click.Context, _param: click.Parameter, path: str | None) -> Path | None:
-    """A backup in a bucket is copied to a temporary folder, for as long as the command runs."""
+    """Resolve PATH to a local directory. A backup in a bucket is downloaded to a temporary one, which lasts until the command ends."""
     from wheelsched.runtime.logs import setup_logs
     from wheelsched.services.backup.object_store import fetch, is_url
     from wheelsched.store.objects import ObjectStore
@@ -209,7 +209,7 @@ def _restore(output: Output, path: Path, settings: Settings, nodes: Sequence[str
         with output.progress() as bar:
             advance = _advancer(bar, "groups checked", settings.cluster.group_count + 1)
             manifest = check_backup(path, settings, on_group=lambda _: advance(1))
-            # A node that does not hold all groups ends before the bar does.
+            # The total is an upper bound, because a node may not hold all groups.
             on_rows = _advancer(bar, "rows written", manifest.row_count * len(nodes))
             made = restore_backup(path, manifest, settings, nodes, hold=hold, on_rows=on_rows)
     except (BackupUnusable, StoreError) as error:

@@ -1,4 +1,4 @@
-"""`wheelsched blobs …`."""
+"""`wheelsched blobs …`: upload and download large payloads."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Jobs by a filter: its options, and a change of all that match, counted first."""
+"""The options that select jobs by a filter, and bulk changes, which count the matching jobs before changing them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from wheelsched.core.schemas.enums import BulkVerb, StatusName
 
 
 def filter_options(command: Any) -> Any:
-    """Named as the SDK takes them."""
+    """Add the job filter options. Their names match the SDK's parameters."""
     statuses = click.Choice(get_args(StatusName), case_sensitive=False)
     for option in (
         click.option("--to", "to_at", type=TIME, help="Only jobs due before this time."),
@@ -33,7 +33,7 @@ def filter_options(command: Any) -> Any:
 
 
 def choice_options(command: Any) -> Any:
-    """Ids, or a filter."""
+    """Add the options that select jobs by id or by filter, and those that confirm a bulk change."""
     for option in (
         click.option("--yes", is_flag=True, help="Do not ask for confirmation."),
         click.option("--dry-run", is_flag=True, help="Count the matching jobs without changing them."),
@@ -47,7 +47,7 @@ def choice_options(command: Any) -> Any:
 
 def change_many(session: Session, verb: BulkVerb, job_ids: tuple[str, ...], *, dry_run: bool, yes: bool, **options: Any) -> int:
     rate_per_s, finished = options.pop("rate_per_s", None), options.pop("finished", False)
-    # An empty text is given all the same: an unset variable in a script must not widen the filter.
+    # An empty string counts as a given value, so that an unset variable in a script cannot widen the filter.
     chosen = {name: value for name, value in options.items() if value not in (None, (), {})}
     if bool(job_ids) == bool(chosen):
         raise click.UsageError("give either job ids or a filter, such as --queue or --label")

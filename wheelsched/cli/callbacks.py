@@ -1,4 +1,4 @@
-"""`wheelsched targets …` and `wheelsched signing-secrets …`: HTTP callbacks from both ends."""
+"""`wheelsched targets …` and `wheelsched signing-secrets …`: inspect callback targets, and manage the secrets that sign callbacks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`wheelsched cluster …`."""
+"""`wheelsched cluster …`: inspect a cluster and change its members."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from wheelsched.client.encoding import path_segment
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 
 _LOOK_S: Final = 1.0
-# A node that is asked may be one that just went, or be without a leader for a moment.
+# How many failed polls to tolerate. The polled node may have just left, or briefly have no leader.
 _MISSED_MAX: Final = 30
 
 Cluster = dict[str, Any]
@@ -231,11 +231,11 @@ def release(session: Session) -> int:
     return OK
 
 
-# ---- following
+# Following a membership change
 
 
 def _follow(session: Session, node: str, watch: bool, is_done: Callable[[Cluster, str], bool]) -> int:
-    """With `watch`, a line whenever something moved, until it is done; the state at the end for programs."""
+    """With `watch`, print a line at each change until `is_done`. With `--json`, print the cluster's final state."""
     if not watch:
         if session.output.as_json:
             session.output.document(session.remote.get("/v1/cluster"))
@@ -245,7 +245,7 @@ def _follow(session: Session, node: str, watch: bool, is_done: Callable[[Cluster
         try:
             found = session.remote.get("/v1/cluster")
         except (CommandFailed, Unavailable, OutcomeUnknown) as error:
-            # An election, or this very node went: what was asked for goes on without anybody looking.
+            # An election is in progress, or the polled node has left. The change continues regardless.
             missed += 1
             if missed > _MISSED_MAX:
                 raise CommandFailed(f"{session.remote.url} stopped responding: {error}", exit_code=UNREACHABLE) from error
@@ -272,7 +272,7 @@ def _progress(found: Cluster, node: str) -> str:
 
 
 def _named(found: Cluster, node: str) -> list[dict[str, Any]]:
-    """With those that it replaces (`n3/1`)."""
+    """Return the members with this name, including the earlier generations that it replaces (`n3/1`)."""
     return [row for row in found["nodes"] if row["id"].partition("/")[0] == node]
 
 
@@ -281,7 +281,10 @@ def _is_quiet(groups: Iterable[dict[str, Any]]) -> bool:
 
 
 def _has_come(found: Cluster, node: str) -> bool:
-    """It is a member and holds its share. That is given to it only while all nodes are up: with one of them down nobody waits for it."""
+    """Return whether a node is active and holds its share of replicas.
+
+    Replicas move only while all nodes are up, so the share is not awaited if one is down.
+    """
     rows = _named(found, node)
     if [row["state"] for row in rows] != ["active"] or not _is_quiet(found["groups"]):
         return False
@@ -290,7 +293,10 @@ def _has_come(found: Cluster, node: str) -> bool:
 
 
 def _is_drained(found: Cluster, node: str) -> bool:
-    """It leads nothing, and holds nothing where enough others are there to hold it: between two changes all is quiet for a moment."""
+    """Return whether a node leads no group and, if other nodes can take its replicas, holds none.
+
+    It is not enough that no change is in progress, because that is also true between two changes.
+    """
     takers = sum(row["state"] == "active" and row["up"] for row in found["nodes"])
     rows = _named(found, node)
     is_free = takers < found["replication_factor"] or all(row["holds"] == 0 for row in rows)

@@ -1,4 +1,4 @@
-"""`wheelsched completion`: the script for a shell, and the names of queues and schedules that it offers."""
+"""`wheelsched completion`: print the shell completion script, and complete queue and schedule names from a node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from wheelsched.cli.remote import Remote
 from wheelsched.client.access import AccessOptions
 from wheelsched.core.addresses import DEFAULT_URL
 
-# Somebody's finger is on the Tab key.
+# How long completion waits for the node. It is short, because the user is waiting at the prompt.
 PATIENCE_S: Final = 0.3
 
 
@@ -55,19 +55,21 @@ def offer_names(command: click.Command, *, within: str | None = None) -> None:
 
 
 class _Name(click.types.StringParamType):
+    """A string parameter whose completions are queue or schedule names fetched from the node."""
+
     def __init__(self, listing: str) -> None:
         self._listing = listing
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
         names: list[str] = []
-        # No timeout of a socket bounds the lookup of a name, or several nodes in a row.
+        # Use a thread, because a socket timeout would not limit a DNS lookup or attempts on several nodes.
         asking = threading.Thread(target=lambda: names.extend(self._ask(ctx.params, incomplete)), daemon=True)
         asking.start()
         asking.join(PATIENCE_S)
         return [CompletionItem(name) for name in names]
 
     def _ask(self, options: dict[str, Any], prefix: str) -> list[str]:
-        with suppress(Exception):  # whatever was said would land in the middle of the user's line
+        with suppress(Exception):  # an error message would appear in the middle of the user's command line
             access: Any = {name: options[name] for name in AccessOptions.__annotations__ if options.get(name)}
             page = Remote(options.get("url") or DEFAULT_URL, access, retries=0).get(f"/v1/{self._listing}", {"prefix": prefix or None})
             return [item["name"] for item in page[self._listing]]

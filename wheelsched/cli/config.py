@@ -1,4 +1,4 @@
-"""`wheelsched config …`."""
+"""`wheelsched config …`: work with a node's configuration file."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from wheelsched.cli.options import DURATION, KEY, Session, be_sure, remote_optio
 from wheelsched.client.sync import BlockingDeadLetters
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 
-# A million dead letters take the node a while, and it answers when all are done.
+# The node responds only when it has processed all dead letters, and a million of them take a while.
 _CHANGE_S: Final = 3_600.0
 
 
@@ -121,7 +121,7 @@ def _patient(session: Session) -> BlockingDeadLetters:
 def _change(
     session: Session, change: Callable[..., int], queue: str, done: str, job_ids: tuple[str, ...], everything: bool, choice: dict[str, Any]
 ) -> int:
-    """Ask for it with a key, so that what is cut short goes on with the rest when it is asked for again, by us or by hand."""
+    """Redrive or discard dead letters. The request has an idempotency key, so a retry, automatic or manual, continues where it stopped."""
     if job_ids and (everything or choice["error_contains"] or choice["limit"]):
         raise click.UsageError("give job ids or --all, not both")
     if not job_ids and not everything:

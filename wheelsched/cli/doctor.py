@@ -1,4 +1,4 @@
-"""`wheelsched doctor`: is this machine fit to run a node, and if not, what to do."""
+"""`wheelsched doctor`: check whether this machine can run a node, and suggest fixes."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ from wheelsched.runtime.config import data_dir, load_settings
 from wheelsched.runtime.process import allow_open_files
 
 _FSYNCS: Final = 30
-# A create waits for one fsync and a claim for another: above 10 ms the 5 ms goal for precise jobs is out of reach, above 100 ms
-# even the one-second promise suffers under load.
+# A create waits for one fsync and a claim for another. Above 10 ms, the 5 ms goal for precise jobs is out of reach. Above 100 ms, even the
+# one-second guarantee suffers under load.
 _FSYNC_GOOD_MS: Final = 10.0
 _FSYNC_BAD_MS: Final = 100.0
 _CLOCK_SOURCE: Final = Path("/sys/devices/system/clocksource/clocksource0/current_clocksource")
@@ -40,7 +40,7 @@ _FILES_BESIDE_CONNECTIONS: Final = 2_000  # RocksDB's tables and logs
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """`bad` means a node will not run, or not keep its promises; `warning` that it will be slower than it could."""
+    """The result of one check. `bad` means that a node would not run or not keep its guarantees, and `warning` that it would be slower."""
 
     check: str
     verdict: Literal["good", "warning", "bad"]
@@ -73,7 +73,7 @@ def doctor(output: Output, file: Path | None, node_id: str | None) -> int:
 
 
 def examine(settings: Settings) -> list[Finding]:
-    """Every check, in the order in which to mend things."""
+    """Run every check, and return the findings in the order in which they should be fixed."""
     checks: tuple[Callable[[Settings], Finding], ...] = (
         _check_python,
         _check_native,
@@ -139,7 +139,7 @@ def _check_data_dir(settings: Settings) -> Finding:
 
 
 def _existing(folder: Path) -> Path:
-    # `Path.exists` raises where a parent may not be looked into.
+    # `Path.exists` would raise if a parent directory is not accessible.
     while not os.path.exists(folder):
         folder = folder.parent
     return folder
@@ -159,7 +159,7 @@ def _is_memory_disk(folder: Path) -> bool:
 
 def _check_space(settings: Settings) -> Finding:
     usage = shutil.disk_usage(_existing(data_dir(settings).absolute()))
-    # As the store does: the bound, or the share of a disk too small for it.
+    # Use the store's own thresholds: the configured limit, or a fraction of a disk that is too small for it.
     refuse = min(settings.store.free_bytes_min, usage.total // 10)
     stop = min(settings.store.free_bytes_stop, usage.total // 40)
     found = f"{usage.free / 2**30:.1f} GiB free of {usage.total / 2**30:.1f}"
@@ -178,7 +178,7 @@ def _check_fsync(settings: Settings) -> Finding:
         return Finding("disk fsync", "bad", f"not measured: {folder} is not writable", "see data directory")
     try:
         times_ms = measure_fsync_ms(folder)
-    except OSError as error:  # a full disk, a quota, a limit on the size of files
+    except OSError as error:  # for example a full disk, a quota or a file size limit
         advice = "a node could not write there either; free some space, or check `ulimit -f` and disk quotas"
         return Finding("disk fsync", "bad", f"not measured: {folder}: {error.strerror}", advice)
     middle, worst = statistics.median(times_ms), max(times_ms)
@@ -191,7 +191,7 @@ def _check_fsync(settings: Settings) -> Finding:
 
 
 def measure_fsync_ms(folder: Path) -> list[float]:
-    """Milliseconds of appends of 4 KiB, each made durable."""
+    """Time a series of 4 KiB appends, each followed by an fsync. Return the durations in milliseconds."""
     times = []
     with tempfile.NamedTemporaryFile(dir=folder, prefix=".wheelsched-doctor-") as file:
         for _ in range(_FSYNCS):
@@ -204,7 +204,7 @@ def measure_fsync_ms(folder: Path) -> list[float]:
 
 
 def _check_files(settings: Settings) -> Finding:
-    allowed = allow_open_files()  # as a node does
+    allowed = allow_open_files()  # raise the limit first, as a node does
     wanted = settings.http.connections_max + _FILES_BESIDE_CONNECTIONS
     found = f"{allowed:,} open files"
     if allowed < _FILES_BESIDE_CONNECTIONS:

@@ -1,14 +1,14 @@
-"""Exit codes, and how a failure is told.
+"""The CLI's exit codes, and how failures are reported.
 
 | code | meaning |
 | --- | --- |
-| 0 | done |
-| 1 | failed: the node said no for a reason not below, a check did not pass, something is lost |
-| 2 | usage: wrong options, arguments or settings |
+| 0 | success |
+| 1 | any other failure: the node rejected the request, a check failed, or something was lost |
+| 2 | usage: invalid options, arguments or settings |
 | 3 | not found: no such job or queue |
-| 4 | conflict: the state of the thing rules the call out |
-| 5 | unreachable or unavailable: nothing was done, or (`timeout`) it is not known; repeat |
-| 70 | `dev`, `serve`: a write or an fsync failed; what the disk holds is unknown until the next start reads it |
+| 4 | conflict: the resource's state does not allow the request |
+| 5 | unreachable or unavailable: nothing was done, or (`timeout`) the outcome is unknown; retry |
+| 70 | `dev`, `serve`: a write or fsync failed; the disk's contents are unknown until the next start reads them |
 | 124 | `jobs wait`: the job was still unfinished after `--timeout` |
 | 130 | interrupted |
 """
@@ -36,7 +36,7 @@ _BY_STATUS: Final = {400: USAGE, 404: NOT_FOUND, 409: CONFLICT, 412: CONFLICT, 4
 
 
 class CommandFailed(Exception):
-    """What a command could not do: one sentence that ends with the way out, and the exit code."""
+    """A failure to report to the user, with a one-sentence message that ends in a remedy, and an exit code."""
 
     def __init__(self, message: str, *, exit_code: int = FAILURE, code: str = "failed") -> None:
         super().__init__(message)
@@ -50,8 +50,8 @@ def exit_code_of(error: WheelschedError) -> int:
 
 
 def failure_of(error: Exception) -> CommandFailed | None:
-    """An error in a user's words; None for what only a bug can raise."""
-    # Most commands have none, and start sooner without.
+    """Convert an exception to a `CommandFailed`. Return None for an exception that can only be a bug."""
+    # Imported here, because most commands need no settings and start faster without them.
     from wheelsched.core.settings import SettingsError
 
     match error:
@@ -61,7 +61,7 @@ def failure_of(error: Exception) -> CommandFailed | None:
             return CommandFailed(str(error), exit_code=USAGE, code="settings")
         case WheelschedError():
             match error.errors:
-                # One fault is the whole message: it is told once, with its place.
+                # If the only field error repeats the message, print it once, with its location.
                 case [{"pointer": place, "detail": error.detail}]:
                     lines = [f"{error.title} in {place}: {error.detail}"]
                 case faults:
@@ -74,7 +74,7 @@ def failure_of(error: Exception) -> CommandFailed | None:
 
 
 def run_and_report(invoke: Callable[[], Any], *, as_json: bool) -> int:
-    """Run a command; return its exit code after telling on stderr what went wrong. A bug keeps its traceback."""
+    """Run a command and return its exit code, reporting any failure on stderr. A bug propagates with its traceback."""
     try:
         result = invoke()
         return result if isinstance(result, int) else OK
@@ -88,7 +88,7 @@ def run_and_report(invoke: Callable[[], Any], *, as_json: bool) -> int:
         click.echo("interrupted", err=True)
         return INTERRUPTED
     except BrokenPipeError:
-        # The reader (`| head`) has enough; that is not a failure.
+        # The reader, such as `head`, has closed the pipe. That is not a failure.
         return OK
     except Exception as error:
         failure = failure_of(error)

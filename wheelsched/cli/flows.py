@@ -1,4 +1,4 @@
-"""Flows in commands: `--tasks`, the tree of tasks, and `wheelsched jobs clear`."""
+"""Flow support for the CLI: the `--tasks` option, the task tree, and `wheelsched jobs clear`."""
 
 from __future__ import annotations
 
@@ -16,14 +16,16 @@ from wheelsched.core.documents import load_one_json, reject_repeated_keys
 from wheelsched.core.schemas.enums import FINAL
 from wheelsched.core.userfiles import InputError
 
-Tasks = Mapping[str, Mapping[str, Any]]  # as a flow's answer has them
+Tasks = Mapping[str, Mapping[str, Any]]  # the `tasks` field of a flow's response
 
 COLUMNS: Final = ("TASK", "STATUS", "QUEUE", "JOB", "~AFTER")
-_INDENT_MAX: Final = 36  # a chain may be 200 long
+_INDENT_MAX: Final = 36  # a chain may have 200 tasks
 _YAML_NUMBER: Final = re.compile(r"\+?(?:[1-9][0-9_]{0,20}(?:\.[0-9]*)?|0?\.[0-9]+)")
 
 
 class _YamlValue(JsonValue):
+    """A parameter like `JsonValue` that also accepts YAML."""
+
     def read(self, text: str) -> Any:
         from wheelsched.core.yaml_documents import load_yaml
 
@@ -55,7 +57,7 @@ def _tasks_of(_ctx: click.Context, _param: click.Parameter, text: bytes | None) 
     tasks = exact.read(text)
     if not tasks or not isinstance(tasks, dict) or not all(isinstance(task, dict | None) for task in tasks.values()):
         raise click.BadParameter("expected tasks by name, such as '{charge: {}, ship: {after: [charge]}}', or @FILE")
-    # In YAML a task of which nothing is said is null. A payload keeps its digits; durations are any number.
+    # In YAML, a task without options is null. Payloads keep their exact digits, but other fields, such as durations, become plain numbers.
     plain = json.loads(text, parse_int=exact.HOOKS["parse_int"])
     return {
         name: _with_numbers(plain[name] or {}) | ({"payload": exact.encode(task["payload"])} if "payload" in (task or ()) else {})
@@ -69,7 +71,7 @@ tasks_option: Final = click.option(
 
 
 def task_rows(tasks: Tasks) -> Iterator[tuple[object, ...]]:
-    """The tasks as a tree, for a table of `COLUMNS`: each below the last one that it comes after."""
+    """Yield the tasks as indented rows for a table of `COLUMNS`, each below the last task that it depends on."""
     below: dict[str, list[str]] = {}
     for name, task in tasks.items():
         below.setdefault(task["after"][-1] if task["after"] else "", []).append(name)
@@ -110,7 +112,7 @@ def clear(session: Session, job_id: str, names: tuple[str, ...], only: bool, yes
         rows = ((name, tasks[name]["status"], notes.get(tasks[name]["status"])) for name in again)
         output.table(("TASK", "STATUS", "NOTE"), rows, title="will run again")
         be_sure(yes, f"run {len(again)} of {len(tasks)} tasks again")
-    # Also where nothing is to run: the node says best what is wrong.
+    # Send the request even if nothing would run, because the node gives the best error message.
     after = session.remote.asked(session.client.jobs.clear, job_id, names or None, following=not only)
     if output.as_json:
         output.document(after)
@@ -123,7 +125,7 @@ def _was_not_needed(task: Mapping[str, Any]) -> bool:
 
 
 def _again(tasks: Tasks, names: Sequence[str], *, following: bool) -> list[str]:
-    """Which of the tasks that have ended a clear makes run."""
+    """Return the finished tasks that `jobs clear` would run again."""
     if not tasks.keys() >= set(names):
         return []
     ended = [name for name, task in tasks.items() if task["status"] in (*FINAL, "UPSTREAM_FAILED") and not _was_not_needed(task)]

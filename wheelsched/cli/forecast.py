@@ -1,4 +1,4 @@
-"""`wheelsched forecast`."""
+"""`wheelsched forecast`: show how many jobs will be due in each minute."""
 
 from __future__ import annotations
 

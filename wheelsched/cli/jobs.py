@@ -1,4 +1,4 @@
-"""`wheelsched jobs …`."""
+"""`wheelsched jobs …`: create, inspect and change jobs."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ jobs.add_command(flows.clear)
 
 
 def _job_options(command: Any) -> Any:
-    """What `create` and `set` have in common."""
+    """Add the options that `create` and `set` share."""
     command = work_options(command)
     command = click.option("--delay", "delay_s", type=DURATION, help="Run after this delay, such as 90, 10m or 2h30m.")(command)
     return click.option("--at", "run_at", type=TIME, help="Run at this time, such as 2026-11-01T07:00:00Z.")(command)
@@ -108,7 +108,7 @@ def _create_many(session: Session, source: IO[bytes], key: str | None) -> int:
 
 
 def _with_key(text: bytes, job: dict[str, Any], key: str) -> bytes:
-    """Each line has a key, so that what is sent again, by us or by whoever repeats the command, creates nothing twice."""
+    """Add an idempotency key to a line that has none, so that neither a retry nor a repeated command creates the job twice."""
     if "idempotency_key" in job:
         return text
     return b'{"idempotency_key":%b%b%b' % (json.dumps(key).encode(), b"," if job else b"", text[1:])
@@ -196,7 +196,7 @@ def list_(session: Session, newest_first: bool, limit: int, everything: bool, **
 
 
 def _change(session: Session, verb: BulkVerb, job_ids: tuple[str, ...], options: dict[str, Any]) -> int:
-    """Jobs that are merely named go one by one, so that each has its line."""
+    """Apply a change. Jobs given only by id are changed one by one, so that each gets a line of output; anything else is a bulk request."""
     if not job_ids or any(value for name, value in options.items() if name not in ("yes", "finished")):
         return change_many(session, verb, job_ids, **options)
     act = partial(session.client.jobs.discard, finished=True) if options.get("finished") else getattr(session.client.jobs, verb)

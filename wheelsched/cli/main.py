@@ -1,7 +1,6 @@
-"""The tree of commands and the one way out of all of them.
+"""The command tree and the CLI's entry point.
 
-A command's module is imported when the command is called or its help is asked for: `wheelsched jobs get` does not
-pay for RocksDB.
+A command's module is imported only when the command runs or shows its help, so `wheelsched jobs get` does not load RocksDB.
 """
 
 from __future__ import annotations
@@ -54,6 +53,8 @@ COMMANDS: Final = {
 
 
 class _LazyGroup(click.Group):
+    """A group that imports each command from `COMMANDS` on first use."""
+
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
 
@@ -65,7 +66,7 @@ class _LazyGroup(click.Group):
         module, attribute, _ = COMMANDS[cmd_name]
         command = getattr(importlib.import_module(f"wheelsched.cli.{module}"), attribute)
         assert isinstance(command, click.Command)
-        if ctx.resilient_parsing:  # a shell asks what may follow
+        if ctx.resilient_parsing:  # shell completion is in progress
             from wheelsched.cli.completion import offer_names
 
             offer_names(command)
@@ -98,14 +99,14 @@ def cli() -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """The console script. Exits with one of the codes of `errors.py`."""
+    """Run the CLI, and exit with one of the codes in `errors.py`."""
     given = list(sys.argv[1:] if arguments is None else arguments)
     for stream in (sys.stdout, sys.stderr):
-        # Payloads and errors may hold what no terminal can show, half a surrogate pair for one: its escape, then, and no traceback.
+        # Payloads and errors may contain text that cannot be encoded, such as a lone surrogate. Print an escape instead of a traceback.
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
     code = run_and_report(lambda: _invoke(given), as_json="--json" in given)
-    # A reader that went away (`| head`) would make the interpreter complain while it flushes.
+    # Flush here, because the interpreter would print an error at exit if the reader (`| head`) has closed the pipe.
     try:
         sys.stdout.flush()
     except BrokenPipeError:

@@ -1,7 +1,7 @@
-"""What commands do with many things.
+"""Helpers for commands that act on many items.
 
-Whatever becomes of one leaves the others going. A node that is away for a moment is waited for. Who has to stop half-way says what was
-done, and how to go on.
+One rejected item does not stop the others, and a briefly unavailable node is retried. A command that has to stop midway reports what was
+done and how to continue.
 """
 
 from __future__ import annotations
@@ -23,19 +23,22 @@ from wheelsched.core.documents import load_json, load_one_json
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, PayloadTooLarge, WheelschedError
 from wheelsched.core.userfiles import FILE_BYTES_MAX, MIB, InputError, encoding_of, normalise, read_text
 
-P = TypeVar("P")  # what an item is known by: its line, its name
+P = TypeVar("P")  # an item's identifier, such as its line number or name
 
 _BATCH_ITEMS: Final = 500
 _BATCH_BYTES: Final = 8 * 1024 * 1024
 _REFUSED_SHOWN: Final = 20
 _START_BYTES: Final = 65_536
 _COMMENT: Final = re.compile(r"^[ \t]*#.*", re.MULTILINE)
-# After comments: an array, an object that is not closed on its first line, or a line that ends with a lone CR.
+# Matches input that is not JSON Lines: after any comments, an array, an object that is not closed on its first line, or a lone CR.
 _NOT_JSON_LINES: Final = re.compile(rb"(?:\xef\xbb\xbf|\s|#[^\r\n]*+)*+(?:\[|(?=\{)[^\n]*[{\[,:][ \t\r]*+\n|[^\r\n]*+\r[^\r\n])")
 
 
 def once(session: Session, call: Callable[..., object], *args: Any, key: str | None, **options: Any) -> Any:
-    """The answer to a create, which has a key: it is told where the outcome is not known."""
+    """Send a create request with an idempotency key, and return the response.
+
+    If the outcome is unknown, tell the user the key for a safe retry.
+    """
     key = key or uuid.uuid4().hex
     try:
         return session.remote.asked(call, *args, **options, idempotency_key=key)
@@ -44,7 +47,7 @@ def once(session: Session, call: Callable[..., object], *args: Any, key: str | N
         raise CommandFailed(told, exit_code=exit_code_of(error), code=error.code) from error
 
 
-# --- one call for each ----------------------------------------------------------------------------------------------------------
+# One request per item
 
 
 def each(
@@ -57,10 +60,13 @@ def each(
     member: str,
     done_key: str = "",
 ) -> int:
-    """`act`, a call of the client, on every name; goes on after a refusal and returns the worst exit code.
+    """Call the client method `act` for every name, continuing after rejections. Return the highest exit code.
 
-    `told` is an answer in words; for programs there is a list `key` of answers, and of refusals with the name as `member`.
-    `done_key` adds a list of the names that succeeded."""
+    `told` formats a response for people.
+    `key` is the JSON field that lists the responses and rejections.
+    `member` is the field that holds the name in a rejection.
+    `done_key`, if given, is a JSON field that lists the names that succeeded.
+    """
     results: list[object] = []
     succeeded: list[str] = []
     code = OK
@@ -94,12 +100,15 @@ def _stop(error: BaseException, done: str, way_on: str) -> CommandFailed:
     return CommandFailed(f"{done}, then: {failure.message}\n{way_on}", exit_code=failure.exit_code, code=failure.code)
 
 
-# --- batches --------------------------------------------------------------------------------------------------------------------
+# Batches
 
 
 @dataclass
 class Sent(Generic[P]):
-    """What became of items: `refused` has (item, problem); `stopped` is why the rest was not sent, for the caller to raise."""
+    """The result of sending items in batches.
+
+    `refused` has (item, problem) pairs. `stopped` is the error that kept the rest from being sent, which the caller should raise.
+    """
 
     done: int = 0
     refused: list[tuple[P, Mapping[str, Any]]] = field(default_factory=list)
@@ -117,9 +126,9 @@ def send(
     way_on: str,
     on_done: Callable[[P, Result], None] = lambda _place, _result: None,
 ) -> Sent[P]:
-    """Send items, each as JSON, in batches to `path`, which may be called again with the same ones.
+    """Send JSON items in batches to `path`, which must be safe to retry.
 
-    `done` says what is done to them, for the message of who stops half-way, and `way_on` how to go on then.
+    If sending stops midway, the error message uses `done` to describe the finished items, and `way_on` to say how to continue.
     """
     sent: Sent[P] = Sent()
     with session.output.progress() as bar:
@@ -155,11 +164,11 @@ def _batches(items: Iterable[tuple[P, bytes]]) -> Iterator[list[tuple[P, bytes]]
 
 
 def _settled(remote: Remote, path: str, member: str, batch: Sequence[tuple[P, bytes]]) -> Iterator[tuple[P, Result]]:
-    """(item, result) of a batch, in order. What was refused for the moment, and still is, is raised after the others."""
+    """Send a batch and yield (item, result) in order. A temporary error that outlasts the retries is raised after the other results."""
     try:
         results = remote.send_batch(path, member, [item for _, item in batch])
     except (InvalidRequest, PayloadTooLarge) as error:
-        # One item may spoil a whole request, by its depth for example: it is looked for, so that it does not spoil the others.
+        # One item can invalidate the whole request, for example by its depth. Bisect the batch so that the other items still succeed.
         if len(batch) == 1:
             yield batch[0][0], Result(error.status, problem={"code": error.code, "detail": error.detail})
             return
@@ -176,12 +185,15 @@ def _settled(remote: Remote, path: str, member: str, batch: Sequence[tuple[P, by
         raise failed
 
 
-# --- files with an item a line --------------------------------------------------------------------------------------------------
+# Files with one item per line
 
 
 def lines_of(source: IO[bytes], least: str) -> Iterator[tuple[int, bytes, dict[str, Any]]]:
-    """(number, text, object) of each line that is not empty, once all of them were looked at: what a later line has wrong would leave
-    the earlier ones created. `least` says what one has to have at least. The text is sent as it is, so that numbers lose nothing."""
+    """Return an iterator of (line number, text, object) for the items in a file.
+
+    The whole file is validated first, so that a bad line cannot leave the earlier ones created. `least` names the required fields, for the
+    error message. The text is meant to be sent unchanged, so that numbers keep their digits.
+    """
     if not source.seekable():
         kept = cast("IO[bytes]", tempfile.TemporaryFile())  # noqa: SIM115  # it goes with its last reader
         try:
@@ -226,18 +238,18 @@ def _values(source: IO[bytes]) -> Iterator[tuple[int, bytes, Any]]:
                 raise InputError(f"the line is longer than {FILE_BYTES_MAX // MIB} MiB", line=number)
             text = normalise(data.decode("utf-8", "surrogateescape")).strip()
             if text and not text.startswith("#"):
-                # The node rejects a repeated key, in that line alone.
+                # Leave a repeated key to the node, which rejects only that line.
                 item = load_one_json(text, first_line=number, allow_repeats=True)
                 yield number, text.encode(), item
     text, last = _COMMENT.sub("", read_text(source)), 0
     for line, item in load_json(text, unpack=True):
-        # The number identifies the item, also in its idempotency key, so items that share a line count on from it.
+        # The number identifies the item, also in its idempotency key, so items on the same line get consecutive numbers.
         last = max(line, last + 1)
         yield last, exact.encode(item), item
 
 
 def tell_lines(session: Session, sent: Sent[int], done: str, **more: str) -> None:
-    """What became of a file's lines; `done` is what happened to most of them. Raises why the rest was not sent."""
+    """Report how many lines succeeded, described by `done`, and which were rejected. Then raise `sent.stopped` if it is set."""
     if session.output.as_json:
         refused = [{"line": line, "problem": problem} for line, problem in sent.refused]
         session.output.document({done.rpartition(" ")[2]: sent.done, "refused": refused, **more})

@@ -30,14 +30,14 @@ if TYPE_CHECKING:
 else:
 
     class ParamType(click.ParamType):
-        """click's class, which older versions do not allow to be subscripted."""
+        """click's `ParamType`, made subscriptable for older versions of click."""
 
         def __class_getitem__(cls, _item: Any) -> type:
             return cls
 
 
 class Duration(ParamType[float]):
-    """Seconds from `90`, `1.5s`, `10m`, `2h30m`, `1d`."""
+    """A duration parameter, such as `90`, `1.5s`, `10m`, `2h30m` or `1d`, converted to seconds."""
 
     name = "duration"
 
@@ -66,7 +66,7 @@ class Timestamp(ParamType[str]):
 
 
 class JsonValue(ParamType[bytes]):
-    """A JSON text, with every digit as it is written; `@FILE` reads it from a file, `@-` from stdin."""
+    """A JSON parameter that preserves every digit. `@FILE` reads the value from a file, and `@-` from stdin."""
 
     name = "json"
 
@@ -88,7 +88,7 @@ class JsonValue(ParamType[bytes]):
 
 
 class IdempotencyKey(ParamType[str]):
-    """An Idempotency-Key."""
+    """A parameter that must be a valid `Idempotency-Key`."""
 
     name = "key"
 
@@ -99,7 +99,7 @@ class IdempotencyKey(ParamType[str]):
 
 
 def be_sure(yes: bool, what: str) -> None:
-    """Ask before something that has no way back. Where nobody can answer, `--yes` has to have said it."""
+    """Ask for confirmation before an irreversible action. Without a terminal, `--yes` is required."""
     if yes:
         return
     if not sys.stdin.isatty():
@@ -115,7 +115,7 @@ KEY: Final = IdempotencyKey()
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """What a command that talks to a node needs."""
+    """The connection and the output of a command that talks to a node."""
 
     remote: Remote
     output: Output
@@ -126,7 +126,7 @@ class Session:
 
 
 def json_option(command: F) -> F:
-    """`--json`, handed over as `output`."""
+    """Add `--json`. The command receives an `Output` as `output`."""
 
     @click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
     @functools.wraps(command)
@@ -137,9 +137,12 @@ def json_option(command: F) -> F:
 
 
 def access_options(command: F) -> F:
-    """By what a command gets in, handed over as `access`. No option takes a token itself: everybody could read it in the process list."""
+    """Add the authentication and TLS options. The command receives them as `access`.
 
-    # The environment is the client's to read: for a worker it comes after what the application says.
+    No option takes a token directly, because it would be visible in the process list.
+    """
+
+    # The client reads the environment variables itself, because for a worker the application's settings take precedence over them.
     @click.option("--token-file", help="A file with the API token.  [env var: WHEELSCHED_TOKEN_FILE, or WHEELSCHED_TOKEN]")
     @click.option("--tenant", help="The tenant to use if the token is not tied to one.  [env var: WHEELSCHED_TENANT]")
     @click.option("--ca-file", help="The CA that signed the nodes' certificates (PEM).  [env var: WHEELSCHED_CA_FILE]")
@@ -153,7 +156,7 @@ def access_options(command: F) -> F:
 
 
 def remote_options(command: F) -> F:
-    """`--url`, `--json` and those of `access_options`, handed over as `session`."""
+    """Add `--url`, `--json` and the options of `access_options`. The command receives a `Session` as `session`."""
 
     @click.option("--url", envvar="WHEELSCHED_URL", default=DEFAULT_URL, show_default=True, show_envvar=True, help="The node's URL.")
     @access_options
@@ -170,7 +173,7 @@ _RETRY: Final = ("max_attempts", "initial_backoff_s", "max_backoff_s")
 
 
 def work_options(command: F) -> F:
-    """What is said of a job and of each run of a schedule."""
+    """Add the options that describe a job, which also apply to each run of a schedule."""
     for option in reversed(
         (
             click.option("--payload", type=JSON, metavar="JSON", help="The JSON payload. Use @FILE to read a file, or @- for stdin."),
@@ -189,7 +192,7 @@ def work_options(command: F) -> F:
 
 
 def said(options: Mapping[str, Any]) -> dict[str, Any]:
-    """The options that were given, as the SDK has them."""
+    """Return the options that were given, as keyword arguments for the SDK."""
     found = {name: value for name, value in options.items() if name not in _RETRY and value is not None and value != {}}
     retry = {name: options[name] for name in _RETRY if options.get(name) is not None}
     if found.get("run_at") is not None and found.get("delay_s") is not None:
@@ -198,7 +201,7 @@ def said(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def labels_of(_ctx: click.Context, _param: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
-    """A callback: `key=value` pairs as a mapping."""
+    """Convert `key=value` pairs to a dict. This is a click callback."""
     labels = {}
     for value in values:
         key, sign, text = value.partition("=")

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.progress import Progress
 
-# Where there is no terminal with an edge.
+# The line width when the output is not a terminal.
 _WIDTH_PIPED: Final = 240
 _GAP: Final = "  "
 _CUT_MIN: Final = 12
@@ -49,10 +49,12 @@ def console(*, stderr: bool = False) -> Console:
 
 @dataclass(slots=True)
 class Output:
-    """`as_json`: documents on stdout, no words. `is_read`: somebody still reads them, as far as is known.
+    """A command's stdout. With `as_json`, only JSON documents are printed.
 
-    Printing never ends a command: what cannot be written is escaped (`main` sees to it for words), and a reader that goes away
-    (`| head`) or a full disk stops the words, not what the command does. `is_complete`: no word was lost that somebody waits for.
+    Printing never fails a command. Text that cannot be encoded is escaped (`main` sets that up), and a closed pipe (`| head`) or a full
+    disk stops the output but not the command's work.
+
+    `is_read` becomes False once writing has failed. `is_complete` becomes False if the cause was anything but a closed pipe.
     """
 
     as_json: bool
@@ -60,17 +62,17 @@ class Output:
     is_complete: ClassVar[bool] = True
 
     def document(self, value: Any) -> None:
-        """A JSON answer, shown whole in both forms."""
+        """Print a JSON value in full: compact with `--json`, and otherwise indented."""
         indent = None if self.as_json else 2
         text = exact.write(value, indent=indent)
         try:
             text.encode(sys.stdout.encoding or "utf-8")
-        except UnicodeEncodeError:  # half an emoji, which JSON may hold and UTF-8 may not; or a terminal that has no UTF-8
+        except UnicodeEncodeError:  # a lone surrogate, which JSON allows but UTF-8 does not, or a terminal without UTF-8
             text = exact.write(value, indent=indent, ascii_only=True)
         self._print(text)
 
     def say(self, text: str) -> None:
-        """A sentence for people; nothing for programs."""
+        """Print a line for people. It is omitted with `--json`."""
         if not self.as_json:
             self._print(text)
 
@@ -90,7 +92,7 @@ class Output:
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
     def progress(self) -> AbstractContextManager[Progress | None]:
-        """A progress bar on stderr while something long runs, where somebody watches."""
+        """Return a context that shows a progress bar on stderr. It yields None with `--json` or if stderr is not a terminal."""
         if self.as_json or not sys.stderr.isatty():
             return nullcontext(None)
         from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
@@ -106,8 +108,11 @@ class Output:
 
 
 def table_lines(columns: Sequence[str], rows: Iterable[Sequence[object]], *, width: int | None = None) -> Iterator[str]:
-    """A table, line by line. A column whose name begins with `>` is set to the right; one that begins with `~` is cut where the lines
-    would be longer than `width`. The others never are: half an id is of no use to anybody."""
+    """Yield the lines of a table.
+
+    A column whose name begins with `>` is right-aligned. One that begins with `~` is truncated if the lines would exceed `width`. Other
+    columns are never truncated, because half an id is useless.
+    """
     cells = [[column.lstrip(">~") for column in columns], *([printable(value) for value in row] for row in rows)]
     widths = [max(map(cell_len, column)) for column in zip(*cells, strict=True)]
     over = 0 if width is None else sum(widths) + len(_GAP) * (len(widths) - 1) - width
@@ -126,7 +131,7 @@ def table_lines(columns: Sequence[str], rows: Iterable[Sequence[object]], *, wid
 
 
 def short(value: object, length: int = 60) -> str | None:
-    """What somebody else wrote, an error for example, for a cell: cut, and JSON where it is no text."""
+    """Format user data, such as an error, for a table cell: truncated, and as JSON unless it is a string."""
     if value is None:
         return None
     text = value if isinstance(value, str) else exact.write(value)
@@ -134,6 +139,6 @@ def short(value: object, length: int = 60) -> str | None:
 
 
 def printable(value: object) -> str:
-    """Nothing that moves the cursor or is no letter."""
+    """Return a value as a string, with control and other unprintable characters escaped."""
     text = "-" if value is None else str(value)
     return text if text.isprintable() else "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in text)

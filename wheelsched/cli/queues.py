@@ -1,4 +1,4 @@
-"""`wheelsched queues …`."""
+"""`wheelsched queues …`: inspect, configure, pause and resume queues."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def _cells(queue: dict[str, Any]) -> tuple[object, ...]:
 
 
 def seconds(value: float | None) -> str | None:
-    """A duration for people: `3.2 ms`, `1.25 s`, `2 h 5 min`."""
+    """Format a duration for people, such as `3.2 ms`, `1.25 s` or `2 h 5 min`."""
     if value is None:
         return None
     if value < 1:
@@ -88,6 +88,8 @@ _SECONDS_BY_UNIT: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 
 
 class _Cap(ParamType[Any]):
+    """A parameter for a limit: a number, or `none` to remove the limit."""
+
     name = "number|none"
 
     def __init__(self, kind: type[int] | type[float]) -> None:
@@ -104,6 +106,8 @@ class _Cap(ParamType[Any]):
 
 
 class _Rate(_Cap):
+    """A parameter for a rate limit, which may have a unit, as in `30/m`."""
+
     name = "rate|none"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:

@@ -1,6 +1,7 @@
-"""What commands ask a node: the SDK's client, and its answers as they came.
+"""The CLI's connection to a node: the SDK's client, with access to the raw responses.
 
-A program takes a record. A command shows what the node said, with every digit and with fields that this release does not know.
+The SDK returns typed records. Commands instead show exactly what the node sent, with every digit and with fields that this release does not
+know.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded, Unavailable, W
 from wheelsched.core.limits import PAGE_MAX
 
 TIMEOUT_S: Final = 30.0
-# Some seconds in all: an election takes one or two, a restart some more, and somebody may be waiting.
+# The retries last a few seconds in total: long enough for an election or a restart, but short enough for a waiting user.
 RETRIES: Final = 4
 BACKOFF: Final = Backoff(initial_s=0.5, cap_s=5.0)
-# What a repetition may cure.
+# Temporary errors, which a retry may fix.
 PASSING: Final = (Unavailable, OutcomeUnknown, QuotaExceeded)
 
 P = ParamSpec("P")
@@ -34,9 +35,10 @@ Params = Mapping[str, str | int | None]
 
 
 class _Transport(BlockingTransport):
-    """Keeps the last answer that was no refusal, and does not wait for a node that was never there.
+    """A transport that keeps the body of the last successful response, and fails fast if no node was ever reachable.
 
-    `was_there`: somebody took a connection."""
+    `was_there` says whether any node has accepted a connection.
+    """
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -68,7 +70,7 @@ class _Transport(BlockingTransport):
 
 
 class Result(msgspec.Struct):
-    """One result of a batch."""
+    """The result of one item in a batch response."""
 
     status: int
     job: dict[str, Any] = {}
@@ -76,13 +78,16 @@ class Result(msgspec.Struct):
     problem: dict[str, Any] = {}
 
     def value(self) -> Result | WheelschedError:
-        """An error only where a repetition may cure it."""
+        """Return the error if it is temporary, so that the item is retried. Otherwise return this result."""
         error = None if self.status < 300 else item_error(self.status, self.problem)
         return error if isinstance(error, PASSING) else self
 
 
 class Remote:
-    """A node, or several to turn to, as `--url` names them. Raises `WheelschedError` for refusals, `CommandFailed` if nobody is there."""
+    """A connection to the node or nodes in `--url`.
+
+    Requests raise `WheelschedError` if rejected, and `CommandFailed` if no node is reachable.
+    """
 
     def __init__(self, url: str, access: AccessOptions | None = None, *, timeout_s: float = TIMEOUT_S, retries: int | None = None) -> None:
         try:
@@ -101,7 +106,7 @@ class Remote:
 
     @property
     def url(self) -> str:
-        """The node that is asked, without the name and password that were given."""
+        """Return the URL of the current node, without any user name or password."""
         return self._transport.url
 
     @property
@@ -109,30 +114,30 @@ class Remote:
         return self._transport.was_there
 
     def again(self, *, timeout_s: float) -> Remote:
-        """The same on a connection of its own, for an answer that may take long."""
+        """Return a new connection to the same nodes with a different timeout, for a slow request."""
         return Remote(*self._given, timeout_s=timeout_s)
 
     def asked(self, call: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Any:
-        """What the node answered to a call of `client`; None where that has no body."""
+        """Call a method of `client` and return the raw JSON of its response, or None if the response has no body."""
         self.told(call, *args, **kwargs)
         return self._read(self._transport.answer)
 
     def told(self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """What a call of `client` returns. What must not be sent is a matter of usage here."""
+        """Call a method of `client` and return its result. An argument that the SDK rejects becomes a usage error."""
         try:
             return call(*args, **kwargs)
         except ValueError as error:
             raise CommandFailed(str(error), exit_code=USAGE, code="usage") from error
         except WheelschedError:
-            self._read(self._transport.answer)  # which says it better where that was no JSON at all
+            self._read(self._transport.answer)  # raises a clearer error if the response was not JSON at all
             raise
 
     def listed(self, call: Callable[..., object], *args: Any, key: str, limit: int | None, **options: Any) -> Iterator[dict[str, Any]]:
-        """The items of those `pages`."""
+        """Yield the items of all pages of a listing. The arguments are those of `pages`."""
         return (item for page in self.pages(call, *args, key=key, limit=limit, **options) for item in page[key])
 
     def pages(self, call: Callable[..., object], *args: Any, key: str, limit: int | None, **options: Any) -> Iterator[dict[str, Any]]:
-        """A listing of `client`, page after page, until `limit` items have come under `key`."""
+        """Yield the pages of a listing method of `client`, until they have held `limit` items under `key`."""
         cursor: str | None = None
         left = limit
         while left is None or left > 0:
@@ -143,7 +148,7 @@ class Remote:
             if cursor is None:
                 return
 
-    # What `client` has no method for
+    # Endpoints for which `client` has no method
 
     def get(self, path: str, params: Params | None = None) -> Any:
         return self.call("GET", path, params=params)
@@ -154,12 +159,12 @@ class Remote:
     def call(
         self, method: str, path: str, *, body: Any = None, params: Params | None = None, headers: Mapping[str, str] | None = None
     ) -> Any:
-        """The answer's JSON; None where it has no body. A body of bytes is JSON and goes as it is."""
+        """Send a request and return the response's JSON, or None if it has no body. A `body` of bytes is sent unchanged as JSON."""
         data = body if body is None or isinstance(body, bytes) else exact.encode(body)
         return self._read(self.client.request(method, path, data, query=params, headers=headers))
 
     def send_batch(self, path: str, member: str, items: Sequence[bytes]) -> list[Result | WheelschedError]:
-        """What became of each item; an error where it could not be settled. Raises what befell the request as a whole."""
+        """Send a batch and return each item's result, or its error if retries did not help. Raise if the whole request fails."""
         return finished(self._calls.send_batch(path, member, items, Result))
 
     def _read(self, answer: bytes) -> Any:

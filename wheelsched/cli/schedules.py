@@ -1,4 +1,4 @@
-"""`wheelsched schedules …`."""
+"""`wheelsched schedules …`: create, inspect, change and run schedules."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from wheelsched.core.limits import DELAY_S_MAX, EVERY_S_MIN, NEXT_RUNS, PREVIEW_
 POLICIES: Final = ("run_latest", "run_all", "skip")
 OVERLAPS: Final = ("allow", "forbid", "replace", "buffer_one")
 COLUMNS: Final = ("SCHEDULE", "WHEN", "ZONE", "QUEUE", "NEXT RUN", "LAST RUN", "STATE")
-# What `set --unset` returns to its default.
+# The fields that `set --unset` can reset to their defaults.
 UNSETTABLE: Final = (
     "cron",
     "time_zone",
@@ -44,7 +44,7 @@ UNSETTABLE: Final = (
 
 
 def when(schedule: Mapping[str, Any]) -> str:
-    """`0 9 * * *`, `every 90 s` or `by hand`."""
+    """Describe a schedule's timing, such as `0 9 * * *`, `every 90 s` or `manual`."""
     if schedule.get("cron"):
         return str(schedule["cron"])
     return f"every {schedule['every_s']:g} s" if schedule.get("every_s") else "manual"
@@ -70,7 +70,7 @@ def schedules() -> None:
     """
 
 
-# --- what a schedule is ---------------------------------------------------------------------------------------------------------
+# Options that define a schedule
 
 
 def _dates_of(_ctx: click.Context, _param: click.Parameter, values: tuple[str, ...]) -> list[str] | None:
@@ -111,7 +111,7 @@ def _timing_options(command: Any) -> Any:
 
 
 def _spec_options(command: Any) -> Any:
-    """What `create`, `put` and `set` have in common."""
+    """Add the options that `create`, `put` and `set` share."""
     for option in reversed(
         (
             click.option("--queue", help="The queue for the schedule's jobs."),
@@ -143,7 +143,7 @@ def _whole(options: Mapping[str, Any]) -> dict[str, Any]:
     return given
 
 
-# --- create, put, set -----------------------------------------------------------------------------------------------------------
+# Creating and changing
 
 
 @schedules.command()
@@ -216,7 +216,7 @@ def set_(session: Session, name: str, unset: tuple[str, ...], if_version: int | 
 
 
 def _tell(session: Session, schedule: dict[str, Any]) -> None:
-    """A schedule that was just written: when it runs, and what may surprise."""
+    """Print a schedule that was just stored, with its next runs and warnings."""
     output = session.output
     if output.as_json:
         output.document(schedule)
@@ -231,13 +231,13 @@ def _tell(session: Session, schedule: dict[str, Any]) -> None:
 
 
 def _both(found: Mapping[str, Any], index: int) -> str:
-    """An instant in UTC and as the zone's clock shows it."""
+    """Format the next run number `index` in UTC, followed by local time if that differs."""
     local = found.get("next_runs_local") or []
     at = str(found["next_runs"][index])
     return f"{at} ({local[index]})" if index < len(local) and not local[index].endswith("+00:00") else at
 
 
-# --- look ------------------------------------------------------------------------------------------------------------------------
+# Inspecting
 
 
 @schedules.command("list")
@@ -320,7 +320,7 @@ def preview(session: Session, expression: str | None, local: bool, count: int, n
 
 
 def preview_here(spec: Mapping[str, Any], *, name: str | None, after: str | None, count: int) -> dict[str, Any]:
-    """What `POST /v1/schedules:preview` answers, by the time-zone data installed here. Raises as the node would."""
+    """Compute the response of `POST /v1/schedules:preview` locally, with this machine's zone data. Raise the errors that a node would."""
     from wheelsched.core.instants import format_instant
     from wheelsched.cron import Timing, ZoneData, parse, warnings
     from wheelsched.cron.holidays import parse_day
@@ -390,7 +390,7 @@ def runs(session: Session, name: str, limit: int) -> None:
         session.output.say(f"showing the newest {limit}; raise --limit for more")
 
 
-# --- do --------------------------------------------------------------------------------------------------------------------------
+# Deleting, pausing and running
 
 
 @schedules.command()

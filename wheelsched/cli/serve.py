@@ -1,7 +1,8 @@
-"""`wheelsched dev` and `wheelsched serve`: the process of a node, from its first line to a clean end.
+"""`wheelsched dev` and `wheelsched serve`: run a node's process from startup to a clean shutdown.
 
-Starts node, then server. Stops by refusing new calls, answering those under way, applying what is in the log, closing the store,
-and last the sockets. SIGTERM and SIGINT ask for that; a second one does not wait. SIGHUP ends nothing (`reload.py`).
+The node starts first, then the HTTP server. Shutdown rejects new requests, finishes those in flight, applies the rest of the log, closes
+the store, and finally closes the sockets. SIGTERM or SIGINT starts a shutdown, and a second signal exits immediately. SIGHUP reloads
+settings (`node/reload.py`).
 """
 
 from __future__ import annotations
@@ -71,9 +72,9 @@ def dev(
     if clock_start is not None and clock is None:
         clock = "virtual"
     given: dict[str, Value | None] = {
-        # Fewer groups make larger entries; 32 are for clusters, and data of this command stays with one node.
+        # Fewer groups give larger log entries. The default of 32 is meant for clusters, and this command's data stays on one node.
         "cluster.group_count": None if "WHEELSCHED_CLUSTER__GROUP_COUNT" in os.environ else DEV_GROUP_COUNT,
-        # So that the first callback of a new user arrives, at a receiver on the same machine.
+        # Allow loopback, so that a new user's first callback can reach a receiver on the same machine.
         "executor.allow_networks": tuple(Row("command line", network) for network in ("127.0.0.0/8", "::1/128")),
         "scheduler.canary_interval_s": None if "WHEELSCHED_SCHEDULER__CANARY_INTERVAL_S" in os.environ else 0,
         "node.data_dir": None if data_dir is None else str(data_dir),
@@ -115,7 +116,7 @@ def serve(output: Output, file: Path, node_id: str | None, without: tuple[str, .
 
 
 def run_node(load: Callable[[], Settings], output: Output, *, without: tuple[str, ...] = ()) -> int:
-    """Run a node until a signal asks it to stop; the exit code. `load` reads its settings, now and at each SIGHUP."""
+    """Run a node until a signal stops it, and return the exit code. `load` reads the settings, at startup and on each SIGHUP."""
     settings = load()
     allow_open_files()
     setup_logs(level=settings.logging.level, format=settings.logging.format)
@@ -124,7 +125,7 @@ def run_node(load: Callable[[], Settings], output: Output, *, without: tuple[str
 
 
 def run_loop(main: Callable[[], Coroutine[Any, Any, int]]) -> int:
-    """Run a coroutine to its end, on uvloop where it is there, on asyncio's own loop elsewhere."""
+    """Run a coroutine to completion, on uvloop if it is installed and otherwise on asyncio's own loop."""
     factory: Callable[[], asyncio.AbstractEventLoop] | None
     try:
         import uvloop
@@ -142,15 +143,17 @@ def run_loop(main: Callable[[], Coroutine[Any, Any, int]]) -> int:
 
 
 def calm_gc() -> None:
-    """What is loaded now stays: keep the collector off it, and let it look at the rest a hundredth as often. Rows, commands and
-    replies are not tracked by it (`gc=False`), so what it would find is little."""
+    """Exempt everything loaded so far from garbage collection, and collect a hundred times less often.
+
+    Rows, commands and replies are not tracked (`gc=False`), so a collection would find little.
+    """
     gc.collect()
     gc.freeze()
     gc.set_threshold(70_000, 20, 100)
 
 
 def _first(group: BaseExceptionGroup[Any]) -> Exception:
-    """The error itself out of the groups that task groups wrap around it."""
+    """Unwrap the first exception from nested exception groups."""
     error: BaseException = group
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
@@ -162,7 +165,7 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
     stop, reload = _Stop(), ReloadHandler(settings, load)
     stop.listen()
     reload.listen()
-    # Before peers are greeted: it holds the loop for longer than they should wait.
+    # Import before connecting to peers, because the import blocks the event loop for longer than they should wait.
     from wheelsched.api import ExecutorPool
     from wheelsched.api.connection import UnsupportedAiohttp, check_aiohttp
 
@@ -172,7 +175,7 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
         raise CommandFailed(str(error)) from error
     opening = asyncio.ensure_future(_open(settings, output, without))
     if await stop.wait_or(opening):
-        # The first start of a cluster waits for all of its nodes; nothing was served yet, so nothing has to be finished.
+        # A cluster's first start waits for all of its nodes. Nothing has been served yet, so it is safe to cancel.
         opening.cancel()
         await asyncio.wait({opening})
         if opening.cancelled():
@@ -181,7 +184,7 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
     calm_gc()
     executors, systemd = ExecutorPool(node), Systemd()
     async with asyncio.TaskGroup() as tasks:
-        # `run` closes the store, however it ends: also where the port is taken.
+        # `run` closes the store however it ends, even if the port turns out to be in use.
         running = tasks.create_task(node.run(), name="node")
         beside = [
             tasks.create_task(reload.run(node, systemd, executors.reload), name="reload"),
@@ -195,7 +198,7 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
 
 
 async def _open(settings: Settings, output: Output, without: tuple[str, ...]) -> Node:
-    """The node, ready to run."""
+    """Open the node and return it, ready to run."""
     from wheelsched.api.codec.history import archive_line
     from wheelsched.node import open_node
     from wheelsched.store.errors import StoreError
@@ -208,7 +211,7 @@ async def _open(settings: Settings, output: Output, without: tuple[str, ...]) ->
     try:
         return await open_node(settings, without=without, archive_line=archive_line)
     except StoreError as error:
-        # In use, foreign or corrupt: the message names directory and remedy.
+        # The directory is in use, belongs to another node or is corrupt. The message names it and gives a remedy.
         raise CommandFailed(str(error)) from error
     except (OSError, ValueError) as error:
         raise CommandFailed(f"the node cannot start: {error}") from error
@@ -229,15 +232,15 @@ async def _answer_until_stopped(
             asked = await stop.wait_or(running)
         if asked:
             output.say(f"stopping ({stop.signal_name}); send the signal again to force")
-        # No call is accepted any more and long polls are answered, while the node still finishes what it had accepted.
+        # Reject new requests and end long polls, while the node finishes the work that it has accepted.
         node.drain()
         await asyncio.gather(server.drain(settings.http.drain_s), executors.drain())
         node.stop()
         async with asyncio.timeout(_STOP_S):
             await asyncio.shield(running)
     except TimeoutError:
-        # What was acknowledged is on disk, so ending now loses nothing. Nothing else may be waited for: the thread that the disk
-        # holds up would be joined on the way out.
+        # Everything acknowledged is on disk, so exiting now loses nothing. A normal exit would hang joining the thread that is stuck on the
+        # disk.
         print(f"wheelsched: the node did not stop within {_STOP_S:g} s; exiting without closing its store", file=sys.stderr, flush=True)
         os._exit(FAILURE)
     finally:
@@ -273,7 +276,7 @@ def _announce(settings: Settings, port: int, output: Output) -> None:
 
 
 class _Stop:
-    """The wish to stop, as signals express it."""
+    """A shutdown request from SIGTERM or SIGINT. A second signal exits immediately."""
 
     def __init__(self) -> None:
         self._wanted = asyncio.Event()
@@ -285,7 +288,7 @@ class _Stop:
             loop.add_signal_handler(number, self._on_signal, number)
 
     async def wait_or(self, running: asyncio.Task[Any]) -> bool:
-        """Return when a signal came (True) or the node ended by itself (False)."""
+        """Wait for a signal or for `running` to end. Return True if a signal arrived."""
         waiting = asyncio.ensure_future(self._wanted.wait())
         try:
             await asyncio.wait((waiting, running), return_when=asyncio.FIRST_COMPLETED)
@@ -295,7 +298,7 @@ class _Stop:
 
     def _on_signal(self, number: signal.Signals) -> None:
         if self._wanted.is_set():
-            # Safe at any instant: what was acknowledged is on disk.
+            # This is safe at any moment, because everything acknowledged is on disk.
             os._exit(INTERRUPTED if number is signal.SIGINT else FAILURE)
         self.signal_name = number.name
         self._wanted.set()

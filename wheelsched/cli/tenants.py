@@ -1,4 +1,4 @@
-"""`wheelsched tenants …`."""
+"""`wheelsched tenants …`: manage tenants and their quotas."""
 
 from __future__ import annotations
 

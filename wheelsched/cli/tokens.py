@@ -1,4 +1,4 @@
-"""`wheelsched tokens …`."""
+"""`wheelsched tokens …`: manage API tokens."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def rotate(session: Session, token_id: str, overlap_s: float | None, expires_at:
 
 
 def _show(session: Session, made: dict[str, Any]) -> None:
-    """Of the words only the token goes to stdout, so that it can be written to a file."""
+    """Print a new token. Only the token itself goes to stdout, so that it can be redirected to a file."""
     if session.output.as_json:
         session.output.document(made)
         return

@@ -1,4 +1,4 @@
-"""`wheelsched top`: what needs a look, sums, and the queues that are worst off."""
+"""`wheelsched top`: show current problems, totals, and the queues in the worst state."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import click
 from wheelsched.cli.options import Session, remote_options
 from wheelsched.cli.queues import seconds
 
-# A node makes its overview no more often.
+# A node does not refresh its overview more often than this.
 _REFRESH_S: Final = 2.0
 _TROUBLE_LINES: Final = 8
 _COLUMNS: Final = ("QUEUE", ">QUEUED", ">OLDEST", ">RUNNING", ">STARTS/S", ">EMPTY IN", ">SCHEDULED", ">DEAD", ">IDLE WORKERS", "~PROBLEMS")
@@ -35,7 +35,8 @@ def top(session: Session, once: bool, prefix: str | None) -> None:
         overview = session.remote.asked(session.client.overview)
         room = shutil.get_terminal_size().lines - min(len(overview["trouble"]), _TROUBLE_LINES) - 10 if is_live else 20
         queues = []
-        if all(trouble["code"] != "no-leader" for trouble in overview["trouble"]):  # else they are refused, and the rest matters most
+        # Without a leader the listing would fail, and the overview matters more.
+        if all(trouble["code"] != "no-leader" for trouble in overview["trouble"]):
             queues = session.remote.asked(session.client.queues.list, prefix=prefix, order="trouble", limit=max(room, 3))["queues"]
         if is_live:
             click.clear()

@@ -1,4 +1,4 @@
-"""`wheelsched version`."""
+"""`wheelsched version`: print version information."""
 
 from __future__ import annotations
 

@@ -16,6 +16,8 @@ from wheelsched.worker.options import OPTIONS, UsageError, WorkerOptions
 
 
 class _Parsed(ParamType[Any]):
+    """A click parameter type that wraps one of the SDK's option parsers."""
+
     name = "text"
 
     def __init__(self, parse: Callable[[str], Any]) -> None:

@@ -1,4 +1,4 @@
-"""`wheelsched workers`."""
+"""`wheelsched workers`: list the workers that a cluster has seen."""
 
 from __future__ import annotations
 

@@ -210,6 +210,8 @@ class _Composer:
 
 @dataclass(frozen=True, slots=True)
 class _Builder:
+    """A converter from YAML nodes to JSON values, which applies the caller's rules to unquoted scalars."""
+
     scalars: ScalarRules
     tags: TagReader | None
 

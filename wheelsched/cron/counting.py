@@ -20,7 +20,7 @@ from wheelsched.cron.zones import CYCLE_S, Zone
 
 
 def count_between(expression: CronExpression, zone: Zone, from_ms: int, to_ms: int) -> int:
-    """Count the runs since 1970 with `from_ms <= run < to_ms`. A range of one year takes some tens of microseconds."""
+    """Count the runs since 1970 with `from_ms <= run < to_ms`. A range of one year takes about ten microseconds."""
     from_s, to_s = max(-(-from_ms // 1000), 0), -(-to_ms // 1000)
     if to_s <= from_s:
         return 0

@@ -28,7 +28,7 @@ _WEEKDAYS: Final = tuple(WEEKDAY.names)
 
 @dataclass(frozen=True, slots=True)
 class Translation:
-    """A schedule in our terms: `cron` or `every_s`, and the zone if the text names one. `changes` says what was rewritten."""
+    """A schedule in our syntax: `cron` or `every_s`, and the zone if the text names one. `changes` says what was rewritten."""
 
     cron: str | None = None
     every_s: float | None = None

@@ -1,7 +1,7 @@
-"""`wheelsched demo --cluster`: the demo with three nodes that start from one settings file, as `conf/cluster.yaml` is one.
+"""The scenario of `wheelsched demo --cluster`: three nodes that start from one settings file, like `conf/cluster.yaml`.
 
-In the middle the node that leads most groups is killed. The others lead them within a second or two, and clients and workers turn to
-those by themselves; after a few seconds the node starts again and catches up.
+Midway, the node that leads the most groups is killed. The others take over within a second or two, and clients and workers fail over by
+themselves. A few seconds later the node restarts and catches up.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _CALL_S: Final = 5.0
 
 
 class ClusterDemo(Demo):
-    """Three nodes and a worker at each of them."""
+    """The demo scenario with three nodes and three workers."""
 
     def _start(self, stack: ExitStack) -> None:
         self._file = self.data / "cluster.yaml"
@@ -49,7 +49,7 @@ class ClusterDemo(Demo):
         document = {"cluster": {"name": "demo", "replication_factor": 3, "nodes": listed}, "node": {"data_dir": str(self.data / "{id}")}}
         document["executor"] = {"allow_networks": ["127.0.0.0/8"]}
         self._file.write_text(yaml.safe_dump(document, sort_keys=False), encoding="utf-8")
-        # The very first start waits for all of them.
+        # Start all nodes before waiting for any, because a new cluster's first start needs all of them.
         processes = {name: self._spawn(stack, name) for name in _NODES}
         self._nodes = {name: self._wait_up(name, process) for name, process in processes.items()}
         urls = [node.url for node in self._nodes.values()]
@@ -97,7 +97,7 @@ class ClusterDemo(Demo):
 
 
 def _led(url: str) -> list[int]:
-    """The groups that a node leads, by its own word."""
+    """Return the groups that a node says it leads, or an empty list if it does not respond."""
     try:
         with Client(url, timeout_s=_CALL_S, retries=0) as client:
             return list(client.status()["led"])
@@ -106,7 +106,7 @@ def _led(url: str) -> list[int]:
 
 
 def _free_addresses(count: int) -> list[str]:
-    """Addresses of the loopback that nobody listens on at the moment."""
+    """Return loopback addresses whose ports are currently free."""
     sockets = [socket.socket() for _ in range(count)]
     try:
         for one in sockets:

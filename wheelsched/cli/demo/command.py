@@ -75,7 +75,7 @@ def _report(account: Account, output: Output, picture: Path) -> None:
 
 
 def _wait_for_interrupt(output: Output, words: str) -> None:
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # else the nodes would outlive the demo
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # otherwise the nodes would outlive the demo
     with suppress(KeyboardInterrupt):
         output.say(words)
         sys.stdout.flush()

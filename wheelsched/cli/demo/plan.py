@@ -1,4 +1,4 @@
-"""What the demo schedules: a few hundred jobs of several kinds, the same ones every time."""
+"""The demo's workload: a few hundred jobs of several kinds, the same on every run."""
 
 from __future__ import annotations
 
@@ -9,18 +9,22 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 QUEUE: Final = "demo"
-# Longer than the outage: a worker's word given while the node was dead still counts when it is back.
+# Longer than the outage, so that a job that finishes while the node is down can still be completed afterwards.
 LEASE_S: Final = 10
-# A run with no attempt left would be DEAD because the node was killed and not because the handler failed: one to spare.
+# This includes one spare attempt. Without it, a job could become DEAD because of the kill and not because its handler failed.
 _HOPELESS_ATTEMPTS: Final = 3
-# The first calls that the receiver answers with 503: fewer than would have it left alone for a while.
+# How many initial requests the receiver fails with 503. It is too few to open the circuit breaker.
 RECEIVER_FAILURES: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
 class DemoKind:
-    """A row of the demo's table. `from_s` and `to_s`: between which seconds of the run its jobs are due; 0 and 0: at once.
-    `fail_times`: how many attempts the handler fails, -1 all of them. `run_s`: how long it works."""
+    """One kind of demo job, shown as a row of the report.
+
+    `from_s` and `to_s` bound the due times, in seconds from the start. If both are 0, the jobs are due immediately.
+    `fail_times` is how many attempts the handler fails, or -1 for all.
+    `run_s` is how long the handler works.
+    """
 
     name: str
     count: int
@@ -30,7 +34,7 @@ class DemoKind:
     fail_times: int = 0
     run_s: float = 0.03
     ends: str = "SUCCEEDED"
-    is_called: bool = False  # the node makes the call itself, to a URL
+    is_called: bool = False  # the job is an HTTP callback
 
 
 KINDS: Final = (
@@ -39,7 +43,7 @@ KINDS: Final = (
     DemoKind("flexible", 60, 3, 28, {"timing": {"class": "flexible", "window_s": 12}}),
     DemoKind("critical", 40, 5, 38, {"priority": "critical"}),
     DemoKind("bulk", 40, 5, 38, {"priority": "bulk"}),
-    # Under a lease when the node dies: either the worker's word still counts afterwards, or the lease ends and they run again.
+    # These are running when the node dies. Either their completion is accepted afterwards, or the lease expires and they run again.
     DemoKind("at work at the kill", 20, 13.2, 14.8, {"retry": {"initial_backoff_s": 1, "max_backoff_s": 2}}, run_s=2.0),
     DemoKind("fails twice", 24, 3, 34, {"retry": {"max_attempts": 8, "initial_backoff_s": 1, "max_backoff_s": 2}}, fail_times=2),
     DemoKind(
@@ -53,7 +57,7 @@ KINDS: Final = (
     ),
     DemoKind("called by URL", 30, 3, 34, {"retry": {"max_attempts": 8, "initial_backoff_s": 1, "max_backoff_s": 2}}, is_called=True),
 )
-# Created one by one while the node dies and comes back, each sent again with its key until it is answered.
+# These are created one by one during the outage. Each request is retried with its idempotency key until it succeeds.
 STEADY: Final = DemoKind("through the kill", 60, 0, 0, {})
 FLOW_TASK: Final = DemoKind("tasks of a flow", 4, 0, 0, {}, run_s=1.0)
 
@@ -62,13 +66,15 @@ KIND_BY_NAME: Final = {kind.name: kind for kind in (*KINDS, STEADY, FLOW_TASK)}
 
 @dataclass(frozen=True, slots=True)
 class PlannedJob:
+    """A job that the demo will create, with its idempotency key and request body."""
+
     key: str
     kind: DemoKind
     body: dict[str, Any]
 
 
 def planned_jobs(start_s: float, callback_url: str, pace: float = 1.0) -> Iterator[PlannedJob]:
-    """All jobs of `KINDS`, in mixed order. `start_s`: Unix seconds of the run's start; `pace`: below 1, all comes sooner."""
+    """Yield all jobs of `KINDS`, shuffled. `start_s` is the Unix time of the demo's start, and a `pace` below 1 speeds the demo up."""
     rng = random.Random(20_260_101)
     planned = [_planned(kind, number, start_s, callback_url, pace, rng) for kind in KINDS for number in range(kind.count)]
     rng.shuffle(planned)
@@ -80,7 +86,7 @@ def steady_job(number: int) -> PlannedJob:
 
 
 def flow_job(delay_s: float) -> dict[str, Any]:
-    """A night's billing, in which the invoices fail once."""
+    """Return the request for a nightly billing flow whose invoices task fails once."""
     task = {"queue": QUEUE, "retry": {"initial_backoff_s": 1, "max_backoff_s": 2}}
     invoices = task | {"after": ["rollup", "rates"], "payload": _payload(FLOW_TASK) | {"fail_times": 1}}
     tasks = {"rollup": task, "rates": task, "invoices": invoices, "mails": task | {"after": ["invoices"]}}

@@ -21,6 +21,8 @@ START_S: Final = 40.0
 
 @dataclass(frozen=True, slots=True)
 class DemoNode:
+    """A running node's process and URL."""
+
     process: subprocess.Popen[str]
     url: str
 
@@ -31,7 +33,7 @@ class DemoNode:
 
 @contextmanager
 def node_process(folder: Path, *, port: int) -> Iterator[DemoNode]:
-    """A node that is ready; ended at the exit, if it has not been killed before."""
+    """Start a node and yield it once it is ready. On exit, stop it unless it has already been killed."""
     command = [
         sys.executable,
         "-m",
@@ -83,9 +85,9 @@ def log_file(path: Path) -> Iterator[IO[str]]:
 
 
 def first_line(process: subprocess.Popen[str], log: Path) -> dict[str, Any]:
-    """What `dev --json` and `serve --json` say when they listen."""
+    """Read the JSON line that `dev --json` or `serve --json` prints once it is listening."""
     assert process.stdout is not None
-    # The reader ends with the process: a node that cannot start closes its stdout.
+    # This cannot block forever, because a node that fails to start closes its stdout.
     line = process.stdout.readline()
     if not line:
         raise CommandFailed(f"the node did not start: {tail(log)}")

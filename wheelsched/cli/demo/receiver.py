@@ -1,4 +1,4 @@
-"""Who is called by the demo's HTTP callbacks: a server that fails at first, and notes each call as the workers do."""
+"""The server that receives the demo's HTTP callbacks. It fails the first few, and records each request as the workers do."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, *_arguments: object) -> None:
-        """It has notes of its own."""
+        """Suppress the access log, because the receiver keeps its own records."""
 
 
 @contextmanager
 def receiving(folder: Path) -> Iterator[str]:
-    """Its URL; what it noted is in `folder`, beside the workers' notes."""
+    """Run the receiver and yield its URL. It records its requests in `folder`, next to the workers' records."""
     with (folder / "runs-receiver.jsonl").open("a", encoding="utf-8") as notes, _Receiver(notes) as server:
         Thread(target=server.serve_forever, args=(0.05,), name="receiver", daemon=True).start()
         try:

@@ -1,4 +1,4 @@
-"""What became of the demo's jobs: the account, the table and the pictures."""
+"""Check what happened to the demo's jobs, and present the results as a table and charts."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from wheelsched.cli.demo.plan import KIND_BY_NAME, DemoKind
 from wheelsched.cli.output import table_lines
 from wheelsched.cli.queues import seconds
 
-# Outcomes after which another attempt is right. A success, a fatal failure or a cancel ends a job.
+# The outcomes that justify another attempt. A success, fatal failure or cancellation ends the job.
 _CAUSES: Final = frozenset({"retryable_failure", "lease_expired", "timed_out", "released"})
 _BAR: Final = 44
 
 
 @dataclass(frozen=True, slots=True)
 class DemoRun:
-    """A handler's own note that it began: written by the worker, not by the node whose word is being checked."""
+    """A record that a handler started. The worker writes it, so it is independent of the node that is being checked."""
 
     job_id: str
     attempt: int
@@ -35,8 +35,11 @@ class DemoRun:
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """Unix seconds of the kill, of the restart and of the first `ready`. In a cluster others are ready for what the node led before it
-    is back: `back_s`; `node` is its name then, `groups` how many it led."""
+    """The Unix times of the kill, the restart and the return of service (`ready_s`).
+
+    In a cluster, service returns when other nodes take over, and `back_s` is when the killed node is ready again. `node` is then its name,
+    and `groups` is how many groups it led.
+    """
 
     killed_s: float
     restarted_s: float
@@ -47,11 +50,11 @@ class Outage:
 
     @property
     def start_s(self) -> float:
-        """From the restart until the node was ready."""
+        """Return the seconds from the restart until the node was ready."""
         return (self.back_s or self.ready_s) - self.restarted_s
 
     def marks(self) -> list[tuple[float, str, str]]:
-        """(instant, what happened, style), for the pictures."""
+        """Return the events to mark on the charts, as (time, label, style)."""
         if not self.node:
             return [(self.killed_s, "kill -9", "bold red"), (self.ready_s, "ready again", "bold green")]
         return [
@@ -63,7 +66,7 @@ class Outage:
 
 @dataclass(slots=True)
 class Finished:
-    """One acknowledged job as the node tells it at the end; `job` None: the node does not know it."""
+    """An acknowledged job as the node reports it at the end of the demo. `job` is None if the node does not know it."""
 
     kind: DemoKind
     job_id: str
@@ -73,16 +76,16 @@ class Finished:
 
     @property
     def lost(self) -> bool:
-        """Not there, not ended, or ended otherwise than its kind must."""
+        """Return whether the job is missing, unfinished, or finished with an unexpected status."""
         return self.job is None or self.job["status"] != self.kind.ends
 
     @property
     def run_twice(self) -> bool:
-        """Some handler run has no cause: the same attempt twice, or an attempt after one that had settled the job."""
+        """Return whether the handler ran without cause: twice for one attempt, or again after an attempt that ended the job."""
         outcomes = [attempt["outcome"] for attempt in self.attempts]
         released = outcomes.count("released")
         numbers = Counter(run.attempt for run in self.runs)
-        # A released attempt is not counted, so the next one has its number.
+        # A released attempt is not counted, so the next attempt reuses its number.
         repeated = sum(count - 1 for count in numbers.values()) > released
         return repeated or len(self.runs) > len(outcomes) or any(outcome not in _CAUSES for outcome in outcomes[:-1])
 
@@ -93,7 +96,7 @@ class Finished:
 
     @property
     def lateness_s(self) -> float | None:
-        """First start minus fire_at; None where it never started."""
+        """Return the seconds from `fire_at` to the first start, or None if the job never started."""
         if self.job is None or not self.runs:
             return None
         return min(run.at_s for run in self.runs) - self.fire_at_s
@@ -101,13 +104,15 @@ class Finished:
 
 @dataclass(slots=True)
 class Account:
+    """The results of a demo run: what happened to every job, and the outage."""
+
     finished: list[Finished]
     outage: Outage
     start_s: float
     replayed: int
     replay_mistakes: int
     unknown_jobs: int
-    flow: dict[str, Any]  # as the node tells it; its tasks' jobs are among `finished`
+    flow: dict[str, Any]  # the flow as the node reports it; its tasks' jobs are in `finished`
     by_kind: dict[str, list[Finished]] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -135,12 +140,12 @@ class Account:
         return one.job is not None and self.outage.killed_s - 0.5 <= one.fire_at_s <= self.outage.ready_s
 
     def lateness(self, jobs: Iterable[Finished], *, during_outage: bool) -> list[float]:
-        """Sorted seconds."""
+        """Return the sorted lateness, in seconds, of the jobs that were due during the outage, or of the others."""
         chosen = (one.lateness_s for one in jobs if self.during_outage(one) is during_outage)
         return sorted(late for late in chosen if late is not None)
 
     def document(self) -> dict[str, Any]:
-        """The account as JSON."""
+        """Return the results as JSON."""
         kinds = {
             name: {
                 "created": len(jobs),
@@ -169,7 +174,7 @@ class Account:
 
 
 def read_runs(folder: Path) -> dict[str, list[DemoRun]]:
-    """The workers' notes, by job."""
+    """Read the workers' records of handler runs, keyed by job id."""
     runs: dict[str, list[DemoRun]] = defaultdict(list)
     for path in sorted(folder.glob("runs-*.jsonl")):
         for line in path.read_text(encoding="utf-8").splitlines():
@@ -183,7 +188,7 @@ def _count(jobs: Iterable[Finished], status: str) -> int:
 
 
 def quantile(ordered: list[float], q: float) -> float | None:
-    """Nearest rank; None of nothing."""
+    """Return a quantile by the nearest-rank method, or None for an empty list."""
     return ordered[min(len(ordered) - 1, int(q * len(ordered)))] if ordered else None
 
 
@@ -359,7 +364,7 @@ _COLOURS: Final = (
 
 
 def draw_lateness(account: Account, path: Path) -> bool:
-    """A picture of every job's lateness over time, the outage shaded. False where matplotlib is not installed."""
+    """Save a chart of every job's lateness over time, with the outage shaded. Return False if matplotlib is not installed."""
     try:
         import matplotlib
 

@@ -1,10 +1,9 @@
-"""`wheelsched demo`: real processes, a real disk, a real kill -9, and an account of every job.
+"""The scenario of `wheelsched demo`: run jobs on real processes and a real disk, kill the node, and account for every job.
 
-A node (`wheelsched dev`) and two workers run as processes of their own. A few hundred jobs are created over HTTP with
-idempotency keys; some are due at once, most over the next 40 seconds, some are calls to a URL, some fail on purpose, one is a flow.
-In the middle the node is killed and started again on the same data, while jobs go on being created. At the end what the node says of
-each job is held against what the workers, and the server that was called, have noted. With `--cluster` it is three nodes, and the one that
-leads most is killed: cluster.py.
+A node (`wheelsched dev`) and two workers run as subprocesses. A few hundred jobs are created over HTTP with idempotency keys. Some are due
+immediately and most over the next 40 seconds; some are callbacks, some fail on purpose, and one is a flow. Midway, the node is killed and
+restarted on the same data while jobs are still being created. Finally, the node's view of each job is compared with what the workers and
+the callback receiver recorded. `cluster.py` has the three-node variant.
 """
 
 from __future__ import annotations
@@ -37,13 +36,13 @@ _BATCH_JOBS: Final = 100
 # On a busy machine, leaders can keep changing for many seconds before any node is killed.
 _CREATE_RETRIES: Final = 10
 _REPEATED: Final = 40
-# From the start of the run; with start, restart and report the demo ends within 90 s, come what may.
+# Counted from the start of the run. Including startup, restart and the report, the demo always ends within 90 s.
 DEADLINE_S: Final = 70.0
 
 
 @dataclass
 class Demo:
-    """The run of one node; what a cluster does otherwise is `_start` and `_outage`."""
+    """The demo scenario with one node. `ClusterDemo` overrides `_start` and `_outage`."""
 
     data: Path
     output: Output
@@ -59,7 +58,7 @@ class Demo:
 
     @contextmanager
     def run(self) -> Iterator[Account]:
-        """Nodes and workers run until the end of the block."""
+        """Run the scenario and yield its results. The nodes and workers keep running until the block ends."""
         with ExitStack() as stack:
             self._callback_url = stack.enter_context(receiving(self.data))
             self._start(stack)
@@ -76,7 +75,7 @@ class Demo:
             yield self._account(outage, replayed, mistakes)
 
     def _start(self, stack: ExitStack) -> None:
-        """Everything that runs, ready for jobs."""
+        """Start the node and the workers, and wait until they are ready for jobs."""
         self._node = stack.enter_context(node_process(self.data, port=0))
         self.url = self._node.url
         self.output.say(f"node at {self.url} (process {self._node.process.pid}), data in {self.data}")
@@ -113,8 +112,10 @@ class Demo:
         self.output.say(f"{len(jobs)} jobs created in batches, due over the next {40 * self.pace:.0f} s; some fail on purpose")
 
     def _create_steadily(self) -> None:
-        """One job at a time through the outage. An answer that does not come says nothing, so the create is sent again with its
-        key until one does."""
+        """Create jobs one at a time throughout the outage.
+
+        Without a response the outcome is unknown, so each request is retried with its idempotency key until it succeeds.
+        """
         for number in range(STEADY.count):
             time.sleep(max(0.0, self.start_s + self.pace * (_STEADY_FROM_S + number * _STEADY_EVERY_S) - time.time()))
             job = steady_job(number)
@@ -132,7 +133,7 @@ class Demo:
             self.acknowledged[job.key] = (job, job_id)
 
     def _kill(self, node: DemoNode) -> tuple[float, float]:
-        """(instant of the kill, instant of the restart), Unix seconds."""
+        """Kill the node and wait out the downtime. Return the Unix times of the kill and of the end of the wait."""
         node.process.send_signal(signal.SIGKILL)
         killed_s = time.time()
         node.process.wait()
@@ -141,7 +142,7 @@ class Demo:
         return killed_s, time.time()
 
     def _repeat(self) -> tuple[int, int]:
-        """Send creates of before the kill again; (how many, how many made another job than the first time)."""
+        """Repeat some create requests from before the kill. Return how many were sent, and how many wrongly created a new job."""
         remote = self._remote()
         with self.lock:
             again = [known for known in self.acknowledged.values() if known[0].kind is not STEADY][:_REPEATED]
@@ -152,7 +153,7 @@ class Demo:
         return len(again), mistakes
 
     def _watch(self, *, until_s: float, until_done: bool = False) -> None:
-        """Show how far it is, until an instant, or until nothing is unfinished."""
+        """Show progress until `until_s` or, with `until_done`, until all jobs have finished."""
         total = sum(kind.count for kind in KIND_BY_NAME.values())
         with self.output.progress() as bar:
             task = bar.add_task("jobs finished", total=total) if bar else None
@@ -182,5 +183,5 @@ class Demo:
             found = known.pop(job_id, None)
             attempts = [] if found is None else remote.get(f"/v1/jobs/{job_id}/attempts")["attempts"]
             finished.append(Finished(kind, job_id, found, attempts, runs.get(job_id, [])))
-        # What is left was made without being asked for: a create that was carried out twice, for one.
+        # Any job still in `known` was never requested, for example because a create was applied twice.
         return Account(finished, outage, self.start_s, replayed, mistakes, unknown_jobs=len(known), flow=flow)

@@ -1,4 +1,4 @@
-"""The demo's application: a handler that notes each of its runs before it does anything else, and fails where it is told to."""
+"""The demo's worker application. Its handler records each run before doing anything else, and fails when the payload says so."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from pathlib import Path
 from wheelsched.cli.demo.plan import LEASE_S, QUEUE
 from wheelsched.worker import App, Job
 
-# More slots than jobs come due at once: lateness is then the scheduler's and not that of workers who are busy.
+# There are more slots than jobs due at once, so that lateness measures the scheduler and not busy workers.
 app = App(slots=50, lease_s=LEASE_S, wait_s=5, grace_s=5)
 
 _folder = os.environ.get("WHEELSCHED_DEMO_RUNS", ".")
-# One small append is one write: notes of concurrent handlers cannot mix, and what was noted survives this process.
+# Each record is one small append, so concurrent handlers cannot interleave, and the records survive if this process is killed.
 _notes = os.open(Path(_folder) / f"runs-{os.getpid()}.jsonl", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
 
 
 class AsPlanned(Exception):
-    """The failure that the plan asked for."""
+    """A deliberate failure that the job's payload asked for."""
 
 
 @app.task(QUEUE)

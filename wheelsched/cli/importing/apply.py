@@ -21,8 +21,13 @@ if TYPE_CHECKING:
 
 @dataclass
 class ImportOutcome:
-    """`taken` came from elsewhere before, made by hand for example; `live` were left alone by a shadow import; `gone` are not in the
-    source any more, and `deleted` were not. `kept` are missing from the plan only because of a problem, or may be."""
+    """The result of applying a plan.
+
+    `taken` lists schedules that existed with another origin, such as manual creation, and were overwritten.
+    `live` lists running schedules that a shadow import left unchanged.
+    `gone` lists schedules that are no longer in the source but were not deleted, and `deleted` those that were.
+    `kept` lists schedules that may be missing from the plan only because of a problem.
+    """
 
     applied: list[dict[str, Any]] = field(default_factory=list)
     refused: list[tuple[str, Mapping[str, Any]]] = field(default_factory=list)
@@ -45,7 +50,7 @@ def apply_plan(session: Session, plan: Plan, *, shadow: bool, prune: bool) -> Im
     for schedule in plan.schedules:
         before = there.get(schedule.name)
         if shadow and before is not None and not before["shadow"]:
-            # It runs, and whoever only wants to watch would not expect it to stop.
+            # The schedule is live, and a user who only wants a shadow run would not expect it to stop.
             outcome.live.append(schedule.name)
             continue
         if before is not None and _mark(before) != plan.mark:
@@ -72,7 +77,7 @@ def apply_plan(session: Session, plan: Plan, *, shadow: bool, prune: bool) -> Im
 
 
 def _there(session: Session, plan: Plan) -> dict[str, dict[str, Any]]:
-    """What the node has of the plan's schedules, of further entries of their commands, and of the same source."""
+    """Fetch the existing schedules that have a planned name, are numbered repeats of a planned command, or came from the same source."""
     planned = {schedule.name for schedule in plan.schedules}
     found: dict[str, dict[str, Any]] = {}
     with session.output.progress() as bar:
@@ -103,7 +108,7 @@ def _is_of(plan: Plan, schedule: Mapping[str, Any]) -> bool:
 
 
 def _take_away(session: Session, plan: Plan, there: Mapping[str, Any], outcome: ImportOutcome, *, shadow: bool, prune: bool) -> None:
-    """Delete what would run an entry of the source twice, and with `prune` all that the source no longer has."""
+    """Delete schedules that would run a source entry twice and, with `prune`, all those that the source no longer has."""
     planned = {schedule.name for schedule in plan.schedules}
     put = {schedule["name"] for schedule in outcome.applied}
     with_problem = {name for problem in plan.problems for name in problem.names}
@@ -112,13 +117,13 @@ def _take_away(session: Session, plan: Plan, there: Mapping[str, Any], outcome: 
         if name in planned or (shadow and not schedule["shadow"]):
             continue
         first = _first(plan, name)
-        # Unless it is another crontab's, which has the same command.
+        # A numbered repeat is a duplicate, unless it comes from another crontab with the same command.
         is_double = first is not None and first in put and _mark(schedule) in (plan.mark, _mark(there.get(first, schedule)))
         # Repeated commands are numbered, so an unreadable line shifts the names. Then only a schedule with the same times is a double.
         if name in with_problem or not (is_complete or (is_double and _is_replaced(plan, name, schedule))):
             outcome.kept += [name] if _is_of(plan, schedule) else []
             continue
-        # An empty source is more often a command that failed than the end of all schedules.
+        # An empty source more likely comes from a failed command than from removing every schedule, so it prunes nothing.
         if not is_double and not (prune and planned and _is_of(plan, schedule)):
             outcome.gone += [name] if _is_of(plan, schedule) else []
             continue

@@ -1,4 +1,4 @@
-"""`wheelsched import …`: schedules of other schedulers, looked at, compared and created."""
+"""`wheelsched import …`: preview, compare and create schedules from other schedulers."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def _prefix(ctx: click.Context, param: click.Parameter, value: str) -> str:
 
 
 def _plan_options(command: F) -> F:
-    """FILE and the options of an importer, handed over as `text` and `wanted`."""
+    """Add FILE and the common import options. The command receives them as `text` and `wanted`."""
 
     @click.argument("file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True))
     @click.option("--queue", callback=_name, help="Send all jobs to this queue.")
@@ -235,7 +235,7 @@ def _import(session: Session, wanted: _Wanted, read: Callable[[ImportSettings], 
     return FAILURE if failed else OK
 
 
-# What is printed
+# Output
 
 
 def _tell_plan(output: Output, plan: Plan) -> None:
@@ -265,7 +265,7 @@ def _tell_plan(output: Output, plan: Plan) -> None:
 
 
 def _warnings_of(schedules: Sequence[PlannedSchedule]) -> list[tuple[str, list[str]]]:
-    """Equal warnings together, with the names of the schedules that have them."""
+    """Group identical warnings, each with the names of the schedules that have it."""
     names: dict[str, list[str]] = defaultdict(list)
     for schedule in schedules:
         for text in schedule.warnings:
@@ -274,7 +274,7 @@ def _warnings_of(schedules: Sequence[PlannedSchedule]) -> list[tuple[str, list[s
 
 
 def next_runs_text(runs_ms: Sequence[int]) -> str:
-    """`2026-11-05 03:30, 11-06 03:30, 11-07 03:30`: each without what it shares with the one before; seconds where they count."""
+    """Format runs like `2026-11-05 03:30, 11-06 03:30`, omitting what each shares with the previous one. Seconds appear only if needed."""
     from wheelsched.core.instants import format_instant
 
     texts = [format_instant(at_ms).rstrip("Z").replace("T", " ") for at_ms in runs_ms]

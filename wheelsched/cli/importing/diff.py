@@ -93,7 +93,7 @@ def diff(
     bounds = {"from_ms": from_ms, "to_ms": to_ms, "tolerance_ms": tolerance_ms}
     if recorded:
         stretches = _stretches(session, schedules, from_ms - tolerance_ms)
-        # An interval counts from where the node began to count it.
+        # Take an interval's phase from the runs that the node recorded.
         phases = [LoggedRun(name, stretch.from_ms) for name, found in stretches.items() for stretch in found]
         planned = [
             recorded_runs(runs, stretches[runs.name], from_ms=from_ms, to_ms=to_ms)
@@ -107,7 +107,7 @@ def diff(
 
 
 def _stretches(session: Session, schedules: Sequence[PlannedSchedule], from_ms: int) -> dict[str, list[Stretch]]:
-    """What the node recorded of each schedule since `from_ms`: shadow runs, and runs that have a job."""
+    """Fetch what the node recorded for each schedule since `from_ms`: shadow runs, and runs that have a job."""
     from wheelsched.cron.importers import Stretch
 
     found: dict[str, list[Stretch]] = {}
@@ -116,7 +116,7 @@ def _stretches(session: Session, schedules: Sequence[PlannedSchedule], from_ms: 
         for page in session.remote.pages(session.client.schedules.runs, schedule.name, key="jobs", limit=None):
             skipped = [row for row in page["skipped"] if row["reason"] == "shadow"]
             here = [Stretch(parse_instant(row["from"]), parse_instant(row["to"]), row["count"]) for row in skipped]
-            # The next run is in the list too, and has not come yet.
+            # The list also includes the upcoming run, which has not fired yet.
             fired = [
                 parse_instant(job["scheduled_for"]) for job in page["jobs"] if job.get("scheduled_for") and job["status"] != "SCHEDULED"
             ]

@@ -1,22 +1,22 @@
-"""Schedules of other schedulers as schedules of ours: text in, a `Plan` out.
+"""Convert the schedules of other schedulers into a `Plan` of wheelsched schedules.
 
-Five readers (of crontabs, Kubernetes, Celery beat, Airflow and EventBridge) turn what another scheduler exports into
-`PlannedSchedule`s and, for each thing that cannot be taken over, an `ImportProblem` that names its place and the way out. `compare` then
-holds what a plan would have fired against a log of what the old scheduler ran. Pure functions: the texts, the zone data and the
-instant of "now" come in as arguments; nothing is executed, opened or asked over a network. Python is read with `ast`, and JSON and
-YAML with the readers in `core`.
+There are five readers: crontab, Kubernetes, Celery beat, Airflow and EventBridge. Each turns an export into `PlannedSchedule`s, and reports
+whatever it cannot import as an `ImportProblem` with a location and a remedy. `compare` checks the runs that a plan would have fired against
+a log of the old scheduler. The functions are pure: the text, zone data and current time are arguments, and nothing is executed, opened or
+fetched. Python is parsed with `ast`, and JSON and YAML with the parsers in `core`.
 
-Promises. `same_instants`: a schedule that is in the plan without a warning about its times runs when the source's own rules say, to
-the minute; what cannot be said exactly in our grammar is a Problem, never an approximation. `same_names`: the same text gives the
-same names, so that importing twice changes nothing. `none_dropped`: every entry of the source is in the plan, in its problems or in
-its notes; `Collector.entry` enforces it.
+Guarantees:
+- `same_instants`: a planned schedule without a warning about its times runs at the same minutes as in its source. Whatever our grammar
+cannot express exactly is reported as a problem and never approximated.
+- `same_names`: the same input gives the same names, so importing twice changes nothing.
+- `none_dropped`: every entry of the source appears in the plan's schedules, problems or notes. `Collector.entry` enforces this.
 
-Decided: a plan keeps what its source did. Cron does not retry and does not catch up, so neither does what came from it, although our
-own defaults do; each reader's docstring says what it sets and why, and `docs/migrating.md` tells the user.
+A plan preserves its source's behaviour. For example, cron neither retries nor catches up, so imported crontab entries do not either,
+although our defaults do. Each reader's docstring says what it sets and why, and `docs/migrating.md` tells the user.
 
-Read `plan.py` first (what a reader hands over, and how everything is checked), then `crontab.py`, the plainest reader. `fields.py` has
-what the cron dialects share; `manifests.py` finds Kubernetes objects; `python_reader.py` reads Python files without running them;
-`logs.py` and `shadow.py` are the comparison with the past, `dialects.py` that with the coming year.
+Read `plan.py` first, then `crontab.py`, the simplest reader. `fields.py` has what the cron dialects share, `manifests.py` finds Kubernetes
+objects, and `python_reader.py` reads Python files without running them. `logs.py` and `shadow.py` compare a plan with past runs, and
+`dialects.py` with the old scheduler's behaviour in the coming year.
 """
 
 from wheelsched.cron.importers.airflow import read_airflow

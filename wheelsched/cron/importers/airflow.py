@@ -1,7 +1,8 @@
-"""Plan the timetables of Airflow DAGs, from a DAG file or from JSON of Airflow 2 or 3 (its REST API, or `airflow dags details -o json`).
+"""Import the timetables of Airflow DAGs from a DAG file, or from Airflow 2 or 3 JSON (REST API or `airflow dags details -o json`).
 
-A DAG's tasks are code, so each DAG becomes a schedule of one job, which `docs/flows.md` turns into a flow. What Airflow does is kept:
-a run is not repeated and has no time limit, `catchup` runs what was missed, and `max_active_runs` 1 lets a run wait.
+A DAG's tasks are code, so each DAG becomes a schedule with a single job; `docs/flows.md` shows how to turn that into a flow. Airflow's
+behaviour is preserved: a run is not retried and has no time limit, `catchup` runs missed occurrences, and `max_active_runs=1` makes a run
+wait for the previous one.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from wheelsched.cron.importers.python_values import LibraryCall, Moment, Unknown
 from wheelsched.cron.importers.times import parse_instant
 
 DEFAULT_QUEUE: Final = "airflow"
-_PRESETS: Final = {"@quarterly": "0 0 1 */3 *"}  # the others are ours too
+_PRESETS: Final = {"@quarterly": "0 0 1 */3 *"}  # Airflow's other presets are also our macros
 _NO_TIME: Final = ("None", "@once", "@continuous", "Asset", "Dataset", "Partitioned Asset")
 _TIMEDELTA: Final = re.compile(r"(?:(\d{1,9}) days?, )?(\d\d?):(\d\d):(\d\d(?:\.\d{1,6})?)")
 _ASSET_AND_TIME: Final = re.compile(r"(?:Asset|Dataset) (or|and) (.*)")
@@ -35,7 +36,7 @@ _MANUALLY: Final = "create the schedule manually"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Dag:
-    """A DAG's timing, from either kind of input. `timetable` is as Airflow 3 sums it up."""
+    """A DAG's timing, from either kind of input. `timetable` has the form of Airflow 3's timetable summary."""
 
     name: str
     place: str
@@ -88,7 +89,7 @@ def _read_export(collector: Collector, text: str) -> None:
             listed, total = listed + len(dags), max(total, document["total_entries"])
         for value in dags if isinstance(dags, list) else [dags]:
             with collector.entry(f"line {line}"):
-                # The command line writes every value as text.
+                # Airflow's CLI writes every value as a string.
                 dag = Members({key: None if one in ("None", "") else one for key, one in Members.of(value, "").value.items()})
                 name = dag.needed_text("dag_id")
                 collector.identify(collector.full_name(name), place=f"DAG {name}")
@@ -274,7 +275,7 @@ def _moment_ms(collector: Collector, moment: Moment | None, default_zone: str) -
         raise Rejected(f"the date {moment.local} is out of range", "correct it at the source") from None
 
 
-# A DAG becomes a schedule
+# Converting a DAG to a schedule
 
 
 def _skipped(collector: Collector, place: str, timetable: str) -> bool:
@@ -354,7 +355,7 @@ def translate(source: str, warnings: list[str] | None = None) -> str:
     if warnings is not None:
         warnings += translated.changes
     fields = (translated.cron or source).split()
-    # croniter runs on the days of either day field even if one begins with `*/`. Ours does so only without the star.
+    # croniter runs on the days matched by either day field, even if one begins with `*/`. Our grammar does so only without the `*`.
     if len(fields) == 5 and not {fields[2], fields[4]} & {"*", "*/1"}:
         for place, kind in ((2, DAY), (4, WEEKDAY)):
             fields[place] = fields[place].replace("*/", f"{kind.low}-{kind.high}/")

@@ -39,7 +39,7 @@ class DagCall:
 
 @dataclass(frozen=True, slots=True)
 class DagFile:
-    """`version` is Airflow's major version, if the file shows it."""
+    """What was found in one DAG file. `version` is Airflow's major version, if the file reveals it."""
 
     dags: list[DagCall]
     version: int | None
@@ -75,7 +75,10 @@ def _is_airflows(name: str) -> bool:
 
 
 class _DagReader(ModuleReader):
-    """`dags` pairs each DAG with the value that stands for it in the module. `called` has the `@dag` functions that were called."""
+    """A `ModuleReader` that recognises Airflow's DAGs.
+
+    `dags` pairs each DAG with the value that stands for it in the module. `called` has the `@dag` functions that were called.
+    """
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,11 +1,10 @@
-"""Celery beat, in three forms: what `manage.py dumpdata django_celery_beat` writes, the `beat_schedule` as JSON, or the Python
-module that sets it, which is parsed and never run.
+"""Import Celery beat schedules from `manage.py dumpdata django_celery_beat`, from `beat_schedule` as JSON, or from a Python module.
 
-What beat does is kept: it sends a task once and does not repeat it (`retry.max_attempts` 1: repeating is the business of the task's
-own code there), a run that was due while beat was down is sent once when it is back (our default), runs may overlap (our default).
+A module is parsed and never run. Beat's behaviour is preserved. A task is sent once (`retry.max_attempts` is 1), because in Celery retries
+are up to the task's code. A run missed during an outage is sent once afterwards, and runs may overlap; both are our defaults.
 
-Celery runs on the days that match day of month *and* day of week; ours, as Vixie cron, on those that match either, unless one of the
-fields begins with `*`. `days_of` says the same dates in our grammar, or refuses.
+Celery runs on the days that match both the day of month and the day of week. Our grammar, like Vixie cron, runs on those that match either,
+unless one of the fields begins with `*`. `days_of` expresses the same dates in our grammar, or rejects the entry.
 """
 
 from __future__ import annotations
@@ -53,20 +52,20 @@ _DIGITS: Final = re.compile(r"[0-9]{1,9}")
 _STAR: Final = re.compile(r"\*(?:/(?P<step>\w+))?", re.ASCII)
 _OPTIONS: Final = ("queue", "time_limit", "soft_time_limit", "expires")
 _ENTRY_MEMBERS: Final = {"task", "schedule", "args", "kwargs", "options", "relative", "enabled", "timezone"}
-# The week days of a month by number: `MON#2` is the Monday among days 8 to 14.
+# The days in each week of a month: `MON#2` is the Monday among days 8 to 14.
 _WEEKS: Final = tuple(frozenset(range(7 * week + 1, min(7 * week + 7, 31) + 1)) for week in range(5))
 
 
 @dataclass(frozen=True, slots=True)
 class CrontabCall:
-    """`crontab(...)`: the fields that were given, by Celery's names."""
+    """A `crontab(...)` schedule. `fields` has the arguments that were given, under Celery's names."""
 
     fields: Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class IntervalCall:
-    """Seconds, `timedelta(...)` or `schedule(...)`."""
+    """An interval schedule, written as a number of seconds, `timedelta(...)` or `schedule(...)`."""
 
     every_s: float
     relative: bool = False
@@ -74,7 +73,7 @@ class IntervalCall:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Entry:
-    """One periodic task, whatever form it came in."""
+    """One periodic task, from any of the input formats."""
 
     place: str
     name: str
@@ -90,7 +89,10 @@ class _Entry:
 
 
 def read_celery_beat(text: str, settings: ImportSettings) -> Plan:
-    """The plan of a beat schedule; JSON if the text begins with `{` or `[`, else Python. InvalidRequest if it is neither."""
+    """Plan the import of a beat schedule.
+
+    The text is JSON if it begins with `{` or `[`, and otherwise Python. Raise `InvalidRequest` if it cannot be parsed.
+    """
     collector = Collector("celery-beat", settings)
     if text.lstrip("\ufeff \t\r\n")[:1] in ("{", "["):
         _read_json(collector, text)
@@ -173,7 +175,7 @@ def _is_disabled(members: Members) -> bool:
 
 
 def _timing(value: Any) -> CrontabCall | IntervalCall:
-    """A schedule as JSON has it (seconds, `{"crontab": {...}}`, `{"every_s": 30}`) or as the Python reader found it."""
+    """Interpret a schedule from JSON (seconds, `{"crontab": {...}}` or `{"every_s": 30}`) or from the Python reader."""
     match value:
         case LibraryCall(name="crontab"):
             fields = value.bound(*_CRONTAB_ORDER)
@@ -226,7 +228,7 @@ def _read_rows(collector: Collector, rows: Iterable[tuple[str, Members]]) -> Non
         with collector.at(place):
             app, _, model = row.needed_text("model").lower().partition(".")
             if app != "django_celery_beat" or model == "periodictasks":
-                continue  # another application of the same dump; a row that only says when the tables changed
+                continue  # skip other Django apps, and the row that only records when the tables changed
             if model not in _MODELS:
                 collector.note(place, f"skipped model {model}")
             elif model == "periodictask":
@@ -298,7 +300,7 @@ def _row_timing(kind: str, row: Members) -> CrontabCall | IntervalCall:
 
 
 def _embedded(task: Members, name: str, empty: str) -> Any:
-    """The JSON within a text column."""
+    """Parse the JSON that is stored in a text column."""
     text = task.text(name) or empty
     try:
         value = load_one_json(text)
@@ -321,7 +323,7 @@ def _instant(task: Members, name: str, zones: ZoneData) -> int | None:
         raise Rejected(f"{name} is {text!r}, not a timestamp", "correct it at the source") from None
 
 
-# An entry becomes a schedule
+# Converting an entry to a schedule
 
 
 def _add(collector: Collector, entry: _Entry, settings: CelerySettings) -> None:
@@ -408,7 +410,7 @@ def _plain(value: Any) -> Any:
 
 
 def _queue(options: Members) -> str | None:
-    """`queue` may be a name or, in old configurations, a dict with one."""
+    """Return the name in the `queue` option, which is a string or, in old configurations, a dict with a `name`."""
     value = options.get("queue")
     if isinstance(value, dict):
         value = value.get("name")
@@ -421,7 +423,7 @@ def _queue(options: Members) -> str | None:
 
 
 def translate(fields: Mapping[str, Any]) -> str:
-    """Our expression for the fields of a `crontab`. Raises Refused for what Celery refuses, and for dates ours cannot say."""
+    """Translate the fields of a `crontab` into our grammar. Raise `Rejected` if Celery would reject them or we cannot express the dates."""
     unknown = sorted(fields.keys() - _FIELDS.keys())
     if unknown:
         raise Rejected(f"crontab(...) has {', '.join(unknown)}", f"only {', '.join(_FIELDS)} can be imported")
@@ -436,7 +438,7 @@ def translate(fields: Mapping[str, Any]) -> str:
 
 
 def _written_like(kind: FieldKind, source: Any, values: frozenset[int]) -> str:
-    """A set in our grammar; with a star and step where the source had them, which makes the schedule follow real time."""
+    """Format a set of values as a field. Keep the source's `*/step`, because that makes the schedule follow elapsed time across DST."""
     if values == kind.everything:
         return "*"
     match = _STAR.fullmatch(source) if isinstance(source, str) else None
@@ -444,7 +446,7 @@ def _written_like(kind: FieldKind, source: Any, values: frozenset[int]) -> str:
 
 
 def days_of(days: frozenset[int], weekdays: frozenset[int]) -> tuple[str, str]:
-    """Our two day fields for the dates whose day *and* weekday are in the sets. Refused if there are none that say it exactly."""
+    """Return our two day fields for the dates that match both `days` and `weekdays`. Raise `Rejected` if there is no exact equivalent."""
     if weekdays == WEEKDAY.everything:
         return (written(DAY, days) if days != DAY.everything else "*"), "*"
     if days == DAY.everything:
@@ -452,7 +454,7 @@ def days_of(days: frozenset[int], weekdays: frozenset[int]) -> tuple[str, str]:
     weeks = [number for number, week in enumerate(_WEEKS, 1) if week <= days]
     if days == frozenset().union(*(_WEEKS[number - 1] for number in weeks)):
         return "*", ",".join(f"{WEEKDAY.text(one)}#{number}" for number in weeks for one in sorted(weekdays))
-    # Both must match if one field begins with `*`; a star with a long step adds the first value alone, so it must be wanted.
+    # Both fields must match if one begins with `*`. But `*` always includes the field's first value, so the set must contain it.
     if DAY.low in days:
         return _starred(DAY, days), written(WEEKDAY, weekdays)
     if WEEKDAY.low in weekdays:
@@ -464,16 +466,16 @@ def days_of(days: frozenset[int], weekdays: frozenset[int]) -> tuple[str, str]:
 
 
 def _starred(kind: FieldKind, values: frozenset[int]) -> str:
-    """A set that has the field's first value, as a field that begins with `*`."""
+    """Format a set that includes the field's first value as a field that begins with `*`."""
     step = next(iter(sorted(values - {kind.low})), kind.high + 1) - kind.low
     if len(values) > 2 and values == frozenset(range(kind.low, kind.high + 1, step)):
         return f"*/{step}"
-    # A step past the end of the field leaves its first value alone.
+    # A step beyond the end of the field matches only its first value.
     return ",".join(filter(None, (f"*/{kind.high - kind.low + 1}", written(kind, values - {kind.low}))))
 
 
 def _values(kind: FieldKind, value: Any) -> frozenset[int]:
-    """The values of one field: a number, a text in Celery's grammar, or a list of numbers."""
+    """Parse one field, which is a number, a string in Celery's grammar, or a list of numbers."""
     if isinstance(value, str):
         text = value.replace(" ", "")
         found = [one for part in text.split(",") for one in _part(kind, part, text)]
@@ -500,7 +502,7 @@ def _part(kind: FieldKind, part: str, text: str) -> list[int]:
                 f"{kind.name} {part!r}: Celery allows a step only after * or a range", f"write {first}-{kind.high}/{match['step']}"
             )
         return [first]
-    # Unlike cron's, Celery's ranges may pass the end of their field.
+    # Unlike cron, Celery lets a range wrap around the end of its field.
     return spread(kind, first, _number(kind, match["last"]), _step(kind, match["step"], part))
 
 
@@ -517,7 +519,7 @@ def _number(kind: FieldKind, value: Any) -> int:
         if _DIGITS.fullmatch(value):
             value = int(value)
         elif value[:3].upper() in kind.names:
-            value = kind.names[value[:3].upper()]  # Celery looks at three letters: `monday`
+            value = kind.names[value[:3].upper()]  # Celery reads only the first three letters, so `monday` is valid
     if isinstance(value, bool) or not isinstance(value, int):
         raise Rejected(f"{kind.name} {shown(value)} is not a valid value", REWRITE)
     if not kind.low <= value <= kind.high:

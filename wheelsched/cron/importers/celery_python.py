@@ -24,7 +24,10 @@ _TASK_OPTIONS: Final = {"queue", "time_limit", "soft_time_limit"}
 
 @dataclass
 class BeatModule:
-    """`entries` are by name. `problems` are statements that may add entries, and `notes` may affect how entries run."""
+    """The beat schedule found in a Python module.
+
+    `entries` are keyed by name. `problems` are statements that may add entries, and `notes` are those that may affect how entries run.
+    """
 
     entries: DictValue
     settings: CelerySettings
@@ -87,7 +90,10 @@ def _schedule_keys(table: DictValue) -> list[str]:
 
 
 class _CeleryReader(ModuleReader):
-    """`conf` stands for every `.conf` and `.config`. `objects` are the module's own tables that were loaded as configuration."""
+    """A `ModuleReader` that recognises Celery's configuration.
+
+    `conf` stands for every `.conf` and `.config`. `objects` are the module's own dicts and classes that were loaded as configuration.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -134,7 +140,7 @@ class _CeleryReader(ModuleReader):
         return [value] if isinstance(value, DictValue) else []
 
     def is_entry_point(self, function: Function) -> bool:
-        """An application factory runs, or there would be no app."""
+        """Return whether the function is an application factory. It must run, or there would be no app."""
         calls = (node for node in ast.walk(function.node) if isinstance(node, ast.Call))
         return not self.app_lines and any(source_of(call.func).rpartition(".")[2] in ("Celery", "Flask") for call in calls)
 

@@ -16,7 +16,7 @@ _NAMES: Final = (
     *("beat_schedule", "beat_scheduler", "timezone", "enable_utc"),
     *("task_routes", "task_default_queue", "task_time_limit", "task_soft_time_limit", "task_annotations"),
 )
-# With Django's prefix, and as they were called before Celery 4.
+# The settings' alternative names: with Django's prefix, and from before Celery 4.
 _PREFIXED: Final = {f"celery_{name}": name for name in _NAMES} | {
     "celerybeat_schedule": "beat_schedule",
     "celerybeat_scheduler": "beat_scheduler",
@@ -37,7 +37,10 @@ def setting_name(key: str) -> str | None:
 
 @dataclass
 class CelerySettings:
-    """`values` and `places` are by current name. `elsewhere` has the statements that load settings which cannot be seen."""
+    """The Celery settings found in the input.
+
+    `values` and `places` are keyed by the setting's current name. `elsewhere` has the statements that load settings from outside the file.
+    """
 
     values: dict[str, Any] = field(default_factory=dict)
     places: dict[str, str] = field(default_factory=dict)
@@ -45,7 +48,7 @@ class CelerySettings:
 
     @classmethod
     def of(cls, layers: Iterable[Mapping[str, Any]]) -> CelerySettings:
-        """Collect the settings of several tables, the strongest first. In one table, a prefixed name wins."""
+        """Merge the settings of several tables, given in order of precedence. Within one table, a prefixed name wins."""
         settings = cls()
         for layer in layers:
             for key in sorted(layer, key=lambda key: key in _NAMES):

@@ -1,8 +1,8 @@
-"""crontab(5): the user's format and the system's (`/etc/crontab`, `/etc/cron.d`), as Vixie cron and cronie read them.
+"""Import crontab(5) files in the user format or the system format (`/etc/crontab`, `/etc/cron.d`), as Vixie cron and cronie read them.
 
-What cron does is kept: a failed command is not repeated (`retry.max_attempts` 1), what was due while the machine was down is not
-caught up (`missed_runs`, see `_MISSED_RUNS`), a command may run for long (`timeout_s` at its maximum) and beside itself (`overlap`
-allow, our default). Cron's rule for the two day fields and its handling of clock changes are ours too.
+Cron's behaviour is preserved. A failed command is not retried (`retry.max_attempts` is 1), and runs missed during an outage are not caught
+up (see `_MISSED_RUNS`). A command may run for a long time (`timeout_s` is the maximum) and overlap itself (our default). Our rules for the
+two day fields and for DST are already the same as cron's.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ _ESCAPED: Final = re.compile(r"\\.", re.DOTALL)
 _COMMAND: Final = re.compile(r"(?:[^%\\]|\\.|\\\Z)*", re.DOTALL)
 _PERCENT: Final = re.compile(r"\\?%")
 _FLAGS: Final = re.compile(r"(?:-[nqs]+[ \t]+)+(?=\S)")
-# Where cron sends what a command prints: no business of the command's.
+# These variables tell cron where to mail the output. They do not concern the command.
 _MAIL: Final = {"MAILTO", "MAILFROM", "CONTENT_TYPE", "CONTENT_TRANSFER_ENCODING"}
 _USER_COLUMN: Final = re.compile(r"#.*\bdow\s+user(?:-name)?\s+command\b|#.*\buser-name\b")
 _REDIRECTION: Final = re.compile(r"[0-9&]?[<>]{1,2}(?:&\S*|\s*\S+)")
-# Accounts that own entries of the system's crontabs and are no commands, unlike `git`, `mail` or `backup`.
+# Common owners of system crontab entries that, unlike `git`, `mail` or `backup`, are not also commands.
 _ACCOUNTS: Final = {"root", "www-data", "nobody", "apache", "postgres"}
 _ACCOUNT: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_-]{0,31}\$?")
-# Cron does not catch up an outage. But a restart or a change of leader in the very minute of a nightly backup is none, so what is less
-# than a minute late runs: `skip` would leave it out.
+# Cron does not catch up after an outage. But a restart or election at the minute of a nightly backup should not drop it, as `skip` would,
+# so a run that is less than a minute late still starts.
 _MISSED_RUNS: Final = {"policy": "run_latest", "starting_deadline_s": 60}
 _NUMBERED: Final = re.compile(r"(?P<first>(?:.*-)?[0-9a-f]{8})-\d+")
 _SLUG_WORDS_MAX: Final = 4
 _SLUG_LENGTH_MAX: Final = 48
-# What stands before the command proper in many a line: `cd /srv/shop && ./manage.py cleanup`.
+# Commands that often come before the main one, as in `cd /srv/shop && ./manage.py cleanup`.
 _PREPARATIONS: Final = {"cd", "test", "[", "[[", "sleep", "export", "source", ".", "true", "umask", "set"}
 # Commands that are not the names of accounts.
 _COMMANDS: Final = _PREPARATIONS.union(
@@ -56,7 +56,7 @@ _COMMANDS: Final = _PREPARATIONS.union(
 
 @dataclass
 class _Reading:
-    """What the lines so far have set."""
+    """The parser's state: the crontab's format, and what earlier lines have set."""
 
     system: bool
     zone: str | None = None
@@ -67,8 +67,11 @@ class _Reading:
 
 
 def read_crontab(text: str, settings: ImportSettings, *, system: bool | None = None, path: str | None = None) -> Plan:
-    """The plan of a crontab. `system`: entries have a user column; None: judged from the absolute `path`, where there is one, and the
-    text, with a note where it could be meant otherwise."""
+    """Plan the import of a crontab.
+
+    `system` says whether entries have a user column. If it is None, the format is inferred from the text and the absolute `path`, and the
+    plan gets a note if that is ambiguous.
+    """
     collector = Collector("crontab", settings)
     lines = [line.strip() for line in normalise(text).split("\n")]
     reading = _Reading(_judge(collector, lines, path) if system is None else system)
@@ -113,7 +116,7 @@ def _judge(collector: Collector, lines: list[str], path: str | None) -> bool:
     if is_system or (is_hinted and (accounts or could_be_users)) or (are_users and accounts):
         collector.note("the file", "read as a system crontab, with a user before each command", "give --user-format if it has none")
         return True
-    # `backup /usr/local/bin/dump` is a command with an argument, or a user with a command: only the reader can know.
+    # `backup /usr/local/bin/dump` may be a command with an argument or a user with a command. Only the file's owner knows.
     doubtful = accounts or (set(users) - _COMMANDS - {""} if could_be_users or is_hinted else set())
     if doubtful:
         told = ", ".join(sorted(doubtful))
@@ -182,7 +185,7 @@ def _add_entry(collector: Collector, reading: _Reading, place: str, line: str) -
     warnings: list[str] = []
     own_zone, line = split_zone(line)
     if re.match(r"-[0-9*]", line):
-        line = line[1:]  # cronie: run it without a line in syslog
+        line = line[1:]  # in cronie, a leading - keeps the run out of syslog
         warnings.append("dropped the leading '-', which only kept the run out of syslog")
     time, rest = _split(line, system=reading.system)
     _check_shape(time, rest, line)
@@ -294,10 +297,10 @@ def _user_and_command(reading: _Reading, rest: str, line: str) -> tuple[str | No
 
 
 def split_percent(text: str) -> tuple[str, str | None]:
-    """(command, what it reads): the first bare `%` ends the command, further ones are ends of line; `\\%` is a percent sign.
+    """Split a crontab command into the command and its stdin. The first unescaped `%` separates them, and later ones are newlines.
 
-    Of two backslashes before a `%`, the first escapes the second in the command, so it ends there (`do_command.c` of all crons); in
-    what is read the second still escapes the `%`.
+    `\\%` is a literal percent sign. In the command, two backslashes before a `%` escape each other, so the `%` still ends it
+    (`do_command.c` in all crons). In stdin, the second backslash escapes the `%`.
     """
     match = _COMMAND.match(text)
     assert match is not None
@@ -309,16 +312,17 @@ def split_percent(text: str) -> tuple[str, str | None]:
 
 
 def first_of(name: str) -> str | None:
-    """The name of the first entry of a command, for that of a further one; None for any other name.
+    """Return the unnumbered name behind a repeated command's numbered name, or None for any other name.
 
-    Where a crontab loses one of several, those that are left have the lower numbers, and the schedule with the highest would run one of
-    them a second time."""
+    If a crontab loses one of several repeats, the rest are renumbered. The schedule with the highest number would then duplicate one of
+    them.
+    """
     match = _NUMBERED.fullmatch(name)
     return None if match is None else match["first"]
 
 
 def command_slug(command: str) -> str:
-    """A few words by which a person knows the command: `/usr/bin/php /srv/shop/artisan schedule:run` is `php-artisan-schedule-run`."""
+    """Return a few words that identify a command: `/usr/bin/php /srv/shop/artisan schedule:run` gives `php-artisan-schedule-run`."""
     for segment in re.split(r"&&|\|\||[;|(){}]", _REDIRECTION.sub(" ", command)):
         words = [word for word in segment.split() if not re.match(r"[A-Za-z_]\w*=|[-&]", word)]
         if words and words[0] not in _PREPARATIONS:

@@ -1,8 +1,8 @@
-"""Where the old scheduler would run at other instants than we do, in the coming year.
+"""Find the instants in the coming year at which the old scheduler and wheelsched would behave differently.
 
-An expression matches *readings* of a wall clock; a scheduler's rules say what becomes of one that the clock jumps over or shows twice.
-Readers translate the first exactly, so only the hours around clock changes have to be compared. Where the old scheduler is built on
-croniter, croniter itself says which readings match, and if those are not ours the whole year is compared.
+An expression matches local times (*readings*), and each scheduler has its own rules for a reading that DST skips or repeats. The importers
+translate expressions exactly, so only the hours around DST transitions need to be compared. If the old scheduler uses croniter, croniter
+itself supplies the matching readings, and if those differ from ours the whole year is compared.
 """
 
 from __future__ import annotations
@@ -23,12 +23,16 @@ from wheelsched.cron.importers.times import instants_of_reading
 _HOUR_MS, _DAY_MS = 3_600_000, 86_400_000
 YEAR_MS: Final = 366 * _DAY_MS
 _AROUND_MS: Final = 4 * _HOUR_MS  # no zone plans a change of more than two hours
-_TOLD_MAX, _LISTED_MAX = 3, 100  # instants in a sentence, and in the JSON
+_TOLD_MAX, _LISTED_MAX = 3, 100  # how many instants a warning shows, and how many the JSON lists
 
 
 @dataclass(frozen=True, slots=True)
 class ClockRules:
-    """`jumped`: such a reading does not run, runs as much later as the jump is long, or at its end. `repeated`: which times it runs."""
+    """How a scheduler handles DST transitions.
+
+    `jumped` says when a skipped local time runs: never, later by the length of the gap, or at the gap's end.
+    `repeated` says which occurrences of a repeated local time run.
+    """
 
     jumped: Literal["never", "later", "at_the_end"]
     repeated: Literal["first", "second", "both"]
@@ -36,15 +40,17 @@ class ClockRules:
 
 @dataclass(frozen=True, slots=True)
 class Dialect:
+    """The DST behaviour of one scheduler. `by_croniter` means that croniter decides which local times match."""
+
     name: str
     rules: ClockRules
-    hourly_rules: ClockRules | None = None  # of an expression that has every hour, where they are others
+    hourly_rules: ClockRules | None = None  # different rules for an expression that matches every hour, if any
     by_croniter: bool = False
 
 
 _REAL_TIME: Final = ClockRules("never", "both")
-# By `Plan.source`. Celery 5.7: `crontab.remaining_delta`; Airflow 3.4: `CronMixin._get_next`; Kubernetes: robfig/cron 3;
-# EventBridge: its manual. The rules of Vixie cron are our own, so for a crontab croniter gives a second opinion.
+# Keyed by `Plan.source`. The rules come from `crontab.remaining_delta` in Celery 5.7, `CronMixin._get_next` in Airflow 3.4, robfig/cron 3
+# for Kubernetes, and EventBridge's manual. Vixie cron's rules equal ours, so for a crontab croniter gives a second opinion.
 DIALECTS: Final = {
     "crontab": Dialect("croniter", ClockRules("at_the_end", "both"), _REAL_TIME, by_croniter=True),
     "airflow": Dialect("Airflow", ClockRules("later", "second"), _REAL_TIME, by_croniter=True),
@@ -56,7 +62,7 @@ DIALECTS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Divergence:
-    """Instants at which only one of the two would run, ascending."""
+    """The instants, in ascending order, at which only the old scheduler ("there") or only wheelsched ("here") would run."""
 
     scheduler: str
     only_there_ms: tuple[int, ...]
@@ -80,7 +86,7 @@ class Divergence:
 
 @lru_cache(maxsize=256)
 def divergence(dialect: Dialect, source: str, ours: Timing, zones: ZoneData, now_ms: int) -> Divergence | None:
-    """Between the expression `source` there and its translation; None where they agree, or croniter cannot read it."""
+    """Compare the old scheduler's expression `source` with its translation. Return None if they agree or croniter cannot parse it."""
     expression, zone = ours.expression, ours.zone
     assert expression is not None and zone is not None
     from_ms, to_ms = max(now_ms + 1, ours.start_at_ms), min(now_ms + YEAR_MS, ours.end_at_ms)
@@ -104,7 +110,7 @@ def divergence(dialect: Dialect, source: str, ours: Timing, zones: ZoneData, now
     return None if there == here else Divergence(dialect.name, tuple(sorted(there - here)), tuple(sorted(here - there)))
 
 
-# The midnights of matching days (as if the clock were UTC's), hours and minutes.
+# Matching local times, as three tuples: the days' midnights (as if local time were UTC), the hours, and the minutes.
 _Readings = tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...]]
 
 
@@ -119,7 +125,7 @@ def _runs(timing: Timing, within: range) -> Iterator[int]:
 
 
 def _year(now_ms: int) -> range:
-    """Wide enough for the midnights of any zone."""
+    """Return the coming year in milliseconds, widened to include the midnights of any zone."""
     return range((now_ms // _DAY_MS - 2) * _DAY_MS - _HOUR_MS, now_ms + YEAR_MS + _DAY_MS)
 
 
@@ -139,14 +145,14 @@ def _croniter_days(fields: str, now_ms: int) -> tuple[int, ...]:
 
 
 def _by_croniter(fields: list[str], now_ms: int) -> _Readings:
-    """Days apart from times: to ask it for each run of a year would take up to a minute."""
+    """Ask croniter for the matching days and times separately, because listing every run of a year could take a minute."""
     minutes, hours = croniter(f"{fields[0]} {fields[1]} * * *").expanded[:2]
     days = _croniter_days(" ".join(fields[2:]), now_ms)
     return days, tuple(range(24) if "*" in hours else map(int, hours)), tuple(range(60) if "*" in minutes else map(int, minutes))
 
 
 def _between(readings: _Readings, zone: Zone, within: range) -> Iterator[int]:
-    """In seconds, ascending: those that may fall into a stretch of instants."""
+    """Yield the readings that may fall within a range of instants, in seconds and in ascending order."""
     days, hours, minutes = readings
     offset_ms = zone.offset_s(within.start // 1000) * 1000
     near = range(within.start + offset_ms - _AROUND_MS, within.stop + offset_ms + _AROUND_MS)
@@ -157,7 +163,7 @@ def _between(readings: _Readings, zone: Zone, within: range) -> Iterator[int]:
 
 
 def _instants(readings_s: Iterable[int], rules: ClockRules, zone: Zone) -> Iterator[int]:
-    shown_s = 0  # at the last run that was put off: the next one is looked for from there
+    shown_s = 0  # the local time of the last run delayed by a gap; the next run is searched from there
     for reading_s in readings_s:
         if reading_s <= shown_s:
             continue

@@ -1,4 +1,4 @@
-"""Members of JSON and YAML documents, read with their types: what is wrong is rejected with the member's path and value."""
+"""Read typed fields from JSON and YAML documents. An invalid field is rejected with its path and value."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _NUMBER_MAX: Final = 10**18
 
 @dataclass(frozen=True, slots=True)
 class Members:
-    """An object of a document. `path` is where it stands, for messages."""
+    """A JSON or YAML object with typed access to its fields. `path` is its location in the document, for error messages."""
 
     value: Mapping[str, Any]
     path: str = ""
@@ -36,7 +36,7 @@ class Members:
         return f"{self.path}.{name}" if self.path else name
 
     def get(self, name: str) -> Any:
-        """The member, None where it is missing or null."""
+        """Return a field's value, or None if it is missing or null."""
         return self.value.get(name)
 
     def text(self, name: str) -> str | None:
@@ -53,7 +53,7 @@ class Members:
         return bool(self._typed(name, bool, "true or false"))
 
     def number(self, name: str) -> float | None:
-        """A finite number; also one written as text, as some exports do."""
+        """Return a field as a finite number. A numeric string is accepted too, because some exports write numbers that way."""
         value = self.get(name)
         if value is None:
             return None
@@ -68,7 +68,7 @@ class Members:
         return value
 
     def count(self, name: str) -> int | None:
-        """A whole number of at least 0."""
+        """Return a field as a non-negative integer."""
         value = self.number(name)
         if value is None:
             return None
@@ -77,7 +77,7 @@ class Members:
         return int(value)
 
     def members(self, name: str) -> Members:
-        """The object of that name; an empty one where it is missing or null."""
+        """Return the nested object `name`, or an empty object if it is missing or null."""
         value = self.get(name)
         return Members.of({} if value is None else value, self.where(name))
 
@@ -103,7 +103,7 @@ class Members:
 
 
 def shown(value: Any) -> str:
-    """A value in a message, cut."""
+    """Format a value for an error message, truncated if it is long."""
     text = str(value) if isinstance(value, Decimal) else repr(value)
     return text if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}..."
 

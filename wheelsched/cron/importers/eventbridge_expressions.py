@@ -28,7 +28,7 @@ _YEAR: Final = FieldKind("year", _YEARS[0], _YEARS[-1], {})
 
 @dataclass(frozen=True, slots=True)
 class ExpressionTiming:
-    """What an expression says: `cron` or `every_s`, and the bounds that its years are."""
+    """A translated expression: `cron` or `every_s`, and the start and end that its year field implies."""
 
     cron: str | None = None
     every_s: int | None = None
@@ -67,7 +67,7 @@ def _once(text: str, zone: Zone) -> Rejected:
 
 
 def translate(text: str, warnings: list[str]) -> tuple[str, str]:
-    """(our five fields, the year field) of what stands within `cron(...)`. Refused for what EventBridge refuses itself."""
+    """Translate the contents of `cron(...)` into our five fields and the year field. Raise `Rejected` if EventBridge would reject them."""
     parts = text.split()
     if len(parts) != 6:
         raise Rejected(f"cron({text}) has {len(parts)} of six fields", "write minute, hour, day, month, weekday and year")
@@ -81,7 +81,7 @@ def translate(text: str, warnings: list[str]) -> tuple[str, str]:
 
 def _field(kind: FieldKind, text: str, warnings: list[str]) -> str:
     if text in ("*", "?"):
-        # The other day field decides alone: in ours both must match if one begins with `*`.
+        # `?` becomes `*`. Both of our day fields must match if one begins with `*`, so the other field decides alone.
         if text == "?" and kind not in (DAY, WEEKDAY):
             raise Rejected(f"{kind.name} is '?', which is allowed only in the day fields", "write *")
         return "*"
@@ -89,7 +89,7 @@ def _field(kind: FieldKind, text: str, warnings: list[str]) -> str:
 
 
 def items_of_rules(kind: FieldKind, text: str) -> list[Item]:
-    """The items of a field; a rule such as `L-3` or `6#2` is an item whose `first` is all of it."""
+    """Split a field into items. A rule such as `L-3` or `6#2` becomes one item with the whole rule in `first`."""
     found = []
     for part in text.split(","):
         rules = _DAY_RULE if kind is DAY else _WEEKDAY_RULE if kind is WEEKDAY else None
@@ -125,7 +125,7 @@ def _item(kind: FieldKind, item: Item, warnings: list[str]) -> str:
 
 
 def _number(kind: FieldKind, text: str, item: Item) -> int:
-    """A value in our numbering: EventBridge's Sunday is 1."""
+    """Convert a value to our numbering. In EventBridge, Sunday is 1."""
     if text.upper() in kind.names:
         return kind.names[text.upper()]
     shift = 1 if kind is WEEKDAY else 0
@@ -146,7 +146,7 @@ def _step(kind: FieldKind, item: Item) -> int:
 
 
 def _bounds(text: str, zone: Zone) -> tuple[int | None, int | None]:
-    """(start, end) of a year field: none for `*`, the year or the years without a gap; the end is exclusive."""
+    """Convert a year field, which must be one contiguous range, to a start and an exclusive end. Both are None for `*`."""
     if text in ("*", "?"):
         return None, None
     years: set[int] = set()

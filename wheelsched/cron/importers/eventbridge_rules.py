@@ -189,7 +189,7 @@ def _planned(
 
 
 def _zone(collector: Collector, item: Members) -> Zone:
-    """Rules and schedules that name no zone are in UTC, whatever the user's default."""
+    """Return a rule's time zone. One that names no zone is in UTC, whatever the user's default."""
     named = item.text("ScheduleExpressionTimezone") or "UTC"
     try:
         return collector.settings.zones.zone(named)
@@ -199,7 +199,7 @@ def _zone(collector: Collector, item: Members) -> Zone:
 
 
 def _instant(item: Members, name: str) -> int | None:
-    """An instant as the AWS CLI writes it: ISO 8601, or seconds since 1970 (version 1)."""
+    """Parse a timestamp from the AWS CLI: ISO 8601, or Unix seconds in version 1."""
     value = item.get(name)
     if value is not None and not isinstance(value, str):
         seconds = item.number(name) or 0
@@ -295,7 +295,7 @@ def _input(text: str, warnings: list[str]) -> Any:
 
 
 def target_name(arn: str) -> str:
-    """The queue for a target: the function's, queue's or state machine's own name; `sqs-sendMessage` for a universal target."""
+    """Return the queue name for a target: the name of its function, queue or state machine, or `sqs-sendMessage` for a universal target."""
     parts = arn.split(":", 5)
     if len(parts) < 6:
         return DEFAULT_QUEUE

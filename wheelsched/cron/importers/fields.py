@@ -1,4 +1,4 @@
-"""What the cron dialects share: fields of items, values with names, and sets of values written in our grammar."""
+"""Helpers for all cron dialects: split fields into items, resolve names, and format sets of values in our grammar."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ REWRITE: Final = "correct it at the source, or create the schedule manually"
 
 @dataclass(frozen=True, slots=True)
 class FieldKind:
-    """One of the five fields: `low` to `high` are its values in our numbering (Sunday is 0)."""
+    """One of the five cron fields. Its values range from `low` to `high` in our numbering, in which Sunday is 0."""
 
     name: str
     low: int
@@ -31,7 +31,7 @@ class FieldKind:
         return frozenset(range(self.low, self.high + 1))
 
     def text(self, value: int) -> str:
-        """A value as we write it: weekdays by name, because numbers mean different days in different dialects."""
+        """Format a value. Weekdays are written by name, because dialects number them differently."""
         return WEEKDAYS[value] if self is WEEKDAY else str(value)
 
 
@@ -45,7 +45,7 @@ FIELDS: Final = (MINUTE, HOUR, DAY, MONTH, WEEKDAY)
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """One item of a field as it was written: `first` is `*`, `?` or a value's text; None where the part is not there."""
+    """One comma-separated item of a field, as written. `first` is `*`, `?` or a value; `last` and `step` are None if absent."""
 
     text: str
     first: str
@@ -54,7 +54,7 @@ class Item:
 
 
 def items_of(kind: FieldKind, text: str, dialect: str) -> list[Item]:
-    """The items between commas. Raises Refused for an empty one."""
+    """Split a field at its commas. Raise `Rejected` if an item is empty or incomplete."""
     found = []
     for part in text.split(","):
         if not part:
@@ -76,7 +76,7 @@ def translated(kind: FieldKind, text: str, warnings: list[str]) -> str:
 
 
 def check_plain(kind: FieldKind, item: Item) -> None:
-    """Reject what our grammar has and plain cron does not (H, L, W, #), and what only other crons have."""
+    """Reject syntax that plain cron lacks: our extensions (H, L, W, #) and those of other crons."""
     values = [item.first] if item.last is None else [item.first, item.last]
     for value in values:
         if value.isdecimal() or (value == "*" and item.last is None):
@@ -91,14 +91,14 @@ def check_plain(kind: FieldKind, item: Item) -> None:
 
 
 def spread(kind: FieldKind, first: int, last: int, step: int = 1) -> list[int]:
-    """`first` to `last` by `step`, past the end of the field and on from its beginning if `last` is below `first`."""
+    """Return the values from `first` to `last` by `step`, wrapping around the end of the field if `last` is below `first`."""
     if first <= last:
         return list(range(first, last + 1, step))
     return [*range(first, kind.high + 1), *range(kind.low, last + 1)][::step]
 
 
 def written(kind: FieldKind, values: Iterable[int]) -> str:
-    """A set of values as a field that does not begin with `*`, as short as ranges make it: `0,15,30`, `MON-FRI`."""
+    """Format a set of values as a field without `*`, using ranges if possible, such as `0,15,30` or `MON-FRI`."""
     parts: list[str] = []
     run: list[int] = []
     for value in [*sorted(set(values)), None]:

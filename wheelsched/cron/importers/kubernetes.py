@@ -1,8 +1,8 @@
-"""CronJobs of Kubernetes: YAML or JSON, one or many documents, lists included (`kubectl get cronjobs -A -o yaml`).
+"""Import Kubernetes CronJobs from YAML or JSON, including several documents or a list (`kubectl get cronjobs -A -o yaml`).
 
-What the controller does is kept: `backoffLimit` counts repetitions (6 by default), waits begin at 10 s and end at 6 minutes, after
-an outage only the latest missed run is started (our default), and without `activeDeadlineSeconds` a job has no time limit
-(`timeout_s` at its maximum). Its cron library (robfig/cron 3, `ParseStandard`) differs from crontab(5) in one rule, see `translate`.
+The controller's behaviour is preserved. `backoffLimit` counts retries (6 by default), and the backoff grows from 10 s to 6 minutes. After
+an outage only the latest missed run starts (our default). Without `activeDeadlineSeconds` a job has no time limit (`timeout_s` is the
+maximum). The controller's cron library (robfig/cron 3, `ParseStandard`) differs from crontab(5) in one rule; see `translate`.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from wheelsched.cron.importers.plan import Collector, ImportSettings, Plan, Plan
 from wheelsched.cron.translation import extended_readings, split_zone
 
 DEFAULT_QUEUE: Final = "kubernetes"
-# `Forbid` holds a run back, it does not drop it: the controller starts the latest one as soon as the run before has ended, if
-# `startingDeadlineSeconds` allows it (`syncCronJob` in `cronjob_controllerv2.go`).
+# `Forbid` delays a run instead of dropping it: the controller starts the latest one as soon as the previous run ends, if
+# `startingDeadlineSeconds` allows (`syncCronJob` in `cronjob_controllerv2.go`).
 _OVERLAPS: Final = {"Allow": "allow", "Forbid": "buffer_one", "Replace": "replace"}
 _BACKOFF_LIMIT_DEFAULT: Final = 6
 _SPEC: Final = ("schedule", "timeZone", "startingDeadlineSeconds", "concurrencyPolicy", "suspend", "jobTemplate")
 _JOB_SPEC: Final = ("template", "backoffLimit", "activeDeadlineSeconds", "completions", "parallelism")
 # These only say how long Kubernetes keeps finished Jobs.
 _HOUSEKEEPING: Final = ("successfulJobsHistoryLimit", "failedJobsHistoryLimit", "ttlSecondsAfterFinished")
-# What a pod may need beside its command: named in a warning, so that nobody finds out at the first run.
+# What a pod may need besides its command. A warning names these, so that the first run does not fail unexpectedly.
 _POD_EXTRAS: Final = (
     "initContainers",
     "volumes",
@@ -93,7 +93,7 @@ def _skip(collector: Collector, manifest: ManifestObject, top: Members) -> None:
 
 
 def _check_members(members: Members, known: tuple[str, ...], warnings: list[str]) -> None:
-    """Reject a misspelt member, whose author expects it to apply, and warn about any other that is not imported."""
+    """Reject a misspelt field, whose author expects it to apply, and warn about any other field that is not imported."""
     others = members.others(*known, *_HOUSEKEEPING)
     spellings = {name.lower(): name for name in known}
     for name in others:
@@ -149,7 +149,7 @@ def _labels(labels: Members) -> dict[str, str]:
 
 
 def _zone_of(collector: Collector, spec: Members, source: str, warnings: list[str]) -> tuple[str, str]:
-    """(zone, the schedule without its prefix)."""
+    """Return the time zone, and the schedule without its zone prefix."""
     named = spec.text("timeZone")
     zone, rest = split_zone(source)
     if zone is not None:
@@ -171,10 +171,10 @@ def _time(text: str, warnings: list[str]) -> cron.Translation:
 
 
 def translate(text: str, warnings: list[str]) -> str:
-    """Our expression for five fields of robfig/cron.
+    """Translate five fields of robfig/cron into our grammar.
 
-    Its star rule is another: an item `*` or `?` anywhere in a day field, but not `*/2`, makes both fields count. Vixie cron's, and
-    ours, asks whether the field begins with `*`. So `0 0 */2 * MON` there is every odd day and every Monday: `0 0 1-31/2 * MON` here.
+    In robfig/cron, both day fields must match if either contains the item `*` or `?`, but not `*/2`. In Vixie cron and in our grammar, both
+    must match if either begins with `*`. So `0 0 */2 * MON` there means every odd day and every Monday, which is `0 0 1-31/2 * MON` here.
     """
     parts = text.split()
     if len(parts) != 5:
@@ -200,7 +200,7 @@ def _field(kind: FieldKind, text: str) -> str:
 
 
 def _plain(item: Item) -> Item:
-    """`?` is `*`."""
+    """Translate one item, treating `?` as `*`."""
     if item.first != "?":
         return item
     return Item(item.text.replace("?", "*", 1), "*", item.last, item.step)

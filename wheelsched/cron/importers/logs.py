@@ -1,4 +1,4 @@
-"""Logs of what the old scheduler ran: CSV and JSON Lines with a name and a time, and cron's own lines in syslog."""
+"""Parse logs of the old scheduler's runs: CSV or JSON Lines with a name and a time, or cron's own lines in syslog."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _EPOCH: Final = datetime(1970, 1, 1)
 
 @dataclass(frozen=True, slots=True)
 class LoggedRun:
-    """One run: what the source calls it (cron: the command, and whose it is) and when."""
+    """One run in a log. `name` is what the old scheduler calls it; for cron, that is the command, and `user` is its owner."""
 
     name: str
     at_ms: int
@@ -45,10 +45,11 @@ class LoggedRun:
 
 
 def read_log(text: str, *, zone: Zone, until_ms: int, form: LogFormat | None = None) -> list[LoggedRun]:
-    """The runs of a log, oldest first. `form` None: judged from the text.
+    """Parse a log and return its runs, oldest first. Raise `InvalidRequest` with the number of any unreadable line.
 
-    `zone` reads times without an offset. `until_ms` is when the log was taken: syslog's dates have no year, and get the latest that
-    is not after it. InvalidRequest names the line that cannot be read.
+    `zone` applies to times without an offset.
+    `until_ms` is when the log was taken. Syslog dates have no year, so they get the latest year that is not after it.
+    `form` is detected from the text if it is None.
     """
     text = normalise(text)
     with whole_file():
@@ -70,7 +71,7 @@ def _form_of(text: str) -> LogFormat:
 
 
 def _instant(text: str, zone: Zone, place: str) -> int:
-    """RFC 3339, or seconds since 1970."""
+    """Parse a timestamp in RFC 3339 or in Unix seconds."""
     stripped = text.strip()
     try:
         if not re.fullmatch(r"\d{1,20}(?:\.\d+)?", stripped):
@@ -143,7 +144,7 @@ def _jsonl(text: str, zone: Zone) -> Iterator[LoggedRun]:
 
 
 def _syslog(text: str, zone: Zone, until_ms: int) -> Iterator[LoggedRun]:
-    """Lines of other programs, and cron's other lines, are passed over; a CMD line that cannot be read is not."""
+    """Yield the runs in syslog. Lines other than cron's CMD lines are ignored, but an unreadable CMD line is an error."""
     last_ms = 0
     for number, line in enumerate(text.split("\n"), 1):
         match = _SYSLOG.fullmatch(line)
@@ -163,8 +164,8 @@ def _syslog_time(text: str, zone: Zone, until_ms: int, last_ms: int, place: str)
     month = _MONTHS.index(text[:3]) + 1 if text[:3] in _MONTHS else 0
     until = _EPOCH + timedelta(milliseconds=until_ms)
     hour, minute, second = (int(part) for part in text[7:].split(":"))
-    # A log may run a little ahead of the clock it is compared with: up to a day is no reason for another year. 29 February
-    # is looked for as far back as there must be one.
+    # A log's clock may be slightly ahead, so a date up to one day in the future keeps its year. Search far enough back to find any February
+    # 29.
     for year in range(until.year + 1, until.year - 9, -1):
         try:
             reading_s = (datetime(year, month, int(text[4:6]), hour, minute, second) - _EPOCH) // timedelta(seconds=1)
@@ -172,6 +173,6 @@ def _syslog_time(text: str, zone: Zone, until_ms: int, last_ms: int, place: str)
             continue
         instants = [at_s * 1000 for at_s in instants_of_reading(zone, reading_s)]
         if instants[0] <= until_ms + _DAY_MS:
-            # An hour that came twice: the log goes on in time.
+            # In a repeated hour, choose the instant that keeps the log in time order.
             return next((at_ms for at_ms in instants if at_ms >= last_ms), instants[-1])
     raise InvalidRequest(f"{place}: {text!r} is not a date")

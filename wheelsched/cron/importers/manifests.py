@@ -23,7 +23,7 @@ _IDENTITY: Final = ("apiVersion", "kind", "metadata", "spec", "items", "objects"
 
 @dataclass(frozen=True, slots=True)
 class ManifestObject:
-    """One object. `parameters` are those of the OpenShift template that contains it, if any."""
+    """One Kubernetes object from a manifest. `parameters` are those of the OpenShift template that contains it, if any."""
 
     place: str
     value: Any

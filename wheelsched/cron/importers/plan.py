@@ -1,4 +1,4 @@
-"""What a reader hands over: a plan of schedules, each checked as the server would check it, and what could not be taken over."""
+"""The result of an import: schedules, each validated as the server would validate it, and the entries that could not be imported."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ _END_OF_TIME_MS: Final = 253_402_300_800_000  # 10000-01-01T00:00:00Z
 
 @dataclass(frozen=True, slots=True)
 class ImportProblem:
-    """Something that could not be taken over, or, as a note, that the reader of the plan should know.
+    """Something that could not be imported or, if it is a note, something that the user should know.
 
-    `names` are the schedules that a problem's entry would have become. If they are unknown, it could be any schedule of the source.
+    `names` are the schedules that the entry would have become. If they are unknown, the problem could concern any schedule of the source.
     """
 
     place: str
@@ -56,7 +56,7 @@ class ImportProblem:
 
 
 class Rejected(Exception):
-    """One entry cannot be taken over. A reader turns it into a Problem at the entry's place, or at `place`."""
+    """An entry cannot be imported. `Collector` turns this into an `ImportProblem` at the entry's location, or at `place` if given."""
 
     def __init__(self, what: str, remedy: str, *, place: str | None = None) -> None:
         super().__init__(what)
@@ -67,11 +67,13 @@ class Rejected(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ImportSettings:
-    """What all readers are told.
+    """The options that all readers take.
 
-    `queue` takes the place of the source's queues, `prefix` stands before every name, `zone` is used where the source names none
-    (UTC if None, with a note). `now_ms` decides which runs are next. `origin` is what the source itself is called, where that is known:
-    the schedules are marked with it, so that a later import can tell what the source no longer has.
+    `now_ms` is the time from which upcoming runs are computed.
+    `queue` replaces the source's queues.
+    `prefix` is added to every name.
+    `zone` is used if the source names none. If it is None, UTC is assumed and a note says so.
+    `origin` names the source, if known. Schedules are labelled with it, so that a later import can tell which ones were removed.
     """
 
     zones: ZoneData
@@ -84,7 +86,10 @@ class ImportSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlannedSchedule:
-    """A schedule to be created. `cron` or `every_s`; `source` is the time as it was written, `source_name` what logs call it."""
+    """A schedule to be created, with either `cron` or `every_s`.
+
+    `source` is the timing as it was originally written, and `source_name` is what the old scheduler's logs call the schedule.
+    """
 
     name: str
     place: str
@@ -107,11 +112,11 @@ class PlannedSchedule:
 
     @property
     def when(self) -> str:
-        """`0 3 * * *` or `every 90 s`, for people."""
+        """Return the timing for display, such as `0 3 * * *` or `every 90 s`."""
         return self.cron if self.cron is not None else f"every {self.every_s:g} s"
 
     def spec(self, *, shadow: bool = False) -> dict[str, Any]:
-        """The body of `PUT /v1/schedules/{name}`: what differs from the server's defaults."""
+        """Return the body of `PUT /v1/schedules/{name}`, omitting fields that have the server's defaults."""
         instants = {"anchor_at": self.anchor_at_ms, "start_at": self.start_at_ms, "end_at": self.end_at_ms}
         body: dict[str, Any] = {}
         if self.cron is not None:
@@ -128,7 +133,7 @@ class PlannedSchedule:
         return body | {"job_template": self.job_template}
 
     def document(self, *, shadow: bool = False) -> dict[str, Any]:
-        """The schedule in a plan's JSON; `read_plan` reads it back."""
+        """Return the schedule's entry in a plan's JSON, which `read_plan` can read back."""
         return {
             "name": self.name,
             "place": self.place,
@@ -143,8 +148,12 @@ class PlannedSchedule:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """All that a source held. `notes` are no failures: what was left out on purpose, what was assumed. `mark` is the label `MARK` of
-    all its schedules, None where it is not known where they come from. `skipped` counts the entries left out with a note."""
+    """Everything that was found in one source.
+
+    `notes` are not failures: they say what was assumed or deliberately left out.
+    `mark` is the value of the `MARK` label on all its schedules, or None if the origin is unknown.
+    `skipped` counts the entries left out with a note.
+    """
 
     source: str
     schedules: tuple[PlannedSchedule, ...] = ()
@@ -155,7 +164,10 @@ class Plan:
 
     @property
     def unidentified(self) -> tuple[ImportProblem, ...]:
-        """The problems that are not tied to a name. While there are any, nobody can tell which schedules the source has dropped."""
+        """Return the problems that are not tied to a name.
+
+        While any exist, it is impossible to tell which schedules the source has dropped.
+        """
         return tuple(problem for problem in self.problems if not problem.names)
 
     def document(self, *, shadow: bool = False) -> dict[str, Any]:
@@ -237,7 +249,7 @@ class Collector:
         self._notes[ImportProblem(place, what, remedy)] = None
 
     def zone_or_default(self, named: str | None, place: str, assumed: str) -> str:
-        """The source's zone; without one the user's, or UTC with a note that says what was `assumed`."""
+        """Return the source's zone, or else the user's, or else UTC. In the last case, add `assumed` to the plan as a note."""
         if named is not None:
             return named
         if self.settings.zone is None:
@@ -249,14 +261,14 @@ class Collector:
         return self.settings.queue if self.settings.queue is not None else default
 
     def full_name(self, text: str) -> str:
-        """A valid name for what the source calls `text`, prefix included; another text gives another name."""
+        """Return a valid, prefixed schedule name for what the source calls `text`. Different texts give different names."""
         return valid_name(text, prefix=self.settings.prefix)
 
     def is_taken(self, name: str) -> bool:
         return name in self._schedules
 
     def add(self, schedule: PlannedSchedule) -> None:
-        """Check a schedule, compute its next runs and warnings, and take it into the plan. Raises Rejected."""
+        """Validate a schedule, compute its next runs and warnings, and add it to the plan. Raise `Rejected` if it is invalid."""
         try:
             self._add(schedule)
         except Rejected:
@@ -281,16 +293,16 @@ class Collector:
 
     @property
     def _mark(self) -> str | None:
-        # The prefix belongs to it: two machines have the same paths.
+        # Include the prefix, because two machines may have crontabs at the same path.
         parts = (self.source, self.settings.prefix, self.settings.origin)
         if self.settings.origin is None:
             return None
-        # A path may have bytes that are no UTF-8.
+        # A path may contain bytes that are not UTF-8.
         return " ".join(filter(None, parts)).encode("utf-8", "replace").decode()[-LABEL_VALUE_LENGTH_MAX:]
 
     def _marked(self, schedule: PlannedSchedule) -> PlannedSchedule:
         marks = {} if self._mark is None else {MARK: self._mark}
-        # First, so that it is kept, and last, so that no label of the source's takes its place.
+        # The mark comes first so that it survives the label limit, and last so that no label of the source overrides it.
         labels, dropped = kept_labels(marks | schedule.job_template.get("labels", {}) | marks)
         if not labels:
             return schedule
@@ -298,7 +310,7 @@ class Collector:
 
     def _with_runs(self, schedule: PlannedSchedule) -> PlannedSchedule:
         now_ms = self.settings.now_ms
-        # The server counts an interval without an anchor from its start, or from when it was put.
+        # The server counts an interval without an anchor from its start time, or from when it was stored.
         anchor_ms = max(now_ms, schedule.start_at_ms or 0)
         timing = timing_of(schedule, self.settings.zones, anchor_ms=anchor_ms)
         runs = tuple(timing.upcoming(now_ms, NEXT_RUNS))
@@ -316,9 +328,9 @@ class Collector:
 
 
 def timing_of(schedule: PlannedSchedule, zones: ZoneData, *, anchor_ms: int | None = None) -> Timing:
-    """When the schedule runs; `anchor_ms` for an interval that has none. Refused for what the server would refuse."""
+    """Return a schedule's `Timing`, using `anchor_ms` for an interval without an anchor. Raise `Rejected` if the server would reject it."""
     start_ms = -1 if schedule.start_at_ms is None else schedule.start_at_ms
-    # A year of five digits cannot be written.
+    # Five-digit years cannot be formatted.
     end_ms = _END_OF_TIME_MS if schedule.end_at_ms is None else schedule.end_at_ms
     if schedule.cron is None:
         assert schedule.every_s is not None
@@ -351,14 +363,14 @@ def _what_and_remedy(error: InvalidSchedule) -> tuple[str, str]:
 
 
 def valid_name(text: str, *, prefix: str = "") -> str:
-    """`prefix` and `text` if that is a name; else what is left of it and a hash, so that different texts stay different."""
+    """Return `prefix + text` if it is a valid name. Otherwise sanitise it and add a hash, so that different texts stay distinct."""
     if NAME.fullmatch(prefix + text):
         return prefix + text
     return name_with_digest(text, text, prefix=prefix)
 
 
 def name_with_digest(text: str, identity: str, *, prefix: str = "") -> str:
-    """A name made from `text`, told apart from others by a hash of `identity`. Stable: the same arguments give the same name."""
+    """Return a deterministic name made from `text`, with a hash of `identity` to distinguish it."""
     digest = hashlib.blake2b(identity.encode("utf-8", "surrogatepass"), digest_size=_DIGEST_CHARACTERS // 2).hexdigest()
     length_max = NAME_LENGTH_MAX - len(prefix) - len(digest) - 1
     slug = re.sub(r"[^A-Za-z0-9._]+", "-", text).strip("-._")[: max(0, length_max)].rstrip("-._")
@@ -366,14 +378,14 @@ def name_with_digest(text: str, identity: str, *, prefix: str = "") -> str:
 
 
 def capped_attempts(retries: int) -> tuple[int, tuple[str, ...]]:
-    """`retry.max_attempts` for so many repetitions after the first attempt, and a warning if that is above what there is."""
+    """Convert a number of retries to `retry.max_attempts`. Also return a warning if the value had to be capped."""
     if retries + 1 <= ATTEMPTS_MAX:
         return retries + 1, ()
     return ATTEMPTS_MAX, (f"{retries} retries become {ATTEMPTS_MAX} attempts, the most a job can have",)
 
 
 def capped_timeout(seconds: float) -> tuple[float, tuple[str, ...]]:
-    """`timeout_s`, and a warning if it is above what there is."""
+    """Return `timeout_s` for a time limit, and a warning if the value had to be capped."""
     if seconds <= TIMEOUT_S_MAX:
         return seconds, ()
     return TIMEOUT_S_MAX, (f"a time limit of {seconds:g} s becomes {TIMEOUT_S_MAX} s, the longest an attempt can run",)
@@ -417,7 +429,7 @@ def _check_bounds(schedule: PlannedSchedule) -> None:
 
 
 def kept_labels(labels: Mapping[str, str]) -> tuple[dict[str, str], tuple[str, ...]]:
-    """The labels that a job may carry, first come first kept, and a warning naming the others."""
+    """Return the labels that fit a job's limits, preferring earlier ones, and a warning that names those dropped."""
     kept: dict[str, str] = {}
     dropped: list[str] = []
     for key, value in labels.items():
@@ -432,7 +444,7 @@ def kept_labels(labels: Mapping[str, str]) -> tuple[dict[str, str], tuple[str, .
 
 
 def read_plan(text: str, place: str) -> list[PlannedSchedule]:
-    """The schedules of a plan's JSON (`Plan.document`). InvalidRequest if it is none."""
+    """Parse the schedules from the JSON of `Plan.document`. Raise `InvalidRequest` if the text is not a plan."""
     try:
         document = load_one_json(text)
     except InputError as error:

@@ -26,6 +26,8 @@ def source_of(node: ast.AST) -> str:
 
 @dataclass(eq=False)
 class Scope:
+    """The names of a module, class or function. For a function, `result` is the value that it returns."""
+
     names: DictValue
     parent: Scope | None = None
     outer_names: set[str] = field(default_factory=set)  # declared `global` or `nonlocal`

@@ -94,6 +94,8 @@ class LibraryCall:
 
 @dataclass(frozen=True, slots=True)
 class ZoneName:
+    """A time zone object, known only by its name."""
+
     name: str
 
 

@@ -18,6 +18,8 @@ _OPTIONS: Final = ("provider.stage", "provider.region")
 
 
 class Variables:
+    """A resolver for the variables of one service file."""
+
     def __init__(self, service: Mapping[str, Any]) -> None:
         self._service = service
         self._budget = Budget()

@@ -1,4 +1,4 @@
-"""Shadow mode's question: had the plan fired, would it have run what the old scheduler ran?"""
+"""Compare the runs that a plan would have fired with the runs in the old scheduler's log, for shadow mode."""
 
 from __future__ import annotations
 
@@ -14,19 +14,20 @@ from wheelsched.cron import ZoneData
 from wheelsched.cron.importers.logs import LoggedRun
 from wheelsched.cron.importers.plan import PlannedSchedule, Rejected, interval_ms, timing_of
 
-# A schedule of every minute has half a million runs a year; so many take 10 seconds and 100 MB.
+# A schedule that runs every minute has half a million runs a year. Comparing this many takes 10 seconds and 100 MB.
 RUNS_MAX: Final = 1_000_000
-# Schedulers are late, hardly ever early: what an unsynchronised clock explains. With a window as wide before a run as after it, a
-# run that was not planned would stand for the next one that was, whose entry for the one after it, and the last be told as extra.
+# How early a logged run may be. Schedulers are often late, but early only through clock skew. With a symmetric window, an unplanned run
+# would match the next planned one and shift all later matches, so the wrong run would be reported as extra.
 EARLY_MS_MAX: Final = 5_000
 
 
 @dataclass(frozen=True, slots=True)
 class PlannedRuns:
-    """The nominal instants at which a schedule would have fired, and what logs may call it.
+    """The instants, without jitter, at which a schedule would have fired.
 
-    `slack_ms`: how much later than its instant a run may start by design (jitter, a flexible window). `user`: only this user's lines
-    count, where a log has users.
+    `keys` are the names that a log may use for it.
+    `slack_ms` is how late a run may start by design, through jitter or a flexible window.
+    `user` restricts matching to one user's lines, if the log has users.
     """
 
     name: str
@@ -38,7 +39,10 @@ class PlannedRuns:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """One schedule against the log: how many runs both have, and which only one of them. `offset_ms_max`: the latest match."""
+    """How one schedule compares with the log: the number of matched runs, the runs missing from the log, and the log's extra runs.
+
+    `offset_ms_max` is the largest time difference among the matches.
+    """
 
     name: str
     matched: int
@@ -62,7 +66,7 @@ class Difference:
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """`unplanned`: names of the log that no schedule answers to, with how often they ran."""
+    """The result of comparing a plan with a log. `unplanned` counts the runs of each logged name that matches no schedule."""
 
     from_ms: int
     to_ms: int
@@ -86,10 +90,10 @@ class Comparison:
 def planned_runs(
     schedules: Iterable[PlannedSchedule], entries: Sequence[LoggedRun], zones: ZoneData, *, from_ms: int, to_ms: int, tolerance_ms: int
 ) -> list[PlannedRuns]:
-    """When each schedule would have fired in `[from_ms, to_ms)` and one tolerance around it.
+    """Compute when each schedule would have fired in `[from_ms, to_ms)`, extended by the tolerance on both sides.
 
-    An interval without an anchor starts at the import, so its phase is taken from its first run in the log. InvalidRequest for more
-    than `RUNS_MAX` runs.
+    An interval without an anchor would start at the import, so its phase is taken from its first run in the log. Raise `InvalidRequest` if
+    there are more than `RUNS_MAX` runs.
     """
     found = []
     left = RUNS_MAX
@@ -120,7 +124,7 @@ def _runs(
         seen = [first_ms[key] for key in keys if key in first_ms]
         if not seen:
             return ()
-        # The same phase, from the beginning of the range.
+        # Move the anchor back to the start of the range, keeping its phase.
         every_ms = interval_ms(schedule.every_s)
         anchor_ms = min(seen) - max(0, min(seen) - from_ms) // every_ms * every_ms
     timing = timing_of(schedule, zones, anchor_ms=anchor_ms)
@@ -137,7 +141,7 @@ def _runs(
 
 @dataclass(frozen=True, slots=True)
 class Stretch:
-    """What a node recorded of a schedule: `count` runs, the first and the last of them."""
+    """A node's record of `count` consecutive runs of a schedule, with the times of the first and the last."""
 
     from_ms: int
     to_ms: int
@@ -145,9 +149,9 @@ class Stretch:
 
 
 def recorded_runs(planned: PlannedRuns, stretches: Iterable[Stretch], *, from_ms: int, to_ms: int) -> PlannedRuns:
-    """The runs that a node recorded, by what it wrote down (the ends of each stretch and how many) and the plan (those between).
+    """Reconstruct the runs that a node recorded. It stores only the ends and count of each stretch, so the plan supplies the rest.
 
-    `planned` is complete in `[from_ms, to_ms)`, stretches that lie in it are checked: InvalidRequest if node and plan disagree.
+    `planned` must be complete in `[from_ms, to_ms)`. Raise `InvalidRequest` if a stretch in that range disagrees with it.
     """
     found: set[int] = set()
     for stretch in stretches:
@@ -164,13 +168,13 @@ def recorded_runs(planned: PlannedRuns, stretches: Iterable[Stretch], *, from_ms
 
 
 def compare(planned: Sequence[PlannedRuns], entries: Iterable[LoggedRun], *, from_ms: int, to_ms: int, tolerance_ms: int) -> Comparison:
-    """Match runs with log entries, each at most once, as many as can be. O(n log n).
+    """Find a maximum one-to-one matching between planned runs and log entries, in O(n log n).
 
-    An entry belongs to a run if it is less than `tolerance_ms` later, or earlier by at most that and `EARLY_MS_MAX`.
+    An entry matches a run if it is less than `tolerance_ms` later, or earlier by no more than both `tolerance_ms` and `EARLY_MS_MAX`.
 
-    `planned` should reach one tolerance beyond `[from_ms, to_ms)`: an entry near the edge may belong to a run outside. Only runs and
-    entries inside are counted. Schedules that answer to the same name (one command at two times of a crontab) share its entries; what
-    is extra is told of the first of them.
+    `planned` should extend one tolerance beyond `[from_ms, to_ms)`, because an entry near the edge may belong to a run outside. Only runs
+    and entries inside the range are counted. Schedules that share a name in the log (one command on two crontab lines) share its entries,
+    and extra entries are reported for the first of them.
     """
     by_key: dict[str, list[int]] = defaultdict(list)
     for index, schedule in enumerate(planned):
@@ -212,7 +216,7 @@ def _is_users(schedule: PlannedRuns, entry: LoggedRun) -> bool:
 
 
 def _groups(pools: Iterable[tuple[int, ...]], count: int) -> list[set[int]]:
-    """The schedules that share entries, together; the others alone."""
+    """Group the indexes of schedules that share log entries. Every other schedule is a group of its own."""
     group_of = {index: {index} for index in range(count)}
     for indexes in pools:
         joined = set().union(*(group_of[index] for index in indexes))
@@ -222,9 +226,9 @@ def _groups(pools: Iterable[tuple[int, ...]], count: int) -> list[set[int]]:
 
 
 def _match(members: Sequence[tuple[PlannedRuns, _Outcome]], times: list[int], from_ms: int, to_ms: int, tolerance_ms: int) -> None:
-    """Each run, by the end of the time in which it may start, takes the earliest entry left: that matches as many as can be."""
+    """Match greedily: in order of latest allowed start, each run takes the earliest unmatched entry. This gives a maximum matching."""
     runs = sorted((at_ms + schedule.slack_ms, at_ms, number) for number, (schedule, _) in enumerate(members) for at_ms in schedule.runs_ms)
-    # Entries taken are skipped over by following `following` to the next one left (with the path halved on the way).
+    # A union-find with path halving: `following` leads from an index to the next unmatched entry.
     following = list(range(len(times) + 1))
 
     def left_from(index: int) -> int:

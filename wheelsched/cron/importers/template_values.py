@@ -1,4 +1,4 @@
-"""Values that an AWS template does not settle.
+"""Placeholders for the values that an AWS template leaves open until deployment.
 
 Resolving a template never fails on such a value. It becomes an `Unresolved`, which is a problem only if a schedule depends on it.
 """

@@ -1,11 +1,13 @@
-"""Converts data written by commit 84557fa (format 0), once, at a node's first start.
+"""Convert data written by commit 84557fa (format 0), once, at a node's first start.
 
-A release serves its own format and the one before it. Format 0 is older, so it cannot run beside today's nodes: a cluster is stopped as
-a whole, and every node converts its own directory. `rows.py` converts rows, `log.py` applies the entries that the node had not applied
-yet, and `directory.py` builds the new database beside the old one and swaps them. The replicas of a group stopped at different entries,
-so `sources.py` then keeps one of them, and the others receive it as a snapshot.
+A release serves its own format and the one before it. Format 0 is older, so it cannot run beside today's nodes: the whole cluster is
+stopped, and every node converts its own directory.
 
-Only `node/build.py` and `services/backup/verify.py` call into this package.
+Read `directory.py` first, which builds the new database beside the old one and swaps them. `rows.py` converts rows, and `log.py` applies
+the entries that the node had not applied yet. The replicas of a group stopped at different entries, so `sources.py` then keeps one of them,
+and the others receive it as a snapshot.
+
+Only node startup and `services/backup/verify.py` call into this package.
 """
 
 from wheelsched.services.format0.directory import convert_directory, finish_conversion, has_format_0

@@ -34,7 +34,7 @@ log = structlog.get_logger()
 
 ASIDE_NAME: Final = "converting"
 KEPT_NAME: Final = "db.format-0"
-# The format 0 release takes any directory that says 1 for its own, so a converted one has to say more.
+# The format 0 release opens any directory marked 1, so a converted directory must have a higher number.
 _DIRECTORY_FORMAT: Final = 2
 # Rows of raft_meta that are written again: applied state, log start, hard state, and a snapshot that was being installed.
 _REWRITTEN: Final = (b"A", b"T", b"H", b"P")
@@ -108,13 +108,13 @@ def _build(old: RocksStore, path: Path, settings: StoreSettings) -> None:
         finally:
             new.close()
         sync_directory(path / ASIDE_NAME / DB_NAME)
-    except Exception as error:  # whatever a decoder or a rule makes of a damaged row
+    except Exception as error:  # a decoder or the state machine can raise anything on a damaged row
         shutil.rmtree(path / ASIDE_NAME, ignore_errors=True)
         raise StoreCorrupt(f"{path} has format 0 and cannot be converted: {error}; its data has not been changed") from error
 
 
 def convert_store(old: Store, new: Store) -> None:
-    """Write everything in `old` to the empty store `new`. Each group's log is applied to its end, and then starts there."""
+    """Convert everything in `old` into the empty store `new`. Each group's old log is applied to its end, where the new log starts."""
     new.write({RAFT_META: {key: row for key, row in old.scan(RAFT_META, b"", b"", _META_ROWS_MAX) if key[:1] not in _REWRITTEN}})
     identity = LocalIdentity.load(old)
     assert identity is not None, "a store is only opened with its identity row"
@@ -129,7 +129,7 @@ def convert_store(old: Store, new: Store) -> None:
             state = convert_group(old, new, group, old_state)
             after = apply_tail(old_log, new, group, state, before)
         else:
-            # The rows are half of a snapshot. The node that sent it has them all.
+            # The rows are a partly installed snapshot, so drop them. The node that sent it has the complete data.
             state, after = GroupState(), Configuration()
         if after != before:
             old_log.add_configuration(puts, group, after.encode())

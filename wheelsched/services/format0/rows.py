@@ -43,7 +43,7 @@ from wheelsched.model.states import Status
 from wheelsched.store import Rows, Store
 from wheelsched.store.raftlog import Puts
 
-# Converted jobs take the orders below this one, and new jobs continue above it.
+# Converted jobs get creation orders below this value, and new jobs continue above it.
 _ORDER_END: Final = 1 << 50
 _JOB_HEADER: Final = struct.Struct(">BIBBBBI")
 _CAPPED_FLAG: Final = 4  # today this flag marks an HTTP callback

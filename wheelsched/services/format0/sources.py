@@ -68,7 +68,8 @@ def choose_sources(own_id: int, positions: Mapping[int, Mapping[int, Position]])
     for group in {group for of_node in positions.values() for group in of_node}:
         best = max(of_node[group] for of_node in positions.values() if group in of_node)
         equals = sorted(node for node, of_node in positions.items() if of_node.get(group) == best)
-        # Equal logs take turns, so that all nodes share the sending of snapshots. The meta group's choice must not depend on their number.
+        # Rotate among equally complete logs, so that all nodes share the sending of snapshots. The choice for the meta group must not
+        # depend on how many are equal.
         sources[group] = equals[0 if group == META_GROUP else group % len(equals)]
     return sources if sources.get(META_GROUP) == own_id else None
 
