@@ -1,19 +1,26 @@
-"""Consensus: one replica of one group as a plain state machine that never waits.
+"""The Raft algorithm for one replica of one group, as a pure state machine that never waits.
 
-A `Raft` takes ticks, messages and requests, and gives back `Ready` batches: what to write, to send before and after that is durable,
-to apply and to answer. It knows no clock, disk, network or job; entries are bytes. The same inputs and the same source of chance give
-the same outputs, byte for byte.
+A `Raft` takes ticks, messages and requests. It returns `Ready` batches that tell its *driver* (`cluster/replication/`) what to write, what
+to send before and after the write is durable, what to apply and which reads to answer. It knows nothing of clocks, disks, networks or jobs;
+entries are bytes. The same inputs and random source give the same outputs, byte for byte.
 
-Promises. `one_leader_per_term`. `committed_is_never_cut`: an entry that was handed out to be applied stays, on every replica, for ever.
-`acknowledged_is_durable`: votes, acknowledgements and requests for votes leave in `Ready.after` only. `applied_agrees`: every replica is
-handed the same entries in the same order. A broken one raises `RaftFault`, and the node must stop.
+It guarantees the following. A violation that it detects raises `RaftFault`, and the node must stop.
 
-Decided: pre-vote and check-quorum, joint consensus with learners, ReadIndex (Ongaro's thesis, chapters 3, 4, 6, 9 and 10). A
-configuration takes effect when it is applied, so that cutting off an uncommitted change needs no undoing. Vote requests wait for the
-disk as votes do. A group's log starts behind a snapshot that holds its configuration: a blank node that collected it from single
-entries could elect itself on the way. Nothing is forwarded: who does not lead says so.
+- `one_leader_per_term`: no two nodes lead in the same term.
+- `committed_is_never_cut`: an entry that was handed out to be applied is never replaced, on any replica.
+- `acknowledged_is_durable`: votes, vote requests and acknowledgements are sent only through `Ready.after`.
+- `applied_agrees`: every replica is handed the same entries in the same order.
 
-Read `raft.py` first, then `leadership.py`; `log.py`, `quorum.py`, `configuration.py` and `progress.py` stand alone.
+It implements pre-vote, check-quorum, joint consensus, learners and ReadIndex. "Thesis" in comments means Diego Ongaro's dissertation
+(chapters 3, 4, 6, 9 and 10). These design choices are worth knowing:
+
+- A configuration takes effect when it is applied, so truncating an uncommitted change needs no rollback.
+- Vote requests wait for the fsync, as votes do.
+- A group's log starts after a snapshot that holds its configuration. A new node that built the configuration up from single entries could
+  elect itself halfway through.
+- Proposals are not forwarded: a node that is not the leader rejects them.
+
+Read `raft.py` first, then `leadership.py`. `log.py`, `quorum.py`, `configuration.py` and `progress.py` can each be read alone.
 """
 
 from wheelsched.raft.config import RaftConfig, ReadMode, TimeoutSource

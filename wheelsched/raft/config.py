@@ -1,4 +1,4 @@
-"""Settings of one Raft core, and the chance it is handed."""
+"""The settings of a Raft core, and the interface of its random source."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from typing import Protocol
 
 
 class TimeoutSource(Protocol):
-    """Where election timeouts come from; `random.Random` fits. A driver may draw from bands by rank (thesis 9.5)."""
+    """The random source for election timeouts, such as `random.Random`. A driver may give each voter its own range (thesis 9.5)."""
 
     def randrange(self, stop: int, /) -> int:
-        """A number in [0, stop)."""
+        """Return a number in [0, stop)."""
         ...
 
 
 class ReadMode(StrEnum):
-    """How `read_index` is confirmed: by a quorum, or by the leader's belief that nobody else can have been elected (thesis 6.4)."""
+    """How `read_index` confirms the leadership: with a quorum round (`SAFE`) or by trusting the leader lease (thesis 6.4)."""
 
     SAFE = "safe"
     LEASE = "lease"
@@ -24,11 +24,15 @@ class ReadMode(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """Ticks, limits and switches; the defaults are the product's. A limit of 0 is no limit.
+    """The timeouts, limits and options of a Raft core, with the production defaults.
 
-    `max_inflight`: appends in flight per peer. `max_inflight_bytes`, `max_msg_bytes`, `max_uncommitted` and `cache_bytes` count
-    payload bytes. `max_apply_batch`: entries handed out for applying per Ready. `cache_bytes`: applied entries kept in memory,
-    looked at only where the core was given a reader for the older ones.
+    Sizes count payload bytes, and a limit of 0 means no limit.
+
+    `max_inflight`, `max_inflight_bytes`: the most unacknowledged appends per peer, and their total size.
+    `max_msg_bytes`: the most bytes in one append.
+    `max_uncommitted`: proposals are dropped while this many bytes are uncommitted.
+    `max_apply_batch`: the most committed entries in one `Ready`.
+    `cache_bytes`: how much of the applied log stays in memory. It applies only if the core has a reader for older entries.
     """
 
     group: int = 0

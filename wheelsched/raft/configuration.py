@@ -1,8 +1,8 @@
-"""Who votes and who listens, and the changes from one configuration to the next (thesis 4; joint consensus 4.3).
+"""A group's voters and learners, and the changes from one configuration to the next (thesis 4; joint consensus in 4.3).
 
-A change of more than one voter goes through a joint configuration, in which old and new half must both agree. Learners receive
-the log and neither vote for the count nor hold quorums. A voter demoted inside a joint configuration stays a voter of the old half
-until the exit, so it waits in `learners_next`.
+A change of more than one voter goes through a joint configuration, in which a majority of both the old and the new voters must agree.
+Learners receive the log but do not count towards any quorum. A voter that is demoted in a joint configuration remains one of the old voters
+until that ends, so it waits in `learners_next`.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ import msgspec
 
 
 class ChangeRefused(Exception):
-    """A change does not fit the configuration. `code`: not_joint, already_joint, in_joint, empty_config, no_voters,
-    too_many_voter_changes."""
+    """Raised if a change is not valid for the configuration.
+
+    `code` is one of not_joint, already_joint, in_joint, empty_config, no_voters and too_many_voter_changes.
+    """
 
     def __init__(self, code: str) -> None:
         super().__init__(code)
@@ -23,13 +25,15 @@ class ChangeRefused(Exception):
 
 
 class ChangeKind(StrEnum):
+    """What a membership change does to one node."""
+
     ADD_VOTER = "add_voter"
     ADD_LEARNER = "add_learner"
     REMOVE = "remove"
 
 
 class Mode(StrEnum):
-    """How a change is proposed. `auto`: one step where at most one node changes, else joint with automatic exit."""
+    """How a change is proposed. `AUTO` uses a single step if one node changes, and otherwise a joint configuration that ends by itself."""
 
     AUTO = "auto"
     JOINT_AUTO = "joint_auto"
@@ -46,21 +50,21 @@ class Step(IntEnum):
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One node's part in a change."""
+    """The addition, promotion, demotion or removal of one node."""
 
     kind: ChangeKind
     node_id: int
 
 
 class ConfChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Payload of a configuration entry; its changes apply in order."""
+    """The payload of a configuration entry. Its changes are applied in order."""
 
     step: Step
     changes: tuple[Change, ...] = ()
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Ids of the members, each tuple sorted. `outgoing` is the old half of a joint configuration, else empty."""
+    """The members of a group, as sorted tuples of node ids. `outgoing` holds the old voters of a joint configuration, if any."""
 
     voters: tuple[int, ...] = ()
     outgoing: tuple[int, ...] = ()
@@ -73,19 +77,19 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return bool(self.outgoing)
 
     def is_voter(self, node_id: int) -> bool:
-        """Whether the node votes in either half."""
+        """Return whether the node is a voter, counting the old voters of a joint configuration."""
         return node_id in self.voters or node_id in self.outgoing
 
     def all_voters(self) -> tuple[int, ...]:
-        """Voters of both halves in id order."""
+        """Return the current and outgoing voters in id order."""
         return _ids(self.voters, self.outgoing) if self.outgoing else self.voters
 
     def members(self) -> tuple[int, ...]:
-        """Everybody the leader sends to, in id order."""
+        """Return all voters and learners in id order. These are the nodes that the leader replicates to."""
         return _ids(self.voters, self.outgoing, self.learners, self.learners_next)
 
     def apply(self, change: ConfChange) -> Configuration:
-        """The configuration after the change; raises `ChangeRefused` where it does not fit."""
+        """Return the configuration after the change, or raise `ChangeRefused` if the change is not valid."""
         match change.step:
             case Step.SIMPLE:
                 return simple(self, change.changes)
@@ -113,7 +117,7 @@ def encode_change(change: ConfChange) -> bytes:
 
 
 def decode_change(payload: bytes) -> ConfChange:
-    """The change in a configuration entry's payload."""
+    """Decode the payload of a configuration entry."""
     return _CHANGE.decode(payload)
 
 
@@ -125,12 +129,12 @@ def make_configuration(
     learners_next: Iterable[int] = (),
     auto_leave: bool = False,
 ) -> Configuration:
-    """A configuration from ids in any order."""
+    """Build a configuration from node ids in any order."""
     return Configuration(_ids(voters), _ids(outgoing), _ids(learners), _ids(learners_next), auto_leave)
 
 
 def plan(configuration: Configuration, changes: Sequence[Change], mode: Mode) -> ConfChange:
-    """The change to propose; raises `ChangeRefused` where it would not apply. No changes: leave the joint configuration."""
+    """Return the `ConfChange` to propose, or raise `ChangeRefused` if it is not valid. An empty list leaves the joint configuration."""
     if not changes:
         change = LEAVE_JOINT
     elif mode is Mode.AUTO and len(changes) == 1:
@@ -143,7 +147,7 @@ def plan(configuration: Configuration, changes: Sequence[Change], mode: Mode) ->
 
 
 def simple(configuration: Configuration, changes: Sequence[Change]) -> Configuration:
-    """Any number of learners and at most one voter in one step: majorities of old and new overlap (thesis 4.1)."""
+    """Change any learners and at most one voter in a single step, so that old and new majorities overlap (thesis 4.1)."""
     if configuration.is_joint:
         raise ChangeRefused("in_joint")
     after = _change(configuration, changes)
@@ -153,7 +157,7 @@ def simple(configuration: Configuration, changes: Sequence[Change]) -> Configura
 
 
 def enter_joint(configuration: Configuration, changes: Sequence[Change], *, auto_leave: bool) -> Configuration:
-    """The joint configuration in which both the present voters and those after the changes decide (thesis 4.3)."""
+    """Return the joint configuration that needs majorities of both the current voters and those after the changes (thesis 4.3)."""
     if configuration.is_joint:
         raise ChangeRefused("already_joint")
     if not configuration.voters:
@@ -163,7 +167,7 @@ def enter_joint(configuration: Configuration, changes: Sequence[Change], *, auto
 
 
 def leave_joint(configuration: Configuration) -> Configuration:
-    """The new half alone; who was demoted becomes a learner now."""
+    """Return the configuration with only the new voters. Voters that were demoted become learners now."""
     if not configuration.is_joint:
         raise ChangeRefused("not_joint")
     return Configuration(configuration.voters, (), _ids(configuration.learners, configuration.learners_next))

@@ -1,4 +1,4 @@
-"""What stops a node: a broken invariant of consensus. Going on would spread the damage to healthy replicas."""
+"""The error for a broken Raft invariant. It stops the node, because continuing could spread the damage to healthy replicas."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from wheelsched.core.invariants import InvariantBroken
 
 
 class RaftFault(InvariantBroken):
-    """A promise of Raft does not hold; the driver must end the process without sending or writing anything else."""
+    """Raised if an invariant of Raft is broken. The driver must end the process without sending or writing anything else."""
 
 
 def fault(name: str, **facts: object) -> NoReturn:
-    """Raise `RaftFault`. Callers test first and call this only on failure: building `facts` costs more than the hot path may."""
+    """Raise `RaftFault`. Callers test the condition themselves, because building `facts` is too slow for the hot path."""
     raise RaftFault(f"{name}: " + ", ".join(f"{key}={value!r}" for key, value in facts.items()))

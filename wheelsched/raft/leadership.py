@@ -1,6 +1,6 @@
-"""What ends with a leadership: what the leader knows about its peers, and all that waits for it.
+"""The leader's side of Raft: replicating to peers, advancing the commit index, confirming reads and transferring leadership.
 
-Made on election and thrown away on step-down, so that unanswered reads, a pending transfer and flow control cannot outlive it.
+A `Leadership` is created on election and discarded on step-down, so pending reads, a transfer and flow control cannot outlive the term.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class RaftCore(Protocol):
 
 
 class Leadership:
-    """One node's term as leader. `peers` holds every member in id order, the leader itself included while it is one."""
+    """The state of one node's term as leader. `peers` holds every member in id order, including the leader while it is a member."""
 
     __slots__ = (
         "_config",
@@ -83,10 +83,10 @@ class Leadership:
         self.transferee = 0
         self.lease_void = False
         self.first_own_index = raft.log.last_index + 1
-        # Unapplied entries of former terms may hold a change that is pending, so none is taken before the own empty entry is
-        # applied: by then everything before it is. Where all is applied there is nothing to wait for: a configuration takes effect
-        # when applied, so a change that another leader appended and lost was never anybody's configuration. (Where it takes
-        # effect when appended, waiting would be needed here too: Ongaro's raft-dev post of 2015 on single-step changes.)
+        # Unapplied entries of earlier terms may hold a membership change, so no new change is accepted until this term's empty entry is
+        # applied. If everything is applied already, there is no need to wait: a configuration takes effect only when applied, so a change
+        # that another leader appended and lost was never in effect anywhere. (If changes took effect when appended, the wait would always
+        # be needed; see Ongaro's raft-dev post of 2015 on single-step changes.)
         self.pending_conf_index = self.first_own_index if raft.log.last_index > raft.applied_index else 0
         tail = raft.log.slice(raft.commit + 1, raft.log.last_index)
         self.uncommitted_bytes = sum(_weight(entry) for entry in tail)
@@ -98,7 +98,7 @@ class Leadership:
         own.match = raft.log.durable
 
     def begin(self) -> None:
-        """Append an empty entry of the own term: only by it can earlier ones be committed (thesis 3.6.2)."""
+        """Append an empty entry in the new term. Entries of earlier terms can only be committed through it (thesis 3.6.2)."""
         self._append(EntryKind.EMPTY, (b"",))
 
     def _window(self) -> Window:
@@ -116,7 +116,7 @@ class Leadership:
             return Verdict.DROPPED
         size = sum(map(len, payloads))
         limit = self._config.max_uncommitted
-        # An empty tail takes any size, else a large entry could never be proposed.
+        # Any size is accepted if nothing is uncommitted; otherwise a large entry could never be proposed.
         if limit and self.uncommitted_bytes and self.uncommitted_bytes + size > limit:
             return Verdict.DROPPED
         self.uncommitted_bytes += size
@@ -146,7 +146,7 @@ class Leadership:
         self._append(EntryKind.CONFIGURATION, (encode_change(change),))
 
     def read(self, ctx: object) -> None:
-        """Answer or queue a read; ReadIndex (thesis 6.4)."""
+        """Answer a read from the lease if that is allowed, or queue it for a round of heartbeats (ReadIndex, thesis 6.4)."""
         raft, known = self._raft, self.has_committed_own
         if known and self._config.read_mode is ReadMode.LEASE and not self.lease_void:
             raft.answer_reads([ReadResult(ctx, raft.commit)])
@@ -156,7 +156,7 @@ class Leadership:
         self._answer_reads()
 
     def transfer(self, to: int) -> Verdict:
-        """Hand the leadership to a voter: bring it level, then tell it to campaign (thesis 3.10). To itself: end a transfer."""
+        """Bring a voter up to date, then tell it to campaign (thesis 3.10). Naming the leader itself cancels a transfer."""
         if to == self._raft.node_id:
             self._end_transfer()
             return Verdict.REFUSED
@@ -172,8 +172,8 @@ class Leadership:
         return Verdict.ACCEPTED
 
     def _order_campaign(self, to: int) -> None:
-        # From now on somebody can be elected although every voter heard of this leader just now, and at any later time, for the
-        # order may be delayed: leases of this term are worth nothing any more (tikv #1593).
+        # The target can now be elected even though every voter has just heard from this leader. The order may be delayed for any time, so
+        # no lease of this term can be trusted again (tikv #1593).
         self.lease_void = True
         raft = self._raft
         raft.send_now(TimeoutNow(raft.config.group, raft.node_id, to, raft.term))
@@ -201,7 +201,7 @@ class Leadership:
             self._beat()
 
     def _heard_quorum(self) -> bool:
-        """Whether a majority of each half was heard since the last call (thesis 6.2)."""
+        """Return whether a quorum has responded since the last call, in both halves of a joint configuration (thesis 6.2)."""
         raft = self._raft
         active = {node_id: peer.recent_active for node_id, peer in self.peers.items()}
         for node_id, peer in self.peers.items():
@@ -215,17 +215,17 @@ class Leadership:
         group, own_id, term, commit, newest = raft.config.group, raft.node_id, raft.term, raft.commit, self.reads.newest
         for node_id, peer in self.peers.items():
             if node_id != own_id:
-                # Not the commit index itself: the peer's log may differ from ours behind `match`.
+                # Send no more than `match` as the commit index, because the peer's log may differ from the leader's after it.
                 told = min(commit, peer.match)
                 peer.sent_commit = max(peer.sent_commit, told)
                 raft.send_now(Heartbeat(group, own_id, node_id, term, told, newest))
 
     def flush(self) -> None:
-        """Send what waited for the end of the turn: one round of heartbeats confirms all its reads."""
+        """Send one round of heartbeats for all reads that are waiting to be confirmed."""
         if self.reads.newest:
             self._beat()
 
-    # ---- answers
+    # ---- responses
 
     def on_append_response(self, message: AppendResponse) -> None:
         peer = self.peers.get(message.sender)
@@ -238,15 +238,15 @@ class Leadership:
         raft = self._raft
         if message.index > raft.log.last_index:
             fault("acknowledged_was_sent", peer=message.sender, index=message.index, last=raft.log.last_index)
-        # An answer at `match` is no news but shows that a probed peer is there and level, so streaming can start.
+        # A response at `match` adds nothing new, but it shows that a probed peer's log matches, so streaming can start.
         if not peer.acknowledged(message.index) and not (peer.state is PROBE and message.index == peer.match):
             return
         if peer.state is REPLICATE:
             peer.window.free_up_to(message.index)
         elif peer.state is PROBE or peer.match >= raft.log.start_index:
-            # Whatever snapshot it installed, the log goes on from there.
+            # Whichever snapshot the peer installed, the log can continue from there.
             peer.replicate()
-        # What is committed without this peer is so already.
+        # A match at or below the commit index cannot advance it.
         if peer.match > raft.commit and self.advance_commit():
             self._broadcast()
         elif peer.wants_commit(raft.commit):
@@ -259,13 +259,13 @@ class Leadership:
     def _on_refusal(self, message: AppendResponse, peer: Progress) -> None:
         hint = message.hint_index
         if not hint and not message.hint_term and self._raft.log.start_index and peer.match:
-            # Where every log begins behind a snapshot, one that ends at 0 is blank: the peer had left the group, dropped everything,
-            # and an acknowledgement of before that came late. Nothing above it is acknowledged before the next snapshot.
+            # Every log starts after a snapshot, so a log that ends at 0 is empty: the peer was removed and deleted its data, and `match`
+            # came from a delayed acknowledgement. The peer will acknowledge nothing more until it gets a snapshot.
             peer.lost()
             self._send_append(message.sender, peer, allow_empty=True)
             return
         if message.hint_term:
-            # Own entries of terms above the hint's cannot be in a log whose last candidate has that term: skip them too.
+            # The peer's log cannot hold entries of a term above the hint's at or before that index, so skip those too.
             hint, _ = self._raft.log.hint_by_term(hint, message.hint_term)
         if peer.refused(message.index, hint):
             if peer.state is REPLICATE:
@@ -278,7 +278,7 @@ class Leadership:
             return
         peer.recent_active = True
         peer.is_waiting = False
-        # Behind, or probed: an append, empty where the window is full, finds out whether what was in flight is lost.
+        # If the peer is behind or being probed, send an append (empty if the window is full) to find out whether earlier ones were lost.
         if peer.match < self._raft.log.last_index or peer.state is PROBE:
             self._send_append(message.sender, peer, allow_empty=True)
         if message.read_seq > peer.read_seq:
@@ -286,17 +286,17 @@ class Leadership:
             self._answer_reads()
 
     def on_durable(self, index: int) -> None:
-        """The own log is durable up to `index`: the leader counts itself only now."""
+        """Record that the leader's own log is durable up to `index`. Only now does its copy count towards a quorum."""
         own = self.peers.get(self._raft.node_id)
         if own is not None and own.acknowledged(index) and self.advance_commit():
             self._broadcast()
 
     def on_configuration(self) -> None:
-        """A change was applied: another set of peers, perhaps a smaller quorum."""
+        """Adapt to an applied membership change: track the new set of peers, and recheck commits and reads against the new quorum."""
         raft = self._raft
         members = raft.configuration.members()
-        # A new peer counts as heard of, or the next quorum check could come before it had a chance to answer. It is probed from
-        # the last entry on, so that the first append carries something and its answer is waited for.
+        # A new peer counts as active, or the next quorum check could come before it can respond. Probing starts at the last entry, so that
+        # the first append is not empty and the leader waits for its response.
         self.peers = {
             node_id: self.peers.get(node_id)
             or Progress(match=0, next=max(raft.log.last_index, 1), window=self._window(), recent_active=True)
@@ -312,7 +312,7 @@ class Leadership:
             self._end_transfer()
 
     def leave_joint_if_due(self) -> None:
-        """Propose the automatic exit from a joint configuration (thesis 4.3), once nothing stands in its way."""
+        """Propose the automatic exit from a joint configuration (thesis 4.3), unless a transfer or another change is pending."""
         raft = self._raft
         if raft.configuration.auto_leave and not self.transferee and raft.applied_index >= self.pending_conf_index:
             self._append_change(LEAVE_JOINT)
@@ -332,7 +332,7 @@ class Leadership:
             peer.probe()
         else:
             peer.snapshot_failed()
-        # Its acknowledgement may be on its way, or it may be as unreachable as before: the next sign of life says which.
+        # The peer's acknowledgement may be in transit, or the peer may still be unreachable. Wait for its next response.
         peer.is_waiting = True
 
     # ---- replication
@@ -351,7 +351,7 @@ class Leadership:
                 self._send_append(node_id, peer, allow_empty=True)
 
     def _send_append(self, to: int, peer: Progress, *, allow_empty: bool) -> bool:
-        """Send one append or snapshot if flow control lets it; whether something was sent."""
+        """Send one append or snapshot if flow control allows it, and return whether anything was sent."""
         raft = self._raft
         if to == raft.node_id or peer.is_waiting or peer.state is SNAPSHOT:
             return False
@@ -371,7 +371,7 @@ class Leadership:
         return True
 
     def _send_snapshot(self, to: int, peer: Progress) -> bool:
-        # A peer that is silent would hold a snapshot, and the log behind it, for nothing.
+        # A snapshot for an unresponsive peer would pin the rows and the log after it for nothing.
         if not peer.recent_active:
             return False
         raft = self._raft
@@ -388,8 +388,11 @@ class Leadership:
         return True
 
     def advance_commit(self) -> bool:
-        """Commit what majorities of both halves hold, if the last of it is of the own term: an older entry that a majority holds
-        can still be replaced (thesis 3.6.2, figure 3.7)."""
+        """Commit up to the highest index that a quorum holds, and return whether the commit index moved.
+
+        That entry must be of the current term, because an older entry can be replaced even if a majority holds it (thesis 3.6.2, figure
+        3.7).
+        """
         raft = self._raft
         conf = raft.configuration
         index = committed_index(conf.voters, conf.outgoing, {node_id: peer.match for node_id, peer in self.peers.items()})
@@ -419,5 +422,5 @@ class Leadership:
 
 
 def _weight(entry: Entry) -> int:
-    """Bytes that count against the uncommitted limit: changes and empty entries do not, so that a full tail cannot block them."""
+    """Return an entry's bytes for the limit on uncommitted data. Only commands count, so a full log cannot block other entries."""
     return len(entry.payload) if entry.kind == COMMANDS else 0

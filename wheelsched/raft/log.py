@@ -1,10 +1,10 @@
-"""One replica's view of its log: what it holds, what the disk has been given, and what the disk has confirmed.
+"""The in-memory view of a replica's log: which entries it has, which were handed to the driver to write, and which are durable.
 
     start | evicted entries | cached entries ... durable ... written ... last
             `reader` has them                    confirmed   in flight    not yet taken by a Ready
 
-Terms of all entries after the start are kept as runs, a handful of numbers however long the log; entries themselves may be evicted
-once applied and durable, where a reader can bring them back.
+Terms are stored as *runs*, one (first index, term) pair per term, which stays small however long the log is. An entry may be evicted from
+memory once it is applied and durable, if there is a reader that can load it again.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from collections.abc import Callable, Sequence
 from wheelsched.raft.errors import fault
 from wheelsched.raft.messages import Entry
 
-# (first index, last index) -> those entries, from the store.
+# Loads the entries from a first to a last index, inclusive, from the store.
 LogReader = Callable[[int, int], Sequence[Entry]]
 
 
 class Log:
-    """Entries after a start (`start_index`, `start_term`): the last one dropped, or that came in a snapshot."""
+    """The entries after (`start_index`, `start_term`), which identify the last entry that was compacted or covered by a snapshot."""
 
     __slots__ = (
         "_cached_after",
@@ -47,8 +47,11 @@ class Log:
         older_terms: Sequence[tuple[int, int]] = (),
         reader: LogReader | None = None,
     ) -> None:
-        """All of `entries` are durable. They may begin behind the start; `older_terms` then holds (first index, term) of each run
-        of the entries before them, which only the reader has."""
+        """Restore a log from `entries`, which must all be durable.
+
+        They may begin later than the start. `older_terms` then holds (first index, term) for each run of the omitted entries, which only
+        `reader` can load.
+        """
         self.start_index = start_index
         self.start_term = start_term
         self._run_firsts = [start_index]
@@ -59,7 +62,7 @@ class Log:
         self.last_index = start_index
         self.cached_bytes = 0
         self.durable = self.unwritten_from = 0  # set below
-        # Last index of each Ready in flight, cut back where its entries were replaced meanwhile.
+        # The last index of each Ready in flight, lowered if its entries have been replaced since.
         self._inflight: deque[int] = deque()
         for first, term in older_terms:
             if term != self._run_terms[-1]:
@@ -83,7 +86,7 @@ class Log:
         return self._run_terms[-1]
 
     def term(self, index: int) -> int | None:
-        """Term of the entry at `index`, None before the start and after the end. O(1) in the last run, O(log runs) before it."""
+        """Return the term of the entry at `index`, or None if it is outside the log. O(1) in the last run, O(log runs) before it."""
         if index > self.last_index or index < self.start_index:
             return None
         if index >= self._run_firsts[-1]:
@@ -94,14 +97,17 @@ class Log:
         return self.term(index) == term
 
     def entry(self, index: int) -> Entry:
-        """The entry at an index in memory."""
+        """Return the entry at `index`, which must be in memory."""
         return self._entries[index - self._cached_after - 1]
 
     def is_cached(self, index: int) -> bool:
         return self._cached_after < index <= self.last_index
 
     def slice(self, first: int, last: int, max_bytes: int = 0) -> tuple[Entry, ...]:
-        """Entries first to last, both included; cut after the first one or more whose payloads reach past `max_bytes` (0: never)."""
+        """Return the entries from `first` to `last` inclusive, as far as their payloads fit `max_bytes` (0: no limit), but at least one.
+
+        If `first` was evicted, return only one chunk of evicted entries, which may end before `last`.
+        """
         if first > last:
             return ()
         if first <= self._cached_after:
@@ -112,7 +118,7 @@ class Log:
             stop = _fitting(self._entries, start, stop, max_bytes)
         return tuple(self._entries[start:stop])
 
-    # A chunk that costs tens of µs from the store; the next append asks for the next one.
+    # The most entries in one read from the store, which then takes tens of µs. The next append reads the next chunk.
     _READ_MAX = 64
 
     def _read(self, first: int, last: int) -> Sequence[Entry]:
@@ -125,10 +131,11 @@ class Log:
         return entries
 
     def hint_by_term(self, index: int, term: int) -> tuple[int, int]:
-        """Largest index not above `index` whose term is not above `term`, and its term (term 0: the log does not reach back).
+        """Return the largest index up to `index` whose term is at most `term`, and its term (0 if the log does not reach back).
 
-        Everything above has a term that the other log cannot hold there; both sides skip it, so that finding the common point
-        takes a refusal for each term at worst, one in practice (thesis 3.5)."""
+        Later entries have terms that the other log cannot hold there. Both sides skip them, so finding the last common entry takes at worst
+        one rejection per term, and usually just one (thesis 3.5).
+        """
         if index > self.last_index:
             index = self.last_index
         if index < self.start_index:
@@ -143,12 +150,12 @@ class Log:
         return index, self._run_terms[run]
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
-        """Whether a log ending so is not behind this one (thesis 3.6.1)."""
+        """Return whether a log that ends at this index and term is at least as up to date as this one (thesis 3.6.1)."""
         own = self._run_terms[-1]
         return last_term > own or (last_term == own and last_index >= self.last_index)
 
     def find_conflict(self, entries: Sequence[Entry]) -> int:
-        """Index of the first entry that is new or differs, 0 for none."""
+        """Return the index of the first given entry that this log lacks or holds with another term, or 0 if there is none."""
         for entry in entries:
             if self.term(entry.index) != entry.term:
                 return entry.index
@@ -157,7 +164,7 @@ class Log:
     # ---- writing
 
     def add(self, entry: Entry) -> None:
-        """Append the one entry that comes next."""
+        """Append one entry, which must have the next index."""
         if entry.index != self.last_index + 1 or entry.term < self._run_terms[-1]:
             fault("terms_and_indexes_grow", index=entry.index, expected=self.last_index + 1, term=entry.term, last_term=self.last_term)
         if entry.term != self._run_terms[-1]:
@@ -184,8 +191,10 @@ class Log:
         self._run_terms.append(term)
 
     def _cut(self, first: int) -> None:
-        """Forget everything from `first` on, its durability too: when the disk confirms a write of an entry that was replaced
-        meanwhile, that says nothing about its successor at the same index (etcd's append ABA race)."""
+        """Truncate the log from `first` on, and lower the durable and in-flight indexes to match.
+
+        Otherwise the fsync of a replaced entry would be credited to the new entry at the same index (etcd's append ABA race).
+        """
         if first <= self._cached_after:
             fault("cut_spares_applied_entries", first=first, cached_after=self._cached_after)
         offset = self._cached_after + 1
@@ -205,7 +214,7 @@ class Log:
                 self._inflight[position] = index
 
     def restore(self, index: int, term: int) -> None:
-        """Start again behind a snapshot. Nothing of it is durable until the Ready that carries it is."""
+        """Reset the log to start after a snapshot. Nothing counts as durable until the `Ready` with that snapshot is persisted."""
         self.start_index = self.last_index = self._cached_after = index
         self.start_term = term
         self._run_firsts, self._run_terms = [index], [term]
@@ -230,7 +239,7 @@ class Log:
             self._drop_cached(index)
 
     def evict(self, up_to: int, max_bytes: int) -> None:
-        """Drop entries up to `up_to` from memory, oldest first, down to half of `max_bytes`; only where a reader has them."""
+        """Drop entries up to `up_to` from memory, oldest first, until half of `max_bytes` is left. Do nothing without a reader."""
         if self._reader is None or self.cached_bytes <= max_bytes:
             return
         index, excess = self._cached_after, self.cached_bytes - max_bytes // 2
@@ -250,20 +259,20 @@ class Log:
     # ---- durability
 
     def take_unwritten(self, snapshot_index: int = 0) -> tuple[Entry, ...]:
-        """Entries for the next Ready, which is in flight from now on. `snapshot_index`: of the snapshot it carries as well."""
+        """Return the entries for the next `Ready`, and mark them as in flight. `snapshot_index` is that of its snapshot, if any."""
         entries = self.slice(self.unwritten_from, self.last_index)
         self.unwritten_from = self.last_index + 1
         self._inflight.append(self.last_index if entries else snapshot_index)
         return entries
 
     def persisted(self) -> None:
-        """The oldest Ready in flight is durable."""
+        """Record that the oldest write in flight is durable."""
         last = self._inflight.popleft()
         if last > self.durable:
             self.durable = last
 
     def check(self) -> None:
-        """Slow and obvious: every claim of this class, for tests."""
+        """Assert every invariant of this class. This is slow and meant for tests."""
         assert self.start_index <= self._cached_after <= self.last_index
         assert len(self._entries) == self.last_index - self._cached_after
         assert self.durable <= self.last_index and self.unwritten_from <= self.last_index + 1
@@ -276,7 +285,7 @@ class Log:
 
 
 def _fitting(entries: Sequence[Entry], start: int, stop: int, max_bytes: int) -> int:
-    """Where to stop so that what lies between fits; at least one entry does. Looks no further than that."""
+    """Return the end of the longest slice from `start` whose payloads fit `max_bytes`. The slice has at least one entry."""
     size = len(entries[start].payload)
     for position in range(start + 1, stop):
         size += len(entries[position].payload)

@@ -1,7 +1,7 @@
-"""What replicas of a group say to each other, and the entries they agree on.
+"""Log entries, and the messages that the replicas of a group exchange.
 
-Arrays on the wire (`encode`, `decode`), the first element telling the kind; frozen, so that a message may be kept and sent twice.
-Fields are only ever added at the end, with a default: version n talks to n - 1.
+A message is encoded as a msgpack array whose first element is its tag. Messages are immutable, so they can be kept and sent twice. New
+fields are only appended, with a default, so that each release can talk to the previous one.
 """
 
 from __future__ import annotations
@@ -15,21 +15,23 @@ import msgspec
 
 from wheelsched.raft.configuration import Configuration
 
-# group, index, term, kind: what a checksum covers before the payload, the same as in the stored row.
+# The fields that a checksum covers before the payload, as in the stored row: group, index, term and kind.
 _ENTRY_CRC = struct.Struct(">HQQB")
 
 
 class EntryKind(IntEnum):
+    """What a log entry's payload holds."""
+
     COMMANDS = 0
     CONFIGURATION = 1
-    EMPTY = 2  # a new leader's first entry (thesis 6.4); applying it changes nothing
+    EMPTY = 2  # a new leader's first entry (thesis 6.4) or a note; applying it changes no rows
 
 
-COMMANDS: Final = EntryKind.COMMANDS  # by a name of its own, as the states in `progress.py`
+COMMANDS: Final = EntryKind.COMMANDS  # a module constant is faster to look up than an enum member
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An entry of the log. `crc` travels from the proposer to every disk and is checked by transport, store and apply."""
+    """One log entry. The proposer computes `crc`, which travels to every disk and is checked in transit, in the store and on apply."""
 
     index: int
     term: int
@@ -47,12 +49,12 @@ def make_entry(group: int, index: int, term: int, kind: EntryKind, payload: byte
 
 
 def is_sound(group: int, entry: Entry) -> bool:
-    """Whether the entry is the one its proposer made for this group."""
+    """Return whether the entry's checksum is correct for this group."""
     return entry.crc == entry_crc(group, entry.index, entry.term, entry.kind, entry.payload)
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """`term` is the sender's, except in pre-vote requests and granted pre-votes, where it is the term asked for."""
+    """The fields of every message. `term` is the sender's, except that pre-vote requests and granted pre-votes carry the proposed term."""
 
     group: int
     sender: int
@@ -61,8 +63,11 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class VoteRequest(Message, tag=1, frozen=True, array_like=True, gc=False):
-    """`force`: ordered by the leader itself, so promises to it do not count (thesis 6.4.1). `commit`, `commit_term`: rule 17
-    of docs/architecture.md."""
+    """A candidate's request for a vote (RequestVote in the Raft paper).
+
+    `force`: the leader ordered this election, so a voter's promise to that leader does not apply (thesis 6.4.1).
+    `commit`, `commit_term`: the sender's last committed entry. A receiver that holds it commits up to it; see `Raft._learn_commit`.
+    """
 
     last_index: int
     last_term: int
@@ -72,7 +77,7 @@ class VoteRequest(Message, tag=1, frozen=True, array_like=True, gc=False):
 
 
 class PreVoteRequest(Message, tag=2, frozen=True, array_like=True, gc=False):
-    """Would you vote for me in `term`? (thesis 9.6)"""
+    """Asks whether the receiver would vote for the sender in `term`, without changing any term or vote (thesis 9.6)."""
 
     last_index: int
     last_term: int
@@ -82,18 +87,24 @@ class PreVoteRequest(Message, tag=2, frozen=True, array_like=True, gc=False):
 
 
 class VoteResponse(Message, tag=3, frozen=True, array_like=True, gc=False):
+    """Grants or rejects a vote. A rejection carries the sender's last committed entry, as `VoteRequest` does."""
+
     reject: bool = False
     commit: int = 0
     commit_term: int = 0
 
 
 class PreVoteResponse(Message, tag=4, frozen=True, array_like=True, gc=False):
+    """Grants or rejects a pre-vote. A rejection carries the sender's last committed entry, as `VoteRequest` does."""
+
     reject: bool = False
     commit: int = 0
     commit_term: int = 0
 
 
 class Append(Message, tag=5, frozen=True, array_like=True, gc=False):
+    """The entries that follow (`prev_index`, `prev_term`), and the leader's commit index (AppendEntries in the Raft paper)."""
+
     prev_index: int
     prev_term: int
     entries: tuple[Entry, ...] = ()
@@ -101,7 +112,11 @@ class Append(Message, tag=5, frozen=True, array_like=True, gc=False):
 
 
 class AppendResponse(Message, tag=6, frozen=True, array_like=True, gc=False):
-    """`index`: last index now known to match, or the refused prev_index; the hint bounds where the logs can still agree."""
+    """Acknowledges or rejects an `Append` or a snapshot.
+
+    `index`: the last index that is now known to match or, in a rejection, the rejected `prev_index`.
+    `hint_index`, `hint_term`: in a rejection, the last entry at which the logs can still match.
+    """
 
     index: int = 0
     reject: bool = False
@@ -110,18 +125,24 @@ class AppendResponse(Message, tag=6, frozen=True, array_like=True, gc=False):
 
 
 class Heartbeat(Message, tag=7, frozen=True, array_like=True, gc=False):
-    """`commit` never exceeds what the peer is known to hold; `read_seq`: number of the newest waiting read, 0 for none."""
+    """The leader's periodic message, which prevents elections and confirms reads.
+
+    `commit`: the commit index, limited to what the receiver is known to hold.
+    `read_seq`: the number of the newest waiting read, or 0 for none.
+    """
 
     commit: int = 0
     read_seq: int = 0
 
 
 class HeartbeatResponse(Message, tag=8, frozen=True, array_like=True, gc=False):
+    """The response to a `Heartbeat`, which echoes its `read_seq`."""
+
     read_seq: int = 0
 
 
 class InstallSnapshot(Message, tag=9, frozen=True, array_like=True, gc=False):
-    """The state up to `index`; the driver moves the state itself under (sender, term, `snapshot_id`)."""
+    """Describes a snapshot of the state up to `index`. The driver transfers the data, identified by (sender, term, `snapshot_id`)."""
 
     index: int
     snap_term: int
@@ -130,7 +151,7 @@ class InstallSnapshot(Message, tag=9, frozen=True, array_like=True, gc=False):
 
 
 class TimeoutNow(Message, tag=10, frozen=True, array_like=True, gc=False):
-    """Campaign at once: the leader hands over (thesis 3.10)."""
+    """Tells a voter to campaign at once, because the leader is transferring its leadership (thesis 3.10)."""
 
 
 AnyMessage = (
@@ -154,5 +175,5 @@ def encode_message(message: AnyMessage) -> bytes:
 
 
 def decode_message(data: bytes) -> AnyMessage:
-    """Raises `msgspec.ValidationError` or `msgspec.DecodeError` for anything that is not a message."""
+    """Decode a message. Raise `msgspec.ValidationError` or `msgspec.DecodeError` if the data is not one."""
     return _MESSAGE.decode(data)

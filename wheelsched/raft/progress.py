@@ -1,10 +1,10 @@
-"""What a leader knows about one peer, and how much it may send to it (thesis 10.2.1).
+"""The leader's replication progress and flow control for one peer (thesis 10.2.1).
 
-| state | sends |
+| state | what the leader sends |
 | --- | --- |
-| probe | one append, then waits for its answer or a heartbeat's |
-| replicate | a stream; `next` moves on sending; a full window stops it, and a heartbeat answer lets one empty append through |
-| snapshot | heartbeats only, until the transfer is reported or acknowledged |
+| probe | one append, then nothing until the peer responds to it or to a heartbeat |
+| replicate | a stream of appends until the window is full; a heartbeat response then allows one empty append |
+| snapshot | only heartbeats, until the transfer is reported or acknowledged |
 """
 
 from __future__ import annotations
@@ -14,17 +14,19 @@ from enum import StrEnum
 
 
 class PeerState(StrEnum):
+    """How the leader currently replicates to a peer; see the table above."""
+
     PROBE = "probe"
     REPLICATE = "replicate"
     SNAPSHOT = "snapshot"
 
 
-# By names of their own: finding a member in its class takes as long as three calls, and these are asked for with every entry.
+# Module constants for the hot path: looking up an enum member takes as long as three function calls.
 PROBE, REPLICATE, SNAPSHOT = PeerState
 
 
 class Window:
-    """Appends in flight to one peer: last index and payload bytes of each, oldest first."""
+    """The unacknowledged appends to one peer, oldest first, as (last index, payload bytes)."""
 
     __slots__ = ("_inflight", "bytes", "max_bytes", "max_count")
 
@@ -39,7 +41,7 @@ class Window:
 
     @property
     def is_full(self) -> bool:
-        """The byte limit may be passed by the last append; else one larger than the limit could never be sent."""
+        """Whether no further append may be sent. The last one may exceed the byte limit, or a larger entry could never be sent."""
         return len(self._inflight) >= self.max_count or (self.max_bytes > 0 and self.bytes >= self.max_bytes)
 
     def add(self, index: int, size: int) -> None:
@@ -47,7 +49,7 @@ class Window:
         self.bytes += size
 
     def free_up_to(self, index: int) -> None:
-        """Everything up to `index` arrived; an acknowledgement covers the appends before it."""
+        """Release every append that ends at or before `index`, since acknowledgements are cumulative."""
         inflight = self._inflight
         while inflight and inflight[0][0] <= index:
             self.bytes -= inflight.popleft()[1]
@@ -58,7 +60,11 @@ class Window:
 
 
 class Progress:
-    """One peer. `match`: known to be held by it; `next`: first index of the next append; match < next always."""
+    """The leader's view of one peer's log.
+
+    `match`: the last index that the peer is known to hold.
+    `next`: the first index of the next append. It is always above `match`.
+    """
 
     __slots__ = ("is_waiting", "match", "next", "read_seq", "recent_active", "sent_commit", "snapshot_index", "state", "window")
 
@@ -67,18 +73,18 @@ class Progress:
         self.match = match
         self.next = next
         self.window = window
-        self.is_waiting = False  # for an answer, before the next append
-        self.recent_active = recent_active  # heard of since the last quorum check
-        self.snapshot_index = 0  # in state snapshot: the one on its way
+        self.is_waiting = False  # whether the next append must wait for a response
+        self.recent_active = recent_active  # whether it has responded since the last quorum check
+        self.snapshot_index = 0  # the index of the snapshot being sent, in the snapshot state
         self.sent_commit = 0  # highest commit index sent; a higher one is worth an empty append
-        self.read_seq = 0  # highest number of a read that it confirmed
+        self.read_seq = 0  # the highest read number that the peer has confirmed
 
     @property
     def is_paused(self) -> bool:
         return self.is_waiting or self.state is SNAPSHOT
 
     def probe(self) -> None:
-        """Go back to one append at a time, from behind the snapshot if one was on its way."""
+        """Go back to sending one append at a time, starting after the snapshot if one was being sent."""
         self.next = max(self.match, self.snapshot_index if self.state is SNAPSHOT else 0) + 1
         self._enter(PROBE)
 
@@ -93,7 +99,7 @@ class Progress:
         self.sent_commit = index
 
     def snapshot_failed(self) -> None:
-        """Nothing of it arrived: probe from what was known before."""
+        """Go back to probing from `match`, because the snapshot did not arrive."""
         self.snapshot_index = 0
         self.probe()
 
@@ -105,7 +111,7 @@ class Progress:
         self.sent_commit = min(self.sent_commit, self.next - 1)
 
     def sent(self, count: int, size: int) -> None:
-        """Note an append of `count` entries and `size` payload bytes, from `next` on."""
+        """Record that an append of `count` entries and `size` payload bytes was sent, starting at `next`."""
         if self.state is REPLICATE:
             if count:
                 self.next += count
@@ -115,7 +121,7 @@ class Progress:
             self.is_waiting = True
 
     def acknowledged(self, index: int) -> bool:
-        """The peer holds everything up to `index`; False where that is no news."""
+        """Record that the peer holds every entry up to `index`, and return whether that raised `match`."""
         if index >= self.next:
             self.next = index + 1
         if index <= self.match:
@@ -125,9 +131,10 @@ class Progress:
         return True
 
     def refused(self, index: int, hint: int) -> bool:
-        """The peer refused an append behind `index`; the logs agree at `hint` at most. False for one that is out of date.
+        """Lower `next` after the peer rejected the append that follows `index`. Return False if the rejection is stale.
 
-        Never goes below `match`, whatever the order in which answers arrive."""
+        `hint` is the highest index at which the logs can match. `next` stays above `match`, whatever order the responses arrive in.
+        """
         if self.state is SNAPSHOT:
             return False
         if self.state is REPLICATE:
@@ -135,7 +142,7 @@ class Progress:
                 return False
             self.next = self.match + 1
         elif self.next - 1 != index:
-            # Probes go one at a time, so an answer to another index is an old one.
+            # Probes are sent one at a time, so a response for any other index is stale.
             return False
         else:
             self.next = max(min(index, hint + 1), self.match + 1)
@@ -144,11 +151,11 @@ class Progress:
         return True
 
     def lost(self) -> None:
-        """The peer says that it holds nothing any more. Asked once more behind `match` first, for it may be an old answer."""
+        """Reset `match` after the peer reported an empty log. Probe once more after the old `match`, as the report may be stale."""
         if self.state is not SNAPSHOT:
             self.next, self.match = self.match + 1, 0
             self._enter(PROBE)
 
     def wants_commit(self, commit: int) -> bool:
-        """Whether an empty append could move the peer's commit index, as far as it will hold what was sent."""
+        """Return whether an empty append could advance the peer's commit index, within the entries already sent to it."""
         return commit > self.sent_commit and self.sent_commit < self.next - 1

@@ -1,6 +1,6 @@
-"""Majorities of one voter set or of two at once (thesis 4.3): what is committed, who has won.
+"""Quorum arithmetic for simple and joint configurations (thesis 4.3): which index is committed, and who has won an election.
 
-`outgoing` is empty outside a joint configuration. A set without voters limits nothing, so that one half alone decides.
+`outgoing` is empty outside a joint configuration. An empty set of voters imposes no condition, so the other set alone decides.
 """
 
 from __future__ import annotations
@@ -10,15 +10,17 @@ from enum import StrEnum
 
 
 class VoteResult(StrEnum):
+    """The state of an election, given the votes received so far."""
+
     WON = "won"
     LOST = "lost"
     PENDING = "pending"
 
 
 def committed_index(voters: Sequence[int], outgoing: Sequence[int], acked: Mapping[int, int]) -> int | None:
-    """Highest index that a majority of each half has acknowledged; None where nobody votes. A missing id counts as 0.
+    """Return the highest index that a majority of each voter set has acknowledged, or None if there are no voters.
 
-    Also counts rounds of heartbeats, which is the same question. O(n log n) for n voters.
+    A voter that is missing from `acked` counts as 0. The same function finds the newest confirmed read. It is O(n log n) for n voters.
     """
     index = _majority_index(voters, acked)
     if not outgoing:
@@ -36,12 +38,12 @@ def _majority_index(voters: Sequence[int], acked: Mapping[int, int]) -> int | No
         return acked.get(voters[0], 0)
     indexes = [acked.get(voter, 0) for voter in voters]
     indexes.sort()
-    # Sorted upwards, everything from this position on holds at least this index: n - (n - 1) // 2 of n, a majority.
+    # In ascending order, the n - (n - 1) // 2 voters from this position on, a majority, hold at least this index.
     return indexes[(len(indexes) - 1) // 2]
 
 
 def vote_result(voters: Sequence[int], outgoing: Sequence[int], votes: Mapping[int, bool]) -> VoteResult:
-    """Outcome of an election with the answers so far; ids that do not vote are ignored."""
+    """Return the outcome of an election from the votes so far. Votes of nodes that are not voters are ignored."""
     results = (_majority_vote(voters, votes), _majority_vote(outgoing, votes))
     if VoteResult.LOST in results:
         return VoteResult.LOST

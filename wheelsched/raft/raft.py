@@ -1,7 +1,7 @@
-"""The state machine of one replica: inputs in, Readies out (Ongaro's thesis; docs/architecture.md).
+"""The Raft state machine of one replica: terms, elections and the follower's side of replication. `leadership.py` has the leader's.
 
-No clock, no I/O, no threads; chance comes through the constructor. Every input is a plain call that changes memory only; what has to
-be written, sent, applied or answered because of it is in the next `take_ready`.
+It uses no clock, I/O or threads, and its random source is passed to the constructor. Every input is a plain call that changes only memory.
+Whatever must be written, sent, applied or answered as a result is returned by the next `take_ready`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from wheelsched.raft.ready import HardState, PeerStatus, RaftStatus, Ready, Rest
 
 
 class Raft:
-    """One member of one group. Raises `RaftFault` where an invariant of Raft is broken, and nothing else."""
+    """One replica of one Raft group. Its methods raise only `RaftFault`, and only if an invariant of Raft is broken."""
 
     __slots__ = (
         "_after",
@@ -80,15 +80,15 @@ class Raft:
         if not self.applied_index <= self.commit <= self.log.last_index:
             fault("restored_state_fits", applied=self.applied_index, commit=self.commit, last=self.log.last_index)
         if self.applied_index < self.log.last_index and not self.log.is_cached(self.applied_index + 1):
-            # What is not applied is searched for changes, so it must be at hand.
+            # Unapplied entries are searched for membership changes, so they must be in memory.
             fault("unapplied_entries_are_given", applied=self.applied_index, last=self.log.last_index)
         self.role = Role.FOLLOWER
         self.leader = 0
         self.leadership: Leadership | None = None
         self.election_elapsed = 0
         self.election_timeout = self._draw_timeout()
-        # The promise that a voter gives to its leader, not to elect another within a timeout, is in memory only. After a restart
-        # it is kept by saying nothing for as long (cockroach #7996).
+        # A voter promises its leader not to vote for another within an election timeout, but remembers that only in memory. After a restart
+        # it keeps the promise by not voting or campaigning for one timeout (cockroach #7996).
         self._grace = config.election_tick if config.restart_grace and restored.term > 0 else 0
         self._votes: dict[int, bool] = {}
         self._ballot: tuple[int, Role] | None = None
@@ -98,21 +98,21 @@ class Raft:
         self._read_number = 0
         self._snapshot: InstallSnapshot | None = None  # received, not yet taken by a Ready
         self._installing = 0  # index of the newest snapshot that is not durable yet, 0 for none
-        self._handed = self.applied_index  # handed out for applying up to here
+        self._handed = self.applied_index  # the last index that was handed to the driver to apply
         self._emitted = HardState(self.term, self.vote, self.commit)
-        self._ready_number = self._durable_number = 0  # of the last Ready taken, and of the last one persisted
+        self._ready_number = self._durable_number = 0  # numbers of the last Ready taken and of the last one persisted
 
     # ---- inputs
 
     def tick(self) -> None:
-        """One unit of time passed."""
+        """Advance the election and heartbeat timers by one tick."""
         if self._grace:
             self._grace -= 1
         if self.leadership is not None:
             self.leadership.tick()
             return
         self.election_elapsed += 1
-        # Where campaigning is not allowed the count goes on: starting it again would renew the promise to a leader that is silent.
+        # The timer keeps counting if this node may not campaign. Resetting it would renew the promise to a leader that is silent.
         if self.election_elapsed >= self.election_timeout and self._may_campaign():
             self._campaign()
 
@@ -122,50 +122,50 @@ class Raft:
             self._campaign()
 
     def propose(self, payloads: Sequence[bytes]) -> Verdict:
-        """Append one entry for each payload; all or none. The caller is told whether, not when, they commit."""
+        """Append one entry for each payload, or none at all. The verdict says whether they were appended, not whether they commit."""
         assert payloads, "nothing proposed"
         return Verdict.NOT_LEADER if self.leadership is None else self.leadership.propose(payloads)
 
     def propose_note(self, payload: bytes) -> Verdict:
-        """Append an entry that commands nothing: who does not know what it says passes over it."""
+        """Append an entry that has a payload but no commands. A replica that does not understand the payload ignores it."""
         return Verdict.NOT_LEADER if self.leadership is None else self.leadership.propose_note(payload)
 
     def propose_conf(self, changes: Sequence[Change], mode: Mode = Mode.AUTO) -> Verdict:
-        """Propose a change of configuration; no changes: leave the joint one. Unless accepted, nothing is appended."""
+        """Propose a membership change; an empty list leaves the joint configuration. Nothing is appended unless it is accepted."""
         return Verdict.NOT_LEADER if self.leadership is None else self.leadership.propose_conf(changes, mode)
 
     def read_index(self, ctx: object) -> Verdict:
-        """Ask for the index at which a linearizable read may be served; the result is in a Ready, or never comes."""
+        """Request the index at which a linearizable read may be served. The result arrives in a `Ready`, unless leadership is lost."""
         if self.leadership is None:
             return Verdict.NOT_LEADER
         self.leadership.read(ctx)
         return Verdict.ACCEPTED
 
     def transfer(self, to: int) -> Verdict:
-        """Hand leadership to another voter; given up after one election timeout."""
+        """Start to transfer the leadership to another voter. The attempt is abandoned after one election timeout."""
         return Verdict.NOT_LEADER if self.leadership is None else self.leadership.transfer(to)
 
     def forget_leader(self) -> None:
-        """Take the leader for gone: votes may be given at once. Neither term nor timer change."""
+        """Treat the leader as gone, so that this follower may vote at once. The term and the election timer do not change."""
         if self.role is Role.FOLLOWER:
             self.leader = 0
 
     def report_unreachable(self, peer: int) -> None:
-        """Messages to the peer were probably lost."""
+        """Report that messages to the peer were probably lost."""
         if self.leadership is not None:
             self.leadership.report_unreachable(peer)
 
     def report_snapshot(self, peer: int, ok: bool) -> None:
-        """The transfer of a snapshot to the peer ended. Due for every one, or the peer waits for it for ever."""
+        """Report that a snapshot transfer to the peer has ended. Call this for every transfer, or replication to the peer stalls."""
         if self.leadership is not None:
             self.leadership.report_snapshot(peer, ok)
 
     def learn_commit(self, index: int, term: int) -> None:
-        """A peer has applied this entry: where this log holds that very one, it is committed here as well."""
+        """Commit up to an entry that a peer has applied, if this log holds the same entry."""
         self._learn_commit(index, term)
 
     def apply_conf(self, change: ConfChange) -> Configuration:
-        """The driver applies this committed change now; returns the configuration from here on."""
+        """Apply a committed membership change and return the new configuration. The driver calls this when it applies the entry."""
         try:
             self.configuration = self.configuration.apply(change)
         except ChangeRefused as error:
@@ -178,7 +178,7 @@ class Raft:
         return self.configuration
 
     def applied(self, index: int) -> None:
-        """Everything up to `index` is applied."""
+        """Record that the driver has applied every entry up to `index`."""
         if index > self._handed:
             fault("applies_what_was_handed_out", index=index, handed=self._handed)
         if index <= self.applied_index:
@@ -190,7 +190,7 @@ class Raft:
             self.log.evict(min(index, self.log.durable), self.config.cache_bytes)
 
     def compacted(self, index: int) -> None:
-        """The stored log was cut: it starts behind `index` now."""
+        """Record that the driver has dropped the stored entries up to `index`."""
         if index > self.applied_index:
             fault("compacts_applied_entries", index=index, applied=self.applied_index)
         self.log.compact(index)
@@ -198,7 +198,7 @@ class Raft:
     # ---- work for the driver
 
     def take_ready(self) -> Ready | None:
-        """The next batch of work, None if there is none; it is in flight until `persisted`."""
+        """Return the next batch of work, or None if there is none. The batch is in flight until it is passed to `persisted`."""
         if self.leadership is not None and self.leadership.beat_due:
             self.leadership.flush()
         log, snapshot, emitted = self.log, self._snapshot, self._emitted
@@ -228,7 +228,7 @@ class Raft:
         return ready
 
     def _take_committed(self) -> tuple[Entry, ...]:
-        # Up to what is durable here: applied state must not outlive its entries in a crash.
+        # Hand out only entries that are durable here, so that a crash cannot leave applied state without its entries.
         last = self.commit if self.commit < self.log.durable else self.log.durable
         if self.config.max_apply_batch:
             last = min(last, self._handed + self.config.max_apply_batch)
@@ -237,7 +237,7 @@ class Raft:
         return entries
 
     def persisted(self, ready: Ready) -> None:
-        """Everything in `ready`, and in all before it, is durable. Own vote and own acknowledgement take effect here."""
+        """Record that `ready` and all earlier batches are durable. Only now do this node's own vote and log entries count for a quorum."""
         self._durable_number += 1
         if ready.number != self._durable_number:
             fault("persisted_in_order", number=ready.number, expected=self._durable_number)
@@ -309,26 +309,26 @@ class Raft:
         return self._read_number
 
     def commit_to(self, index: int) -> None:
-        """Move the commit index up; never past the log, for that would mean that a committed entry is missing here."""
+        """Raise the commit index. An index beyond the log is a fault, because a committed entry would be missing here."""
         if index > self.commit:
             if index > self.log.last_index:
                 fault("committed_is_in_the_log", commit=index, last=self.log.last_index)
             self.commit = index
 
     def step_down(self) -> None:
-        """Be a follower of nobody in the same term."""
+        """Become a follower with no known leader, in the same term."""
         self._become_follower(self.term, leader=0)
 
     # ---- terms
 
     def step(self, message: AnyMessage) -> None:
-        """Take a message of any kind from a peer."""
+        """Process one message from a peer."""
         if message.term != self.term and not self._settle_term(message):
             return
         _HANDLERS[type(message)](self, message)
 
     def _settle_term(self, message: AnyMessage) -> bool:
-        """Act on a term that is not the own one; whether the message is to be handled at all (thesis 3.3)."""
+        """Handle a message's term that differs from this node's, and return whether to process the message (thesis 3.3)."""
         if message.term < self.term:
             self._answer_older(message)
             return False
@@ -337,13 +337,13 @@ class Raft:
                 if not message.force and self._keeps_promise():
                     return False
                 if type(message) is VoteRequest:
-                    # A request that is refused must not put off the own election, or a node with a short log could by asking
-                    # again and again keep those with a longer one from being elected.
+                    # A rejected request must not reset this node's election timer. Otherwise a node with a short log could keep asking and
+                    # so prevent nodes with longer logs from being elected.
                     elapsed = self.election_elapsed if self.leadership is None else 0
                     self._become_follower(message.term, leader=0)
                     self.election_elapsed = elapsed
             case PreVoteResponse(reject=False):
-                pass  # it carries the term asked for, in which nobody is yet
+                pass  # it carries the proposed term, which no node has entered yet
             case Append() | Heartbeat() | InstallSnapshot():
                 self._become_follower(message.term, leader=message.sender)
             case _:
@@ -351,7 +351,7 @@ class Raft:
         return True
 
     def _keeps_promise(self) -> bool:
-        """Whether a leader may still count on this node not electing another (thesis 4.2.3, 6.4.1)."""
+        """Return whether a leader may still rely on this node not to vote for another (thesis 4.2.3, 6.4.1)."""
         if self._grace:
             return True
         if not self.config.check_quorum or not self.leader:
@@ -363,19 +363,19 @@ class Raft:
             case Append() | Heartbeat() if (
                 self.config.pre_vote or self.config.check_quorum or not self.configuration.is_voter(self.node_id)
             ):
-                # Its sender believes to lead. With pre-vote or check-quorum this node, if its term is ahead, can neither follow nor
-                # unseat it by asking for votes; told the newer term it steps down (etcd FreeStuckCandidateWithCheckQuorum). Nor can
-                # one that is no voter by what it knows, a newcomer that voted for a node which was removed.
+                # The sender is a stale leader; tell it the newer term so that it steps down. With pre-vote or check-quorum, a node whose
+                # term is ahead can neither follow that leader nor unseat it by campaigning (etcd FreeStuckCandidateWithCheckQuorum). Nor
+                # can a node that believes it is not a voter, such as a newcomer that voted for a node which was then removed.
                 self._after.append(AppendResponse(self.config.group, self.node_id, message.sender, self.term))
             case PreVoteRequest():
-                # Else nodes of mixed settings could wait for each other (etcd PreVoteMigration).
+                # Without a response, nodes with and without pre-vote could wait for each other for ever (etcd PreVoteMigration).
                 self._respond(message, granted=False)
 
     def _become_follower(self, term: int, *, leader: int) -> None:
         self._enter(Role.FOLLOWER, term, leader)
 
     def _enter(self, role: Role, term: int, leader: int) -> None:
-        """Change role or term; what belonged to the old one is gone."""
+        """Change the role or term, and discard the state that belonged to the old one."""
         if term != self.term:
             if term < self.term:
                 fault("term_never_falls", term=term, current=self.term)
@@ -401,13 +401,15 @@ class Raft:
         return not self._has_unapplied_change()
 
     def _has_unapplied_change(self) -> bool:
-        """Whether this node knows a change to be committed but still acts on the configuration before it: elected by a majority
-        of that one it could meet a leader elected by the newer one (etcd #7280)."""
+        """Return whether a membership change is committed but not yet applied on this node.
+
+        The node must not campaign then: a majority of the old configuration could elect it while the new one elects another (etcd #7280).
+        """
         entries = self.log.slice(self.applied_index + 1, self.commit)
         return any(entry.kind == EntryKind.CONFIGURATION for entry in entries)
 
     def _campaign(self, *, force: bool = False) -> None:
-        """Ask for votes, or with pre-vote whether asking would help (thesis 3.4, 9.6). `force`: the leader ordered it."""
+        """Start an election, or first a pre-vote if that is enabled (thesis 3.4, 9.6). `force` means that the leader ordered it."""
         if self.config.pre_vote and not force:
             self._enter(Role.PRECANDIDATE, self.term, leader=0)
             self._request_votes(PreVoteRequest, self.term + 1, force=False)
@@ -420,8 +422,8 @@ class Raft:
         self._request_votes(VoteRequest, self.term, force=force)
 
     def _request_votes(self, kind: type[VoteRequest] | type[PreVoteRequest], term: int, *, force: bool) -> None:
-        # Sent when term and own vote are durable: a candidate that others elect before that could crash, forget the term, win
-        # it again and write a second log in it.
+        # The requests wait until the term and this node's own vote are durable. A candidate that was elected before that could crash,
+        # forget the term, win it again and write different entries in it.
         log, group = self.log, self.config.group
         commit_term = log.term(self.commit) or 0
         for voter in self.configuration.all_voters():
@@ -452,10 +454,11 @@ class Raft:
             self._after.append(kind(group, self.node_id, to, self.term, True, self.commit, commit_term))
 
     def _learn_commit(self, commit: int, commit_term: int) -> None:
-        """Move the commit index to one that a peer knows, if this log holds that very entry.
+        """Advance the commit index to one that a peer reports, if this log holds the same entry.
 
-        Cures a group in which nobody can be elected: a promoted learner with the longest log does not know yet that it votes, and
-        the others may not vote for anybody with a shorter one (etcd #12359)."""
+        This resolves a deadlock: a promoted learner has the longest log but does not yet know that it is a voter, and it may not vote for a
+        candidate with a shorter log, so nobody can be elected (etcd #12359).
+        """
         if commit <= self.commit or self.leadership is not None or not self.log.has(commit, commit_term):
             return
         self.commit_to(commit)
@@ -497,7 +500,7 @@ class Raft:
     # ---- following
 
     def _follow(self, leader: int) -> None:
-        """The leader of this term spoke."""
+        """Accept `leader` as the leader of the current term, and reset the election timer."""
         if self.leadership is not None:
             fault("one_leader_per_term", term=self.term, own=self.node_id, other=leader)
         if self.role is not Role.FOLLOWER:
@@ -509,7 +512,7 @@ class Raft:
         self._after.append(AppendResponse(self.config.group, self.node_id, to, self.term, index))
 
     def _on_append(self, message: Append) -> None:
-        """Thesis 3.5: accept what fits behind an entry both hold, else say where the logs may still agree."""
+        """Append the entries if the logs match at `prev_index`; otherwise reject with a hint of where they may match (thesis 3.5)."""
         self._follow(message.sender)
         log, prev_index, entries = self.log, message.prev_index, message.entries
         if prev_index < self.commit:
@@ -522,13 +525,13 @@ class Raft:
             )
             return
         if entries:
-            # Only from the first entry that differs: a short old message must not cut off what a later one brought.
+            # Replace entries only from the first conflict, so that a delayed short message cannot truncate what a later one appended.
             first = prev_index + 1 if prev_index == log.last_index else log.find_conflict(entries)
             if first:
                 if first <= self.commit:
                     fault("committed_is_never_cut", first=first, commit=self.commit)
                 log.append(entries[first - prev_index - 1 :])
-        # Of the message, not of the log: what lies behind may be a tail that the leader does not have.
+        # Commit no further than the message reaches: later entries in this log may be ones that the leader does not have.
         last_new = prev_index + len(entries)
         self.commit_to(min(message.commit, last_new))
         self._acknowledge(message.sender, last_new)
@@ -539,7 +542,7 @@ class Raft:
         self._now.append(HeartbeatResponse(self.config.group, self.node_id, message.sender, self.term, message.read_seq))
 
     def _on_snapshot(self, message: InstallSnapshot) -> None:
-        """Thesis 5: take over a whole state, unless the log leads there already."""
+        """Replace the log and state with a snapshot, unless the log already reaches the snapshot's last entry (thesis 5)."""
         self._follow(message.sender)
         if message.index <= self.commit or self.node_id not in message.conf.members():
             self._acknowledge(message.sender, self.commit)
@@ -561,7 +564,7 @@ class Raft:
             self.leadership.on_heartbeat_response(message)
 
 
-# Each takes the one kind it is listed under.
+# Each handler accepts the message type that it is listed under.
 _HANDLERS: dict[type[AnyMessage], Callable[..., None]] = {
     VoteRequest: Raft._on_vote_request,
     PreVoteRequest: Raft._on_vote_request,

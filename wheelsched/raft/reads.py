@@ -1,8 +1,8 @@
-"""Reads that wait for the leader to be confirmed (ReadIndex, thesis 6.4).
+"""Linearizable reads that wait for a quorum to confirm the leader (ReadIndex, thesis 6.4).
 
-Each read gets a number that grows as long as the node lives; heartbeats carry the newest, and an answer with a number confirms
-every read up to it. What the caller gave as context is never compared: two reads with one context and a late answer between them
-would confirm each other (etcd #20418).
+Each read gets a number that only increases while the process runs. Heartbeats carry the newest number, and a response confirms every read
+up to the number that it echoes. The caller's context is never used for matching: if two reads had the same context, a late response to the
+first would wrongly confirm the second (etcd #20418).
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class ReadResult:
-    """`ctx` may be answered once everything up to `index` is applied."""
+    """A confirmed read. The read that `ctx` identifies may be served once every entry up to `index` is applied."""
 
     ctx: object
     index: int
 
 
 class WaitingReads:
-    """Reads of one leadership in order of arrival; they die with it."""
+    """The unconfirmed reads of one leadership, in order of arrival. They are dropped when the leadership ends."""
 
     __slots__ = ("_waiting", "newest")
 
@@ -37,11 +37,11 @@ class WaitingReads:
         self.newest = number
 
     def settle_index(self, index: int) -> None:
-        """The first own entry is committed, and with it everything a former leader may have acknowledged."""
+        """Give `index` to the reads that arrived before the leader's first commit, which covers all that former leaders acknowledged."""
         self._waiting = deque((number, ctx, index if old is None else old) for number, ctx, old in self._waiting)
 
     def take_confirmed(self, number: int) -> list[ReadResult]:
-        """Remove and return the reads up to `number`; call only once their indexes are settled."""
+        """Remove and return the reads up to `number`. They must all have an index by now; see `settle_index`."""
         results = []
         while self._waiting and self._waiting[0][0] <= number:
             _, ctx, index = self._waiting.popleft()

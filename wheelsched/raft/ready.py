@@ -1,4 +1,4 @@
-"""What a core hands to its driver, and what the driver hands back at a start."""
+"""The data that a Raft core exchanges with its driver: the restored state at start-up, batches of work, and status."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ from wheelsched.raft.reads import ReadResult
 
 
 class Role(StrEnum):
+    """The role of a replica. A pre-candidate is collecting pre-votes and has not yet raised its term."""
+
     FOLLOWER = "follower"
     PRECANDIDATE = "precandidate"
     CANDIDATE = "candidate"
@@ -23,19 +25,19 @@ class Role(StrEnum):
 
 
 class Verdict(StrEnum):
-    """What became of a request; only `accepted` had any effect."""
+    """The Raft core's response to a request. Only an `ACCEPTED` request had any effect."""
 
     ACCEPTED = "accepted"
-    DROPPED = "dropped"  # for now: a transfer is pending, a limit is reached, or the leader is no member
-    REFUSED = "refused"  # as it stands: it does not fit
+    DROPPED = "dropped"  # may succeed later: a transfer is pending, a limit is reached, or the leader is not a member
+    REFUSED = "refused"  # not valid in the current configuration or state
     NOT_LEADER = "not_leader"
 
 
-ACCEPTED: Final = Verdict.ACCEPTED  # by a name of its own, as the states in `progress.py`
+ACCEPTED: Final = Verdict.ACCEPTED  # a module constant is faster to look up than an enum member
 
 
 class HardState(msgspec.Struct, frozen=True, gc=False):
-    """What a replica promised (thesis 3.8) and how far it knows the log to be committed. `vote`: node id, 0 for none."""
+    """The state that a replica persists: its term and vote (thesis 3.8), and its commit index. `vote` is a node id, or 0 for none."""
 
     term: int
     vote: int
@@ -44,10 +46,10 @@ class HardState(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True, slots=True)
 class RestoredState:
-    """A replica as its disk has it; all of `entries` are durable, those after `applied` will be handed out again.
+    """The state of a replica as read from disk. All `entries` are durable, and those after `applied` are handed out again.
 
-    `entries` follow the log start (`snapshot_index`, `snapshot_term`), or begin later but not behind `applied` + 1, with `older_terms`
-    naming the runs (first index, term) of those before them; see `Log`.
+    `entries` normally begin right after the log start (`snapshot_index`, `snapshot_term`). They may begin later, but no later than
+    `applied` + 1. `older_terms` then lists (first index, term) for each term of the omitted entries; see `Log`.
     """
 
     configuration: Configuration
@@ -62,13 +64,18 @@ class RestoredState:
 
 
 class Ready(msgspec.Struct, frozen=True, gc=False):
-    """One batch of work; several may be in flight, `persisted` comes in order.
+    """One batch of work for the driver. Several may be in flight, and they must be passed to `Raft.persisted` in order.
 
-    One atomic write: `snapshot` (replaces everything), `entries` (an existing tail from the first one's index on is replaced) and
-    `hard_state`, which comes with them and wherever it changed. `now` may leave before it is durable, `after` only then. `committed` are
-    durable here and to be applied in order. A snapshot may overtake `committed` entries of earlier Readies: those at or below what the
-    state holds are skipped, changes too. `must_sync` False: nothing here was promised to anybody, and what is written next tells it as
-    well. `ballot` is for the core: the own vote, as (term, role it was cast in), which counts once it is durable.
+    The driver writes `snapshot`, `entries` and `hard_state` in one atomic batch.
+
+    `hard_state`: present if it changed, and always with entries or a snapshot.
+    `entries`: replace any stored entries from the first one's index on.
+    `snapshot`: replaces the whole log and state. Skip any `committed` entries of earlier batches that it covers, membership changes too.
+    `now`: messages that may be sent before the write is durable.
+    `after`: messages that may be sent only once the write is durable.
+    `committed`: entries to apply, in order. They are already durable on this node.
+    `must_sync`: False if no peer will rely on this write. It may then be skipped, because the next write includes it.
+    `ballot`: for the core's own use. It is this node's vote for itself, as (term, role), which counts once it is durable.
     """
 
     number: int
@@ -85,6 +92,8 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
+    """An immutable copy of the leader's `Progress` for one peer."""
+
     state: PeerState
     match: int
     next: int
@@ -96,8 +105,12 @@ class PeerStatus:
 
 @dataclass(frozen=True, slots=True)
 class RaftStatus:
-    """A frozen look at a core. `leader`, `vote`, `transferee`: 0 for none. `progress`: by peer id, of a leader only.
-    `lease_void`: the leader told somebody to campaign in this term, so no lease of this term may be trusted (thesis 6.4.1)."""
+    """An immutable view of a Raft core.
+
+    `leader`, `vote`, `transferee`: a node id, or 0 for none.
+    `progress`: by peer id; empty unless this node is the leader.
+    `lease_void`: the leader told a node to campaign in this term, so no lease of this term may be trusted (thesis 6.4.1).
+    """
 
     node_id: int
     role: Role

@@ -1,18 +1,21 @@
-"""Drives the groups of this node: commands become log entries, entries become durable, and only then are applied.
+"""Drives this node's Raft groups: commands become log entries, entries become durable, and only then are they applied.
 
-The only place where log, disk and state meet. One driver, `raft_replicas.py`, for a node that is alone as for one of many: alone it is the
-only voter. `proposals.py` is the way in, `applying.py` what follows once entries are durable. Around them: `raft_member.py` is what is kept
-for each group, `leaderships.py` who leads and reads, `inboxes.py` what waits for the log, `snapshot_traffic.py` and `snapshots.py` whole
-states on their way, `compaction.py` how much log stays, `membership.py` which changes are let in, `leaving.py` what becomes of a replica
-whose group went on without it, `digests.py` the check that replicas hold the same rows, `loading.py` the start, `peers.py` what is asked of
-the transport.
+This is the only package in which the Raft core, the disk and the state machine meet. A single node runs the same code as a member of a
+cluster. It guarantees the following, which `tests/sim/cluster_sim.py` checks under injected faults:
 
-Promises: nothing is applied, and so answered, before its entry is durable (`never_lost`); state and applied index are one batch, so that
-after a crash entries are applied again from where the state stands, each exactly once in the result (`applied_agrees`); no vote and no
-acknowledgement leaves before what it tells of is durable (`acknowledged_is_durable`); at most one node acts for a group at a time, as far
-as clocks keep within their bounds (`one_live_lease`). `tests/sim/cluster_sim.py` checks them under faults.
+- `never_lost`: no entry is applied, and so no command is answered, before the entry is durable.
+- `applied_agrees`: rows and the applied index are written in one batch, so each entry takes effect exactly once, even after a crash.
+- `acknowledged_is_durable`: no vote or acknowledgement is sent before the state that it reports is durable.
+- `one_live_lease`: at most one node acts for a group at a time, as long as clock drift stays within its bound.
 
-Read `raft_replicas.py` first: the order of one turn is there.
+Read `multi_raft.py` first: it has the public interface and the order of one loop iteration. The other modules are:
+
+- The path of a command: `proposals.py` and `proposal_queue.py` (batching), `log_writer.py` (write and fsync), `apply_queue.py` and
+  `apply.py` (applying). `fast_path.py` selects compiled helpers.
+- The state of a group: `replica.py`, `leadership.py` (leader leases, reads and transfers) and `recovery.py` (start-up).
+- Snapshots and log size: `snapshots.py` (format), `snapshot_transfer.py` (sending and receiving) and `compaction.py`.
+- Membership: `conf_change.py` (which changes are allowed) and `removal.py` (deleting a removed replica).
+- Support: `checksums.py` (detects replicas that diverge), `peers.py` (the interface to the transport) and `settings.py`.
 """
 
 from wheelsched.cluster.replication.apply import EffectSink

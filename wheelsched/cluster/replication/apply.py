@@ -1,4 +1,4 @@
-"""From durable entries to rows: apply, hand them to the store together with the applied index, and only then tell and answer."""
+"""Applies a committed entry: runs its commands, writes their rows with the applied index, and then delivers effects and replies."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from wheelsched.store.raftlog import Puts, RaftLog
 
 EffectSink = Callable[[int, Sequence[Effect]], None]
 
-# Decoded counts kept for each group; a busy queue's are asked for in every entry.
+# The most queues per group whose decoded job counts are cached. A busy queue's counts are needed for every entry.
 COUNTS_KEPT_MAX = 1_000
 
 
 class AppliedGroup:
-    """This node's member of one group, as far as it has applied."""
+    """The applied state of one group on this node, with its state machine."""
 
     __slots__ = ("counts", "group", "machine", "state")
 
@@ -32,32 +32,35 @@ class AppliedGroup:
         self.group = group
         self.state = state
         self.machine = GroupMachine(group)
-        self.counts: dict[tuple[str, str], QueueCounts] = {}  # of the queues that changed lately, as applied
+        self.counts: dict[tuple[str, str], QueueCounts] = {}  # cached job counts of recently changed queues
 
     @property
     def has_others(self) -> bool:
-        """Whether a checksum of the rows has another one to be compared with: the same on all replicas, entry for entry."""
+        """Whether the group has other replicas to compare checksums with. At a given entry, all replicas get the same result."""
         return True
 
 
 class PendingEntry(msgspec.Struct):
-    """An entry in the log that waits to be durable and then applied. `entry` None: it holds no commands, only its index counts."""
+    """A committed entry that waits to be applied. `entry` is None if it holds no commands."""
 
     replica: AppliedGroup
     index: int
     term: int
     entry: EntryPayload | None
-    proposals: Sequence[AwaitedCommands] = ()  # whose commands these are, in their order; empty where nobody here waits
-    configure: Callable[[Puts], None] | None = None  # of a change of configuration: makes it, and adds the row that tells of it
-    check: Callable[[], None] | None = None  # of a note: compares the state before it
+    proposals: Sequence[AwaitedCommands] = ()  # the waiters, in command order; empty if proposed elsewhere
+    configure: Callable[[Puts], None] | None = None  # for a membership change: applies it and adds its row to the batch
+    check: Callable[[], None] | None = None  # for a checksum note: compares it with the local checksum
 
 
 class Applier:
-    """Applies the entries of all groups of this node. `on_effects(group, effects)` is called once for each applied entry with
-    commands, before its replies."""
+    """Applies the entries of all groups on this node.
+
+    `on_effects(group, effects)`: called once for each applied entry that has commands, before its replies.
+    `digest_window`: how many entries one checksum covers (see `checksums.py`); 0 turns checksums off.
+    """
 
     def __init__(self, store: Store, log: RaftLog, *, on_effects: EffectSink, digest_window: int = 0) -> None:
-        """`digest_window`: how many entries a checksum of what they write covers (`digests.py`); 0: there is none."""
+        """Create the applier with an empty job cache."""
         self._digest_window = digest_window
         self._store = store
         self._log = log
@@ -65,7 +68,7 @@ class Applier:
         self.job_cache = JobCache()
 
     def apply(self, item: PendingEntry) -> None:
-        """Apply an entry. Its rows and its group's applied index reach the store together; then effects and replies leave."""
+        """Apply an entry. Its rows and the group's applied index reach the store together, before any effect or reply is delivered."""
         replica, window = item.replica, self._digest_window
         group, state = replica.group, replica.state
         invariant(item.index == state.applied_index + 1, "applied_agrees", group=group, index=item.index)
@@ -83,7 +86,7 @@ class Applier:
             end_window(state, window)
         self._log.add_group_state(txn.writes, group, state)
         if txn.ranges or item.entry is None or group == keys.META_GROUP:
-            # Members and settings are read at a start before any log is applied, so they do not wait.
+            # Start-up reads members and settings before it applies the log, so these writes bypass the write buffer.
             self._store.flush(group)
             self._store.write(txn.writes, txn.ranges)
         else:

@@ -65,6 +65,7 @@ class ApplyQueue:
         self.entries: deque[PendingEntry] = deque()
 
     def add(self, replica: Replica, entry: Entry) -> None:
+        """Queue a committed entry, and fail this node's proposals that can no longer be committed because of it."""
         own, lost = replica.take_waiting(entry.index, entry.term)
         if lost:
             self._inboxes.fail_in_log(lost, replica.not_leader())
@@ -82,7 +83,10 @@ class ApplyQueue:
         self.entries.append(item)
 
     def drop_overtaken(self, replica: Replica) -> None:
-        """What was committed before and is not applied is in the snapshot, and the rows it would change are going."""
+        """Drop a replica's unapplied entries because a snapshot that includes them is replacing its rows.
+
+        Callers that still wait for a proposal in the group get `OutcomeUnknown`.
+        """
         unknown = OutcomeUnknown(f"group {replica.group} was replaced by a snapshot during the write; retry with the same idempotency key")
         overtaken = [item for item in self.entries if item.replica is replica]
         if overtaken:
@@ -92,6 +96,7 @@ class ApplyQueue:
         self._inboxes.fail_in_log(replica.take_all_waiting(), unknown)
 
     def apply_some(self) -> None:
+        """Apply queued entries until none is left or `APPLY_BUDGET_MS` has passed."""
         until_ms = self._clock.mono_ms() + APPLY_BUDGET_MS
         while self.entries:
             self.apply_next()
@@ -99,17 +104,17 @@ class ApplyQueue:
                 return
 
     def apply_next(self) -> None:
-        """Apply the next entry that is committed, and tell its core."""
+        """Apply the oldest queued entry, and report that to its Raft core."""
         item = self.entries[0]
         replica = item.replica
         assert isinstance(replica, Replica)
-        # A leadership or lease that ended is let go of before rows change: whoever drops its memory of a group counts by the rows.
+        # Report a lost leadership or lease before the rows change: the scheduler counts jobs from the rows when it drops a group's state.
         self._review(replica)
         self._applier.apply(item)
         self.entries.popleft()
         replica.raft.applied(item.index)
         if item.configure is not None or replica.raft.configuration.is_joint:
-            self._dirty[replica] = None  # the way out of a joint configuration is proposed once it is applied
+            self._dirty[replica] = None  # the core proposes to leave a joint configuration once it is applied
         if replica.awaiting_apply:
             replica.settle_reads()
         if replica.state.checked_index > replica.noted_index:
@@ -118,6 +123,7 @@ class ApplyQueue:
         self._compactor.compact(replica)
 
     def _configure(self, replica: Replica, entry: Entry, puts: Puts) -> None:
+        """Apply a membership change, and add the new configuration's row to `puts`."""
         before, is_leader = replica.raft.configuration, replica.raft.leadership is not None
         configuration = replica.raft.apply_conf(decode_change(entry.payload))
         if is_leader:
@@ -136,7 +142,7 @@ class ApplyQueue:
         replica.noted_index = max(replica.noted_index, note.index)
 
     def _note_digest(self, replica: Replica) -> None:
-        """A leader tells the checksum of the window that ended last, once; where that cannot be now, after the next entry."""
+        """On the leader, propose the checksum of the last finished window, once. If Raft rejects it, retry after the next entry."""
         raft, index = replica.raft, replica.state.checked_index
         if raft.leadership is not None and raft.propose_note(note_of(replica.state, self._settings.digest_window)) is Verdict.ACCEPTED:
             replica.noted_index = index

@@ -1,12 +1,14 @@
-"""That all replicas of a group hold the same rows, checked while they run: a checksum of what entries write, compared window by window.
+"""Checks at run time that all replicas of a group hold the same rows, by comparing checksums of what their entries write.
 
-Each replica folds the rows of every entry into its `GroupState`, in one batch with them, so that a crash or a snapshot takes both along.
-At every index that `DIGEST_WINDOW` divides it puts the checksum aside, with what else the row `A` holds, and begins anew. The leader
-then notes its own in the log; a replica that put another one aside stops. A window that a replica did not see from its beginning
-(it ran a release before that kept no checksum) is not compared. While a group has one member there is nobody to compare with, so nothing
-is folded: by the configuration, which all replicas apply at the same entry.
+Each replica adds every entry's writes to a running checksum in its `GroupState`. That state is written in the same batch as the rows, so
+crashes and snapshots keep the two consistent. At every index divisible by `DIGEST_WINDOW`, the replica saves the checksum, combined with
+the other fields of the group state, and starts a new window. The leader then appends its own checksum to the log as a *note*. A replica
+that saved a different checksum stops.
 
-The note is an entry that commands nothing. A release that does not know it passes over it, so it needs no version of the cluster.
+A replica skips a window that it did not see from the start, for example because it ran a release without checksums. No checksum is computed
+while a group has only one member. That is decided by the configuration, which all replicas apply at the same entry.
+
+A note is an entry without commands. Older releases ignore it, so it needs no new log format.
 """
 
 from __future__ import annotations
@@ -24,15 +26,15 @@ from wheelsched.model.rows import GroupState
 
 DIGEST_WINDOW: Final = 10_000
 
-# A job's row and that of its end are what the log brought, payload and result under the entry's checksum, around what the row of its
-# state says as well, as its row in the index does: half of the cost at 500 bytes of payload, and more with larger ones.
+# For these families only the keys are checksummed. Their values hold payloads and results, which the entry's own checksum covers, and facts
+# that the job's state row repeats. This halves the cost at 500 bytes of payload, and saves more with larger ones.
 _KEYS_ONLY: Final = frozenset((keys.JOBS, keys.DONE, keys.INDEX))
 _NAMES: Final = {family: family.encode() for family in keys.STATE_FAMILIES}
 _REST = struct.Struct(">QQQQ")
 
 
 class ChecksumNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag="g"):
-    """Payload of the leader's note: its checksum of the `window` entries up to `index`."""
+    """The payload of a leader's note: its checksum of the `window` entries that end at `index`."""
 
     index: int
     window: int
@@ -40,7 +42,7 @@ class ChecksumNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag="
 
 
 class ReplicasDiffer(InvariantBroken):
-    """This node's rows of a group are not those of its leader: `applied_agrees` does not hold. Going on would spread the difference."""
+    """Raised if this node's rows differ from its leader's (`applied_agrees`). The node must stop, or the difference would spread."""
 
 
 _encode_note = msgspec.msgpack.Encoder().encode
@@ -48,8 +50,10 @@ _decode_note = msgspec.msgpack.Decoder(ChecksumNote).decode
 
 
 def fold(digest: int, writes: Mapping[str, Mapping[bytes, bytes | None]], ranges: Sequence[tuple[str, bytes, bytes]]) -> int:
-    """The checksum with one entry's writes. By family in a fixed order, within it in the order of the entry's commands, which is the
-    same wherever they are applied."""
+    """Return `digest` extended with one entry's writes.
+
+    Column families are visited in a fixed order, and their rows in the order of the entry's commands, which is the same on all replicas.
+    """
     for family, start, end in ranges:
         digest = crc32(b"%b %b %b" % (family.encode(), start, end), digest)
     for family in keys.STATE_FAMILIES:
@@ -66,7 +70,7 @@ def fold(digest: int, writes: Mapping[str, Mapping[bytes, bytes | None]], ranges
 
 
 def end_window(state: GroupState, window: int) -> None:
-    """Put the checksum aside, at an index that the window divides."""
+    """Save the finished window's checksum in `state` and start a new window. The applied index must be divisible by `window`."""
     index = state.applied_index
     if state.digest_from == index - window:
         state.checked_index = index
@@ -77,12 +81,12 @@ def end_window(state: GroupState, window: int) -> None:
 
 
 def note_of(state: GroupState, window: int) -> bytes:
-    """What the leader tells of the last window."""
+    """Return the encoded note with this replica's checksum of the last finished window."""
     return _encode_note(ChecksumNote(state.checked_index, window, state.checked_digest))
 
 
 def read_note(payload: bytes) -> ChecksumNote | None:
-    """The note in an entry that commands nothing; None where it has none, or one of a later release."""
+    """Decode the note in an entry without commands. Return None if it has none, or has one that only a later release understands."""
     try:
         return _decode_note(payload) if payload else None
     except msgspec.MsgspecError:
@@ -90,7 +94,7 @@ def read_note(payload: bytes) -> ChecksumNote | None:
 
 
 def compare(group: int, state: GroupState, note: ChecksumNote, window: int) -> None:
-    """Raise `ReplicasDiffer` where this replica put another checksum aside."""
+    """Raise `ReplicasDiffer` if this replica saved a different checksum for the note's window."""
     if (state.checked_index, window) == (note.index, note.window) and state.checked_digest != note.digest:
         raise ReplicasDiffer(
             f"applied_agrees: the rows of group {group} differ from its leader's after entries {note.index - window + 1} to "

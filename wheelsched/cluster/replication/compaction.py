@@ -1,4 +1,4 @@
-"""How much of a group's log may go."""
+"""Decides how much of each group's Raft log can be dropped, and drops it."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ class LogCompactor:
         self._snapshots = snapshots
 
     def compact(self, replica: Replica) -> None:
+        """Drop old entries of one group if its log has grown large enough."""
         group = replica.group
         start, held_bytes = self._log.first_index(group) - 1, self._log.bytes_held(group)
         if not is_worth_compacting(replica.state.applied_index - start, held_bytes, self._settings):
@@ -39,8 +40,11 @@ class LogCompactor:
         replica.raft.compacted(up_to)
 
     def bound_logs(self, replicas: Collection[Replica]) -> None:
-        """Logs are kept for members that are behind; all together have a bound, or one node that is away fills the disks of the others.
-        Past it the longest ones lose their older half, and who needed that gets a snapshot."""
+        """Enforce the size limit for all logs together by dropping the older half of the longest ones.
+
+        Logs are kept for lagging members, so without this limit one absent node would fill the other nodes' disks. A member that needed the
+        dropped entries gets a snapshot instead.
+        """
         excess = sum([self._log.bytes_held(replica.group) for replica in replicas])
         excess -= min(self._settings.log_bytes_max, self._store.statistics().disk_free_bytes // 10)
         if excess <= 0:
@@ -57,7 +61,7 @@ class LogCompactor:
 
 
 def is_worth_compacting(count: int, held_bytes: int, settings: ReplicaSettings) -> bool:
-    """Whether some of so many applied entries should go."""
+    """Return whether a log with `count` applied entries and `held_bytes` bytes is large enough to compact."""
     return count > settings.compact_entries or (held_bytes > settings.compact_bytes and count >= 2)
 
 
@@ -94,6 +98,6 @@ def compacted_to(replica: Replica, settings: ReplicaSettings, *, start: int, hel
 
 
 def half_of(replica: Replica, start: int) -> int:
-    """The index up to which the older half of what is applied reaches, as far as it is durable."""
+    """Return the index at which the older half of the applied entries ends, but no more than the last durable index."""
     applied = replica.state.applied_index
     return min(applied - (applied - start) // 2, replica.raft.log.durable)

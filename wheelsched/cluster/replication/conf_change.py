@@ -1,8 +1,7 @@
-"""Which changes of a group's members are let into the log. Raft keeps any change safe; these rules keep the group alive
-(docs/architecture.md, Raft rule 14).
+"""Decides which membership changes may be proposed. Raft keeps every change safe; these rules also keep the group available.
 
-Arbitrary joint changes can reach a configuration that too few replicas hold (etcd-io/raft #372): so at most one voter leaves and one
-enters at a time, and who enters was a learner that is nearly level.
+Arbitrary joint changes can reach a configuration that too few replicas hold (etcd-io/raft #372). So a change adds at most one voter and
+removes at most one, and the new voter must be a learner that has nearly caught up.
 """
 
 from __future__ import annotations
@@ -19,9 +18,11 @@ CAUGHT_UP_ENTRIES: Final = 1_000
 def check_change(
     configuration: Configuration, changes: Sequence[Change], *, matches: Mapping[int, int], last_index: int, voters_min: int, force: bool
 ) -> None:
-    """Raise `InvalidRequest` for a change that is never let in, `Unavailable` for one that may be let in later.
+    """Raise `InvalidRequest` if the change is not allowed, or `Unavailable` if it may be allowed later.
 
-    `matches`: by node id, the last entry each member is known to hold. `force`: an operator takes the group below `voters_min`."""
+    `matches`: by node id, the index of the last entry that each member is known to hold.
+    `force`: allow the group to drop below `voters_min` voters.
+    """
     if configuration.is_joint:
         raise Unavailable("the group is in the middle of another membership change; retry shortly", retry_after_s=1)
     before = set(configuration.voters)
@@ -39,7 +40,7 @@ def check_change(
             raise InvalidRequest(f"node {node_id} is not a learner in the group; add it as a learner first")
         match = matches.get(node_id, 0)
         if not match:
-            # However few entries there are: a majority that counts on it would wait for all of a snapshot.
+            # Reject this even if the log is short: a majority that needs this node would have to wait for a whole snapshot.
             raise Unavailable(f"node {node_id} has no data for the group yet; promote it after its snapshot arrives", retry_after_s=1)
         behind = last_index - match
         if behind > CAUGHT_UP_ENTRIES:

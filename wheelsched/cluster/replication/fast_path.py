@@ -1,4 +1,4 @@
-"""Commands of a batch by their groups."""
+"""Sorts the commands of a batch into their Raft groups, with compiled code if it is available."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Groups = dict[int, tuple[list[Any], list[int], int, int]]
 
 
 def with_groups(commands: Sequence[Any], group_count: int) -> list[tuple[int, Any]]:
-    """(group, command) of each; they name a job."""
+    """Return a (group, command) pair for each command. Every command must have a `job_id`."""
     if _ROWS is None:
         return [(group_of(command.job_id, group_count), command) for command in commands]
     pairs: list[tuple[int, Any]] = _ROWS.with_groups(commands, group_count)
@@ -22,6 +22,8 @@ def with_groups(commands: Sequence[Any], group_count: int) -> list[tuple[int, An
 
 
 def by_group(commands: Sequence[tuple[int, Any]], create_kind: type[Any], complete_kind: type[Any]) -> Groups | None:
-    """Commands, their positions, their bytes together and the first stamp at which one may leave a due job, by group; None where one of
-    them is neither a create nor an end of an attempt, and without compiled code: then each goes into the inbox by itself."""
+    """Return, for each group, its commands, their positions, their total bytes and the earliest time at which one may make a job due.
+
+    Return None if compiled code is unavailable or any command is not a plain create or completion. The caller then queues them singly.
+    """
     return None if _ROWS is None else _ROWS.by_group(commands, create_kind, complete_kind)

@@ -1,7 +1,7 @@
-"""Who leads: noticing that leaderships and leases begin and end, reads that confirm them, and handing over.
+"""Tracks when this node gains and loses leaderships and leader leases. Also confirms reads and transfers leadership.
 
-A lease is renewed by the same rounds of heartbeats that confirm reads: the leader asks the core to confirm it, notes when it
-asked, and once a majority answered nobody else can be elected until an election timeout after that instant (thesis 6.4.1).
+The heartbeat rounds that confirm reads also renew the lease. The leader records when it starts a round. Once a majority has responded, no
+other node can be elected until one election timeout after that start (thesis 6.4.1).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown
 from wheelsched.raft import TimeoutNow, Verdict
 
-# Ten rounds in a row: a moment of overload moves no leadership.
+# Rounds must be late for this long (ten in a row) to count, so that a moment of overload moves no leadership.
 LATE_FOR_MS: Final = 1_000
 # This many lapses of leader leases within the window are worth a warning. Groups that lapse within `LATE_FOR_MS` count as one lapse.
 LAPSES_MAX: Final = 5
@@ -28,7 +28,10 @@ log = structlog.get_logger()
 
 
 class LeadershipTracker:
-    """`touch(replica)`: its core may have work."""
+    """Decides whether this node may act for each group, and calls `on_lead` and `on_follow` when that changes.
+
+    `touch(replica)`: marks the replica's Raft core as having work.
+    """
 
     def __init__(
         self,
@@ -45,21 +48,22 @@ class LeadershipTracker:
         self._touch = touch
         self._on_lead = on_lead
         self._on_follow = on_follow
-        self._late_from_ms: int | None = None  # when the first was asked of the rounds that have all been confirmed too late
-        self._late_at_ms = 0  # when the last of them was confirmed
+        self._late_from_ms: int | None = None  # start time of the first round in the current run of late rounds
+        self._late_at_ms = 0  # when the last late round was confirmed
         self._is_long_late = False
         self._lapses_at_ms: list[int] = []
 
     @property
     def is_answered_late(self) -> bool:
-        """Whether this node is heard, so that nobody else is elected, and answered so late that it holds no lease: it leads in vain."""
+        """Whether peers keep responding too late for this node to hold a lease. It then cannot act, yet no other node is elected."""
         return self._is_long_late and self._clock.mono_ms() - self._late_at_ms < LATE_FOR_MS
 
     def leads(self, replica: Replica) -> bool:
-        """Whether this node may act for the group at this instant, and whoever acts for it here knows."""
+        """Return whether this node may act for the group right now and `on_lead` has been called."""
         return replica.leading and self.may_lead(replica)
 
     def may_lead(self, replica: Replica) -> bool:
+        """Return whether this node is the leader, has applied all that it must, and holds a valid lease."""
         leadership = replica.raft.leadership
         if leadership is None or leadership.lease_void:
             return False
@@ -68,7 +72,7 @@ class LeadershipTracker:
         return replica.is_alone() or self._clock.mono_ms() < replica.lease_until_ms
 
     def review(self, replica: Replica) -> None:
-        """Notice that a leadership or a lease began or ended, and let go of what ended with it."""
+        """Detect that a leadership or lease began or ended, and fail the requests that depended on one that ended."""
         raft = replica.raft
         if raft.leader:
             replica.timeouts.last_leader = raft.leader
@@ -81,7 +85,7 @@ class LeadershipTracker:
                 self._leave(replica)
             replica.lease_until_ms = replica.acts_from_index = 0
             if led_term:
-                # The first heartbeats carry the first round: what was committed before is applied about when it is confirmed.
+                # Start a lease round with the first heartbeats. It is confirmed at about the time when earlier entries are applied.
                 self.ask(replica, ReadRound(led_term, self._clock.mono_ms()))
                 self._touch(replica)
         if self.may_lead(replica) != replica.leading:
@@ -89,11 +93,12 @@ class LeadershipTracker:
 
     def _set_leading(self, replica: Replica, leading: bool) -> None:
         replica.leading = leading
-        if not replica.is_alone():  # else there is nothing to ask about later
+        if not replica.is_alone():  # a single node's leadership is not worth logging
             log.info("leads" if leading else "follows", group=replica.group, term=replica.raft.term, leader=replica.leader)
         if not leading and replica.raft.leadership is not None:
-            # The memory that is dropped knew what it had proposed: the end of an attempt above all. If that were still to be applied when
-            # memory is made anew, the worker would be told that its lease goes on, and another one would have the job a moment later.
+            # The scheduler now drops its in-memory state, which knew of its pending proposals, such as the expiry of an attempt. These must
+            # be applied before that state is rebuilt. Otherwise a worker could be told that its lease continues, and a moment later another
+            # worker would get the job.
             self._inboxes.fail_by_lease(replica)
             replica.acts_from_index = replica.raft.log.last_index
             if not replica.transferring:
@@ -118,12 +123,15 @@ class LeadershipTracker:
         replica.fail_change()
 
     def renew(self, replica: Replica, now_ms: int) -> None:
-        """Ask for the round that renews the lease: the heartbeat that carries it is the one that is due now."""
+        """Start the heartbeat round that renews the lease. It travels with the heartbeat that is due now."""
         if replica.raft.leadership is not None:
             self.ask(replica, ReadRound(replica.raft.term, now_ms))
 
     def count_lost(self, replica: Replica) -> None:
-        """A tick for a former leader that waits for what became of its entries: not for ever, for it may be cut off."""
+        """Count one tick for a former leader that still waits for the outcome of its entries.
+
+        After two election timeouts they fail with `OutcomeUnknown`, because this node may be partitioned and never learn the outcome.
+        """
         if not replica.in_log or replica.led_term:
             replica.lost_ticks = 0
             return
@@ -139,13 +147,13 @@ class LeadershipTracker:
         replica.raft.read_index(read)
 
     def ask_reads(self, replica: Replica) -> None:
-        """All reads that came since the last turn share one round."""
+        """Start one heartbeat round for all reads that arrived since the last iteration."""
         if replica.reads and replica.raft.leadership is not None:
             waiting, replica.reads = replica.reads, []
             self.ask(replica, ReadRound(replica.raft.term, self._clock.mono_ms(), waiting))
 
     def on_read(self, replica: Replica, read: ReadRound, index: int) -> None:
-        """A majority confirmed the leader after the round began; its reads may be answered once `index` is applied."""
+        """Handle a round that a majority has confirmed: extend the lease, and release its reads once `index` is applied."""
         replica.rounds.pop(read, None)
         if read.term == replica.raft.term and replica.raft.leadership is not None:
             replica.lease_until_ms = max(replica.lease_until_ms, read.at_ms + self._settings.lease_ms)
@@ -156,8 +164,10 @@ class LeadershipTracker:
         self.review(replica)
 
     def _note_round(self, asked_at_ms: int) -> None:
-        """A round is too late where its lease ends before the next one can be confirmed. Counted by when they were asked: after a stall
-        of the loop some are very late, and the next ones are not."""
+        """Track whether rounds are confirmed late, meaning that a round's lease ends before the next round can be confirmed.
+
+        A run of late rounds is measured by their start times. After a stall of the event loop a few are very late, but the next are not.
+        """
         settings, now_ms = self._settings, self._clock.mono_ms()
         if now_ms - asked_at_ms <= settings.lease_ms - settings.raft.heartbeat_tick * settings.tick_ms:
             self._late_from_ms, self._is_long_late = None, False
@@ -166,7 +176,7 @@ class LeadershipTracker:
             self._late_from_ms = asked_at_ms
         self._late_at_ms, self._is_long_late = now_ms, asked_at_ms - self._late_from_ms >= LATE_FOR_MS
 
-    # Handing over.
+    # Leadership transfer.
 
     def transfer(self, replica: Replica, to: int) -> None:
         answer = replica.raft.transfer(to)
@@ -175,12 +185,15 @@ class LeadershipTracker:
         if answer is Verdict.REFUSED:
             raise InvalidRequest(f"node {to} cannot take over group {replica.group}: it is not a voter, or is already taking over")
         replica.transferring = to
-        self.review(replica)  # a level successor was told to stand at once, and with that the lease is gone
+        self.review(replica)  # an up-to-date target is told to campaign at once, which voids the lease
         self._touch(replica)
 
     def _end_transfer(self, replica: Replica) -> None:
-        """A transfer ended. Where this node stayed leader after telling the other to stand, its lease is void for as long as the term
-        lasts: it has itself elected anew, which takes a round, and its voters' promise to it does not stand in the way."""
+        """Clean up after a leadership transfer has succeeded or timed out.
+
+        If this node is still the leader after telling the target to campaign, its lease is void for the rest of the term. It therefore
+        forces its own re-election, which takes one round and overrides the voters' promise not to elect a new leader.
+        """
         replica.transferring = 0
         raft = replica.raft
         if raft.leadership is not None and raft.leadership.lease_void:
@@ -190,7 +203,7 @@ class LeadershipTracker:
             self._touch(replica)
 
     def successor(self, replica: Replica) -> int:
-        """The most level of the other voters that answer, 0 for none."""
+        """Return the most up-to-date of the other voters that responded recently, or 0 if there is none."""
         leadership = replica.raft.leadership
         if leadership is None:
             return 0

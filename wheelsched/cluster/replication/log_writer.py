@@ -86,7 +86,7 @@ class LogWriter:
         self.proposed = 0  # number of the last write that holds entries proposed by this node
 
     def collect(self) -> None:
-        """Take what the cores have, write it as one batch, and send what need not wait; again for what that made possible."""
+        """Take the `Ready` of every dirty replica and handle them as one batch. Repeat while that produces more work."""
         for _ in range(PASSES_MAX):
             if not self._dirty:
                 return
@@ -97,6 +97,7 @@ class LogWriter:
                 self._handle(taken)
 
     def _handle(self, taken: Sequence[tuple[Replica, Ready]]) -> None:
+        """Write the batch, release what need not wait for the fsync, and hold back the rest."""
         puts: Puts = {RAFT_LOG: {}, RAFT_META: {}}
         ranges: Ranges = []
         written = []
@@ -106,7 +107,7 @@ class LogWriter:
             if ready.snapshot is not None:
                 self._committed.drop_overtaken(replica)
                 if self._snapshots.begin(replica, ready, puts):
-                    self._job_cache.clear()  # its rows go now, and the new ones come a slice at a time
+                    self._job_cache.clear()  # the old rows are deleted now, and the new ones arrive in slices
                     continue
             if replica.installation is not None:
                 replica.installation.waiting.append(ready)
@@ -122,7 +123,7 @@ class LogWriter:
         self._outbox.flush()
 
     def _note_format(self, replica: Replica, ready: Ready, puts: Puts) -> None:
-        """Raise the directory's format in the batch that brings the first entry or snapshot of a newer one."""
+        """Raise the data directory's format in the same batch that writes the first entry or snapshot of a newer format."""
         formats = [entry_format(entry.payload) for entry in ready.entries if entry.kind == EntryKind.COMMANDS]
         if ready.snapshot is not None and replica.incoming is not None:
             formats.append(replica.incoming.state.format)
@@ -131,7 +132,7 @@ class LogWriter:
             add_directory_format(self._store, puts, highest)
 
     def _put(self, replica: Replica, ready: Ready, puts: Puts, ranges: Ranges) -> None:
-        """The rows of one Ready that has any: a new commit index alone goes along with the next entry."""
+        """Add the rows of a `Ready` that must be synced to the batch. A change of only the commit index is saved with the next entry."""
         group = replica.group
         if ready.snapshot is not None:
             self._snapshots.put(replica, ready, puts, ranges)
@@ -143,9 +144,10 @@ class LogWriter:
             self._log.add_hard_state(puts, group, ready.hard_state)
 
     def _release_early(self, replica: Replica, ready: Ready) -> None:
-        """What need not wait for the disk."""
+        """Release the messages, confirmed reads and committed entries of a `Ready` that need not wait for its fsync."""
         if ready.now:
-            # A leader that can speak and not write would stay leader for ever (hashicorp/raft #503, etcd #13527).
+            # A leader whose disk is stuck stops sending, or its heartbeats would keep it leader for ever (hashicorp/raft #503, etcd
+            # #13527).
             is_muted = replica.raft.leadership is not None and self._is_stalled()
             for message in ready.now:
                 if type(message) is InstallSnapshot:
@@ -159,6 +161,7 @@ class LogWriter:
             self._committed.add(replica, entry)
 
     def _is_stalled(self) -> bool:
+        """Return whether the current fsync has been running for an election timeout or longer."""
         started_ms = self._sync_started_ms
         return started_ms is not None and self._clock.mono_ms() - started_ms >= self._settings.election_ms
 
@@ -168,7 +171,7 @@ class LogWriter:
         self._sync_wanted.set()
 
     def _await_durable(self, written: Sequence[tuple[Replica, Ready]]) -> None:
-        """What needs no fsync, and has none to wait for, takes effect at once; the rest when its turn is synced."""
+        """Hold each `Ready` until an fsync covers it. One that needs no fsync, and has no `Ready` ahead of it, completes at once."""
         if any(ready.must_sync for _, ready in written):
             self.request_sync()
         for replica, ready in written:
@@ -180,7 +183,7 @@ class LogWriter:
                 self._persist(replica, ready)
 
     async def run(self) -> None:
-        """One fsync after the other, each for all that was written before it began."""
+        """Run fsyncs one at a time until cancelled. Each covers everything that was written before it began."""
         while True:
             await self._sync_wanted.wait()
             self._sync_wanted.clear()
@@ -198,30 +201,31 @@ class LogWriter:
         self._on_synced(number)
 
     def _on_synced(self, number: int) -> None:
+        """Complete, in order, every held `Ready` that an fsync of the writes up to `number` covers."""
         self.synced = number
         for replica in self._replicas:
             pending = replica.pending
-            # What needs no sync of its own waited only for those before it.
+            # A Ready that needs no fsync of its own was waiting only for those ahead of it.
             while pending and (pending[0][0] <= number or not pending[0][1].must_sync):
                 self._persist(replica, pending.popleft()[1])
         self._outbox.flush()
         self._wake.set()
 
     def _persist(self, replica: Replica, ready: Ready) -> None:
-        """A Ready is durable: what waited for that leaves now."""
+        """Tell the Raft core that a `Ready` is durable, and queue the messages that waited for that."""
         replica.raft.persisted(ready)
         for message in ready.after:
             self._outbox.add(message.to, replica.group, message)
         if ready.snapshot is not None:
             self._snapshots.end(replica, installed=True)
             self._on_replaced(replica.group)
-        # Most others hold nothing that durability changes: heartbeats and their answers, 640 a second for 32 groups.
+        # Skip the rest, for which durability changes nothing: mostly heartbeats and their responses, 640 a second for 32 groups.
         if ready.must_sync or ready.ballot is not None:
             self._dirty[replica] = None
             self._review(replica)
 
     def copy_snapshots(self) -> None:
-        """One slice for each group that takes a large snapshot; the last one makes it the state."""
+        """Copy one slice of each large snapshot that is being installed. After the last slice, write the batch that activates it."""
         for replica in list(self._snapshots.installing):
             readies = self._snapshots.copy(replica)
             if not readies:

@@ -1,13 +1,18 @@
-"""One loop for all groups of the node, each replicated by Raft: step messages, cut entries, write, send, sync, apply, answer.
+"""One loop that drives all of this node's Raft groups: step messages, propose entries, write, send, fsync, apply and reply.
 
-A turn is synchronous; what it does, and in which order, is `_iterate`. All groups share one batch and one fsync, and everything for one
-peer leaves in one `send`. Turns go on while an fsync is under way (pipelining); new entries are cut only when the ones before them are
-durable, so load makes entries larger, not fsyncs more frequent (group commit).
+Each iteration of the loop is synchronous, and `MultiRaft._iterate` lists its steps in order. All groups share one write batch and one
+fsync, and all messages for one peer go out in one `send`. Iterations continue while an fsync runs (pipelining). New entries are proposed
+only when the previous ones are durable, so load makes entries larger instead of making fsyncs more frequent (group commit).
 
-`leads(group)`: this node may act for the group. It holds from the moment that everything committed before its term is applied, and all that
-it proposed under a lease which lapsed, while a majority is known to have heard of it so lately that nobody else can be elected. The lease
-makes nothing true: it only lets effects out. Where it ends `on_follow` is called before anything else happens, where it begins `on_lead`;
-in between every applied entry's effects are given to `on_effects`. So whoever builds its memory from the rows in `on_lead` misses nothing.
+This node may act for a group, and `leads(group)` is true, only while all of these hold:
+
+- It is the Raft leader and has applied everything that was committed before its term.
+- It has applied everything that it proposed under an earlier leader lease that lapsed.
+- A majority has heard from it so recently that no other node can have been elected (the leader lease).
+
+The log's correctness never depends on the lease, which only decides whether effects are delivered. `on_lead` is called when the conditions
+begin to hold, and `on_follow` as soon as they stop, before anything else happens. In between, `on_effects` gets the effects of every
+applied entry. A component that rebuilds its in-memory state from the rows in `on_lead` therefore misses no change.
 """
 
 from __future__ import annotations
@@ -49,15 +54,16 @@ from wheelsched.store.raftlog import RaftLog
 __all__ = ["MultiRaft", "ReplicaSettings"]
 
 
-# The loop never starves sockets and timers: what is left is first in the next turn.
+# Limits on stepping messages in one iteration, so that sockets and timers are served. The rest goes first in the next one.
 MESSAGES_PER_ITERATION_MAX, DRAIN_BUDGET_MS = 1_000, 5
-# From so many commands on the node is busy (a Fire with its Claim are two), and waits so long at most for more: 3 to 8 % less CPU.
+# With this many commands waiting the node is busy (a Fire and its Claim are only two). It then waits up to `GATHER_MS` for more, which
+# saves 3 to 8 % of CPU.
 GATHER_FROM, GATHER_MS = 3, 3
 GATHER_PASSES_MAX = 8
-# Turns written and not durable. Behind a disk that slow nothing is taken any more, heartbeats included.
+# With this many writes waiting for an fsync, the node stops processing all input, heartbeats included.
 WRITES_UNSYNCED_MAX = 8
 INBOUND_MESSAGES_MAX = 20_000
-# No proposals for a group that is so far behind in applying.
+# A group with this many committed but unapplied entries gets no new proposals.
 APPLY_BACKLOG_MAX = 20_000
 STOP_WAIT_MS = 2_000
 
@@ -67,9 +73,19 @@ def _ignore(_group: int) -> None:
 
 
 class MultiRaft:
-    """All groups of this node. `on_effects(group, effects)` is called once for each applied entry while this node leads the group, before
-    the entry's replies; `on_lead(group)` and `on_follow(group)` where that begins and ends; `on_replaced(group)` where a snapshot took the
-    place of all rows of a group, or they were dropped because this node left it. All are plain functions and must not raise."""
+    """All Raft groups of this node, and the loop that drives them.
+
+    The callbacks are plain functions and must not raise.
+
+    `on_effects(group, effects)`: called once for each entry applied while this node leads the group, before the entry's replies. For the
+        meta group it is called on followers too.
+    `on_lead(group)`, `on_follow(group)`: called when this node starts and stops acting for the group.
+    `on_replaced(group)`: called when a snapshot has replaced the group's rows, or they were deleted because this node left the group.
+    `on_commit_ms(ms)`: called with the duration of each fsync.
+    `commands_max(group, inbox)`: returns how many of the waiting commands the group's next entry may take.
+    `first_configuration(group)`: returns the group's members at bootstrap, and is used if none are stored. If the result has no voters, the
+        replica waits for a snapshot.
+    """
 
     def __init__(
         self,
@@ -90,8 +106,7 @@ class MultiRaft:
         commands_max: Callable[[int, Sequence[Proposal | ProposalRun]], int] = lambda _group, _inbox: ENTRY_COMMANDS_MAX,
         settings: ReplicaSettings | None = None,
     ) -> None:
-        """`first_configuration(group)`: its members when the cluster was made; asked for a group that has none on record. One without
-        voters: this node waits for a snapshot. Finishes what a crash left of an installation."""
+        """Load every group from disk, and finish any snapshot installation that a crash interrupted."""
         self.node_id = node_id
         self.settings = settings or ReplicaSettings()
         self._store = store
@@ -153,11 +168,13 @@ class MultiRaft:
         self.fires_along = True
         self.iteration_count = 0
         self.entry_count = 0
-        self.dropped_count = 0  # messages of others that were not fit to be stepped
+        self.dropped_count = 0  # invalid or excess messages from peers
 
     def recover(self) -> int:
-        """Apply what the log holds beyond the applied index and is known to be committed; call once, before `run`, which applies what
-        turns out to be. Returns the number of entries."""
+        """Apply the entries that are known to be committed but not yet applied, and return their number.
+
+        Call this once, before `run`. Entries that only later turn out to be committed are applied by `run`.
+        """
         for replica in self._replicas.values():
             self._dirty[replica] = None
         self._writer.collect()
@@ -166,12 +183,12 @@ class MultiRaft:
             self._committed.apply_next()
         for replica in self._replicas.values():
             if replica.is_alone():
-                replica.raft.campaign()  # there is nobody to wait for
+                replica.raft.campaign()  # no other voter exists, so skip the election timeout
                 self._touch(replica)
         return count
 
     async def lead_alone(self) -> None:
-        """Lead the groups in which nobody else has a vote, before `run`: who is alone acts for its groups from the first moment on."""
+        """Become the leader of every group in which this node is the only voter. Call this before `run`."""
         while any(replica.is_alone() and not self._leaderships.leads(replica) for replica in self._replicas.values()):
             await self._iterate_and_sync()
 
@@ -184,27 +201,27 @@ class MultiRaft:
         self._iterate()
         await self._writer.sync_now()
 
-    # ---- what others ask
+    # ---- queries
 
     def watermark_ms(self, group: int) -> int:
         return self._replicas[group].state.watermark_ms
 
     def feed_head(self, group: int) -> tuple[int, int]:
-        """The position in the feed behind all that was applied here."""
+        """Return the position in the group's event feed that follows the last event applied on this node."""
         state = self._replicas[group].state
         return state.time_ms, state.event_count
 
     def group_state(self, group: int) -> GroupState:
-        """As applied here; not to be changed."""
+        """Return the group's state as applied on this node. The caller must not change it."""
         return self._replicas[group].state
 
     def applied_index(self, group: int) -> int:
-        """Of the last entry whose rows are here."""
+        """Return the index of the last entry that this node has applied in the group."""
         return self._replicas[group].state.applied_index
 
     @property
     def groups_share_fate(self) -> bool:
-        """Whether what is proposed together can only come to nothing together: nobody else could lead any of the groups."""
+        """Whether this node is the only voter of every group, so that commands proposed together can only fail together."""
         return self._is_alone
 
     @property
@@ -216,19 +233,19 @@ class MultiRaft:
         return self._applier.job_cache
 
     def leads(self, group: int) -> bool:
-        """Whether this node may act for the group at this instant."""
+        """Return whether this node may act for the group right now; see the module's docstring for the conditions."""
         return self._leaderships.leads(self._replicas[group])
 
     def leader_of(self, group: int) -> int | None:
-        """The id of the node that leads the group, as far as this one knows."""
+        """Return the id of the group's leader according to the local replica, or None if it knows of none."""
         return self._replicas[group].leader
 
     def term_of(self, group: int) -> int:
-        """The latest term this node has heard of. Used by cluster/routing/router.py to tell which news of a leader is newer."""
+        """Return the group's latest term known to this node. The router uses it to tell which report of a leader is newer."""
         return self._replicas[group].raft.term
 
     def configuration(self, group: int) -> Configuration:
-        """The group's members, as applied here."""
+        """Return the group's voters and learners, as applied on this node."""
         return self._replicas[group].raft.configuration
 
     def status(self, group: int) -> GroupStatus:
@@ -252,17 +269,21 @@ class MultiRaft:
             peers=peers,
         )
 
-    # ---- the way in. Plain functions: nothing can slip between the check and the act.
+    # ---- proposals, messages and reads. Proposing never awaits, so the leadership cannot change between the check and the queueing.
 
     def propose_many(
         self, commands: Sequence[tuple[int, AnyCommand]], *, urgent: bool = False, own: bool = False, each: bool = False
     ) -> Batch:
-        """Queue (group, command) pairs; the batch settles when all are applied. `urgent`: ends of attempts, which are taken beyond
-        the bound for new work, since refusing them would make the load worse. `own`: what this node's timers bring; it is taken
-        however full the inbox is, for nobody would repeat it, and it is bounded by the jobs that run and the groups that fire.
+        """Queue (group, command) pairs for the log, and return a batch whose future completes when all are applied.
 
-        Raises `NotLeader` where one of the groups is not led here, `Unavailable` when full: nothing was proposed. The batch fails with
-        `NotLeader` where a command lost for certain, with `OutcomeUnknown` where it may still come to be; `each`: that command alone."""
+        `urgent`: accept the commands beyond the queue limit for new work. This is for ends of attempts, as rejecting them would add load.
+        `own`: accept the commands however full the queue is. This is for commands from this node's timers, which nobody would retry, and
+            whose number is bounded by the running jobs and the groups that fire.
+        `each`: put a failed command's error in the place of its reply, instead of failing the whole batch.
+
+        Raise `NotLeader` if this node does not lead one of the groups, or `Unavailable` if the queue is full; nothing is proposed then. The
+        batch fails with `NotLeader` if a command was certainly lost, and with `OutcomeUnknown` if it may still be committed.
+        """
         grouped = by_group(commands, Create, Complete) if len(commands) >= RUN_COMMANDS_MIN else None
         sizes = []
         if grouped is None:
@@ -292,20 +313,23 @@ class MultiRaft:
 
     @cached_property
     def _loop(self) -> asyncio.AbstractEventLoop:
-        return asyncio.get_running_loop()  # a system call before Python 3.12
+        return asyncio.get_running_loop()  # cached, because this costs a system call before Python 3.12
 
     def _check_leads(self, replica: Replica, *, by_lease: bool) -> None:
         if replica.raft.leadership is None:
             raise replica.not_leader()
         if by_lease and not self._leaderships.leads(replica):
-            self._leaderships.review(replica)  # so that who acts for the group hears of it first
+            self._leaderships.review(replica)  # so that `on_follow` runs before the caller sees the error
             raise replica.not_leader()
 
     def propose(self, group: int, command: AnyCommand, *, urgent: bool = False) -> Batch:
         return self.propose_many(((group, command),), urgent=urgent)
 
     def on_messages(self, node: int, batch: Sequence[tuple[int, AnyMessage]]) -> None:
-        """What a peer sent. Taken in the next turn; what does not fit is dropped and counted, as a network may drop anything."""
+        """Queue a peer's Raft messages for the next iteration.
+
+        Messages that are invalid or exceed the queue's limit are counted and dropped. That is safe, because Raft tolerates lost messages.
+        """
         for group, message in batch:
             replica = self._replicas.get(group)
             if replica is None or not self._is_valid(node, group, message) or len(self._inbound) >= INBOUND_MESSAGES_MAX:
@@ -324,31 +348,35 @@ class MultiRaft:
         if (message.group, message.sender, message.to) != (group, node, self.node_id):
             return False
         if type(message) is Append:
-            # An entry that was damaged on its way, or on the sender's disk, must not reach another one.
+            # An entry that was corrupted in transit or on the sender's disk must not reach this node's disk.
             return all(is_sound(group, entry) for entry in message.entries)
-        # A snapshot comes with its rows, through `take_snapshot`.
+        # A real snapshot arrives together with its rows, through `take_snapshot`.
         return type(message) is not InstallSnapshot or is_removal_notice(message)
 
     async def take_snapshot(self, node: int, group: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> bool:
-        """What a peer's `send_snapshot` brings. Returns whether this replica holds it, durably; False for one that could not be taken: it
-        may be sent again. The pace is set by asking for chunks, and no more than a few MiB of them are kept in memory."""
+        """Receive a snapshot from a peer's `send_snapshot`, and return whether this replica now holds it durably.
+
+        After False the peer may send it again. Chunks are pulled at the receiver's pace, and at most a few MiB of them are kept in memory.
+        """
         replica = self._replicas.get(group)
         return replica is not None and await self._snapshots.take(replica, node, snapshot_id, chunks)
 
     def report_unreachable(self, node: int) -> None:
-        """Messages to a node were probably lost: what was sent to it is found out anew."""
+        """Report that messages to a node were probably lost, so that the groups led here probe its log again."""
         for replica in self._replicas.values():
             if replica.raft.leadership is not None:
                 replica.raft.report_unreachable(node)
                 self._touch(replica)
 
     async def read_barrier(self, group: int) -> None:
-        """Return once the rows here hold everything that was acknowledged before the call (ReadIndex, thesis 6.4): all reads of a turn
-        share one round of heartbeats. Raises `NotLeader` where this node does not lead, or stops to."""
+        """Wait until the local rows include every write that was acknowledged before this call (ReadIndex, thesis 6.4).
+
+        All reads of one iteration share a round of heartbeats. Raise `NotLeader` if this node is not the leader or loses the leadership.
+        """
         replica = self._replicas[group]
         if replica.raft.leadership is None or self._stopping:
             raise replica.not_leader()
-        # Where nobody else votes nobody else acknowledges, and what this node acknowledged it had applied.
+        # A sole voter needs no quorum round: no other node can acknowledge a write, and this one replies only after applying.
         if (self.settings.lease_reads or replica.is_alone()) and self._leaderships.leads(replica):
             return
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -359,8 +387,11 @@ class MultiRaft:
     # ---- leadership and members
 
     def transfer(self, group: int, to: int) -> None:
-        """Hand the group's leadership to another voter; it may fail silently. No effects leave from when the other is told to stand until
-        it is elected, or this node anew. Raises `NotLeader`, `InvalidRequest`."""
+        """Start to transfer the group's leadership to another voter. The transfer may fail without notice.
+
+        No effects are delivered from the moment the target is told to campaign until it is elected or this node is re-elected. Raise
+        `NotLeader` if this node is not the leader, or `InvalidRequest` if the target cannot take over.
+        """
         self._leaderships.transfer(self._replicas[group], to)
 
     @property
@@ -368,7 +399,10 @@ class MultiRaft:
         return self._leaderships.is_answered_late
 
     async def hand_over(self, *, within_ms: int = STOP_WAIT_MS) -> int:
-        """Transfer every led group to its most level voter; returns how many are still led after `within_ms`. For a node about to stop."""
+        """Transfer each group led here to its most up-to-date voter, and return how many are still led after `within_ms`.
+
+        A node calls this when it is about to stop or is unfit to lead.
+        """
         until_ms = self._clock.mono_ms() + within_ms
         while True:
             led = [replica for replica in self._replicas.values() if replica.led_term and not replica.is_alone()]
@@ -382,25 +416,26 @@ class MultiRaft:
             await self._clock.sleep_until(min(self._clock.mono_ms() + self.settings.tick_ms, until_ms))
 
     def add_learner(self, group: int, node: int) -> asyncio.Future[Configuration]:
-        """Let a node have the log without a vote; a blank one is sent a snapshot. As `change_members`."""
+        """Add a node that receives the log but has no vote. A node with no data is sent a snapshot. See `change_members`."""
         return self.change_members(group, [Change(ChangeKind.ADD_LEARNER, node)])
 
     def promote(self, group: int, node: int, *, in_place_of: int | None = None) -> asyncio.Future[Configuration]:
-        """Give a learner that is nearly level a vote, and take that of another voter where one is named: it leaves the group."""
+        """Make a learner that has nearly caught up a voter. If `in_place_of` names a voter, remove that one in the same change."""
         changes = [Change(ChangeKind.ADD_VOTER, node)]
         if in_place_of is not None:
             changes.append(Change(ChangeKind.REMOVE, in_place_of))
         return self.change_members(group, changes)
 
     def remove(self, group: int, node: int, *, force: bool = False) -> asyncio.Future[Configuration]:
-        """Take a node out of the group. `force`: also where fewer voters than wanted are left."""
+        """Remove a node from the group. With `force`, do so even if fewer than `voters_min` voters remain."""
         return self.change_members(group, [Change(ChangeKind.REMOVE, node)], force=force)
 
     def change_members(self, group: int, changes: Sequence[Change], *, force: bool = False) -> asyncio.Future[Configuration]:
-        """Change a group's members (`membership.py` says what is let in). The future has the configuration once the change is behind, the
-        joint one it may need included; it fails with `OutcomeUnknown` where the leader changes on the way.
+        """Propose a membership change, and return a future for the resulting configuration.
 
-        Raises `NotLeader`, `InvalidRequest`, `Unavailable`: nothing was proposed."""
+        The future completes when the change is applied and any joint configuration has ended. It fails with `OutcomeUnknown` if the leader
+        changes first. Raise `NotLeader`, `InvalidRequest` or `Unavailable` if nothing was proposed; `conf_change.py` has the rules.
+        """
         replica = self._replicas[group]
         raft, leadership = replica.raft, replica.raft.leadership
         if leadership is None:
@@ -419,8 +454,8 @@ class MultiRaft:
     # ---- the loop
 
     async def run(self) -> None:
-        """The loop; ends after `stop` when what was proposed has been answered, or could not be for two seconds."""
-        # What the start wrote, a snapshot that was installed again above all, the cores take for durable: peers will hear of it.
+        """Run the loop. After `stop`, return once every proposal has been answered, or after `STOP_WAIT_MS` at most."""
+        # The Raft cores treat what start-up wrote, such as a reinstalled snapshot, as durable. Make it so before any peer is told.
         await self._store.sync()
         async with asyncio.TaskGroup() as tasks:
             helpers = [tasks.create_task(self._writer.run(), name="replicas sync"), tasks.create_task(self._tick(), name="replicas tick")]
@@ -444,7 +479,7 @@ class MultiRaft:
                 await asyncio.sleep(0)
 
     async def _gather(self) -> None:
-        """Where all there is to do is to cut entries, and calls keep coming, let them come first: fewer entries are less work."""
+        """Briefly let more commands arrive if proposing is the only work left, because fewer and larger entries cost less CPU."""
         until_ms, count = self._clock.mono_ms() + GATHER_MS, 0
         for _ in range(GATHER_PASSES_MAX):
             if self._committed.entries or self._inbound or self._writer.proposed > self._writer.synced:
@@ -452,11 +487,11 @@ class MultiRaft:
             if self._inboxes.count == count or self._clock.mono_ms() >= until_ms:
                 return
             count = self._inboxes.count
-            await asyncio.sleep(0)  # sockets are read
-            await asyncio.sleep(0)  # and what they brought is proposed
+            await asyncio.sleep(0)  # lets the event loop read the sockets
+            await asyncio.sleep(0)  # lets the handlers propose what was read
 
     def _iterate(self) -> None:
-        """Everything that can be done without waiting for the disk."""
+        """Do everything that can be done without waiting for the disk."""
         self.iteration_count += 1
         is_open = self._writer.written - self._writer.synced < WRITES_UNSYNCED_MAX
         if is_open:
@@ -474,7 +509,7 @@ class MultiRaft:
         if self._committed.entries:
             self._committed.apply_some()
         self._outbox.flush()
-        # Behind a slow disk the end of its fsync wakes the loop, not what waits for that.
+        # While too many writes are unsynced, pending input must not spin the loop. The end of the fsync wakes it instead.
         if self._committed.entries or (is_open and (self._dirty or self._snapshots.installing or self._inbound)):
             self._wake.set()
         if self._is_idle():
@@ -490,25 +525,25 @@ class MultiRaft:
             await self._clock.sleep_until(next_ms)
             late_ms = self._clock.mono_ms() - next_ms
             if late_ms >= tick_ms:
-                # The process stood still. What piled up in its sockets is read before the silence is judged.
+                # The process was stalled. Read the messages that piled up in the sockets first, or live peers would seem silent.
                 for _ in range(3):
                     await asyncio.sleep(0)
             self._tick_due = True
             self._wake.set()
-            next_ms += tick_ms * (1 + late_ms // tick_ms)  # missed ticks are dropped, the rhythm is kept
+            next_ms += tick_ms * (1 + late_ms // tick_ms)  # skip missed ticks, but stay on the same schedule
 
     async def wait_idle(self) -> None:
-        """Return when everything proposed so far has been applied, or lost."""
+        """Wait until everything proposed so far has been applied or lost."""
         await self._idle.wait()
 
     def stop(self) -> None:
-        """Take nothing more; `run` ends when what is there has been answered."""
+        """Stop accepting proposals. `run` returns when the pending ones have been answered."""
         self._stopping = self._snapshots.is_closed = True
         self._stop_at_ms = self._clock.mono_ms() + STOP_WAIT_MS
         self._wake.set()
 
     def abort(self) -> None:
-        """Take nothing more, and tell everybody who still waits that the outcome is unknown."""
+        """Stop accepting proposals, and fail everything that is still pending with `OutcomeUnknown`."""
         self._stopping = self._snapshots.is_closed = True
         unknown = OutcomeUnknown("the node stopped before the write was durable; retry with the same idempotency key")
         for item in self._committed.entries:
@@ -522,11 +557,11 @@ class MultiRaft:
         self._idle.set()
 
     def _touch(self, replica: Replica) -> None:
-        """Its core may have work."""
+        """Mark a replica's Raft core as having work, and wake the loop."""
         self._dirty[replica] = None
         self._wake.set()
 
-    # ---- input to the cores
+    # ---- input to the Raft cores
 
     def _step_messages(self) -> None:
         until_ms = self._clock.mono_ms() + DRAIN_BUDGET_MS
@@ -548,7 +583,7 @@ class MultiRaft:
     def _tick_groups(self) -> None:
         now_ms = self._clock.mono_ms()
         self._tick_count += 1
-        # The same ticks for all groups, so that their heartbeats to a peer travel together.
+        # All groups tick together, so that their heartbeats to a peer share one send.
         is_beat = self._tick_count % self.settings.raft.heartbeat_tick == 0
         for replica in self._replicas.values():
             if is_beat:
@@ -562,7 +597,7 @@ class MultiRaft:
             self._compactor.bound_logs(self._replicas.values())
 
     def _is_busy(self, replica: Replica) -> bool:
-        """Whether its rows are read or written by what is under way."""
+        """Return whether an outgoing snapshot or an unapplied entry still needs the replica's rows."""
         return bool(self._snapshots.sending_from(replica.group)) or any(item.replica is replica for item in self._committed.entries)
 
     def _on_removed(self, replica: Replica) -> None:
@@ -572,7 +607,7 @@ class MultiRaft:
         self._on_replaced(replica.group)
 
     def _cut_entries(self) -> None:
-        """One entry for each group with commands waiting, once those cut before are durable or a whole one is full."""
+        """Propose one entry for each group with waiting commands, if the previous entries are durable or a full one is waiting."""
         busy = self._inboxes.busy
         if not busy:
             return
@@ -600,11 +635,11 @@ class MultiRaft:
         self._is_alone = all(replica.is_alone() for replica in self._replicas.values())
 
     def _review(self, replica: Replica) -> None:
-        """Look whether a leadership or lease began or ended; of a node that is alone they only begin."""
+        """Check whether a leadership or leader lease began or ended. On a single node neither ends, so the check stops once it leads."""
         if not (self._is_alone and replica.leading):
             self._leaderships.review(replica)
 
     def _give_effects(self, group: int, effects: Sequence[Effect]) -> None:
-        # Settings are every node's business: each learns them from its own replica, whoever leads the meta group.
+        # Every node needs the settings in the meta group, so each takes that group's effects from its own replica, leader or not.
         if self._replicas[group].leading or group == META_GROUP:
             self._on_effects(group, effects)

@@ -1,4 +1,4 @@
-"""How a node speaks to the others of its groups: what the driver asks of the transport, which sits above it in `cluster/transport/`."""
+"""The interface through which replicas send to other nodes. `cluster/transport/` implements it."""
 
 from __future__ import annotations
 
@@ -10,14 +10,17 @@ from wheelsched.raft import AnyMessage
 
 
 class Peers(Protocol):
-    """Node ids are raft ids. What arrives from others is handed to `MultiRaft.on_messages` and `MultiRaft.take_snapshot`."""
+    """Sends Raft messages and snapshots to other nodes, which are identified by their Raft ids.
+
+    The implementation passes what it receives to `MultiRaft.on_messages` and `MultiRaft.take_snapshot`.
+    """
 
     def send(self, node: int, messages: Sequence[tuple[int, AnyMessage]]) -> None:
-        """Send (group, message) pairs, in this order if they arrive at all. Never waits; drops what cannot leave soon."""
+        """Send (group, message) pairs without waiting. Messages are never reordered, but are dropped if they cannot be sent soon."""
         ...
 
     def send_snapshot(self, node: int, group: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> asyncio.Future[bool]:
-        """Move a group's state beside the messages. The future always ends: whether the peer has it installed."""
+        """Stream a snapshot to a node, apart from the messages. The future always completes, with whether the peer installed it."""
         ...
 
     def is_connected(self, node: int) -> bool:
@@ -26,10 +29,10 @@ class Peers(Protocol):
 
 
 class NoPeers:
-    """The peers of a node that is alone."""
+    """The `Peers` of a single node, which sends nothing."""
 
     def send(self, node: int, messages: Sequence[tuple[int, AnyMessage]]) -> None:
-        """There is nobody to hear it."""
+        """Discard the messages."""
 
     def send_snapshot(self, node: int, group: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> asyncio.Future[bool]:
         refused: asyncio.Future[bool] = asyncio.get_running_loop().create_future()

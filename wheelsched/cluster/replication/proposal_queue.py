@@ -1,4 +1,4 @@
-"""The bounded way into the logs of groups that this node leads, and what became of what went in."""
+"""Queues commands for the groups that this node leads, within a shared limit, and batches them into log entries."""
 
 from __future__ import annotations
 
@@ -15,19 +15,23 @@ from wheelsched.raft import Verdict
 
 
 class ProposalQueues:
-    """Counts what waits in all groups together. A command is in an inbox, then in the log of a leader, then applied or lost."""
+    """Manages the inboxes (queues of commands not yet proposed) of all groups, and their shared size limit.
+
+    A command waits in its group's inbox, then in the leader's log, and is finally either applied or lost.
+    """
 
     def __init__(self) -> None:
         self.count = 0  # commands in inboxes
         self.bytes = 0
-        self.in_log_count = 0  # entries cut here and neither applied nor lost
-        self.busy: dict[int, None] = {}  # groups with something in their inbox, the first to be served first
+        self.in_log_count = 0  # entries proposed here that are neither applied nor lost yet
+        self.busy: dict[int, None] = {}  # groups with a non-empty inbox, in the order in which they are served
 
     @property
     def is_empty(self) -> bool:
         return not (self.count or self.in_log_count)
 
     def check_capacity(self, count: int, size: int, *, urgent: bool, own: bool) -> None:
+        """Raise `Unavailable` if `count` more commands of `size` bytes do not fit. See `MultiRaft.propose_many` for the flags."""
         factor = 4 if urgent else 1
         full = self.count + count > INBOX_COMMANDS_MAX * factor or self.bytes + size > INBOX_BYTES_MAX * factor
         if full and not own:
@@ -35,7 +39,8 @@ class ProposalQueues:
 
     def add(self, replica: Replica, proposal: Proposal | ProposalRun, count: int, size: int) -> None:
         if type(proposal) is Proposal and type(proposal.command) is Fire:
-            # All groups wait for the slowest Fire of a sweep: one behind 10,000 commands of a flooded group came 78 turns late.
+            # A Fire jumps the queue, because all groups wait for the slowest Fire of a timer sweep. Behind 10,000 commands it would be
+            # about 78 iterations late.
             replica.inbox.appendleft(proposal)
         else:
             replica.inbox.append(proposal)
@@ -45,8 +50,11 @@ class ProposalQueues:
         self.busy[replica.group] = None
 
     def cut(self, replica: Replica, stamp_ms: int, may_fire: Callable[[Replica], bool], count_max: int) -> bool:
-        """Propose one entry of what waits in the group's inbox, within the bounds of an entry; whether the core took it. Where a command
-        may leave something due, the Fire for it comes along, if it may."""
+        """Batch the group's pending commands into one log entry of at most `count_max` commands, and propose it.
+
+        If a command could make a job due immediately and `may_fire` allows it, add a `Fire` to the same entry. Return False if Raft rejects
+        the entry; the commands then stay queued.
+        """
         inbox = replica.inbox
         proposals, commands, size, fire = take_entry(inbox, stamp_ms, count_max)
         count = len(commands)
@@ -59,7 +67,7 @@ class ProposalQueues:
         entry = EntryPayload(version, stamp_ms, commands, fires)
         raft = replica.raft
         if raft.propose([encode_entry(entry)]) is not Verdict.ACCEPTED:
-            # A transfer is under way, or too much is not committed: for as long as that lasts it waits here.
+            # A leadership transfer is in progress or too much is uncommitted. The commands stay queued until that passes.
             inbox.extendleft(reversed(proposals))
             return False
         replica.in_log[raft.log.last_index, raft.term] = ProposedEntry(entry, proposals)
@@ -70,11 +78,11 @@ class ProposalQueues:
         return True
 
     def fail(self, replica: Replica) -> None:
-        """Nothing in the group's inbox will be proposed: this node does not lead it."""
+        """Fail every command in the group's inbox with `NotLeader`."""
         self._drop(replica, replica.not_leader())
 
     def fail_by_lease(self, replica: Replica) -> None:
-        """What was proposed because of memory that is dropped now will not be."""
+        """Fail the queued commands that need the leader lease, because the in-memory state that they came from is being dropped."""
         waiting = replica.drop_inbox()
         dropped = [item for item in waiting if type(item) is Proposal and type(item.command) in NEEDS_LEASE]
         replica.inbox.extend(item for item in waiting if type(item) is not Proposal or type(item.command) not in NEEDS_LEASE)
@@ -97,7 +105,7 @@ class ProposalQueues:
             fail_all(item.proposals, error)
 
     def clear(self, replica: Replica, error: Exception) -> None:
-        """The node ends: everybody is told, wherever their command stands."""
+        """Fail all of the group's commands, whether queued or already in the log, because the node is stopping."""
         self._drop(replica, error)
         self.fail_in_log(replica.take_all_waiting(), error)
 

@@ -1,4 +1,4 @@
-"""The way into the log: a bounded inbox for each group, and the replies of commands that were proposed together."""
+"""Proposals (commands that wait for the log), the batches that collect their replies, and the packing of proposals into entries."""
 
 from __future__ import annotations
 
@@ -14,14 +14,15 @@ from wheelsched.core.limits import ENTRY_BYTES_MAX
 from wheelsched.model.command_traits import may_be_due
 from wheelsched.model.commands import AnyCommand, Complete, Create, Fire, PutSchedule, Reply, StartRun, Update
 
-# From so many commands on it pays to put those of one group into its inbox as one.
+# With at least this many commands, it is cheaper to queue each group's share as one `ProposalRun`.
 RUN_COMMANDS_MIN = 4
 
 
 class Batch:
-    """Replies to commands proposed together: one future however many there are, for futures cost more than commands.
+    """Collects the replies to commands that were proposed together. They share one future, as a future costs more than a command.
 
-    What came to nothing, or may have, fails the whole, or with `each` has its error in the place of its reply."""
+    A command that is lost, or may be, fails the whole batch. With `each`, its error takes the place of its reply instead.
+    """
 
     __slots__ = ("each", "future", "missing", "replies")
 
@@ -40,7 +41,7 @@ class Batch:
             self.future.set_result(self.replies)  # type: ignore[arg-type]  # none is missing
 
     def settle_many(self, positions: Sequence[int], replies: Sequence[Reply]) -> None:
-        """`settle` for each of these; the positions ascend."""
+        """Record the replies for several positions, which must be in ascending order."""
         own = self.replies
         if positions[-1] - positions[0] + 1 == len(replies):
             own[positions[0] : positions[-1] + 1] = replies
@@ -52,7 +53,7 @@ class Batch:
             self.future.set_result(own)  # type: ignore[arg-type]  # none is missing
 
     def lose(self, positions: Sequence[int], error: Exception) -> None:
-        """These came to nothing, or may have."""
+        """Record that the commands at these positions were lost or have an unknown outcome."""
         if self.each:
             self.settle_many(positions, [error] * len(positions))  # type: ignore[list-item]  # `propose_each` knows
         else:
@@ -61,11 +62,11 @@ class Batch:
     def fail(self, error: Exception) -> None:
         if not self.future.done():
             self.future.set_exception(error)
-            self.future.exception()  # whoever awaited may have hung up; that is no lost error
+            self.future.exception()  # mark the error as read, since the caller may have disconnected
 
 
 class Proposer(Protocol):
-    """The way into the log."""
+    """Anything that can propose commands to the log; see `MultiRaft.propose_many`."""
 
     def propose_many(
         self, commands: Sequence[tuple[int, AnyCommand]], *, urgent: bool = False, own: bool = False, each: bool = False
@@ -73,12 +74,15 @@ class Proposer(Protocol):
 
 
 async def propose_each(replicas: Proposer, commands: Sequence[tuple[int, AnyCommand]], *, urgent: bool) -> list[Reply | Exception]:
-    """What became of each command, in order: its reply, or why there is none (its group is led elsewhere, there is no room, the outcome
-    is unknown). Groups do not share their fate, as those of one batch would; but whoever asks waits for the slowest."""
+    """Propose the commands, and return each one's reply or error in order.
+
+    An error means that the group is led elsewhere, the queue is full or the outcome is unknown. One group's failure does not affect the
+    others, but the call waits for the slowest group.
+    """
     try:
         whole = replicas.propose_many(commands, urgent=urgent, each=True)
     except Unavailable:
-        pass  # of one group, mostly, that is led elsewhere: nothing was proposed
+        pass  # usually one group is led elsewhere; nothing was proposed, so retry group by group
     else:
         return [*await whole.future]
     by_group: dict[int, list[int]] = {}
@@ -89,7 +93,7 @@ async def propose_each(replicas: Proposer, commands: Sequence[tuple[int, AnyComm
     for positions in by_group.values():
         try:
             batch = replicas.propose_many([commands[position] for position in positions], urgent=urgent)
-        except Unavailable as error:  # refused before the log
+        except Unavailable as error:  # rejected before it reached the log
             for position in positions:
                 outcomes[position] = error
         else:
@@ -104,26 +108,26 @@ async def propose_each(replicas: Proposer, commands: Sequence[tuple[int, AnyComm
 
 
 class AwaitedCommands(Protocol):
-    """Commands in an entry, and who waits for what became of them, if anybody does."""
+    """One or more commands in a log entry, together with whoever waits for their replies."""
 
     def answer(self, replies: Sequence[Reply], start: int, /) -> int:
-        """Take the own replies, which begin at `start`; where the next ones begin."""
+        """Deliver the replies that begin at `replies[start]`, and return the index of the next proposal's first reply."""
         ...
 
     def lose(self, error: Exception, /) -> None:
-        """They came to nothing, or may have."""
+        """Report that the commands were lost or have an unknown outcome."""
         ...
 
 
 class Proposal(msgspec.Struct, gc=False):
-    """A command in the inbox; `batch` None: nobody waits for the reply."""
+    """One queued command, and the position of its reply in `batch`. `batch` is None if nobody waits for the reply."""
 
     command: AnyCommand
     batch: Batch | None
     position: int
 
     def answer(self, replies: Sequence[Reply], start: int) -> int:
-        """Take the own reply, the one at `start`; where the next ones begin."""
+        """Deliver `replies[start]`, and return the index of the next proposal's first reply."""
         if self.batch is not None:
             self.batch.settle(self.position, replies[start])
         return start + 1
@@ -134,8 +138,11 @@ class Proposal(msgspec.Struct, gc=False):
 
 
 class ProposalRun(msgspec.Struct, gc=False):
-    """Creates or ends of attempts of one batch and group, in the inbox as one; `positions` in the batch. `due_from_ms`: the first stamp
-    at which one of them may leave a due job."""
+    """Several creates or completions from one batch for one group, queued as a single item.
+
+    `positions`: the position of each command's reply in `batch`.
+    `due_from_ms`: the earliest entry timestamp at which one of the commands may make a job due.
+    """
 
     commands: list[AnyCommand]
     positions: list[int]
@@ -144,7 +151,7 @@ class ProposalRun(msgspec.Struct, gc=False):
     due_from_ms: int
 
     def answer(self, replies: Sequence[Reply], start: int) -> int:
-        """Take the own replies, which begin at `start`; where the next ones begin."""
+        """Deliver the replies that begin at `replies[start]`, and return the index of the next proposal's first reply."""
         end = start + len(self.commands)
         self.batch.settle_many(self.positions, replies[start:end])
         return end
@@ -153,7 +160,7 @@ class ProposalRun(msgspec.Struct, gc=False):
         self.batch.lose(self.positions, error)
 
     def split(self, count_max: int, bytes_max: int) -> ProposalRun | None:
-        """Take away what fits from the front: at most so many commands and bytes; None where not even the first does."""
+        """Remove and return the leading commands that fit both limits, or return None if not even the first one fits."""
         count = size = 0
         for command in self.commands[:count_max]:
             added = command_bytes(command)
@@ -171,7 +178,10 @@ class ProposalRun(msgspec.Struct, gc=False):
 def take_entry(
     inbox: deque[Proposal | ProposalRun], stamp_ms: int, count_max: int
 ) -> tuple[list[Proposal | ProposalRun], list[AnyCommand], int, bool]:
-    """Take away what fits into one entry: (who waits, commands, their bytes, whether one of them may leave something due)."""
+    """Remove from the inbox as many commands as fit into one entry.
+
+    Return their proposals, the commands, their size in bytes, and whether any of them may make a job due.
+    """
     proposals: list[Proposal | ProposalRun] = []
     commands: list[AnyCommand] = []
     size = 0
@@ -205,7 +215,7 @@ def take_entry(
 def _take_run(
     inbox: deque[Proposal | ProposalRun], first: ProposalRun, count_max: int, bytes_max: int, *, is_first: bool
 ) -> ProposalRun | None:
-    """What fits of the run that stands first in an inbox; None: nothing. The first command of an entry always fits."""
+    """Remove and return as much of the inbox's first run as fits, or None. An entry's first command is taken whatever its size."""
     if len(first.commands) <= count_max and first.size <= bytes_max:
         inbox.popleft()
         return first
@@ -218,8 +228,8 @@ def _take_run(
 
 
 def command_bytes(command: AnyCommand) -> int:
-    """About how many bytes a command adds to its entry; only payloads matter, the rest is a constant."""
-    # The kinds that come by the thousand first.
+    """Estimate how many bytes a command adds to its entry: its payloads plus a constant for the other fields."""
+    # Check the most frequent commands first.
     if isinstance(command, Create):
         return 160 + len(command.payload) + len(command.spec)
     if type(command) is Complete:
@@ -234,5 +244,5 @@ def command_bytes(command: AnyCommand) -> int:
 
 
 def bounded_by(fire: Fire, stamp_ms: int) -> Fire:
-    """The clock may have stepped back since the command was made: the watermark never passes its entry's stamp."""
+    """Limit a `Fire` to its entry's timestamp. The clock may have stepped back, and the watermark must not pass that timestamp."""
     return fire if fire.up_to_ms <= stamp_ms else Fire(stamp_ms, fire.held)

@@ -1,4 +1,4 @@
-"""A member of a group as its disk has it: what a crash left half done is finished, then the Raft core is made."""
+"""Loads a replica from disk at start-up: finishes an interrupted snapshot installation, then builds the Raft core."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ def load_replica(
     rng: Rng,
     first_configuration: Callable[[int], Configuration],
 ) -> Replica:
+    """Return this node's replica of a group, as stored on disk."""
     _finish_installing(store, raft_log, group)
     row, left = raft_log.configuration(group), raft_log.left(group)
     configuration = first_configuration(group) if row is None else decode_configuration(row)
@@ -42,10 +43,10 @@ def load_replica(
 def make_raft(
     raft_log: RaftLog, group: int, node_id: int, settings: ReplicaSettings, rng: Rng, configuration: Configuration, state: GroupState
 ) -> tuple[Raft, BandedTimeouts]:
-    """The core of a group as its log has it."""
+    """Build a group's Raft core from its stored log, and return it with its source of election timeouts."""
     hard = raft_log.hard_state(group)
     first, last = raft_log.first_index(group), raft_log.last_index(group)
-    # At least one entry, where there is one: by it the core knows where the log ends.
+    # Load at least one entry, if there is one, because the core learns from it where the log ends.
     from_index = min(state.applied_index + 1, last)
     has_entries = from_index >= first
     restored = RestoredState(
@@ -60,7 +61,7 @@ def make_raft(
         applied=state.applied_index,
     )
     timeouts = BandedTimeouts(node_id, group, rng)
-    # Where nobody else votes there is no leader that anything was promised to.
+    # A sole voter has promised nothing to another leader, so it needs no grace period after a restart.
     alone = configuration.voters == (node_id,) and not configuration.is_joint
     config = replace(settings.raft, group=group, restart_grace=settings.raft.restart_grace and not alone)
     raft = Raft(node_id, config, restored, timeouts, reader=partial(raft_log.read, group))
@@ -69,7 +70,7 @@ def make_raft(
 
 
 def _finish_installing(store: Store, raft_log: RaftLog, group: int) -> None:
-    """Install a snapshot again where a crash interrupted that, from the clearing on; drop what had arrived of one that was not whole."""
+    """Redo from the start a snapshot installation that a crash interrupted, or delete the staged rows of an incomplete snapshot."""
     row = raft_log.installing(group)
     if row is None:
         leftovers = staged_range(group)

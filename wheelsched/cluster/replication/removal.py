@@ -1,19 +1,19 @@
-"""What becomes of a member that left its group: proof that it did, its end, and what it still says afterwards.
+"""Detects that this node was removed from a group, deletes its replica, and handles the messages that still arrive afterwards.
 
-A node that is no member of a group any more may never hear so: once the change is applied its leader does not speak to it. So whoever
-has applied a configuration without it says so where it asks for votes (a voter that hears nobody does, all the time; one without a vote
-asks now and then). The answer is an `InstallSnapshot` without a snapshot, a *farewell*: as of this index, which is applied and so
-committed, you are not one of us. An older release drops it.
+**Finding out.** A removed node may never see its removal, because the leader stops sending to it once the change is applied. So any node
+that has applied a configuration without it answers its pre-vote requests with a *removal notice*. A voter that hears from no leader sends
+such requests all the time, and a learner sends one now and then. The notice is an `InstallSnapshot` without data, and means "as of this
+applied, and therefore committed, index you are not a member". Older releases drop it.
 
-It proves that nobody counts on the replica if nothing in its log that may come to be lies behind that index: the log ends before, or
-has another entry there, so that what follows is lost. All it ever acknowledged to any purpose is then committed without it. Where its
-log has that very entry, it learns that it is committed. What a replica applied itself proves the same where no change waits in its log.
-Either way one batch then drops rows and log, and makes the group blank as for a node that never held it, but for term and vote, and a
-row `L` that says when it left.
+**Deleting.** The notice proves that nobody depends on the replica if its log has nothing after that index that could still be committed.
+That is so if the log ends by that index, or has a different entry there. Everything that it usefully acknowledged is then committed without
+it. If its log has that same entry, it learns that the entry is committed. Applying its own removal is equal proof, provided that no further
+membership change waits in its log. In both cases one batch deletes the rows and the log. Only the term, the vote and a row `L` with the
+`RemovalRecord` remain.
 
-Until a snapshot from behind that index makes it a member again it gives no vote: with an empty log it would find everybody's good enough,
-and a candidate that lags, and counts on it still, could be elected without what was committed. That much it tells such a candidate:
-up to where everything is committed, which may be all that it has to know to do without this node's vote.
+**Afterwards.** The node does not vote until a snapshot from after that index makes it a member again. With an empty log it would vote for
+anyone, so a lagging candidate that still counts it as a voter could be elected without some committed entries. It does tell such a
+candidate the commit index, which may be all that the candidate needs to do without this vote.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from wheelsched.store.raftlog import Puts, RaftLog, Ranges
 log = structlog.get_logger()
 
 REMOVAL_CHECK_MS: Final = 1_000
-# A member without a vote that hears nothing for this long asks whether it is one.
+# A learner that hears from no leader for this long asks whether it is still a member.
 ASK_MS: Final = 10_000
 _NO_MEMBERS: Final = Configuration()
 
@@ -56,7 +56,11 @@ Send = Callable[[int, int, AnyMessage], None]
 
 
 class ReplicaRemoval:
-    """`send(node, group, message)`; `on_left(replica)`: its rows are gone. One group at a time, and one a second."""
+    """Sends and receives removal notices, and deletes this node's removed replicas, at most one per second.
+
+    `send(node, group, message)`: queues a message for a peer.
+    `on_removed(replica)`: called when the replica's rows have been deleted.
+    """
 
     def __init__(
         self, store: Store, raft_log: RaftLog, settings: ReplicaSettings, rng: Rng, send: Send, on_removed: Callable[[Replica], None]
@@ -68,15 +72,15 @@ class ReplicaRemoval:
         self._send = send
         self._on_removed = on_removed
 
-    # ---- what is said
+    # ---- messages
 
     def admit(self, replica: Replica, message: AnyMessage) -> AnyMessage | None:
-        """What of a message is for the core; the rest is answered here."""
+        """Return the message, possibly adjusted, for the Raft core to step, or None if it was handled here."""
         if replica.left is not None:
             return self._admit_after_removal(replica, replica.left, message)
         if type(message) is PreVoteRequest:
             raft, state = replica.raft, replica.state
-            # While a snapshot is being installed the core acts on the configuration of before, and the state is the one of after.
+            # While a snapshot is being installed, the core still has the old configuration but the state is already the new one.
             is_consistent = state.applied_index == raft.applied_index and not raft.is_installing
             if is_consistent and not raft.configuration.is_joint:
                 self._send_notice(replica, RemovalRecord(state.applied_index, state.applied_term, raft.configuration), message)
@@ -89,18 +93,18 @@ class ReplicaRemoval:
         if kind is PreVoteRequest:
             assert isinstance(message, PreVoteRequest)
             if not self._send_notice(replica, left, message):
-                # In the term it stands in, not in the one it asks for.
+                # Respond in the candidate's current term, which is one below the term that it asks for.
                 own_id, to = replica.raft.node_id, message.sender
                 refusal = PreVoteResponse(replica.group, own_id, to, message.term - 1, True, left.index, left.term)
                 self._send(to, replica.group, refusal)
             return None
         if kind is Heartbeat:
-            # A leader that did not hear yet that everything is gone here would have it committed.
+            # A leader that does not yet know of the deletion would send a commit index beyond the empty log.
             return msgspec.structs.replace(message, commit=0)
         return message
 
     def _send_notice(self, replica: Replica, left: RemovalRecord, request: PreVoteRequest) -> bool:
-        """Tell who asks for a vote that it was no member then; whether it was told."""
+        """Send a removal notice to the sender of a pre-vote request if `left` excludes it. Return whether one was sent."""
         voters = left.configuration.voters
         if not voters or request.sender in left.configuration.members():
             return False
@@ -108,23 +112,25 @@ class ReplicaRemoval:
         return True
 
     def notify_removed(self, replica: Replica, before: Configuration, index: int, term: int) -> None:
-        """A leader has applied a change: who is no member any more hears it from there, as far as it can be reached."""
+        """Send a removal notice to each node that a change just applied by the leader has removed. Delivery is not guaranteed."""
         after = replica.raft.configuration
         for node in before.members():
             if not after.is_joint and node not in after.members() and node != replica.raft.node_id:
                 self._send(node, replica.group, removal_notice(replica, RemovalRecord(index, term, after), node))
 
     def on_notice(self, replica: Replica, message: InstallSnapshot) -> None:
-        """A farewell."""
+        """Record a removal notice from a peer, and learn the commit index that it proves."""
         if replica.left is None:
             replica.removal_notice = RemovalRecord(message.index, message.snap_term, message.conf)
             replica.raft.learn_commit(message.index, message.snap_term)
 
-    # ---- what is done
+    # ---- deletion
 
     def check_removals(self, replicas: Iterable[Replica], now_ms: int, is_busy: Callable[[Replica], bool]) -> None:
-        """Drop one group that this node left, `leave_ms` after that was known; ask where it may have left. `is_at_work(replica)`: its
-        rows are read or written by what is under way. To be called once a second, before the cores are asked for work."""
+        """Delete at most one replica whose removal was proven `leave_ms` ago, and ask peers about replicas that may be removed.
+
+        Call this once a second, before taking work from the Raft cores. `is_busy(replica)` returns whether its rows are still in use.
+        """
         is_done = False
         for replica in replicas:
             if replica.group == META_GROUP or replica.left is not None or not replica.raft.log.last_index:
@@ -148,7 +154,7 @@ class ReplicaRemoval:
         replica.asks_at_ms = now_ms + ASK_MS
         commit_term = raft.log.term(raft.commit) or 0
         for voter in raft.configuration.all_voters():
-            # Who grants it grants nothing: a pre-vote changes nobody, and this core, which does not stand, takes no notice.
+            # This is harmless even if granted: a pre-vote changes no state, and this core is not campaigning, so it ignores the response.
             request = PreVoteRequest(
                 replica.group, raft.node_id, voter, raft.term + 1, raft.log.last_index, raft.log.last_term, False, raft.commit, commit_term
             )
@@ -170,7 +176,7 @@ class ReplicaRemoval:
 
 
 def removal_notice(replica: Replica, left: RemovalRecord, to: int) -> InstallSnapshot:
-    """What proves to a node that it is no member."""
+    """Build the message that proves to node `to` that it is no longer a member."""
     raft = replica.raft
     return InstallSnapshot(replica.group, raft.node_id, to, raft.term, left.index, left.term, left.configuration)
 
@@ -181,7 +187,7 @@ def is_removal_notice(message: InstallSnapshot) -> bool:
 
 
 def _proof_of_removal(replica: Replica) -> RemovalRecord | None:
-    """How this node left the group, where that is proven and nobody can count on what it holds."""
+    """Return the record of this node's removal if that is proven and no peer can depend on its log; otherwise None."""
     raft = replica.raft
     if raft.leadership is not None or raft.is_installing:
         return None
@@ -191,7 +197,7 @@ def _proof_of_removal(replica: Replica) -> RemovalRecord | None:
     own, state = raft.configuration, replica.state
     if not own.voters or own.is_joint or raft.node_id in own.members() or state.applied_index != raft.applied_index:
         return None
-    # What is not applied might make it a member again, which others would know before this node does.
+    # An unapplied change might add this node back, and peers could know that before it does.
     unapplied = raft.log.slice(state.applied_index + 1, raft.log.last_index)
     if any(entry.kind == EntryKind.CONFIGURATION for entry in unapplied):
         return None
@@ -199,7 +205,7 @@ def _proof_of_removal(replica: Replica) -> RemovalRecord | None:
 
 
 def _is_quiescent(replica: Replica) -> bool:
-    """Nothing is on its way to the disk, into rows or to anybody who waits."""
+    """Return whether the replica has no pending write, proposal, read or snapshot."""
     return not (
         replica.leading
         or replica.pending

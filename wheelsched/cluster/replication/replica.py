@@ -1,4 +1,4 @@
-"""What the driver keeps for each group it is a member of, beside the Raft core: who waits, what is not durable, who leads."""
+"""The state that this node keeps for each group besides the Raft core: pending proposals and reads, unsynced writes and the lease."""
 
 from __future__ import annotations
 
@@ -21,8 +21,10 @@ from wheelsched.raft import Configuration, InstallSnapshot, Raft, Ready
 
 
 class BandedTimeouts:
-    """Election timeouts that keep out of each other's way: a band for each voter that may follow the last leader, with a gap of two ticks
-    between them, and none at the shortest possible. Survivors that draw alike would refuse each other and split votes."""
+    """Draws election timeouts from a separate range for each voter, to avoid split votes after a leader fails.
+
+    Every voter except the last leader gets its own band. Bands are two ticks apart, and none includes the shortest possible timeout.
+    """
 
     _GAP = 2
 
@@ -30,13 +32,13 @@ class BandedTimeouts:
         self._node_id = node_id
         self._group = group
         self._rng = rng
-        self.raft: Raft | None = None  # set once it is there: its first draw comes before
+        self.raft: Raft | None = None  # assigned later, because the core draws its first timeout while it is constructed
         self.last_leader = 0
 
     def randrange(self, stop: int, /) -> int:
         if self.raft is not None:
             leader = self.raft.leader or self.last_leader
-            # Another order in each group, so that the leaderships of a node that dies do not all go to the same one.
+            # Rotate the bands by group, so that a failed node's leaderships do not all go to the same survivor.
             voters = [voter for voter in self.raft.configuration.voters if voter != leader]
             free = stop - 1 - self._GAP * (len(voters) - 1)
             if self._node_id in voters and free >= len(voters):
@@ -47,7 +49,7 @@ class BandedTimeouts:
 
 
 class ProposedEntry(msgspec.Struct):
-    """An entry that this node put into the log as leader, and who waits for it."""
+    """An entry that this node appended as leader, with the proposals that wait for its replies."""
 
     entry: EntryPayload
     proposals: Sequence[AwaitedCommands]
@@ -55,7 +57,10 @@ class ProposedEntry(msgspec.Struct):
 
 @dataclass(slots=True, eq=False)
 class ReadRound:
-    """One question to the core. `at_ms`: monotonic, before anything was sent because of it, so that it can carry a lease."""
+    """One ReadIndex round, which confirms the leadership for the reads in `waiting` and renews the lease.
+
+    `at_ms`: the monotonic time before any heartbeat of the round was sent, from which the lease can safely be counted.
+    """
 
     term: int
     at_ms: int
@@ -64,7 +69,7 @@ class ReadRound:
 
 @dataclass(slots=True)
 class Installation:
-    """A snapshot on its way into the store, and the Readies that wait behind it."""
+    """A large snapshot that is being copied into the store, and the later `Ready` batches that wait for it."""
 
     ready: Ready
     copying: SnapshotInstaller
@@ -73,16 +78,17 @@ class Installation:
 
 @dataclass(slots=True)
 class ConfigurationChange:
-    """A change that somebody waits for: until it and the joint configuration it led to are behind."""
+    """A proposed membership change. `future` completes when it is applied and any joint configuration has ended."""
 
     index: int
     future: asyncio.Future[Configuration]
 
 
 class RemovalRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Of a group that a node left: everything up to `index` is committed, and of `configuration`, applied by then, it is no member.
+    """Proof that a node was removed from a group: the log is committed up to `index`, and `configuration` then excludes the node.
 
-    The row `L`: fields are only ever appended."""
+    It is stored as the row `L`, so new fields may only be appended.
+    """
 
     index: int
     term: int
@@ -97,7 +103,7 @@ def decode_removal(row: bytes) -> RemovalRecord:
 
 
 class Replica(AppliedGroup):
-    """This node's member of one group. Plain bookkeeping; `MultiRaft` decides."""
+    """This node's replica of one group. It only holds state; `MultiRaft` and its components make the decisions."""
 
     __slots__ = (
         "acts_from_index",
@@ -131,28 +137,28 @@ class Replica(AppliedGroup):
         self.raft = raft
         self.timeouts = timeouts
         self.inbox: deque[Proposal | ProposalRun] = deque()
-        self.waiting_count = 0  # commands in it
-        # By index and term: after a loss of leadership another entry may take the index, and both may still be open.
+        self.waiting_count = 0  # number of commands in `inbox`
+        # Keyed by (index, term): after a loss of leadership another entry may reuse the index while both are still undecided.
         self.in_log: dict[tuple[int, int], ProposedEntry] = {}
-        self.lost_ticks = 0  # since the leadership was lost, while `in_log` is not empty
-        self.pending: deque[tuple[int, Ready]] = deque()  # written in a turn of that number, not known to be durable
-        self.led_term = 0  # the term in which this node leads, as last seen; 0: it does not
-        self.leading = False  # whether `on_lead` was the last thing told
+        self.lost_ticks = 0  # ticks since the leadership was lost, while `in_log` is not empty
+        self.pending: deque[tuple[int, Ready]] = deque()  # (write number, Ready) pairs that wait for an fsync
+        self.led_term = 0  # the term in which this node was last seen to be the Raft leader; 0 if it is not
+        self.leading = False  # whether `on_lead` was called more recently than `on_follow`
         self.lease_until_ms = 0
-        self.acts_from_index = 0  # to be applied before this node acts for the group again, in the same term
-        self.transferring = 0  # to whom, as last seen
-        self.reads: list[asyncio.Future[None]] = []  # to be asked this turn
-        self.rounds: dict[ReadRound, None] = {}  # asked, not confirmed
+        self.acts_from_index = 0  # must be applied before this node acts for the group again in the same term
+        self.transferring = 0  # the target of the leadership transfer in progress; 0 for none
+        self.reads: list[asyncio.Future[None]] = []  # reads that wait for a round to start
+        self.rounds: dict[ReadRound, None] = {}  # rounds that have started and are not yet confirmed
         self.awaiting_apply: deque[tuple[int, list[asyncio.Future[None]]]] = deque()
         self.incoming: IncomingSnapshot | None = None
         self.installed: asyncio.Future[bool] | None = None
         self.installation: Installation | None = None
         self.change: ConfigurationChange | None = None
-        self.left: RemovalRecord | None = None  # it is no member, and blank: see `leaving.py`
-        self.removal_notice: RemovalRecord | None = None  # what others say of that
-        self.leaves_at_ms = 0  # when it is to become so; 0: it is a member, or that is not known to be otherwise
-        self.asks_at_ms = 0  # not before then, whether it is one
-        self.noted_index = 0  # index of the last checksum in the log that was applied or proposed here
+        self.left: RemovalRecord | None = None  # set once this node was removed and has deleted its data; see `removal.py`
+        self.removal_notice: RemovalRecord | None = None  # a peer's claim that this node was removed
+        self.leaves_at_ms = 0  # when to delete the data; 0 unless the removal is proven
+        self.asks_at_ms = 0  # the earliest time to ask peers again whether this node is still a member
+        self.noted_index = 0  # the index covered by the last checksum note that was applied or proposed here
 
     @property
     def leader(self) -> int | None:
@@ -164,7 +170,7 @@ class Replica(AppliedGroup):
         return NotLeader(f"this node does not lead group {self.group}, {where}; nothing was changed", leader=leader)
 
     def is_alone(self) -> bool:
-        """Whether nobody else could be elected."""
+        """Return whether this node is the only voter, so that no other node can be elected."""
         configuration = self.raft.configuration
         return configuration.voters == (self.raft.node_id,) and not configuration.outgoing
 
@@ -173,7 +179,7 @@ class Replica(AppliedGroup):
         configuration = self.raft.configuration
         return len(configuration.voters) + len(configuration.learners) > 1 or bool(configuration.outgoing)
 
-    # What ends with the leadership.
+    # Cleanup after a loss of leadership.
 
     def drop_inbox(self) -> list[Proposal | ProposalRun]:
         dropped = list(self.inbox)
@@ -196,8 +202,11 @@ class Replica(AppliedGroup):
     # Entries.
 
     def take_waiting(self, index: int, term: int) -> tuple[ProposedEntry | None, list[ProposedEntry]]:
-        """The entry committed at an index, if it was put there by this node; and those that lost, for certain: others at this index or
-        before, and all of an older term, for whatever is committed from here on comes behind it and is of no older one."""
+        """Remove and return this node's proposals that the commit of (`index`, `term`) decides.
+
+        The first result is the committed entry, if this node proposed it. The second lists the entries that can never be committed now:
+        others at or before this index, and all of an older term, because terms never decrease along the log.
+        """
         if not self.in_log:
             return None, []
         found = self.in_log.pop((index, term), None)
@@ -212,7 +221,7 @@ class Replica(AppliedGroup):
         return waiting
 
     def settle_reads(self) -> None:
-        """Answer the reads whose index is applied."""
+        """Complete the confirmed reads whose index has been applied."""
         awaiting, applied = self.awaiting_apply, self.state.applied_index
         while awaiting and awaiting[0][0] <= applied:
             for future in awaiting.popleft()[1]:
@@ -221,17 +230,17 @@ class Replica(AppliedGroup):
 
 
 def _has_lost(key: tuple[int, int], index: int, term: int) -> bool:
-    """Whether an entry, not that of `index` and `term`, can never be committed once that one is."""
+    """Return whether the entry at `key` can never be committed, given that another entry was committed at `index` in `term`."""
     return key[0] <= index or key[1] < term
 
 
 def fail(future: asyncio.Future[Any], error: BaseException) -> None:
-    """End a future in an error that may go unread: whoever awaited it may have hung up."""
+    """Fail a future without asyncio warning if nobody reads the error, since the caller may have disconnected."""
     if not future.done():
         future.set_exception(error)
         future.exception()
 
 
 def matches(message: InstallSnapshot, other: InstallSnapshot) -> bool:
-    """Whether both name one snapshot."""
+    """Return whether both messages refer to the same snapshot."""
     return (message.sender, message.term, message.snapshot_id) == (other.sender, other.term, other.snapshot_id)

@@ -1,4 +1,4 @@
-"""How the driver of Raft groups is set up, and what it shows of them."""
+"""The settings of `MultiRaft`, and the status that it reports for each group."""
 
 from __future__ import annotations
 
@@ -12,15 +12,18 @@ from wheelsched.raft import Configuration, PeerState, RaftConfig
 
 @dataclass(frozen=True, slots=True)
 class ReplicaSettings:
-    """`lease_reads`: a read barrier trusts the lease instead of asking a majority; off, for a lease makes nothing true. `voters_min`: fewer
-    than these are left only where an operator forces it.
+    """Timing, compaction and snapshot settings, shared by all replicas on a node.
 
-    `compact_*`: past these the older half of the applied log goes; `keep_*`: the most that one group keeps for a peer that lags
-    or is away; by default only `log_bytes_max` limits that.
-    `log_bytes_max`: of all groups' logs together, whoever needs them; never more than a tenth of the free disk.
-    `small_snapshot_rows`: up to these a snapshot is installed in one batch; a larger one is copied `copy_rows` a turn.
-    `leave_ms`: how long a replica that left its group is kept; one that is taken back meanwhile goes on from its log.
-    `digest_window`: entries between comparisons of the replicas' rows, the same on all nodes."""
+    `lease_reads`: a read barrier trusts the leader lease instead of asking a majority. Off, so that reads do not depend on clocks.
+    `voters_min`: a group drops below this many voters only if an operator forces it.
+    `compact_entries`, `compact_bytes`: above either limit, the older half of the applied log is dropped.
+    `keep_entries`, `keep_bytes`: the most log that one group keeps for a lagging or absent peer. By default only `log_bytes_max` applies.
+    `log_bytes_max`: the limit for all logs together, even if peers need them. A tenth of the free disk space applies if that is less.
+    `small_snapshot_rows`: a snapshot with up to this many rows is installed in one batch.
+    `copy_rows`: how many rows of a larger snapshot are copied per loop iteration.
+    `leave_ms`: how long a removed replica's data is kept. A replica that is added back in that time continues from its log.
+    `digest_window`: the number of entries between checksum comparisons. It must be the same on all nodes.
+    """
 
     tick_ms: int = 50
     raft: RaftConfig = field(default_factory=RaftConfig)
@@ -43,14 +46,20 @@ class ReplicaSettings:
 
     @property
     def lease_ms(self) -> int:
-        """How long after it asked a leader may trust that nobody else was elected: clocks may part by 10 %, and a voter counts ticks, so
-        its timeout may be one short."""
+        """How long a leader lease lasts, counted from the start of the heartbeat round that confirmed it.
+
+        This is the election timeout, less 10 % for clock drift, and less one tick because a voter that counts ticks may be one short.
+        """
         return self.election_ms - self.election_ms // 10 - self.tick_ms
 
 
 @dataclass(frozen=True, slots=True)
 class PeerProgress:
-    """What a leader knows of a member. `match`: the last entry it is known to hold; `is_heard`: lately."""
+    """What a leader knows about one member of its group.
+
+    `match`: the index of the last entry that the member is known to hold.
+    `is_heard`: whether the member responded recently.
+    """
 
     state: PeerState
     match: int
@@ -59,7 +68,12 @@ class PeerProgress:
 
 @dataclass(frozen=True, slots=True)
 class GroupStatus:
-    """A frozen look at one group. `leader`: None where nobody is known; `leads`: this node may act for it; `peers`: of a leader only."""
+    """An immutable view of one group on this node.
+
+    `leader`: None if no leader is known.
+    `leads`: whether this node may act for the group.
+    `peers`: empty unless this node is the leader.
+    """
 
     group: int
     role: str

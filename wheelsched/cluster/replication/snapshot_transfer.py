@@ -1,4 +1,4 @@
-"""Snapshots on their way: out to peers that the log no longer reaches back for, and in, from arrival to being the state."""
+"""Sends snapshots to peers that need entries which the log no longer has, and receives and installs snapshots from leaders."""
 
 from __future__ import annotations
 
@@ -29,11 +29,15 @@ from wheelsched.store.raftlog import Puts, RaftLog, Ranges
 
 log = structlog.get_logger()
 
-SNAPSHOTS_MAX: Final = 2  # on their way, in each direction
+SNAPSHOTS_MAX: Final = 2  # concurrent transfers in each direction
 
 
 class SnapshotTransfers:
-    """`touch(replica)`: its core may have work; `offer(replica, message)`: a snapshot is at hand, its message is to be stepped."""
+    """Tracks this node's outgoing and incoming snapshots.
+
+    `touch(replica)`: marks the replica's Raft core as having work.
+    `offer(replica, message)`: queues the message of a completely received snapshot for the Raft core.
+    """
 
     def __init__(
         self,
@@ -50,20 +54,21 @@ class SnapshotTransfers:
         self._settings = settings
         self._touch = touch
         self._offer = offer
-        # (group, node) -> the snapshot on its way: its index, and what becomes of it
+        # Snapshots in transit, by (group, node): the snapshot's index and the future for its outcome.
         self._sending: dict[tuple[int, int], tuple[int, asyncio.Future[bool]]] = {}
-        self._behind: dict[tuple[int, int], tuple[int, int]] = {}  # the same, arrived: its index, and the log's last one then
+        # Delivered snapshots, by (group, node): the snapshot's index and the log's last index at delivery.
+        self._behind: dict[tuple[int, int], tuple[int, int]] = {}
         self._incoming_count = 0
         self.installing: dict[Replica, None] = {}
         self.is_closed = False
 
-    # ---- out
+    # ---- sending
 
     def send(self, replica: Replica, message: InstallSnapshot) -> None:
-        """Read the group as it is applied now, which may be further than when the core asked for it."""
+        """Start to send a snapshot of the group's current applied state, which may be newer than the one that the core asked for."""
         key = (replica.group, message.to)
         if key in self._sending or len(self._sending) >= SNAPSHOTS_MAX or self.is_closed:
-            # Reported, or the core would wait for it for ever; it asks again at the peer's next sign of life.
+            # Report a failure, or the core would wait for ever. It asks again when the peer next responds.
             replica.raft.report_snapshot(message.to, False)
             self._touch(replica)
             return
@@ -87,11 +92,14 @@ class SnapshotTransfers:
         self._touch(replica)
 
     def sending_from(self, group: int) -> list[int]:
-        """Indexes of the group's snapshots on their way: the log behind them is wanted when they have arrived."""
+        """Return the indexes of the group's outgoing snapshots. Their receivers will need the log after these indexes."""
         return [index for (of_group, _), (index, _) in self._sending.items() if of_group == group]
 
     def on_shortened(self, group: int, up_to: int) -> None:
-        """The log had to go up to an index, wanted or not: what ends before it leads nowhere, and is given up for a later snapshot."""
+        """Cancel outgoing snapshots that end before `up_to`, after the log was forcibly dropped up to there.
+
+        Their receivers could not continue from the log, so they need a newer snapshot.
+        """
         for (of_group, node), (index, sent) in list(self._sending.items()):
             if of_group == group and index < up_to:
                 log.warning("snapshot_outrun", group=group, to=node, index=index, log_start=up_to)
@@ -101,9 +109,11 @@ class SnapshotTransfers:
                 del self._behind[key]
 
     def wanted_from(self, replica: Replica) -> list[int]:
-        """Indexes behind which the group's log is wanted: of snapshots on their way, and of members whose snapshot
-        arrived and which do not hold yet what was written while it was on its way. Were that dropped, they would need the next snapshot,
-        and after it the next, for ever."""
+        """Return the indexes after which the group's log must be kept for the receivers of snapshots.
+
+        This covers snapshots in transit, and peers that have installed one but still lack the entries written during its transfer. If those
+        entries were dropped, the peer would need one snapshot after another for ever.
+        """
         found = self.sending_from(replica.group)
         leadership = replica.raft.leadership
         for key in [key for key in self._behind if key[0] == replica.group]:
@@ -115,10 +125,10 @@ class SnapshotTransfers:
                 found.append(max(index, peer.match))
         return found
 
-    # ---- in: arrival
+    # ---- receiving
 
     async def take(self, replica: Replica, node: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> bool:
-        """Receive one, offer it to the core, and return whether this replica holds it, durably."""
+        """Receive a snapshot, offer it to the Raft core, and return whether this replica now holds it durably."""
         if replica.incoming is not None or self._incoming_count >= SNAPSHOTS_MAX or self.is_closed:
             return False
         self._incoming_count += 1
@@ -152,14 +162,14 @@ class SnapshotTransfers:
         return await asyncio.shield(installed)
 
     def settle_offer(self, replica: Replica) -> None:
-        """The core has seen the snapshot: it wants it, or it holds as much already, or its sender is deposed."""
+        """Finish a received snapshot if the core declined it, because the replica is as far already or the sender was deposed."""
         incoming = replica.incoming
         assert incoming is not None, "a snapshot is stepped once, with its rows at hand"
         if not replica.raft.is_installing:
             self.end(replica, installed=replica.raft.commit >= incoming.message.index)
 
     def end(self, replica: Replica, *, installed: bool) -> None:
-        """It is the state now, or will not be."""
+        """Release an incoming snapshot's resources, and tell the waiting `take` whether it was installed."""
         incoming, future = replica.incoming, replica.installed
         replica.incoming = replica.installed = None
         if incoming is not None:
@@ -168,11 +178,13 @@ class SnapshotTransfers:
         if future is not None and not future.done():
             future.set_result(installed)
 
-    # ---- in: installation
+    # ---- installing
 
     def begin(self, replica: Replica, ready: Ready, puts: Puts) -> bool:
-        """A Ready brings a snapshot; whether its rows take more than this turn's batch. Then the batch names it (`P`), the Ready and those
-        after it wait, and `copy` goes on."""
+        """Start to install the snapshot in a `Ready`, and return whether it is too large for this iteration's batch.
+
+        If it is, add the marker row `P` to `puts`. This `Ready` and later ones then wait until `copy` has finished.
+        """
         incoming, message = replica.incoming, ready.snapshot
         assert message is not None
         has_arrived = incoming is not None and incoming.is_complete and matches(incoming.message, message)
@@ -182,7 +194,7 @@ class SnapshotTransfers:
             return False
         assert ready.hard_state is not None, "a snapshot moves the commit index"
         self._log.add_installing(puts, replica.group, incoming.description())
-        # The promise counts from now on; the commit index only once there is something behind it.
+        # Save the term and vote now. The new commit index is saved only once the state that it refers to is in place.
         commit = self._log.hard_state(replica.group).commit
         self._log.add_hard_state(puts, replica.group, HardState(ready.hard_state.term, ready.hard_state.vote, commit))
         replica.installation = Installation(ready, SnapshotInstaller(self._store, replica.group))
@@ -190,7 +202,7 @@ class SnapshotTransfers:
         return True
 
     def copy(self, replica: Replica) -> list[Ready]:
-        """Copy one slice; once all is in place, the Readies to be written now, of which the first makes it the state."""
+        """Copy one slice. After the last one, return the `Ready` batches to write now; the first of them activates the snapshot."""
         installation = replica.installation
         assert installation is not None
         if not installation.copying.step(self._settings.copy_rows):
@@ -200,12 +212,12 @@ class SnapshotTransfers:
         return [installation.ready, *installation.waiting]
 
     def put(self, replica: Replica, ready: Ready, puts: Puts, ranges: Ranges) -> None:
-        """The rows that make a snapshot the group's state, its own included where they are not in place yet."""
+        """Add the writes that make the snapshot the group's state. For a small snapshot, these include its rows."""
         incoming = replica.incoming
         assert incoming is not None and ready.snapshot is not None and ready.hard_state is not None
         if incoming.is_staged:
             ranges.append(staged_range(replica.group))
-            incoming.is_staged = False  # gone with this batch
+            incoming.is_staged = False  # this batch deletes the staged rows
         else:
             ranges += state_ranges(replica.group)
             merge(puts, incoming.rows())

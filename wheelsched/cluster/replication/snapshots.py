@@ -1,12 +1,18 @@
-"""Moving the state of a whole group: read at the leader as it stood at one instant, kept apart at the receiver, then made the state.
+"""The snapshot format: reading a group's whole state at the leader, staging it at the receiver, and installing it.
 
-A snapshot is the group's key range of every state family, and the row `A` that was current with them: cursors made in one turn see one
-state, for one thread writes. It travels as chunks, each sealed by a checksum over all before it, so that none can be missing.
+A snapshot is the group's key range in every state column family, plus the matching `GroupState` (the row `A`). Only one thread writes, so
+cursors opened in the same loop iteration see one consistent state. The snapshot travels in chunks. Each chunk's checksum also covers all
+earlier chunks, so a missing one is detected.
 
-At the receiver a small one waits in memory and becomes the state in one batch. A large one is staged, as rows of `raft_log` under a
-group number that no group has. Installing it is one batch that names it (`P` in raft_meta), slices that clear the old rows and copy the
-staged ones, and one batch with `A`, `T`, `H`, `C` that removes `P`. A start that finds `P` copies again from the beginning, before the
-group runs. So a crash at any instant leaves the old state or the new one, and nothing is acknowledged before the last sync.
+The receiver keeps a small snapshot in memory and installs it in one batch. It stages a large one in `raft_log`, under a reserved group
+number, and installs it in three steps:
+
+1. One batch writes the marker row `P` to `raft_meta`.
+2. The old rows are deleted, and the staged rows are copied into place in slices.
+3. One batch writes the group state, log start, hard state and configuration (rows `A`, `T`, `H` and `C`), and deletes `P`.
+
+If start-up finds `P`, it repeats the copy from the beginning before the group runs. A crash at any point therefore leaves either the old
+state or the new one. Nothing is acknowledged before the final fsync.
 """
 
 from __future__ import annotations
@@ -25,9 +31,9 @@ from wheelsched.store.raftlog import Puts, Ranges
 
 CHUNK_BYTES: Final = 256 * 1024
 CHUNK_ROWS: Final = 400  # `write` holds the GIL, about 1.5 µs a row
-# 400 payloads of 60 KB are 24 MB: 150 ms of CPU, in which the loop of the node that installs stood still.
+# A slice is limited in bytes too: 400 payloads of 60 KB are 24 MB, which would block the event loop for 150 ms.
 COPY_BYTES: Final = 1024 * 1024
-# Up to here a snapshot is kept in memory and installed in one batch of some milliseconds.
+# A snapshot within both limits is kept in memory and installed in one batch, which takes a few milliseconds.
 SMALL_ROWS_MAX, SMALL_BYTES_MAX = 2_000, 4 * 1024 * 1024
 
 # Every chunk must fit one peer frame. A larger one, which only a very large row can cause, travels in parts.
@@ -41,18 +47,18 @@ _STAGING: Final = b"\xff\xfe"
 
 
 class SnapshotRefused(Exception):
-    """What arrived is not a snapshot that this replica can take; nothing was changed."""
+    """Raised if the received data is not a snapshot that this replica can install. The replica's state is unchanged."""
 
 
 class Header(msgspec.Struct, array_like=True, frozen=True, tag="h", gc=False):
-    """The first chunk. `message`: the encoded `InstallSnapshot`; `state`: the row `A`."""
+    """The first chunk of a snapshot, with the encoded `InstallSnapshot` message and the encoded `GroupState`."""
 
     message: bytes
     state: bytes
 
 
 class RowsChunk(msgspec.Struct, array_like=True, frozen=True, tag="r", gc=False):
-    """Rows of one family, sorted. `crc` covers these and, through the one before, all earlier chunks."""
+    """Sorted rows of one column family. `crc` covers these rows and those of all earlier chunks."""
 
     family: str
     rows: list[tuple[bytes, bytes]]
@@ -67,6 +73,8 @@ class Part(msgspec.Struct, array_like=True, frozen=True, tag="p", gc=False):
 
 
 class End(msgspec.Struct, array_like=True, frozen=True, tag="e", gc=False):
+    """The last chunk of a snapshot, with the total number of rows and the final checksum."""
+
     row_count: int
     crc: int
 
@@ -91,12 +99,12 @@ def _in_parts(chunk: bytes, bytes_max: int) -> Iterator[bytes]:
 
 
 class SnapshotView:
-    """A group's rows as they are when this is made, at a constant cost however many they are."""
+    """A point-in-time view of a group's rows. Creating it takes constant time, however many rows there are."""
 
     def __init__(self, store: Store, message: InstallSnapshot, state: GroupState) -> None:
         self._header = Header(encode_message(message), encode_row(state))
         self._prefix = keys.group_prefix(message.group)
-        # All made in one go: nothing is written in between.
+        # All cursors are opened without an await, so no write can come between them.
         self._cursors = [(family, store.cursor(family)) for family in keys.STATE_FAMILIES]
 
     async def chunks(self, bytes_max: int = SENT_BYTES_MAX) -> AsyncIterator[bytes]:
@@ -125,7 +133,7 @@ class SnapshotView:
 
 
 class ChunkReader:
-    """Checks the chunks of one snapshot against each other, and keeps no rows."""
+    """Validates the chunks of one snapshot as they arrive, without keeping their rows."""
 
     def __init__(self, group: int) -> None:
         self.group = group
@@ -144,12 +152,12 @@ class ChunkReader:
 
     @property
     def state(self) -> GroupState:
-        """The row `A` that was current with the rows."""
+        """The group state that belongs to the snapshot's rows."""
         assert self._header is not None, "no chunk has arrived"
         return decode_group(self._header.state)
 
     def take(self, data: bytes) -> RowsChunk | None:
-        """The next chunk; its rows, where it has some. Raises `SnapshotRefused`."""
+        """Validate the next chunk, and return it if it holds rows. Raise `SnapshotRefused` if it is invalid."""
         try:
             chunk = _decode_chunk(data)
         except msgspec.MsgspecError as error:
@@ -206,7 +214,7 @@ class ChunkReader:
 
 
 class IncomingSnapshot(ChunkReader):
-    """Chunks of one snapshot as they arrive, kept outside the state. `discard` unless it was installed, and after a refusal."""
+    """A snapshot that is being received, kept apart from the group's state. Call `discard` unless it gets installed."""
 
     def __init__(self, store: Store, node_id: int, group: int, *, small_rows_max: int = SMALL_ROWS_MAX) -> None:
         super().__init__(group)
@@ -243,17 +251,17 @@ class IncomingSnapshot(ChunkReader):
         self.is_staged = True
 
     def rows(self) -> dict[str, dict[bytes, bytes | None]]:
-        """All rows of one that is small."""
+        """Return all rows of a complete snapshot that was small enough to stay in memory."""
         assert self.is_complete and not self.is_staged
         return self._rows
 
     def description(self) -> bytes:
-        """For the row `P`: what a start needs to install it again."""
+        """Return the value of the marker row `P`, from which start-up can redo the installation."""
         assert self._header is not None
         return _encode_chunk(self._header)
 
     def discard(self) -> None:
-        """It is not wanted any more."""
+        """Delete the rows received so far, from memory and from the staging area."""
         self._rows = {}
         if self.is_staged:
             self._store.write({}, [staged_range(self.group)])
@@ -261,7 +269,7 @@ class IncomingSnapshot(ChunkReader):
 
 
 def decode_description(row: bytes) -> tuple[InstallSnapshot, GroupState]:
-    """What a row `P` says."""
+    """Return the `InstallSnapshot` message and the group state that are stored in a marker row `P`."""
     header = _decode_chunk(row)
     assert isinstance(header, Header)
     message = decode_message(header.message)
@@ -270,7 +278,7 @@ def decode_description(row: bytes) -> tuple[InstallSnapshot, GroupState]:
 
 
 class SnapshotInstaller:
-    """Clears a group's rows and copies the staged ones in their place, a slice at a time; `P` is written before it begins."""
+    """Deletes a group's rows and copies the staged rows into place, in slices. The marker row `P` must be written first."""
 
     def __init__(self, store: Store, group: int) -> None:
         self._store = store
@@ -280,7 +288,7 @@ class SnapshotInstaller:
         self._cleared = False
 
     def step(self, rows_max: int = CHUNK_ROWS) -> bool:
-        """Write one slice; whether all is in place."""
+        """Write the next slice, and return whether the copy is complete."""
         if not self._cleared:
             self._store.write({}, state_ranges(self._group))
             self._cleared = True
@@ -305,13 +313,13 @@ class SnapshotInstaller:
 
 
 def state_ranges(group: int) -> Ranges:
-    """All rows of the group's state."""
+    """Return the key ranges that hold the group's state, one for each column family."""
     prefix = keys.group_prefix(group)
     return [(family, prefix, keys.prefix_end(prefix)) for family in keys.STATE_FAMILIES]
 
 
 def staged_range(group: int) -> tuple[str, bytes, bytes]:
-    """All rows staged for the group."""
+    """Return the key range that holds the group's staged snapshot rows."""
     prefix = _STAGING + keys.group_prefix(group)
     return keys.RAFT_LOG, prefix, keys.prefix_end(prefix)
 
@@ -322,5 +330,5 @@ def merge(puts: Puts, rows: dict[str, dict[bytes, bytes | None]]) -> None:
 
 
 def _staging_prefix(group: int, family: str) -> bytes:
-    # By name: the order of families may be another one in the release that goes on with it.
+    # Use the family's name, not its position: a release with another order of families may have to finish the installation.
     return b"%b%b%b\0" % (_STAGING, keys.group_prefix(group), family.encode())

@@ -1,8 +1,8 @@
-"""The ways to whoever leads a group: what every part of a node above this one asks and proposes through.
+"""Routes commands and RPCs to the leader of a Raft group. The layers above propose and query through this package.
 
-A caller need not know where a group is led, or whether there are other nodes at all. What was refused before it was in a log is sent on
-to the next leader; what has an unknown outcome is repeated only where that does no harm.
+A caller need not know which node leads a group, or whether there are other nodes at all. A request that was rejected before it reached a
+log is retried at the next leader. A request with an unknown outcome is retried only if repeating it is harmless.
 
-Read `leaders.py` first. `calls.py` is how nodes ask each other, and `pages.py` makes one page of the answers of several. `reach.py`
-decides whether this node is cut off.
+Read `router.py` first. `rpc.py` defines typed RPCs between nodes, `paging.py` merges pages from several nodes, and `reachability.py`
+decides whether this node is cut off from the cluster.
 """

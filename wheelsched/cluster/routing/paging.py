@@ -1,7 +1,6 @@
-"""Pages that are put together of what several nodes have, each small enough for a message.
+"""Builds pages of a listing that fit into one RPC response, and merges the pages of several nodes.
 
-All that nodes list for each other fits into one message, whatever its records are; and a node that is alone keeps to the same, for a page
-is in memory whole.
+A page is limited in bytes, whatever the size of its records. A single node keeps the same limit, because a whole page is held in memory.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ Record = TypeVar("Record")
 SLICES_PAUSE_S: Final = 0.002
 Position = TypeVar("Position", bytes, str)
 
-# The rest of a message is for what goes beside the records of a page: its cursor, and what a schedule left out.
+# The most bytes of records in one response. The rest of the frame is for the page's cursor and a schedule's skipped occurrences.
 ANSWER_BYTES_MAX: Final = 7 * 1024 * 1024 + 512 * 1024
 
 assert 4 * COMMAND_BYTES_MAX < ANSWER_BYTES_MAX < BODY_BYTES_MAX, "one record fits always: a schedule has a payload, its last run two"
@@ -29,7 +28,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class PageBudget:
-    """What is left of an answer while its records are gathered."""
+    """Counts the bytes that are still free in a response while its records are collected."""
 
     __slots__ = ("_left",)
 
@@ -37,7 +36,7 @@ class PageBudget:
         self._left = ANSWER_BYTES_MAX
 
     def takes(self, record: Any) -> bool:
-        """Whether the record fits as well; the first one always does."""
+        """Count the record against the budget, and return whether it fits. The first record always fits."""
         self._left -= len(_encode(record))
         return self._left >= 0
 
@@ -49,7 +48,11 @@ def merged(
     *,
     descending: bool = False,
 ) -> tuple[list[Record], Position | None]:
-    """One page of several, each of other groups and with the position to go on after: in order, up to where every part has been read."""
+    """Merge pages from different groups into one sorted page, and return it with the position to continue after.
+
+    Each input is a list of records and its own continuation position, or None at its end. The result stops at the earliest of these
+    positions, because records beyond it may still be missing.
+    """
     if len(pages) == 1:
         return list(pages[0][0]), pages[0][1]
     first = max if descending else min
@@ -63,9 +66,10 @@ def merged(
 
 
 async def in_slices(records: Sequence[Record], size: int) -> AsyncIterator[Sequence[Record]]:
-    """So many at a time; between them others have their turn."""
+    """Yield the records in slices of `size`, pausing between slices so that other tasks can run."""
     for start in range(0, len(records), size):
         if start:
-            # Not one turn of the loop: a job takes a dozen from its instant to its worker, and would wait for a slice in each.
+            # `sleep(0)` is not enough: a due job needs a dozen event loop iterations to reach its worker, and would wait for a slice in
+            # each.
             await asyncio.sleep(SLICES_PAUSE_S)
         yield records[start : start + size]

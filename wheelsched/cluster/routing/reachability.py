@@ -1,4 +1,4 @@
-"""Which leaders this node can reach, and whether another node would serve its callers better.
+"""Tracks which leaders this node can reach, and whether another node would serve its callers better.
 
 **A node that cannot serve says so, and callers move on.** A node is *cut off* if, for `CUT_OFF_AFTER_S`, some group has had no leader that
 it can reach, and either
@@ -8,11 +8,9 @@ it can reach, and either
 
 A group that has no leader anywhere cuts nobody off: every node misses it alike, and the other groups go on.
 
-A node that is cut off is not ready (`node/node.py`) and never answers a claim with "no jobs" (`api/handlers/claims.py`). If
-it is behind, it also
-hands its groups over (`node/self_check.py`): the node at the other end of a broken link cannot reach them. The SDK leaves a
-node that answers
-503 or stays silent (`client/transport.py`).
+A node that is cut off is not ready (`node/node.py`) and never answers a claim with "no jobs" (`api/handlers/claims.py`). If it is behind,
+it also hands its groups over (`node/self_check.py`), because the node at the other end of a broken link cannot reach them. The SDK leaves a
+node that responds with 503 or stays silent (`client/transport.py`).
 
 All evidence comes from the gossip that every node sends to every other once a second.
 """
@@ -43,9 +41,9 @@ log = structlog.get_logger()
 
 
 class LeaderGossip(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The gossip of one node.
+    """The message in which a node tells its peers what it leads and what it can reach.
 
-    `groups`: the groups with jobs that it leads, with their terms.
+    `groups`: the data groups that it leads, each with its term.
     `missed_count`: how many groups have no leader that it can reach. Release 0.1 sends neither this nor `leads_meta`.
     """
 
@@ -63,7 +61,7 @@ class Connectivity(Enum):
 
 
 class Reachability:
-    """Tracks the gossip of the peers and derives this node's `standing` from it. Times are monotonic seconds."""
+    """Tracks the gossip of the peers and derives this node's `connectivity` from it. Times are monotonic seconds."""
 
     def __init__(self, replicas: MultiRaft, group_count: int, led: Callable[[], Sequence[int]], peers: Callable[[], Sequence[int]]) -> None:
         self._replicas = replicas
@@ -78,7 +76,7 @@ class Reachability:
         self.missed_count = len(self._groups)  # groups with no leader that this node can reach
         self._is_starting = True
         self.connectivity = Connectivity.SERVING
-        self.unreached: tuple[int, ...] = ()  # peers that calls do not get through to, or do not arrive from
+        self.unreached: tuple[int, ...] = ()  # peers with which gossip fails in either direction
 
     @property
     def is_cut_off(self) -> bool:
@@ -101,7 +99,7 @@ class Reachability:
         self._recover(now_s)
 
     def _recover(self, now_s: float) -> None:
-        """Let a node that is starting or cut off become ready at once, without waiting for the next periodic look."""
+        """Let a node that is starting or cut off become ready at once, without waiting for the next periodic update."""
         if self._is_starting or self.is_cut_off:
             self.update(now_s)
 
@@ -122,7 +120,7 @@ class Reachability:
         return LeaderGossip([(group, replicas.term_of(group)) for group in self._led()], replicas.leads(META_GROUP), self.missed_count)
 
     def update(self, now_s: float) -> None:
-        """Bring `standing` up to date."""
+        """Recompute `connectivity`, `unreached` and `missed_count` from the latest gossip."""
         peers = self._peers()
         # Both directions count: a leader offers its jobs by calling the node at which the workers wait.
         reached = [node for node in peers if max(self.silent_s(node, now_s), now_s - self._responded_s.get(node, _NEVER)) < SILENT_AFTER_S]
@@ -157,7 +155,7 @@ class Reachability:
     def _reaches_more(self, node: int, missed: Collection[int], reached: Sequence[int]) -> bool:
         if (missed_count := self._gossip[node].missed_count) is not None:
             return missed_count < len(missed)
-        # An older peer does not say. If most voters of a missed group are up and elect nobody, they follow a leader out of our reach.
+        # An older peer sends no count. If most voters of a missed group are up and elect nobody, they follow a leader out of our reach.
         up = {self._replicas.node_id, *reached}
         return any(2 * len(up.intersection(voters := self._replicas.configuration(group).voters)) > len(voters) for group in missed)
 

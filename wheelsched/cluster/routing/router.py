@@ -1,8 +1,8 @@
-"""Who leads which group, and the ways there: to the leader of one group, to all leaders, and commands to whoever leads.
+"""Tracks which node leads each group, and sends commands and RPCs to one leader or to all of them.
 
-A call goes to the node that leads its group, wherever it came in. What was refused before it was in a log is sent on, to whoever leads now,
-for as long as an election takes; what has an unknown outcome is repeated only where that does no harm. A node that is alone leads
-everything, and is asked in the same way.
+A request goes to its group's leader, whichever node received it. If it is rejected before it reaches a log, it is retried at the current
+leader for about as long as an election takes. If its outcome is unknown, it is retried only if repeating it is harmless. A single node
+leads every group and is called through the same methods.
 """
 
 from __future__ import annotations
@@ -30,26 +30,28 @@ from wheelsched.model.keys import META_GROUP
 
 Result = TypeVar("Result")
 
-# An election takes a second or less, and so does finding out who won: a call waits for that before it is answered 503.
+# How long a request is retried before it fails with 503. An election takes up to a second, and so does learning who won.
 PATIENCE_S: Final = 4.0
 LOOK_AGAIN_S: Final = 0.02
 DEFERRED_BATCH_MAX: Final = 500
-# Commands in one call to another node: half of what a frame holds.
+# The most command bytes in one RPC to another node: half of a frame's capacity.
 FORWARD_BYTES_MAX: Final = 4 * 1024 * 1024
-# The longest a call to another node may take.
+# The default timeout of an RPC to another node.
 CALL_MS: Final = 10_000
-# Who leads what is told to all nodes when it changes, and again each second: those without a replica of a group learn it only so.
+# Each node announces its leaderships when they change, and again at this interval. Nodes without a replica of a group have no other way to
+# learn its leader.
 GOSSIP_S: Final = 1.0
-# A leader that has missed its gossip and has been replaced will not answer: calls to it end without waiting for the connection to fail.
+# A leader that has been silent for this long and was replaced will not respond. RPCs to it are aborted without waiting for the connection
+# to fail.
 REPLACED_AFTER_S: Final = 1.25 * GOSSIP_S
 WATCH_S: Final = 0.25
-# A follower hears of what was committed with the next heartbeat.
+# How long `catch_up` waits. A follower normally learns the commit index with the next heartbeat.
 CATCH_UP_MS: Final = 2_000
 
-# Beside the codes of core/errors.py: the command is to be sent to another node.
+# An internal addition to the codes in core/errors.py: the command must be sent to another node.
 NOT_LEADER: Final = "not-leader"
 
-# Called whenever the current request has to wait for a leader, so that it can give up what others are waiting for.
+# Called whenever the current request has to wait for a leader, so that it can release resources that other requests need.
 ON_WAIT_FOR_LEADER: Final[ContextVar[Callable[[], None] | None]] = ContextVar("on_wait_for_leader", default=None)
 
 Request = Callable[[int, str, bytes, int], Awaitable[bytes]]
@@ -57,7 +59,7 @@ RpcHandler = Callable[[int, str, bytes], Awaitable[bytes]]
 
 
 class CommandResult(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What became of one command: its reply, or the error in its place."""
+    """The outcome of one proposed command: its reply or, if that is None, an error's code and detail."""
 
     reply: Reply | None
     code: str = ""
@@ -70,12 +72,17 @@ PROPOSE: Final[Rpc[list[CommandResult]]] = Rpc("propose", tuple[list[tuple[int, 
 
 
 async def nobody(node: int, method: str, _body: bytes, _timeout_ms: int) -> bytes:
-    """The `request` of a node that is alone."""
+    """Stand in for the transport's `request` on a single node, where it must never be called."""
     raise AssertionError(f"cannot send {method} to node {node}: this is a single node")
 
 
 class LeaderRouter:
-    """`request(node, method, body, timeout_ms)` as of `peers.Transport`; `peers()`: ids of the other nodes; `led()`: groups led here."""
+    """Finds the leader of each group and sends it commands and RPCs, retrying across elections.
+
+    `led()`: returns the groups that this node leads.
+    `request(node, method, body, timeout_ms)`: sends an RPC to another node; see `Transport.request`.
+    `peers()`: returns the ids of the other nodes.
+    """
 
     def __init__(
         self,
@@ -92,25 +99,25 @@ class LeaderRouter:
         self._request = request
         self.peers = peers
         self.own_id = replicas.node_id
-        self.is_removed = False  # this node was removed, and nobody answers it
+        self.is_removed = False  # set when this node was removed from the cluster, so that no peer will respond
         self.reach = Reachability(replicas, group_count, led, peers)
         self._gossiped: dict[int, tuple[int, int | None]] = {}  # group -> (term, node); None once that node is silent or gives the group up
-        self._pending_rpcs: dict[asyncio.Timeout, int] = {}  # calls that wait for a response, and the node that each went to
+        self._pending_rpcs: dict[asyncio.Timeout, int] = {}  # RPCs in flight, and the node that each was sent to
         self._local_handlers: dict[str, Callable[..., Awaitable[Any]]] = {}
         self._handlers: dict[str, RpcHandler] = {}
-        self._deferred: dict[int, deque[AnyCommand]] = {}  # by group, proposed by a task for each
+        self._deferred: dict[int, deque[AnyCommand]] = {}  # commands from `propose_later`, by group
         self._deferred_wake = asyncio.Event()
         self._gossip_wake = asyncio.Event()
         self.serve(PROPOSE, self._propose_here)
         self.serve(META_INDEX, self._meta_index)
 
-    # Who leads.
+    # Tracking leaders.
 
     def leader_of(self, group: int) -> int | None:
-        """The id of the node that leads the group; None where none is known."""
+        """Return the id of the group's leader according to the local replica or newer gossip, or None if no leader is known."""
         term, node = self._gossiped.get(group, (0, None))
         own_term, own = self._replicas.term_of(group), self._replicas.leader_of(group)
-        # A node that left the group hears no leader, in whatever term: then it goes by what it was told.
+        # A replica that was removed from its group knows no leader in any term, so gossip decides for it.
         return own if own_term > term or (own_term == term and own is not None) else node
 
     def require(self, *groups: int) -> None:
@@ -131,23 +138,23 @@ class LeaderRouter:
     def _on_gossip(self, node: int, leads: LeaderGossip) -> None:
         now_s = _now_s()
         if self.reach.silent_s(node, now_s) >= SILENT_AFTER_S:
-            self._gossip_wake.set()  # it has just started or come back, and is not ready until it hears from this node
+            self._gossip_wake.set()  # the peer has just started or returned, and is not ready until it hears from this node
         self.reach.on_gossip(node, leads, now_s)
         self.on_leads(node, leads.groups)
 
     def on_changed(self) -> None:
-        """This node leads another group, or one less."""
+        """Gossip at once, because this node has gained or lost the leadership of a group."""
         self._gossip_wake.set()
 
     async def run(self) -> None:
-        """Tell the other nodes who leads, and propose what nobody waits for, until cancelled."""
+        """Gossip with the other nodes, watch for silent ones, and propose the commands from `propose_later`, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._gossip(), name="gossip")
             tasks.create_task(self._watch_peers(), name="watch peers")
             tasks.create_task(self._propose_deferred(), name="proposals")
 
     async def _watch_peers(self) -> None:
-        """Keep `reach` current, forget what silent nodes claimed to lead, and end the calls to leaders that were replaced."""
+        """Keep `reach` current, forget what silent nodes claimed to lead, and abort RPCs to leaders that were replaced."""
         while True:
             now_s = _now_s()
             self.reach.update(now_s)
@@ -167,7 +174,7 @@ class LeaderRouter:
         return bool(groups) and all(self.leader_of(group) not in (node, None) for group in groups)
 
     async def _gossip(self) -> None:
-        """Each node is told by itself: when there is news, one that has died is still being told the last."""
+        """Send gossip to each peer from a separate task, so that a dead peer does not delay the news for the others."""
         senders: dict[int, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as tasks:
             while True:
@@ -180,18 +187,21 @@ class LeaderRouter:
                         await self._gossip_wake.wait()
 
     async def _gossip_to(self, node: int) -> None:
-        """What this node leads, and again what it leads by the time that this was answered."""
+        """Tell a peer which groups this node leads, and repeat if that changed while the RPC was in flight."""
         sent: LeaderGossip | None = None
         while sent != (leads := self.reach.own_gossip()):
             sent = leads
-            with suppress(WheelschedError):  # it is told again in a second
+            with suppress(WheelschedError):  # the next round of gossip retries
                 await self._request(node, LEADS.name, LEADS.encode((leads,)), 1_000)
                 self.reach.on_response(node, _now_s())
 
-    # What is answered here.
+    # Handling RPCs.
 
     def serve(self, call: Rpc[Result], here: Callable[..., Awaitable[Result]]) -> None:
-        """`here(*arguments)` answers a call, of this node and of others. Raises `NotLeader` for groups that are led elsewhere."""
+        """Register `here(*arguments)` as the handler of an RPC, for both local and remote callers.
+
+        The handler must raise `NotLeader` for groups that this node does not lead.
+        """
 
         async def answer(_sender: int, _method: str, body: bytes) -> bytes:
             return encode(await here(*call.decode(body)))
@@ -200,26 +210,29 @@ class LeaderRouter:
         self._handlers[call.name] = answer
 
     def serve_raw(self, methods: Iterable[str], answer: RpcHandler) -> None:
-        """`answer(sender, method, body)` takes these calls of other nodes."""
+        """Register `answer(sender, method, body)` as the handler of these methods. It takes and returns encoded bytes."""
         self._handlers.update(dict.fromkeys(methods, answer))
 
     async def answer(self, sender: int, method: str, body: bytes) -> bytes:
-        """A call of another node. Raises `WheelschedError`, for a method that is none too."""
+        """Handle an RPC from another node. Raise a `WheelschedError` if it fails or the method is unknown."""
         if method == LEADS.name:
             self._on_gossip(sender, *LEADS.decode(body))
             return encode(None)
         handler = self._handlers.get(method)
         if handler is None:
-            # Also where its API is not open yet: whoever asks comes again.
+            # This also happens before the API has registered its handlers. The caller retries.
             raise Unavailable(f"the node does not support {method}; it is still starting or runs another release", retry_after_s=1)
         return await handler(sender, method, body)
 
-    # Questions.
+    # Sending RPCs.
 
     async def at_leader(
         self, group: int, here: Callable[[], Awaitable[Result]], there: Callable[[int], Awaitable[Result]], *, is_safe: bool
     ) -> Result:
-        """What the leader of a group answers: `here()` if that is this node, else `there(node)`. `is_safe`: repeating it does no harm."""
+        """Run an operation at the group's leader: `here()` if that is this node, otherwise `there(node)`.
+
+        Retry for up to `PATIENCE_S` while the leader is unknown or unavailable. Retry after an unknown outcome only if `is_safe` is true.
+        """
         until_s, unknown = _now_s() + PATIENCE_S, None
         while True:
             leader = self.leader_of(group)
@@ -231,9 +244,9 @@ class LeaderRouter:
                 self.require(group)
                 return await here()
             except Unavailable as error:
-                # What this node refuses for another reason would be refused again.
+                # A local rejection other than `NotLeader` would only happen again, so it is not retried.
                 if self._should_give_up(until_s) or (leader == self.own_id and not isinstance(error, NotLeader)):
-                    # That nobody takes it now does not undo what somebody may have done before.
+                    # An earlier attempt may have taken effect, so its unknown outcome takes precedence over this rejection.
                     raise unknown or error from None
             except OutcomeUnknown as error:
                 unknown = error
@@ -242,7 +255,7 @@ class LeaderRouter:
             await _wait_for_leader()
 
     async def ask(self, group: int, call: Rpc[Result], *arguments: Any) -> Result:
-        """The same of a typed call."""
+        """Send a typed RPC to the group's leader and return its result, with the retries of `at_leader`."""
         return await self.at_leader(
             group,
             lambda: self._local_handlers[call.name](*arguments),
@@ -251,10 +264,11 @@ class LeaderRouter:
         )
 
     def _should_give_up(self, until_s: float) -> bool:
-        """Whether to ask no more."""
+        """Return whether to stop retrying, because the deadline has passed or this node was removed from the cluster."""
         return self.is_removed or _now_s() >= until_s
 
     async def ask_node(self, node: int, call: Rpc[Result], *arguments: Any, timeout_ms: int = CALL_MS) -> Result:
+        """Send a typed RPC to one node, which may be this one, without retries."""
         if node == self.own_id:
             result: Result = await self._local_handlers[call.name](*arguments)
             return result
@@ -279,7 +293,10 @@ class LeaderRouter:
     async def ask_all(
         self, call: Rpc[Result], arguments: Callable[[list[int]], tuple[Any, ...]], *, also: Sequence[int] = ()
     ) -> list[Result]:
-        """The answers of all nodes that lead groups with jobs, or one of `also`; `arguments(groups)` of each."""
+        """Send an RPC to every node that leads a data group or a group in `also`, and return all their results.
+
+        `arguments(groups)` builds the arguments for the node that leads those groups. If any node fails, all are asked again.
+        """
         until_s = _now_s() + PATIENCE_S
         while True:
             by_leader: dict[int | None, list[int]] = {}
@@ -298,7 +315,10 @@ class LeaderRouter:
     async def ask_everyone(
         self, call: Rpc[Result], *arguments: Any, but: Collection[int | None] = (), timeout_ms: int = 1_000
     ) -> dict[int, Result]:
-        """The answers of all nodes that give one soon, leading or not, by their ids; this node's first."""
+        """Send an RPC to every node except those in `but`, and return the results by node id, with this node's first.
+
+        Nodes that fail or do not respond within `timeout_ms` are left out.
+        """
 
         async def ask(node: int) -> list[tuple[int, Result]]:
             with suppress(WheelschedError):
@@ -311,8 +331,12 @@ class LeaderRouter:
     async def ask_each(
         self, groups: Sequence[int], ask: Callable[[int | None, list[int]], Awaitable[Sequence[Result]]], is_open: Callable[[Result], bool]
     ) -> list[Result]:
-        """The answers to many questions, each about a group: `ask(node, places)` puts those of one leader to it at once, and all leaders
-        are asked at the same time. What is open after that is asked again, for as long as an election takes."""
+        """Send many items to the leaders of their groups, one request per leader and all in parallel. Return the results in order.
+
+        `groups`: the group of each item.
+        `ask(node, indexes)`: sends the items at these indexes to one leader; `node` is None if their leader is unknown.
+        `is_open(result)`: returns whether the item should be retried. Retries end after `PATIENCE_S`.
+        """
         until_s = _now_s() + PATIENCE_S
         answers: dict[int, Result] = {}
         left = list(range(len(groups)))
@@ -322,7 +346,7 @@ class LeaderRouter:
             for index in left:
                 by_leader.setdefault(leaders[groups[index]], []).append(index)
             asked = [ask(node, indexes) for node, indexes in by_leader.items()]
-            results = await asyncio.gather(*asked) if len(asked) > 1 else [await asked[0]]  # one needs no task
+            results = await asyncio.gather(*asked) if len(asked) > 1 else [await asked[0]]  # a single request needs no task
             for indexes, result in zip(by_leader.values(), results, strict=True):
                 answers.update(zip(indexes, result, strict=True))
             left = [index for index in left if is_open(answers[index])]
@@ -334,10 +358,13 @@ class LeaderRouter:
     # Commands.
 
     async def propose(self, pairs: Sequence[tuple[int, AnyCommand]]) -> list[Reply]:
-        """Replies in order. One command that came to nothing raises; among many it is a refusal, and the others stand."""
+        """Propose (group, command) pairs at their leaders, and return the replies in order.
+
+        If the only command fails, raise its error. If one of several fails, its reply is a rejection and the others are unaffected.
+        """
         replicas = self._replicas
         if replicas.groups_share_fate:
-            # A caller that hangs up cancels its future alone: the commands are in the inbox.
+            # No shield is needed: a caller that disconnects cancels only its future, and the commands stay queued.
             return await replicas.propose_many(pairs, urgent=_is_urgent(pairs)).future
         answers = await asyncio.shield(self._propose_all(pairs))
         if len(answers) == 1 and answers[0].reply is None:
@@ -362,7 +389,7 @@ class LeaderRouter:
         answers = await self.ask_each([group for group, _ in pairs], ask, lambda answer: answer.code == NOT_LEADER)
         if not maybe:
             return answers
-        # That nobody leads now does not undo what somebody may have taken before.
+        # A command that an earlier leader may have accepted has an unknown outcome, even if the group has no leader now.
         return [_UNKNOWN if index in maybe and answer.code == NOT_LEADER else answer for index, answer in enumerate(answers)]
 
     async def _propose_to(self, node: int | None, pairs: Sequence[tuple[int, AnyCommand]], indexes: Sequence[int]) -> list[CommandResult]:
@@ -374,7 +401,7 @@ class LeaderRouter:
             return parts[0] + parts[1]
         try:
             return await self.ask_node(node, PROPOSE, [pairs[index] for index in indexes])
-        except Unavailable:  # nothing was sent, or nothing was taken
+        except Unavailable:  # the commands were either not sent or not accepted
             return [_NO_LEADER] * len(indexes)
         except WheelschedError as error:
             if not all(is_safe_to_repeat(pairs[index][1]) for index in indexes):
@@ -386,25 +413,25 @@ class LeaderRouter:
         return [CommandResult(result) if isinstance(result, Reply) else _failed(result) for result in results]
 
     async def propose_led(self, group: int, command: AnyCommand) -> Reply:
-        """To a group that is led here."""
+        """Propose a command to a group that this node leads, without forwarding or retries, and return its reply."""
         urgent = not isinstance(command, (PutSchedule, StartRun, Backfill))
         return (await asyncio.shield(self._replicas.propose(group, command, urgent=urgent).future))[0]
 
     def propose_later(self, group: int, command: AnyCommand) -> None:
-        """A command that nobody waits for and that may be proposed twice: it is, until it is applied."""
+        """Propose a command in the background, retrying until it is applied. The command must be safe to apply twice."""
         if self._replicas.groups_share_fate:
-            self._replicas.propose_many(((group, command),), own=True)  # also where no more may wait for the disk
+            self._replicas.propose_many(((group, command),), own=True)  # accepted even if the proposal queue is full
             return
         self._deferred.setdefault(group, deque()).append(command)
         self._deferred_wake.set()
 
     @property
     def has_waiting(self) -> bool:
-        """Whether something of `propose_later` is yet to be applied."""
+        """Whether any command from `propose_later` has not been applied yet."""
         return bool(self._deferred)
 
     async def _propose_deferred(self) -> None:
-        """Each group's by itself: one that has no leader may have none for long."""
+        """Propose each group's deferred commands from a separate task, so that a group without a leader does not block the others."""
         proposing: dict[int, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as tasks:
             while True:
@@ -423,14 +450,17 @@ class LeaderRouter:
                     waiting.append(command)
         del self._deferred[group]
 
-    # The meta group, whose rows every node has.
+    # The meta group, which is replicated on every node.
 
     async def propose_meta(self, command: AnyCommand) -> Reply:
-        """What concerns the cluster as a whole."""
+        """Propose a command to the meta group, which holds the cluster-wide state, and return its reply."""
         return (await self.propose([(META_GROUP, command)]))[0]
 
     async def catch_up(self) -> None:
-        """Return when the meta group's rows here hold all that was acknowledged before. Raises `Unavailable` where nobody can tell."""
+        """Wait until this node's replica of the meta group has applied every write acknowledged before this call.
+
+        Raise `Unavailable` if the group has no reachable leader, or this node does not catch up within `CATCH_UP_MS`.
+        """
         index = await self.ask(META_GROUP, META_INDEX)
         until_ms = self._clock.mono_ms() + CATCH_UP_MS
         while self._replicas.applied_index(META_GROUP) < index:
@@ -443,10 +473,10 @@ class LeaderRouter:
         return self._replicas.applied_index(META_GROUP)
 
 
-# What came to nothing, or may have: it is asked again.
+# The codes of commands that were lost or may have been, and that are worth retrying.
 AGAIN: Final = frozenset({NOT_LEADER, Unavailable.code, OutcomeUnknown.code})
 _UNKNOWN: Final = CommandResult(None, OutcomeUnknown.code, "no node responded in time; the request may still have taken effect")
-# As `_NO_LEADER`, of what was sent before: to be proposed again, which does no harm.
+# Retried like `_NO_LEADER`, but marks a command that was sent and may have taken effect. It is used only if repeating is safe.
 _MAYBE: Final = CommandResult(None, NOT_LEADER, "not answered")
 NO_LEADER: Final = "the job's group has no leader right now; retry in a second"
 _NO_LEADER: Final = CommandResult(None, NOT_LEADER, NO_LEADER)
@@ -472,7 +502,7 @@ def _failed(error: Exception) -> CommandResult:
 
 
 def _public_result(answer: CommandResult) -> CommandResult:
-    """As callers know it: there is no telling them who leads."""
+    """Replace the internal `NOT_LEADER` code with `Unavailable`, because API callers are not told which node leads."""
     return CommandResult(None, Unavailable.code, answer.detail) if answer.code == NOT_LEADER else answer
 
 
@@ -481,10 +511,10 @@ def _as_rejection(answer: CommandResult) -> Reply:
 
 
 def _is_urgent(pairs: Sequence[tuple[int, AnyCommand]]) -> bool:
-    """Whether it is taken beyond the bound for new work."""
+    """Return whether none of the commands adds new work, so that they may exceed the proposal queue's normal limit."""
     return NEW_WORK.isdisjoint(map(type, map(_command_of, pairs)))
 
 
 def _is_discard_not_found(command: AnyCommand, answer: CommandResult) -> bool:
-    """Of a discard that was sent before: it may be the reason itself why there is no such job."""
+    """Return whether a `Discard` found no job. If it was sent before, that first attempt may be what deleted the job."""
     return isinstance(command, Discard) and answer.reply is not None and answer.reply.refusal == NotFound.code

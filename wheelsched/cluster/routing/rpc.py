@@ -1,8 +1,7 @@
-"""How the nodes of a cluster ask each other: a name, arguments and a result, each typed, in msgpack.
+"""Typed RPCs between the nodes of a cluster. Each has a name, and arguments and a result that are encoded as msgpack.
 
-A request that concerns one job or schedule goes to its leader as the HTTP request that it is (`api/forwarding.py`). Typed
-calls are for what
-is gathered from several nodes: who answers one registers it with `LeaderRouter.serve`.
+An HTTP request about one job or schedule is forwarded to its leader unchanged (`api/forwarding.py`). Typed RPCs are for data that is
+gathered from several nodes. Register a handler with `LeaderRouter.serve`.
 """
 
 from __future__ import annotations
@@ -18,12 +17,15 @@ from wheelsched.model.rows import ClaimedJob
 
 Result = TypeVar("Result")
 
-# Text that is no UTF-8, arrays in arrays in arrays.
+# What decoding raises for malformed data, invalid UTF-8 and arrays that are nested too deeply.
 _UNREADABLE: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
 class Rpc(Generic[Result]):
-    """One kind of call. `is_safe`: repeating it does no harm, so that an unknown outcome is asked for again."""
+    """The definition of one RPC: its name and the types of its arguments and result.
+
+    `is_safe`: repeating the RPC is harmless, so it is retried after an unknown outcome.
+    """
 
     def __init__(self, name: str, arguments: Any, result: Any, *, is_safe: bool = False) -> None:
         self.name = name
@@ -41,7 +43,7 @@ class Rpc(Generic[Result]):
             raise InvalidRequest(f"{self.name}: {error}") from None
 
     def decode_result(self, body: bytes) -> Result:
-        """Raises `OutcomeUnknown` where it cannot be read: what ends a call is not to end the node that made it."""
+        """Decode a response. Raise `OutcomeUnknown` if it is malformed, so that only this RPC fails and not the calling node."""
         try:
             return self._result.decode(body)
         except _UNREADABLE as error:
@@ -52,15 +54,15 @@ class Rpc(Generic[Result]):
 
 encode: Final = msgspec.msgpack.Encoder().encode
 
-# What a job adds to its payload: its state, labels and options.
+# An allowance for everything in a job besides its payload: state, labels and options.
 JOB_BYTES: Final = 8 * 1024
 
-# A hundred jobs with the largest payload there is by default, and far fewer with the largest one allowed.
+# A full claim fits into one response at the default payload limit. With a higher limit, `split_to_fit` divides it.
 assert CLAIM_JOBS_MAX * (PAYLOAD_BYTES_DEFAULT + JOB_BYTES) <= ANSWER_BYTES_MAX
 
 
 def split_to_fit(jobs: list[ClaimedJob]) -> tuple[list[ClaimedJob], list[ClaimedJob]]:
-    """The first jobs, as many as one message holds, and the rest."""
+    """Split the jobs into the leading ones that fit into one response, at least one, and the rest."""
     size = 0
     for position, job in enumerate(jobs):
         size += JOB_BYTES + len(job.payload) + len(job.spec.target)
